@@ -22,7 +22,12 @@ pub(crate) struct StripeLayout {
 impl StripeLayout {
     /// Spreads `total_bytes` over at most `streams` streams.
     pub(crate) fn new(total_bytes: usize, streams: usize) -> Self {
-        Self { total_bytes, streams: if total_bytes < MIN_STRIPED_BYTES { 1 } else { streams } }
+        if total_bytes < MIN_STRIPED_BYTES {
+            return Self { total_bytes, streams: 1 };
+        }
+
+        // No stripe may be empty, because the receiver would leave its header unread.
+        Self { total_bytes, streams: streams.min(total_bytes.div_ceil(BLOCK_BYTES)) }
     }
 
     /// Returns the number of streams in use.
@@ -32,8 +37,11 @@ impl StripeLayout {
 
     /// Returns the number of payload bytes that `stream` carries.
     pub(crate) fn stripe_bytes(self, stream: usize) -> usize {
+        if stream >= self.streams {
+            return 0;
+        }
         if self.streams == 1 {
-            return if stream == 0 { self.total_bytes } else { 0 };
+            return self.total_bytes;
         }
 
         let full_blocks = self.total_bytes / BLOCK_BYTES;

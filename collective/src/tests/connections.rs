@@ -78,6 +78,18 @@ fn all_operations_work_over_three_streams() {
 }
 
 #[test]
+fn a_payload_with_fewer_blocks_than_streams_keeps_the_streams_in_sync() {
+    set_tcp_options(8, None);
+    run_group(2, |rank, communicator| {
+        for payload_bytes in [1 << 20, 2 << 20, 8 << 20] {
+            let mut buffer = vec![u8::from(rank == 0); payload_bytes];
+            communicator.broadcast((&mut buffer).into(), api_job::Rank(0)).unwrap();
+            assert!(buffer.iter().all(|byte| *byte == 1));
+        }
+    });
+}
+
+#[test]
 fn all_operations_work_over_tls() {
     set_tcp_options(1, Some(generate_tls_material()));
     check_all_operations();
