@@ -59,7 +59,13 @@ fn is_staging(name: &OsStr) -> bool {
 
 /// Removes staging files below `folder` that have not changed for an hour.
 pub(crate) fn remove_old_staging_files(folder: &Path) {
+    // Users name the objects in buckets, so a file such as `run#1` there is their data.
+    let user_buckets = folder.join("buckets");
     remove_staging_files(folder, MAX_FOLDER_DEPTH, &|path| {
+        if path.starts_with(&user_buckets) {
+            return false;
+        }
+
         let modified = path.metadata().and_then(|meta| meta.modified());
         modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > MAX_STAGING_AGE))
     });
@@ -141,6 +147,20 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
+
+    #[test]
+    fn a_user_object_named_like_a_staging_file_is_kept() {
+        let store = tempfile::tempdir().expect("a folder");
+        let bucket = store.path().join("buckets/results");
+        std::fs::create_dir_all(&bucket).expect("created");
+        let object = bucket.join("run#1");
+        let old_time = SystemTime::now() - 2 * MAX_STAGING_AGE;
+        File::create(&object).expect("created").set_modified(old_time).expect("set");
+
+        remove_old_staging_files(store.path());
+
+        assert!(object.exists());
+    }
 
     #[test]
     fn only_staging_files_without_a_writer_are_removed() {
