@@ -152,7 +152,7 @@ fn command_line(pid: Pid) -> Option<(String, Option<String>)> {
     while let Some(word) = words.next() {
         match word {
             "--config" => config = words.next(),
-            "--dir" => drop(words.next()),
+            "--dir" | "--project" => drop(words.next()),
             _ => command = command.or(Some(word).filter(|word| !word.starts_with('-'))),
         }
     }
