@@ -37,7 +37,9 @@ def run_case(case: LimitCase, cluster: rig.LimitsCluster, timeout_factor: float)
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(case.run, cluster, case.number)
         try:
+            # For a case that waits, the limit is a duration, which is added to the timeout.
             future.result(case.seconds * timeout_factor + case.number * case.waits)
+            # Check that the cluster still responds.
             cluster.command("workers")
         except Exception as error:  # noqa: BLE001
             frames = traceback.extract_tb(error.__traceback__)
@@ -57,14 +59,14 @@ def run_case(case: LimitCase, cluster: rig.LimitsCluster, timeout_factor: float)
     return not problem
 
 
-def run_cases(cases: list[LimitCase], program: Path, patience: float) -> list[LimitCase]:
+def run_cases(cases: list[LimitCase], program: Path, timeout_factor: float) -> list[LimitCase]:
     """Runs cases on one cluster, and returns those that fail."""
     failed_cases = []
     cluster = None
     for case in cases:
         if not cluster or cluster.is_closed:
             cluster = rig.LimitsCluster(program, case.config)
-        if not run_case(case, cluster, patience):
+        if not run_case(case, cluster, timeout_factor):
             failed_cases.append(case)
 
     if cluster:
@@ -106,6 +108,7 @@ def main() -> None:
 
     binary = args.cluster.resolve()
     started_at = time.monotonic()
+    # The cases of each group share one cluster.
     groups = collections.defaultdict(list)
     for case in sorted(runnable_cases, key=lambda it: it.is_slow):
         groups[case if case.needs_own_cluster else case.section].append(case)

@@ -17,6 +17,7 @@ def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--data", required=True)
     parser.add_argument("--batch", type=int, required=True, help="samples per process and step")
+    # The file in which the start of each step is logged.
     parser.add_argument("--begun", required=True)
     parser.add_argument("--saved", required=True, help="the folder of the script's own checkpoints")
     parser.add_argument("--every", type=int, default=5)
@@ -32,15 +33,16 @@ class TokenWindows(torch.utils.data.Dataset):  # type: ignore[misc]
         return (len(self.text) - 1) // 128
 
     def __getitem__(self, sample: int) -> dict[str, Any]:
+        # 128 input tokens, plus one for the last target.
         return {"tokens": torch.tensor(self.text[sample * 128 :][:129]), "sample": sample}
 
 
-def log_begun(path: str, rank: int, step: int, ranks: int, *samples: int) -> None:
+def log_begun(path: str, rank: int, step: int, world_size: int, *samples: int) -> None:
     with open(path, "a") as log:
         # The benchmark pauses a program by locking its log.
         fcntl.flock(log, fcntl.LOCK_SH)
         log.write(
-            " ".join(map(str, [rank, step, time.time(), os.getpid(), ranks, *samples])) + "\n"
+            " ".join(map(str, [rank, step, time.time(), os.getpid(), world_size, *samples])) + "\n"
         )
 
 
@@ -51,6 +53,7 @@ def next_token_loss(net: torch.nn.Module, tokens: torch.Tensor) -> torch.Tensor:
 class Model(torch.nn.Module):  # type: ignore[misc]
     def __init__(self, begun: str, step: Callable[[], int]) -> None:
         super().__init__()
+        # Layers, width, heads, sequence length and vocabulary size.
         self.net = Gpt(6, 384, 6, 128, 256)
         self.begun = begun
         self.step = step

@@ -32,6 +32,7 @@ class StepStart(NamedTuple):
     rank: int
     step: int
     time: float
+    # The world size during this step.
     pid: int
     ranks: int
     samples: list[int]
@@ -62,16 +63,18 @@ def processes_in_folder(folder: Path) -> dict[int, list[str]]:
 
 
 def count_warm_processes(folder: Path) -> int:
-    """Returns how many workers are ready for a warm restart."""
+    """Counts the ready warm processes. A worker keeps such a process, with the libraries already imported, to speed
+    up restarts.
+    """
     lines = (" ".join(arguments) for arguments in processes_in_folder(folder).values())
     return sum(line.startswith("cohort-warm ready") for line in lines)
 
 
-def signal_if_in_folder(pid: int, number: int, folder: Path) -> bool:
+def signal_if_in_folder(pid: int, signal_number: int, folder: Path) -> bool:
     """Signals a process only if its working directory is inside `folder`, because its pid may have been reused."""
     with contextlib.suppress(OSError):
         if Path(os.readlink(f"/proc/{pid}/cwd")).is_relative_to(folder.resolve()):
-            os.kill(pid, number)
+            os.kill(pid, signal_number)
             return True
     return False
 
@@ -157,7 +160,9 @@ class WatchedProgram:
         return pid, killed_at
 
     def recoveries(self, faults: int, steps: int, rng: random.Random) -> list[Recovery]:
-        """Kills the ranks in rotation, each at a random point in the step after `steps` steady ones."""
+        """Kills the ranks in rotation and measures each recovery. Each kill follows `steps` undisturbed steps, at a
+        random point in the next step.
+        """
         measurements = []
         first_rank = rng.randrange(self.ranks)
         rows = self.wait_until_steady(steps)

@@ -24,9 +24,15 @@ LEARNING_RATES = {"slow": 0.0005, "medium": 0.002, "fast": 0.01, "fastest": 0.05
 JOB_OVERRIDES = ["stop.max_epochs=4", "evaluate.every_steps=10", "resources.ranks=1"]
 
 
-def take_screenshots(cluster: list[str], folder: str) -> None:
-    subprocess.check_output([*cluster, "example", "churn"], cwd=folder)
-    pipeline_command = [*cluster, "pipeline", "run", "--detach", f"{folder}/churn/pipeline.toml"]
+def take_screenshots(base_command: list[str], folder: str) -> None:
+    subprocess.check_output([*base_command, "example", "churn"], cwd=folder)
+    pipeline_command = [
+        *base_command,
+        "pipeline",
+        "run",
+        "--detach",
+        f"{folder}/churn/pipeline.toml",
+    ]
     churn_run = json.loads(subprocess.check_output(pipeline_command))["run"]
 
     for name, rate in LEARNING_RATES.items():
@@ -37,14 +43,14 @@ def take_screenshots(cluster: list[str], folder: str) -> None:
             "--experiment=digits",
         ]
         subprocess.check_output(
-            [*cluster, *submit_args, *(f"--set={override}" for override in overrides)]
+            [*base_command, *submit_args, *(f"--set={override}" for override in overrides)]
         )
 
     runs = [f"digits-{name}" for name in LEARNING_RATES]
     for run in [*runs, churn_run]:
-        subprocess.check_output([*cluster, "follow", run])
+        subprocess.check_output([*base_command, "follow", run])
 
-    console = json.loads(subprocess.check_output([*cluster, "console"]))
+    console = json.loads(subprocess.check_output([*base_command, "console"]))
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         page = browser.new_page(viewport={"width": 1280, "height": 800})
@@ -61,15 +67,15 @@ def take_screenshots(cluster: list[str], folder: str) -> None:
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
-        cluster = [os.path.abspath(sys.argv[1]), "--dir", f"{folder}/cluster", "--json"]
+        base_command = [os.path.abspath(sys.argv[1]), "--dir", f"{folder}/cluster", "--json"]
         with subprocess.Popen(
-            [*cluster, "up", "--port=0"], stdout=subprocess.PIPE
+            [*base_command, "up", "--port=0"], stdout=subprocess.PIPE
         ) as cluster_process:
             try:
                 assert cluster_process.stdout and cluster_process.stdout.readline(), (
                     "the cluster does not start"
                 )
-                take_screenshots(cluster, folder)
+                take_screenshots(base_command, folder)
             finally:
                 cluster_process.terminate()
 

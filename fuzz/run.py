@@ -49,6 +49,7 @@ class FuzzerState:
     runs: int = 0
     coverage: int = 0
     seconds: float = 0
+    # CPU seconds since the last finding.
     clean_seconds: float = 0
     findings: int = 0
 
@@ -144,6 +145,7 @@ def wait(process: subprocess.Popen[bytes], seconds: float, ending: signal.Signal
     try:
         while process.poll() is None:
             fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
+            # The two fields are utime and stime.
             cpu_seconds = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
             if cpu_seconds >= seconds:
                 process.send_signal(ending)

@@ -19,6 +19,7 @@ import pyarrow.parquet
 from cohort.algorithms import recordio
 
 ROOT = Path(__file__).resolve().parents[1]
+# Each item is (fuzzer name, seed input).
 Seeds = Iterator[tuple[str, bytes]]
 # Values near the limits of the integer types, and beyond the range of floats.
 BOUNDARY_NUMBERS = [str(2**bits - margin) for bits in (16, 31, 32, 63, 64) for margin in (1, 100)]
@@ -51,6 +52,7 @@ def seeds_from_tests() -> Seeds:
 
 def parquet() -> Seeds:
     time = datetime.datetime(2024, 1, 31, 12, tzinfo=datetime.UTC)
+    # Each column is (values, Arrow type, Parquet encoding).
     columns = [
         ([1, None, 3], pyarrow.int32(), "DELTA_BINARY_PACKED"),
         ([0.5, 1.5, None], pyarrow.float32(), "BYTE_STREAM_SPLIT"),
@@ -65,10 +67,10 @@ def parquet() -> Seeds:
         ([{"a": 1, "b": 2}], None, None),
     ]
 
-    for index, (values, kind, encoding) in enumerate(columns):
+    for index, (values, arrow_type, encoding) in enumerate(columns):
         file = io.BytesIO()
         pyarrow.parquet.write_table(
-            pyarrow.table({"x": pyarrow.array(values, kind)}),
+            pyarrow.table({"x": pyarrow.array(values, arrow_type)}),
             file,
             compression=["none", "snappy", "none", "zstd", "none", "lz4"][index % 6],
             use_dictionary=not encoding,
@@ -87,6 +89,7 @@ def gguf_seeds() -> Seeds:
     size_keys = (
         "embedding_length feed_forward_length block_count context_length attention.head_count"
     )
+    # Each value starts with its GGUF type: 4 is u32, 5 is i32, 6 is f32, 8 is a string and 9 is an array.
     entries = {f"llama.{key}": struct.pack("<II", 4, 1) for key in size_keys.split()}
     entries["llama.attention.layer_norm_rms_epsilon"] = struct.pack("<If", 6, 1e-5)
     entries["general.architecture"] = struct.pack("<I", 8) + encode_string("llama")
@@ -97,11 +100,14 @@ def gguf_seeds() -> Seeds:
     entries["tokenizer.ggml.token_type"] = struct.pack("<IIQi", 9, 5, 1, 3)
     entries["tokenizer.ggml.bos_token_id"] = struct.pack("<II", 4, 0)
 
-    for kind, width in ((0, 2), (8, 32), (11, 256)):
+    # The tensor types are F32, Q8_0 and Q3_K.
+    for tensor_type, width in ((0, 2), (8, 32), (11, 256)):
         file = b"GGUF" + struct.pack("<IQQ", 3, 3, len(entries))
         file += b"".join(encode_string(key) + value for key, value in entries.items())
         for name in ("token_embd", "blk.0.attn_q", "rope_freqs"):
-            file += encode_string(f"{name}.weight") + struct.pack("<IQQIQ", 2, width, 2, kind, 0)
+            file += encode_string(f"{name}.weight") + struct.pack(
+                "<IQQIQ", 2, width, 2, tensor_type, 0
+            )
         yield "models", file + bytes(range(256))
 
 

@@ -185,7 +185,7 @@ def main() -> None:
     autocast_runs = [
         train_with_pytorch(text, autocast=True, scale=scale) for scale in (1, 1.3, 1.7)
     ]
-    # These distances vary by half between equally good runs, so use the largest.
+    # These distances vary by about 50 % between equally good runs, so use the largest.
     autocast_distances = [
         measure_distances("autocast from PyTorch's f32", run, pytorch_f32) for run in autocast_runs
     ]
@@ -195,7 +195,8 @@ def main() -> None:
         for distance, autocast_distance in zip(f32_distances, worst_autocast, strict=True)
     )
 
-    # The weights average over many rounding errors. A loss is one number, whose error varies much more.
+    # The weight distance averages over many rounding errors, so its tolerance is tight. A loss is a single number,
+    # whose error varies much more.
     tolerance_factors = Distances(losses=1.5, weights=1.1, worst_tensor=1.5)
     for distance, factor, autocast_distance in zip(
         bf16_distances, tolerance_factors, worst_autocast, strict=True

@@ -91,6 +91,7 @@ def check_chat_completions(client: openai.OpenAI) -> None:
         )
 
     parsed = chat.parse(messages=CONVERSATION, response_format=Weather, **GREEDY).choices[0].message
+    # `town` must be the first key, as in the schema.
     assert isinstance(parsed.parsed, Weather) and parsed.content.index("town") < 9, parsed
 
     tools = [openai.pydantic_function_tool(Weather)]

@@ -37,6 +37,7 @@ class Server(ThreadingHTTPServer):
         self.bucket = bucket
         self.lock = threading.Lock()
         self.objects: dict[str, StoredObject] = {}
+        # Maps each upload ID to its headers and its parts.
         self.uploads: dict[str, tuple[dict[str, str], dict[str, StoredObject]]] = {}
 
     def handle_error(self, request: object, client_address: object) -> None:

@@ -8,8 +8,8 @@ use std::str::FromStr;
 use api_job::impl_string_conversions;
 use serde::{Deserialize, Serialize};
 
-/// An IP address or a DNS name, and a port. A name is looked up for every connection, because it can move to another
-/// host.
+/// A host (IP address or DNS name) and a port. A DNS name is resolved for every connection, because
+/// the name can move to another host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address(String);
@@ -31,8 +31,8 @@ impl Address {
         result.map_err(|error| io::Error::new(error.kind(), format!("{self}: {error}")))
     }
 
-    /// Listens on this address. For a DNS name, listens on all interfaces, because a host may
-    /// resolve its own name to a loopback address.
+    /// Listens on this address. For a DNS name, listens on all interfaces: a host may resolve its
+    /// own name to a loopback address, which other hosts could not reach.
     ///
     /// # Errors
     /// If the port is in use, or the IP address is not this host's.
@@ -98,7 +98,8 @@ pub fn detect_local_ip(coordinators: &[Address]) -> io::Result<IpAddr> {
     let mut last_error = Err(io::Error::other("there are no coordinators"));
     for address in coordinators {
         match address.resolve().and_then(source_ip_for) {
-            // Many hosts know their own name only as a loopback address.
+            // Many hosts resolve their own name to a loopback address, which other hosts cannot
+            // reach. Use the address of the outbound route instead.
             Ok(ip) if ip.is_loopback() && address.ip().is_none() => {
                 return source_ip_for(ROUTE_PROBE_ADDRESS);
             }

@@ -23,13 +23,14 @@ pub struct AuditActor {
     /// The user's name. Empty if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// The id of the key, or `token` for the cluster's token, with which a caller can name any user.
+    /// The id of the access key, or `token` if the cluster token was used. A caller with the
+    /// cluster token can act as any user.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
     /// The workload whose credentials were used.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub job: String,
-    /// The project of the changed record, or else the one that the caller has chosen.
+    /// The project of the changed record, or else the project that the caller selected.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub project: String,
     /// The frontend that received the request, such as `cli` or `s3`.
@@ -166,7 +167,7 @@ fn redact(text: &str, max_chars: usize) -> String {
         }
 
         let (mut word, delimiter) = word.split_at(word.trim_end_matches([' ', '"', '`']).len());
-        // Object keys may contain any character.
+        // Leave object URIs alone: `@` and `?` are ordinary characters in an object key.
         if !crate::spec::buckets::is_object_uri(word) && word.contains('/') {
             if let Some((scheme, rest)) = word.split_once("://") {
                 redacted.extend([scheme, "://"]);
@@ -175,6 +176,7 @@ fn redact(text: &str, max_chars: usize) -> String {
             word = word.split('?').next().unwrap_or(word);
         }
 
+        // Keep only the first 6 digits of any hexadecimal run that is long enough to be a secret.
         for piece in word.split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
             match piece.bytes().take_while(u8::is_ascii_hexdigit).count() {
                 digits @ SECRET_DIGITS.. => redacted.extend([&piece[..6], "…", &piece[digits..]]),
@@ -263,8 +265,8 @@ pub struct ChainLink {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuditRequest {
-    /// The filter. If `None`, all entries are flushed to the store and verified, and only the log's
-    /// notes about itself are returned.
+    /// The search filter. `None` requests a verification instead: all entries are flushed to the
+    /// store and verified, and only the entries about the audit log itself are returned.
     pub search: Option<AuditFilter>,
     /// Where to continue, as returned by the previous page.
     pub from: Option<ChainLink>,
@@ -300,6 +302,7 @@ mod tests {
             assert_eq!(redact(text, 100), expected);
         }
 
+        // 10 characters plus the ellipsis.
         assert_eq!(redact(&"ü ".repeat(1 << 20), 10).chars().count(), 11);
     }
 }

@@ -52,8 +52,8 @@ impl FromStr for BudgetPeriod {
     }
 }
 
-/// A project's budget status. The messages are persisted, so they change only when a threshold is
-/// crossed.
+/// A project's budget status. The status is persisted, so its messages omit the exact spending and
+/// change only when a threshold is crossed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BudgetStatus {
@@ -103,8 +103,9 @@ impl Budget {
     pub fn status(&self, project: &str, spent: f64) -> BudgetStatus {
         let Some(amount) = self.amount else { return BudgetStatus::default() };
 
-        let format_warning =
-            |part: &str| format!("project `{project}` has spent {part}its budget of {self}");
+        let format_warning = |percent_prefix: &str| {
+            format!("project `{project}` has spent {percent_prefix}its budget of {self}")
+        };
         let (level, warning) = if spent >= amount {
             (BudgetLevel::Spent, Some(format_warning("")))
         } else if spent * 100.0 >= amount * f64::from(self.warn_percent) {

@@ -9,15 +9,16 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::ids::TaskId;
 
-/// The gRPC metadata key that carries the caller. Without the cluster token, only the caller's
-/// project is honored.
+/// The gRPC metadata key that carries the caller. Unless the request also has the cluster token,
+/// only the `project` field is trusted.
 const CALLER_KEY: &str = "cohort-caller-bin";
 
 /// The sender of a request, as identified by its credentials. Contains no secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Caller {
-    /// The user. For a key or a job, the user is looked up in the records.
+    /// The user's name. If the caller authenticated with an access key or job credentials, the name
+    /// is looked up in the cluster's records.
     pub user: String,
     /// How the caller authenticated.
     #[serde(rename = "proof")]
@@ -29,8 +30,8 @@ pub struct Caller {
     pub frontend: Frontend,
     /// The client's IP address.
     pub address: Option<IpAddr>,
-    /// For a job, the identity of the worker that obtained its credentials, which expire with that
-    /// identity. Empty if the worker uses the cluster token.
+    /// For job credentials, the identity of the worker that obtained them. The credentials expire
+    /// together with that worker identity. Empty if the worker uses the cluster token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub worker: String,
     /// Whether the caller is only checking that a name is free. If so, a record in another project
@@ -46,8 +47,8 @@ pub struct Caller {
 pub enum AuthMethod {
     /// The cluster's token, which may do everything.
     Token,
-    /// Credentials that only name a user, or no credentials on loopback. These may do everything
-    /// until roles are enabled, and nothing after that.
+    /// The caller only states a user name, or connects over loopback without credentials. Such a
+    /// caller may do everything until access roles are enabled, and nothing after that.
     #[default]
     Named,
     /// The key with this id.
@@ -59,7 +60,8 @@ pub enum AuthMethod {
     },
     /// The credentials of a task. They are valid for its project while its workload runs.
     Job(TaskId),
-    /// The leader, acting on behalf of a record in the selected project.
+    /// The lead coordinator itself, acting for a record (such as a pipeline) in the selected
+    /// project.
     Leader,
     /// The key of the worker with this name. It can only ask whether a workload has ended.
     Worker(crate::ids::Name),
@@ -109,7 +111,8 @@ impl Caller {
         Self { auth_method: AuthMethod::Token, ..Self::from_user_name(user) }
     }
 
-    /// Creates the caller that the leader uses on behalf of a record of this user and project.
+    /// Creates the caller that the lead coordinator uses when it acts for a record owned by this
+    /// user and project.
     pub fn for_leader(user: &str, project: &str) -> Self {
         let project = crate::records::project_name(project).to_owned();
         Self {
@@ -128,7 +131,7 @@ impl Caller {
 
     /// Adds this caller to the metadata of a gRPC call.
     pub fn write_to_metadata(&self, metadata: &mut MetadataMap) {
-        // If encoding fails, the coordinator refuses the empty value.
+        // If encoding fails, an empty value is sent, which the coordinator rejects.
         let json = serde_json::to_vec(self).unwrap_or_default();
         metadata.insert_bin(CALLER_KEY, MetadataValue::from_bytes(&json));
     }

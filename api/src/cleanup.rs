@@ -19,7 +19,7 @@ const OFFLINE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CleanupRules {
-    /// Jobs and commands are deleted this long after they end.
+    /// Runs (training jobs and users' own programs) are deleted this long after they end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_runs_after: Option<TimeSpan>,
     /// Model versions are deleted this long after they were last created, changed or served.
@@ -83,7 +83,7 @@ impl CleanupRules {
 pub struct CleanupCandidate {
     /// The record's project.
     pub project: String,
-    /// The record's kind.
+    /// The record's type, such as `job`.
     pub kind: String,
     /// The record's id.
     pub id: String,

@@ -73,8 +73,8 @@ pub struct ClusterSection {
     pub dir: PathBuf,
     /// File with the token that workers and clients must present. `cluster certs` creates one.
     pub token_file: PathBuf,
-    /// Contact only hosts that you have named: no package index, hub, registry or cloud by default; see
-    /// docs/reference/outside-hosts.md. Set it on every host.
+    /// Contact only hosts that you have configured explicitly. No default package index, model hub,
+    /// registry or cloud is contacted; see docs/reference/outside-hosts.md. Set this on every host.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub offline: bool,
     /// File with extra entries for the pretrained model catalogue; see docs/reference/catalogue.md.
@@ -132,7 +132,8 @@ pub enum ConfigError {
 }
 
 impl ClusterConfig {
-    /// Reads and checks a file. A relative path that is not in the current folder is looked up next to the file.
+    /// Reads and validates a config file. If a relative path in it does not exist in the current
+    /// folder, the path is looked up next to the config file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = document::read_text(path)?;
         let mut config: Self = document::parse(&text, &path.display().to_string())?;
@@ -186,7 +187,8 @@ impl ClusterConfig {
         }
 
         for member in &self.coordinator.members {
-            // Names are looked up when a coordinator begins to listen.
+            // DNS names are skipped here. They are resolved only when the coordinator starts
+            // listening.
             if let Some(ip) = member.address.ip() {
                 self.check_listener("coordinator.members", ip)?;
             }
@@ -243,13 +245,14 @@ impl ClusterConfig {
         Err(ConfigError::InvalidValue(message))
     }
 
-    /// Rejects an address that other hosts can reach if there are no certificates.
-    pub fn check_listener(&self, key: &str, address: IpAddr) -> Result<(), ConfigError> {
+    /// Rejects a non-loopback listen address unless TLS is enabled. `setting_name` is used in the
+    /// error.
+    pub fn check_listener(&self, setting_name: &str, address: IpAddr) -> Result<(), ConfigError> {
         if address.is_loopback() || self.tls.is_enabled() {
             return Ok(());
         }
         Err(ConfigError::InvalidValue(format!(
-            "{key}: {address} is not a loopback address and [tls] is empty: set tls.ca, \
+            "{setting_name}: {address} is not a loopback address and [tls] is empty: set tls.ca, \
              tls.certificate and tls.key (`cluster certs` creates them), or listen on 127.0.0.1"
         )))
     }
@@ -276,6 +279,7 @@ impl ClusterConfig {
 
         // This also drops unset paths, because `absolute` fails for an empty path.
         let paths = paths.filter_map(|path| std::path::absolute(path).ok());
+        // Never treat the root folder as a secret.
         paths.filter(|path| path.parent().is_some()).collect()
     }
 
@@ -332,19 +336,22 @@ mod tests {
             config.validate().map_err(|error| error.to_string())
         };
 
-        let file = "[worker.notices]\nsources = [\"file\"]\n";
-        let text = validate_toml(file).expect_err("no file");
+        let file_source_toml = "[worker.notices]\nsources = [\"file\"]\n";
+        let text = validate_toml(file_source_toml).expect_err("no file");
         assert!(text.contains("worker.notices.file is empty"), "{text}");
-        validate_toml(&format!("{file}file = \"/run/leave\"\n")).expect("complete");
+        validate_toml(&format!("{file_source_toml}file = \"/run/leave\"\n")).expect("complete");
         let text =
             validate_toml("[worker.notices]\nfile = \"/run/leave\"\n").expect_err("no source");
         assert!(text.contains("does not contain \"file\""), "{text}");
 
-        let aws = "[worker.notices]\nsources = [\"aws\"]\n";
-        validate_toml(&format!("{aws}endpoint = \"http://127.0.0.1:1\"\n")).expect("complete");
-        let text = validate_toml(&format!("{aws}endpoint = \"https://h\"\n")).expect_err("TLS");
+        let aws_source_toml = "[worker.notices]\nsources = [\"aws\"]\n";
+        validate_toml(&format!("{aws_source_toml}endpoint = \"http://127.0.0.1:1\"\n"))
+            .expect("complete");
+        let text = validate_toml(&format!("{aws_source_toml}endpoint = \"https://h\"\n"))
+            .expect_err("TLS");
         assert!(text.contains("expected http://HOST"), "{text}");
-        let text = validate_toml(&format!("{aws}interval = \"1ms\"\n")).expect_err("too often");
+        let text = validate_toml(&format!("{aws_source_toml}interval = \"1ms\"\n"))
+            .expect_err("too often");
         assert!(text.contains("1ms") && text.contains("at least 10ms"), "{text}");
 
         let unknown_source = document::parse::<ClusterConfig>(

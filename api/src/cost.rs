@@ -1,7 +1,8 @@
 //! The cost of a job, split between spot and on-demand workers.
 //!
-//! The cost is stored in the job's record. Each rank is charged from its placement until its
-//! generation ends. Spares and idle slots are not charged.
+//! The cost is stored in the job's record. Each rank is charged from its placement on a worker
+//! until its generation (the job's current set of processes) ends. Standby processes and idle task
+//! slots are not charged.
 
 use serde::{Deserialize, Serialize};
 

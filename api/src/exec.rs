@@ -1,4 +1,6 @@
-//! The input of `cluster exec`. A worker builds the plan, and a replica may adjust it before it starts the program.
+//! The input of `cluster exec`, which sets up a program's environment and then runs the program. A
+//! worker builds the plan. A replica (a server process of an endpoint) may adjust the plan before
+//! starting the program.
 
 mod sections;
 
@@ -43,7 +45,7 @@ pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     /// The module of Cohort's embedded Python package to run.
     #[serde(default)]
     pub module: Option<S::Module>,
-    /// The caches for packages installed on top of the model's own.
+    /// The caches for Python packages that are installed in addition to the model's own packages.
     #[serde(default)]
     #[serde(rename = "added")]
     pub extra_packages: Option<S::ExtraPackages>,
@@ -68,21 +70,22 @@ pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     #[serde(default)]
     #[serde(rename = "prepared")]
     pub prepared_file: Option<PathBuf>,
-    /// The token for the setup markers in the output. `None` if no worker reads the output.
+    /// The token that identifies the output lines in which `cluster exec` reports on its setup.
+    /// `None` if no worker reads the output.
     #[serde(default)]
     pub setup_token: Option<String>,
     /// The folder for the program's `sitecustomize.py`.
     #[serde(default)]
     #[serde(rename = "site")]
     pub site_dir: Option<PathBuf>,
-    /// Whether `sitecustomize.py` is required. Without it, the warm restart server would run the
-    /// user's program.
+    /// Whether `sitecustomize.py` is required. This applies to the server process that speeds up
+    /// restarts: without the file, that process would run the user's program itself.
     #[serde(default)]
     pub needs_site: bool,
     /// The host's copies of Cohort's Python package, which `sitecustomize.py` makes importable.
     #[serde(default)]
     pub package: Option<S::HostCache>,
-    /// `worker.cache_size`.
+    /// The size limit of the host's caches, from `worker.cache_size`.
     #[serde(default)]
     pub cache_size: Option<ByteSize>,
     /// How the process drops the worker's privileges, if roles are on.
@@ -142,7 +145,8 @@ pub struct FetchedInputs {
 /// The settings that a replica adds to its program's plan.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaSettings {
-    /// An inherited pipe that receives two bytes when the program starts: a server's port, or 0.
+    /// An inherited pipe. When the program starts, its port is written to the pipe as two bytes, or
+    /// 0 if the program is not a server.
     pub pipe: RawFd,
     /// Whether the program serves HTTP requests itself.
     pub is_server: bool,

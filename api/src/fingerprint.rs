@@ -19,8 +19,11 @@ pub fn compare(previous: &str, current: &str) -> FingerprintChange {
     let current = FingerprintParts::parse(current);
     if previous.host != current.host {
         FingerprintChange::Other
-    } else if (previous.arithmetic, previous.kernels) != (current.arithmetic, current.kernels) {
-        // Each release has its own fast kernels, so the same host may reject a different set.
+    } else if (previous.arithmetic_version, previous.kernels)
+        != (current.arithmetic_version, current.kernels)
+    {
+        // Rejected kernels are not compared here: each release has its own fast kernels, so the
+        // same host may reject a different set after an upgrade.
         FingerprintChange::Upgrade
     } else if previous.rejected_kernels != current.rejected_kernels {
         FingerprintChange::Other
@@ -31,26 +34,32 @@ pub fn compare(previous: &str, current: &str) -> FingerprintChange {
 
 struct FingerprintParts<'a> {
     host: Vec<&'a str>,
-    arithmetic: &'a str,
+    arithmetic_version: &'a str,
     /// The digest of the GPU kernel sources.
     kernels: Option<&'a str>,
-    /// The fast kernels for which the GPU falls back to plain ones.
+    /// The optimized kernels that this GPU cannot use. It falls back to unoptimized kernels for
+    /// them.
     rejected_kernels: Option<&'a str>,
 }
 
 impl<'a> FingerprintParts<'a> {
     fn parse(fingerprint: &'a str) -> Self {
-        // Releases that recorded no arithmetic version had version 1, except ffd6ef9, which
-        // recorded the thread count.
-        let mut parts =
-            Self { host: Vec::new(), arithmetic: "1", kernels: None, rejected_kernels: None };
+        // Older releases recorded no arithmetic version, and count as version 1. The exception is
+        // release ffd6ef9, which counts as version 0 and is recognized by its `threads=` word.
+        let mut parts = Self {
+            host: Vec::new(),
+            arithmetic_version: "1",
+            kernels: None,
+            rejected_kernels: None,
+        };
         for word in fingerprint.split(' ') {
             match word.split_once('=') {
-                Some(("arithmetic", version)) => parts.arithmetic = version,
-                Some(("threads", _)) => parts.arithmetic = "0",
+                Some(("arithmetic", version)) => parts.arithmetic_version = version,
+                Some(("threads", _)) => parts.arithmetic_version = "0",
                 Some(("kernels", digest)) => parts.kernels = Some(digest),
                 Some(("refused", names)) => parts.rejected_kernels = Some(names),
-                // The arithmetic version already captures whether these versions matter.
+                // Ignore the Cohort and burn versions. If an upgrade changes results, the
+                // arithmetic version changes too.
                 Some(("cohort" | "burn", _)) => {}
                 _ => parts.host.push(word),
             }

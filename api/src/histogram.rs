@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 pub const PREFIX: &str = "histogram:";
 /// Buckets from one power of two to the next. The middle of a bucket is within 2.2 % of all its values.
 const BUCKETS_PER_DOUBLING: f64 = 16.0;
-/// Shorter durations go into the bucket of this one.
+/// Shorter durations are rounded up to this value when their bucket is chosen.
 const MIN_SECONDS: f64 = 1e-6;
 
 /// The durations of one interval.
@@ -44,11 +44,11 @@ impl Histogram {
     /// Returns the histogram as named metrics. An empty histogram has none.
     pub fn to_metrics(&self, name: &str) -> Vec<(String, f64)> {
         let Some((min, max)) = self.min_max else { return Vec::new() };
-        let totals = [("sum", self.sum), ("min", min), ("max", max)];
-        let totals = totals.map(|(part, value)| (part.to_owned(), value));
+        let summary_values = [("sum", self.sum), ("min", min), ("max", max)];
+        let summary_values = summary_values.map(|(part, value)| (part.to_owned(), value));
         let buckets =
             self.buckets.iter().map(|(bucket, count)| (bucket.to_string(), *count as f64));
-        let parts = totals.into_iter().chain(buckets);
+        let parts = summary_values.into_iter().chain(buckets);
         parts.map(|(part, value)| (format!("{PREFIX}{name}:{part}"), value)).collect()
     }
 

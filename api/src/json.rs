@@ -1,8 +1,8 @@
 //! Converts between JSON-compatible types, while compiling only one decoder per type.
 //!
-//! serde compiles a type's decoder again for each input: bytes, a string, a `Value`, a `&Value`.
-//! For records, that amounts to a third of the binary. Large types are therefore decoded only from
-//! bytes, with `serde_json::from_slice` or [`convert`].
+//! serde compiles a separate decoder for each input type: bytes, a string, a `Value` and a
+//! `&Value`. For the cluster's record types, these decoders would make up a third of the binary.
+//! Large types are therefore decoded only from bytes, with `serde_json::from_slice` or [`convert`].
 
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Error as _};
@@ -23,11 +23,12 @@ fn without_position(error: &Error, json: &[u8]) -> Error {
     let text = error.to_string();
     let text = text.rsplit_once(" at line ").map_or(&*text, |(text, _)| text);
 
-    // The bytes are valid JSON, yet serde reports a syntax error that names no value when an enum
-    // variant is not a string.
-    let rest = json.get(error.column().saturating_sub(1)..).filter(|_| error.is_syntax());
-    let mut values =
-        serde_json::Deserializer::from_slice(rest.unwrap_or_default()).into_iter::<Value>();
+    // When an enum variant is not a string, serde reports a syntax error without naming the value,
+    // although the JSON is valid. Parse the value at the error's position, so that the message can
+    // name it.
+    let bytes_at_error = json.get(error.column().saturating_sub(1)..).filter(|_| error.is_syntax());
+    let mut values = serde_json::Deserializer::from_slice(bytes_at_error.unwrap_or_default())
+        .into_iter::<Value>();
     match values.next() {
         Some(Ok(value)) => {
             Error::custom(format!("`{value}` has the wrong type, or is one too many"))
@@ -45,17 +46,21 @@ mod tests {
 
     #[test]
     fn errors_name_the_value_and_omit_the_position() {
-        let moment = |phase| json!({ "time_ms": 1, "generation": 2, "phase": phase, "text": "" });
+        let phase_change_json =
+            |phase| json!({ "time_ms": 1, "generation": 2, "phase": phase, "text": "" });
         let error = |document| convert::<PhaseChange>(&document).expect_err("wrong").to_string();
 
         assert_eq!(
-            convert::<PhaseChange>(&moment(json!("failed"))).expect("right").phase,
+            convert::<PhaseChange>(&phase_change_json(json!("failed"))).expect("right").phase,
             Phase::Failed
         );
         assert_eq!(error(json!({ "time_ms": 1 })), "missing field `generation`");
-        assert_eq!(error(moment(json!(3))), "`3` has the wrong type, or is one too many");
+        assert_eq!(
+            error(phase_change_json(json!(3))),
+            "`3` has the wrong type, or is one too many"
+        );
 
-        let unknown_variant = error(moment(json!("x at line 1")));
+        let unknown_variant = error(phase_change_json(json!("x at line 1")));
         assert!(
             unknown_variant.starts_with("unknown variant `x at line 1`")
                 && unknown_variant.ends_with("`failed`"),

@@ -76,6 +76,7 @@ impl JsonPath {
     /// # Errors
     /// Fails if the string is not JSON, or lacks something that the path names.
     pub fn select(&self, json: &str) -> Result<String, JsonPathError> {
+        // The braces make a mutable temporary copy of the constant.
         select_steps(&self.steps, parse::<&RawValue>(json)?.get(), &mut { MAX_REPEATED_BYTES })
     }
 }
@@ -108,8 +109,10 @@ pub fn follow_steps<'a>(
     })
 }
 
-/// Applies `steps` to a JSON string. `repeat_budget` is the number of extra bytes that repeated
-/// values may still add, because every step can multiply the output.
+/// Applies `steps` to a JSON string.
+///
+/// A step such as `[0,0]` duplicates values, so a path could grow the output exponentially.
+/// `repeat_budget` is the number of bytes that duplicates may still add.
 fn select_steps(
     steps: &[PathStep],
     json: &str,
@@ -136,8 +139,10 @@ fn select_steps(
             let fields = object_members(json)?;
             let values =
                 names.iter().map(|name| find_member(&fields, name)).collect::<Result<_, _>>()?;
-            let pair = |(name, value): (&String, _)| format!("{}:{value}", Value::from(&**name));
-            let pairs = Vec::from_iter(names.iter().zip(select_in_each(names, values)?).map(pair));
+            let format_member =
+                |(name, value): (&String, _)| format!("{}:{value}", Value::from(&**name));
+            let pairs =
+                Vec::from_iter(names.iter().zip(select_in_each(names, values)?).map(format_member));
             Ok(format!("{{{}}}", pairs.join(",")))
         }
         (PathStep::All, Some(b'{')) => {
@@ -249,9 +254,11 @@ impl PathStep {
                         indices.extend(from.map_or(0, clamp_bound)..to.map_or(length, clamp_bound));
                     }
                 }
+                // Each repeated element adds at least two bytes: one character and a comma.
                 let is_within_limit = indices.len() <= length + MAX_REPEATED_BYTES / 2;
                 if is_within_limit { Ok(indices) } else { Err(JsonPathError::TooManyRepeats) }
             }),
+            // The error takes the value's type from its first character, and "[" means a list.
             Self::Name(_) | Self::Names(_) => Err(self.type_mismatch_error("[")),
         }
     }
@@ -415,6 +422,7 @@ mod tests {
         }
 
         let tokens = ["$", ".", "[", "]", "'", ",", ":", "-1", "é", "*"];
+        // Try every sequence of five tokens: each decimal digit of `number` selects one token.
         for number in 0..100_000_usize {
             let text: String =
                 (0..5).map(|offset| tokens[number / 10_usize.pow(offset) % 10]).collect();

@@ -1,6 +1,8 @@
 //! All data that processes exchange or store: the gRPC services, cluster.toml, job.toml, records,
-//! events and messages. This crate re-exports `api/job` and `api/tls`, which the numeric crates
-//! depend on directly, and uses no other crate in the project.
+//! events and messages.
+//!
+//! This crate re-exports `api/job` and `api/tls`, its only dependencies within the project. The
+//! numeric crates depend on those two directly.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! Offline mode, which limits the hosts that a process may contact outside the cluster. Code that
-//! has a default host checks here before using it. `docs/reference/outside-hosts.md` lists these
-//! hosts.
+//! Offline mode, in which a process contacts only those outside hosts that the user has configured.
+//! Code that would fall back to a default host, such as Docker Hub, checks here first.
+//! `docs/reference/outside-hosts.md` lists the default hosts.
 //!
 //! A process is offline if its cluster.toml says so, or if [`OFFLINE_VARIABLE`] is set.
 //! [`child_env`] passes that variable on to child processes.
@@ -54,8 +54,10 @@ fn is_enabled(value: &str) -> bool {
     !["", "0", "false", "no", "off"].contains(&value.trim().to_lowercase().as_str())
 }
 
-/// Checks that a host that the user has not named may be contacted. `host` describes it, such as
-/// "Docker Hub". `remedy` says how to name it or do without it.
+/// Fails if this process is offline. Call this before contacting a default host.
+///
+/// `host` describes the host, such as "Docker Hub". `remedy` tells the user how to configure the
+/// host explicitly, or how to do without it.
 pub fn check_host_allowed(host: &str, remedy: &str) -> Result<(), OfflineError> {
     match is_offline() {
         true => Err(OfflineError { host: host.to_owned(), remedy: remedy.to_owned() }),
@@ -96,7 +98,8 @@ fn program_env_for_mode(
     is_offline: bool,
     is_set: &dyn Fn(&str) -> bool,
 ) -> Vec<(&'static str, &'static str)> {
-    // Each offline switch, with the variable through which the user can name a host instead.
+    // Each entry is `((variable, value), host_variable)`. The pair puts a library into offline
+    // mode, unless the user has configured a host in `host_variable`.
     let switches = [
         (("HF_HUB_OFFLINE", "1"), "HF_ENDPOINT"),
         (("AWS_EC2_METADATA_DISABLED", "true"), "AWS_EC2_METADATA_SERVICE_ENDPOINT"),
@@ -131,15 +134,19 @@ mod tests {
 
     #[test]
     fn offline_mode_disables_library_hosts_unless_the_user_names_them() {
-        let names = |preset_variable: &str| {
+        let offline_variable_names = |preset_variable: &str| {
             let env_vars = program_env_for_mode(true, &|name| name == preset_variable);
             Vec::from_iter(env_vars[NO_TELEMETRY.len()..].iter().map(|(name, _)| *name))
         };
 
         let expected = [OFFLINE_VARIABLE, "HF_HUB_OFFLINE", "AWS_EC2_METADATA_DISABLED"];
-        assert_eq!(names(""), expected);
-        assert_eq!(names(OFFLINE_VARIABLE), expected, "a job cannot switch it off");
-        assert_eq!(names("HF_ENDPOINT"), [expected[0], expected[2]]);
-        assert_eq!(names("AWS_EC2_METADATA_SERVICE_ENDPOINT"), expected[..2]);
+        assert_eq!(offline_variable_names(""), expected);
+        assert_eq!(
+            offline_variable_names(OFFLINE_VARIABLE),
+            expected,
+            "a job cannot switch it off"
+        );
+        assert_eq!(offline_variable_names("HF_ENDPOINT"), [expected[0], expected[2]]);
+        assert_eq!(offline_variable_names("AWS_EC2_METADATA_SERVICE_ENDPOINT"), expected[..2]);
     }
 }

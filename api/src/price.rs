@@ -1,7 +1,8 @@
-//! The market and the prices of hosts.
+//! Host prices, and the *market* in which a host is bought: on-demand or spot.
 //!
-//! Prices are for one hour of the whole host, in any currency that is the same on all workers. The price of
-//! a slot is the price of the host divided by its slots.
+//! Prices are for one hour of the whole host, in any currency that is the same on all workers. A
+//! *slot* is the capacity for one task. Its price is the host's price divided by the number of
+//! slots.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The provenance of a job or command: its source code, Python packages and data.
+//! The provenance of a run: its source code, Python packages and data.
 //!
 //! The submitting client records the [`Origin`]. The worker that runs the first process
 //! detects the [`Provenance`].
@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use crate::spec::buckets::SourceId;
 use crate::tracking::Dataset;
 
-/// Python package versions, keyed by package name. If no index has the version, ` # ` and a remark
-/// follow it.
+/// Python package versions, keyed by package name. A version that no package index offers is
+/// written `VERSION # REMARK`.
 pub type PackageVersions = BTreeMap<String, String>;
 /// Package lists, keyed by digest.
 pub type PackageLists = BTreeMap<String, PackageVersions>;
@@ -25,7 +25,8 @@ pub struct Provenance {
     /// The version of the worker's binary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The git state of the working folder, for a command that runs in place.
+    /// The git state of the working folder, if a program runs directly in the user's folder instead
+    /// of an uploaded copy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub git: Option<Box<GitState>>,
     /// A copy of the code in that folder.
@@ -74,7 +75,8 @@ impl Provenance {
     /// Merges in the fields that `newer` has set.
     pub fn update(&mut self, newer: Self) {
         let older = std::mem::take(self);
-        // A code copy from an earlier generation would not match the newer commit.
+        // Take `git` and `code` from the same side. A code copy from before a restart would not
+        // match the newer commit.
         let source = if newer.git.is_some() || newer.code.is_some() { &newer } else { &older };
         *self = Self {
             git: source.git.clone(),
@@ -188,8 +190,8 @@ impl Dataset {
         profile.and_then(|profile: Value| profile.get(name).cloned()).unwrap_or_default()
     }
 
-    /// Returns what the digest covers, or `None` if a program logged this dataset and it is not a
-    /// channel.
+    /// Returns what the digest covers. Returns `None` for a dataset that a program logged itself,
+    /// as opposed to an input channel.
     pub fn digest_coverage(&self) -> Option<DigestCoverage> {
         serde_json::from_value(self.profile_field("digest_of")).ok()
     }

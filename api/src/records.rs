@@ -3,7 +3,9 @@
 //! Records are stored as JSON. Every status field has a default, so that records from older
 //! versions can still be read.
 //!
-//! A workload's *gang* is its current group of processes, and each new gang is a *generation*.
+//! A record's *kind* is its type. A *command* is a workload that runs a user's own program. A
+//! workload's *gang* is its current group of processes, and each new gang is a *generation*. A
+//! *spare* is a standby process that can replace a lost rank.
 
 pub(crate) mod checkpoint;
 mod envelope;
@@ -48,8 +50,8 @@ pub const KIND_CHECKPOINT: &str = "checkpoint";
 pub const KIND_MODEL: &str = "model";
 /// Kind of [`ReplicasRecord`]s; the key is the workload's id.
 pub const KIND_REPLICAS: &str = "replicas";
-/// Kind of the records that own replicas; the id is the name. Releases up to 2e51e9c used this kind
-/// for the replicas themselves.
+/// Kind of endpoint records, which own the replicas records; the id is the endpoint's name.
+/// Releases up to 2e51e9c used this kind for the replicas themselves.
 pub const KIND_ENDPOINT: &str = "endpoint";
 /// Kind of [`NameRecord`]s; the key is `<kind>/<name>`.
 pub const KIND_NAME: &str = "name";
@@ -80,7 +82,8 @@ pub struct Placement {
     /// and never changes.
     #[serde(default)]
     pub local_rank: u32,
-    /// The ids of the process's GPUs. Only a replica that replaces it may share them.
+    /// The ids of the process's GPUs. They are exclusive, except that a replica may share them with
+    /// its replacement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<u32>,
     /// An address at which this process of a command may listen. No other process gets its port.
@@ -163,19 +166,19 @@ pub type JobRecord = Workload<JobSpec>;
 /// The replicas of one variant of an endpoint.
 pub type ReplicasRecord = Workload<ReplicasSpec>;
 
-/// The newest use of a name, and the number of model versions under it.
+/// Tracks a name: which record used it last, and how many model versions it has had.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameRecord {
-    /// The id of the newest workload of this name, or of the run or experiment that has it.
+    /// The id of the newest workload with this name, or of the run or experiment with this name.
     #[serde(rename = "newest")]
     pub newest_id: String,
     /// Number of versions that a model of this name has had, including deleted ones.
     pub versions: u32,
 }
 
-/// Why a workload is waiting. This applies only until the workload's status gets a different
-/// reason.
+/// Why a workload is waiting. The value is outdated once the status's `reason` differs from the
+/// `reason` here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitReason {
     /// The machine-readable cause.
@@ -199,7 +202,8 @@ pub enum ProcessMode {
     /// The processes are unaware of the cluster. If one is lost, all restart.
     #[default]
     Plain,
-    /// The processes follow the same orders as a job's ranks.
+    /// The processes act like a job's ranks: they pause, regroup and stop when their worker says
+    /// so.
     Ranks,
     /// The processes were ranks, and their training loop has ended.
     Released,
@@ -218,8 +222,8 @@ pub struct JobStatus {
     pub wait: Option<WaitReason>,
     /// Number of the current or last group of processes; 0 before the first.
     pub generation: Generation,
-    /// The last generation that ran on another cluster, which has its logs and metrics. 0 unless
-    /// the run was adopted.
+    /// For a run that was taken over from another cluster, the last generation that ran there. The
+    /// logs and metrics up to that generation remain on the other cluster. 0 for all other runs.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub adopted_generation: Generation,
     /// The processes of the current generation. Once the workload is queued again or has ended,
@@ -259,8 +263,8 @@ pub struct JobStatus {
     /// Number of times the workload was preempted.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub preemptions: u32,
-    /// Digests of the queued workloads, possibly from other projects, that this workload started
-    /// ahead of and must yield to.
+    /// Hashes that identify the queued workloads that this workload overtook, possibly from other
+    /// projects. This workload must yield its resources to them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "overtook")]
     pub overtaken_workloads: BTreeSet<u64>,
@@ -270,7 +274,7 @@ pub struct JobStatus {
     pub regroups: u64,
     /// Number of spares started in the current generation, so that each gets its own task id.
     pub spares_started: u32,
-    /// Number of different ranks or replicas so far.
+    /// The largest number of ranks or replicas so far.
     #[serde(rename = "ranks_most")]
     pub peak_ranks: u32,
     /// Largest number of spares started in one generation. Their tasks and logs are numbered after
@@ -299,8 +303,9 @@ pub struct JobStatus {
     /// The ranks' report on each data channel.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<ChannelReport>,
-    /// Numeric fingerprint of the first ranks. With `determinism = "strict"`, only ranks with the same
-    /// one can continue the job.
+    /// The numeric fingerprint of the job's first ranks: everything that can affect bit-exact
+    /// results, such as the CPU type. With `determinism = "strict"`, only ranks with the same
+    /// fingerprint can continue the job.
     pub fingerprint: Option<String>,
     /// The newest checkpoint.
     pub checkpoint: Option<CheckpointInfo>,
@@ -320,7 +325,7 @@ pub struct JobStatus {
     /// The rule that stopped, or is stopping, the workload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stopped_by: Option<String>,
-    /// The metric milestones reached so far, in order.
+    /// The metric values recorded so far for a tuning job to compare its trials, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "marks")]
     pub milestones: Vec<Milestone>,
@@ -336,8 +341,8 @@ pub struct JobStatus {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "unconfirmed")]
     pub unconfirmed_replicas: BTreeSet<Rank>,
-    /// The address at which the coordinators reach an app. Set from when the app is ready until it
-    /// exits.
+    /// The address at which the coordinators reach an app, such as a notebook. Set from when the
+    /// app is ready until it exits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<SocketAddr>,
     /// The requests that replicas have reported, up to the last write of the record.
@@ -436,7 +441,8 @@ impl JobStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DrainRecord {
-    /// The incarnation of the worker. The request no longer holds after a restart of the worker.
+    /// The random id that the worker chose at startup. The request lapses if the worker restarts
+    /// with a new id.
     pub incarnation: u64,
     /// True to drain the worker, false to undrain it.
     #[serde(rename = "drains")]
@@ -470,7 +476,7 @@ pub struct Goodput {
     /// Time between steps, such as validation and the last checkpoint, and time that was not recorded
     /// because the leader failed.
     pub other_ms: u64,
-    /// Milliseconds in the queue, without ranks.
+    /// Time in the queue. A queued job has no ranks, so this field is in plain milliseconds.
     pub queued_ms: u64,
 }
 
@@ -586,7 +592,8 @@ pub struct ReplicasSpec {
     /// The preferred instance type of each replica. Defaults to that of the model's program.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<InstanceType>,
-    /// The time within which the model's program must be ready, unless the program names one.
+    /// The time within which the model's program must be ready. A timeout in the program's own spec
+    /// takes precedence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ping_seconds: Option<u64>,
     /// The GPUs that each replica needs. By default, the instance type or the model's program
@@ -670,7 +677,8 @@ pub enum WorkerState {
 
 api_job::impl_display_via_serde!(WorkerState);
 
-/// The state of a worker. The leader's roster stores it, so a new field needs a default.
+/// The state of a worker. The leader persists this struct in its list of workers, so a new field
+/// needs a default for old entries to be readable.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WorkerView {
     /// The worker's name.

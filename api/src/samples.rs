@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The samples of all completed steps, counted where they were given to the model.
+/// A tally of the samples in all completed steps, taken at the point where they are fed to the
+/// model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SampleTally {
     /// Number of passes over the data in which every sample was used exactly once.

@@ -106,7 +106,8 @@ impl WorkloadSpec {
         }
     }
 
-    /// Sets which metric values are recorded as milestones in the workload's status.
+    /// Sets which metric values are copied into the workload's status, where a tuning job compares
+    /// them.
     pub fn set_milestones(&mut self, milestones: MilestoneSchedule) {
         match self {
             Self::Job(spec) => spec.marks = Some(milestones),

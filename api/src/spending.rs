@@ -1,4 +1,5 @@
-//! Spending queries and reports.
+//! Spending queries and reports. Usage is measured in *slots*: a slot is a worker's capacity for
+//! one process.
 
 use serde::{Deserialize, Serialize};
 
@@ -75,15 +76,15 @@ impl SpendingLine {
     /// Formats the numbers as table cells.
     pub fn cells(&self) -> [String; 5] {
         let format_hours = |seconds: f64| format!("{:.3}", seconds / 3600.0);
-        let total = self.slot_seconds;
-        let spot = self.spot_slot_seconds;
-        let gpus = self.gpu_seconds;
+        let slot_seconds = self.slot_seconds;
+        let spot_seconds = self.spot_slot_seconds;
+        let gpu_seconds = self.gpu_seconds;
         [
             format_optional_money(self.cost),
             format_optional_money(self.spot_savings),
-            format_hours(total),
-            format_hours(spot),
-            format_hours(gpus),
+            format_hours(slot_seconds),
+            format_hours(spot_seconds),
+            format_hours(gpu_seconds),
         ]
     }
 

@@ -37,25 +37,32 @@ pub fn split_segments(mut text: &str) -> impl Iterator<Item = OutputSegment<'_>>
             }
 
             let after_first = &text[first_char.len_utf8()..];
+            // A sequence starts either with ESC and one of `after_escape`, or with a single C1
+            // control character.
             let strip_introducer = |c1_control: char, after_escape: &[char]| match first_char {
                 '\x1b' => after_first.strip_prefix(after_escape),
                 _ => (first_char == c1_control).then_some(after_first),
             };
             if let Some(body) = strip_introducer('\u{9b}', &['[']) {
                 // A control sequence: parameters, intermediate bytes and a final byte.
-                let rest = skip_chars(body, '0'..='?');
-                let end = skip_chars(rest, ' '..='/');
-                text = end.strip_prefix(|c| ('@'..='~').contains(&c)).unwrap_or(end);
-                if rest.starts_with('m') {
-                    return Some(OutputSegment::Style(&body[..body.len() - rest.len()]));
+                let after_parameters = skip_chars(body, '0'..='?');
+                let after_intermediates = skip_chars(after_parameters, ' '..='/');
+                text = after_intermediates
+                    .strip_prefix(|c| ('@'..='~').contains(&c))
+                    .unwrap_or(after_intermediates);
+                if after_parameters.starts_with('m') {
+                    return Some(OutputSegment::Style(
+                        &body[..body.len() - after_parameters.len()],
+                    ));
                 }
             } else if let Some(body) = strip_introducer('\u{9d}', &[']', 'P', 'X', '^', '_']) {
                 // Titles and links, which end with BEL or ST.
                 text = body.trim_start_matches(|c| !matches!(c, '\x07' | '\x1b' | '\u{9c}' | '\n'));
             } else {
-                let end =
+                // Skip any other escape sequence, or a lone control character.
+                let after_sequence =
                     skip_chars(after_first, ' '..='/').strip_prefix(|c| ('0'..='~').contains(&c));
-                text = end.filter(|_| first_char == '\x1b').unwrap_or(after_first);
+                text = after_sequence.filter(|_| first_char == '\x1b').unwrap_or(after_first);
             }
         }
     })

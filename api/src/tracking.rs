@@ -1,9 +1,9 @@
 //! Experiment tracking data about a run: what its programs have logged, and what its hosts have
 //! detected.
 //!
-//! A *run* is a job, a command, or a record of the kind `run`, which represents a program outside
-//! the cluster. All three keep this data in `status.tracking`. Their metric points are in the
-//! store.
+//! A *run* is a training job, a command (a user's own program on the cluster), or a program outside
+//! the cluster. The last of these has the record kind (type) `run`. All three keep this data in
+//! `status.tracking`. Their metric points are in the object store.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -30,8 +30,8 @@ pub const KIND_ANY_RUN: &str = "any-run";
 /// The tag with which MLflow names a run. It sets [`RunTracking::title`] instead of being stored as
 /// a tag.
 pub const TITLE_TAG: &str = "mlflow.runName";
-/// Maximum number of logged metrics per run. Together with the next limit, this ensures that their
-/// last values fit in the record.
+/// Maximum number of logged metrics per run. Together with `MAX_METRIC_NAMES_BYTES`, this ensures
+/// that the metrics' last values fit in the run's record.
 pub const MAX_METRICS: usize = 5_000;
 /// Maximum total size of a run's metric names.
 pub const MAX_METRIC_NAMES_BYTES: usize = 256 << 10;
@@ -61,7 +61,8 @@ pub struct RunTracking {
     /// Whether a user has deleted the run through MLflow. Lists hide it until it is restored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_discarded: bool,
-    /// Data private to one frontend, under keys that start with that frontend's name.
+    /// Data private to one frontend, such as the MLflow or SageMaker API. Each key starts with that
+    /// frontend's name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Value>,
 }

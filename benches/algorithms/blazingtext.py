@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pair
 
+# The number of this `mallopt` parameter in glibc.
 M_MMAP_THRESHOLD = -3
 JOB = """
 algorithm = "blazingtext"
@@ -59,6 +60,7 @@ def run_fasttext_embeddings(mode: str, subwords: bool, data: Path, clock: pair.C
     model = fasttext.train_unsupervised(
         str(data / "wordnet/train.txt"),
         model=mode,
+        # A maximum character n-gram length of 0 disables subwords.
         maxn=6 * subwords,
         thread=pair.THREADS,
         verbose=0,
@@ -66,6 +68,7 @@ def run_fasttext_embeddings(mode: str, subwords: bool, data: Path, clock: pair.C
     clock.stop()
 
     lines = (data / "wordnet/test.txt").read_text().lower().splitlines()
+    # Each line has two words and their similarity. Only pairs of words in the vocabulary are scored.
     pairs = [line.split() for line in lines if not line.startswith("#")]
     pairs = [it for it in pairs if min(map(model.get_word_id, it[:2])) >= 0]
     unit_vectors = {
@@ -77,12 +80,14 @@ def run_fasttext_embeddings(mode: str, subwords: bool, data: Path, clock: pair.C
 
 def classifier_case(name: str, epochs: int, learning_rate: float) -> pair.Case:
     peers = {"fastText": partial(run_fasttext_classifier, name, epochs, learning_rate)}
+    # Higher accuracy is better, and Cohort must be at least 1.2 times as fast.
     return pair.Case(name, JOB.format(name=name), peers, "validation:accuracy", True, 1.2)
 
 
 def word_vector_case(name: str, mode: str, subwords: bool) -> pair.Case:
     job = JOB.format(name="wordnet") + f'mode = "{mode}"\nsubwords = {str(subwords).lower()}'
     peers = {"fastText": partial(run_fasttext_embeddings, mode, subwords)}
+    # A higher Spearman correlation (rho) is better, and Cohort must be at least as fast.
     return pair.Case(name, job, peers, "train:mean_rho", True, 1.0)
 
 

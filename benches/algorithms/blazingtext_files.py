@@ -29,6 +29,7 @@ def train_and_predict(cluster: str, folder: Path, settings: str, texts: list[str
     (folder / "job.toml").write_text(
         f"{job}[hyperparameters]\nbuckets = 50000\nvector_dim = 70\n{settings}"
     )
+    # `k = -1` requests the probabilities of all labels.
     (folder / "ask.json").write_text(json.dumps({"instances": texts, "configuration": {"k": -1}}))
 
     def run_cli(*args: str) -> str:
@@ -50,14 +51,15 @@ def check_labels(export_dir: Path, texts: list[str], predictions: Any) -> None:
 
 
 def check_vectors(export_dir: Path, words: list[str], predictions: Any) -> None:
-    binary = str(export_dir / "vectors.bin")
-    model = fasttext.load_model(binary)
-    gensim_vectors = load_facebook_model(binary).wv
+    binary_model_path = str(export_dir / "vectors.bin")
+    model = fasttext.load_model(binary_model_path)
+    gensim_vectors = load_facebook_model(binary_model_path).wv
     text_vectors = KeyedVectors.load_word2vec_format(export_dir / "vectors.txt")
     for word, prediction in zip(words, predictions, strict=True):
         reference_vectors = [model[word]] + [
             it[word] for it in (gensim_vectors, text_vectors) if word in it
         ]
+        # All three loaders must have a vector for each word in the vocabulary.
         assert len(reference_vectors) == 3 or word not in model.words
         for vector in reference_vectors:
             assert_allclose(prediction["vector"], vector, atol=1e-5)

@@ -31,6 +31,7 @@ def main() -> None:
     )
     folds = [test] + [train[index :: FOLDS - 1] for index in range(FOLDS - 1)]
 
+    # 5 epochs at a learning rate of 1, as in blazingtext.py.
     case = classifier_case(args.name, 5, 1.0)
     cohort_scores = []
     fasttext_scores = []
@@ -40,6 +41,7 @@ def main() -> None:
         folder.mkdir()
         for index, fold in enumerate(folds):
             training_lines = [line for other in folds if other is not fold for line in other]
+            # The first fold uses the original training file, with its lines in their original order.
             (folder / "train.txt").write_bytes(b"".join(training_lines if index else train))
             (folder / "test.txt").write_bytes(b"".join(fold))
             cohort_scores.append(pair.run_cohort(args.cluster, case, data).quality)

@@ -60,6 +60,7 @@ def check_job(train_file: Path, inputs: list[str], **settings: Any) -> None:
 
 
 def check_hosting(train_file: Path, inputs: list[str], **settings: Any) -> None:
+    # Only fastText's word vector training has a `model` setting.
     is_classifier = "model" not in settings
     train_fasttext = fasttext.train_supervised if is_classifier else fasttext.train_unsupervised
     model = train_fasttext(str(train_file), bucket=50000, dim=30, thread=1, verbose=0, **settings)
@@ -74,7 +75,8 @@ def check_hosting(train_file: Path, inputs: list[str], **settings: Any) -> None:
     for text, prediction in zip(inputs, predictions, strict=True):
         if is_classifier:
             fasttext_probs = dict(zip(*model.predict(text, k=-1), strict=True))
-            # fastText omits unlikely labels with `hs`, and approximates the sigmoid with a lookup table.
+            # With hierarchical softmax (`hs`), fastText omits unlikely labels. It also approximates the sigmoid
+            # with a lookup table.
             tolerance = {"hs": 2e-4, "ova": 1e-2}.get(settings.get("loss", ""), 2e-5)
             assert_allclose(
                 prediction["prob"],
@@ -92,10 +94,10 @@ def main() -> None:
 
     # Work around fastText's partly uninitialised matrix, as explained in blazingtext.py.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 17)
-    text, texts, words = load_sample(pair.DATA)
+    training_text, texts, words = load_sample(pair.DATA)
     with tempfile.TemporaryDirectory() as folder:
         train_file = Path(folder, "train.txt")
-        train_file.write_text(text, "utf-8")
+        train_file.write_text(training_text, "utf-8")
         check_job(train_file, texts, mode="supervised", vector_dim=10, min_count=2)
         check_job(train_file, words, mode="batch_skipgram", evaluation=True, subwords=False)
         check_job(train_file, words, mode="cbow", subwords=True, buckets=50000)

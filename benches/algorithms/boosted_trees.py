@@ -69,6 +69,7 @@ def run_catboost(data: Path, clock: pair.Clock) -> float:
 
 
 if __name__ == "__main__":
+    # Each case is (algorithm, extra hyperparameters, baseline, metric).
     cases = [
         ("xgboost", "early_stopping_rounds = 10", run_xgboost, "logloss"),
         ("lightgbm", "", run_lightgbm, "binary_logloss"),
@@ -82,6 +83,7 @@ if __name__ == "__main__":
                 peers={"the library alone": peer},
                 metric=f"validation:{metric}",
                 higher_is_better=False,
+                # No minimum speedup.
                 target=0,
             )
             for name, extra_settings, peer, metric in cases

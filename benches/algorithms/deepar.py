@@ -103,6 +103,7 @@ if __name__ == "__main__":
     naive_baselines = {
         name: functools.partial(run_seasonal_naive, season) for name, season in seasons.items()
     }
+    # `False` means that a lower loss is better. The last argument is the minimum speedup, or 0 for none.
     pair.main(
         pair.Case("flights", JOB, {"GluonTS": run_gluonts}, METRIC, False, 2.0),
         pair.Case("flights-naive", JOB, naive_baselines, METRIC, False, 0.0),

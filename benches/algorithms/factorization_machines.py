@@ -42,4 +42,5 @@ def run_myfm(data: Path, clock: pair.Clock) -> float:
 if __name__ == "__main__":
     os.environ.setdefault("COHORT_OFFLINE", "1")
     peers = {"myFM": run_myfm}
+    # `target` is Cohort's minimum speedup over myFM.
     pair.main(pair.Case("movielens", JOB, peers, "test:rmse", higher_is_better=False, target=1.2))

@@ -100,6 +100,7 @@ def build_job(algorithm: str, settings: str) -> str:
 
 if __name__ == "__main__":
     os.environ.setdefault("COHORT_OFFLINE", "1")
+    # In each case, `target` is Cohort's minimum speedup over the other libraries.
     pair.main(
         pair.Case(
             name="kmeans",
@@ -109,6 +110,7 @@ if __name__ == "__main__":
                 "scikit-learn, mini-batches": sklearn_kmeans("MiniBatchKMeans"),
                 "faiss": faiss_kmeans,
             },
+            # The mean squared distance to the nearest cluster centre.
             metric="test:msd",
             higher_is_better=False,
             target=1.2,

@@ -25,6 +25,7 @@ IMAGE_CONTENT_TYPE = "application/x-image"
 IMAGE_SIZE = 64
 SQUARE_SIZE = 24
 IMAGES_PER_CHANNEL = {"train": 32, "validation": 8}
+# Red and blue, in BMP's blue-green-red byte order.
 COLOURS = (b"\0\0\xff", b"\xff\0\0")
 
 
@@ -38,6 +39,7 @@ def draw_square(class_id: int) -> tuple[bytes, int, int]:
         for y in reversed(range(IMAGE_SIZE))
         for x in range(IMAGE_SIZE)
     )
+    # A 54-byte BMP header for 24 bits per pixel.
     header = struct.pack(
         "<2sI4xIIiiHH24x", b"BM", 54 + len(pixels), 54, 40, IMAGE_SIZE, IMAGE_SIZE, 1, 24
     )
@@ -51,11 +53,13 @@ def upload_manifest(files: dict[str, bytes], channel: str, folder: str) -> Train
     labels: list[tuple[str, Any]] = []
     for key, body in files.items():
         if key.startswith(f"{channel}_lst/"):
+            # The columns of a .lst file are index, class and file name.
             labels += [(it.split()[2], int(it.split()[1])) for it in body.decode().splitlines()]
         elif key.startswith(f"{channel}_annotation/"):
             labels.append((json.loads(body)["file"], json.loads(body)))
 
     lines = [{"source-ref": f"{folder}/{channel}/{file}", "square": it} for file, it in labels]
+    # Include an entry whose labelling failed.
     lines.append({"source-ref": "none", "square-metadata": {"failure-reason": "expired"}})
     uri = f"{folder}/{channel}.manifest"
     S3Uploader.upload_string_as_file_body("\n".join(map(json.dumps, lines)), uri)

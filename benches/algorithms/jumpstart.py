@@ -34,7 +34,9 @@ def as_csv(table: list[list[float]]) -> str:
     return "".join(",".join(map(str, row)) + "\n" for row in table)
 
 
-def check_model(model_id: str, instances: int, distribution: str, more: dict[str, str]) -> None:
+def check_model(
+    model_id: str, instances: int, distribution: str, hyperparameter_overrides: dict[str, str]
+) -> None:
     is_regression = "regression" in model_id
     session = Session()
     name = f"{model_id}-{time.time_ns() % 10**6}"
@@ -59,7 +61,7 @@ def check_model(model_id: str, instances: int, distribution: str, more: dict[str
         entry_point="transfer_learning.py",
         instance_count=instances,
         instance_type=INSTANCE_TYPE,
-        hyperparameters=hyperparameters.retrieve_default(**model_args) | more,
+        hyperparameters=hyperparameters.retrieve_default(**model_args) | hyperparameter_overrides,
     )
     data = TrainingInput(f"s3://{bucket}/{name}/", distribution=distribution)
     estimator.fit({"training": data}, job_name=name, logs="None")

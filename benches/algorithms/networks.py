@@ -19,6 +19,7 @@ import pair
 def build_case(name: str, peer: Any, metric: str) -> pair.Case:
     text = (pair.DATA.parent / f"{name}.toml").read_text().replace('"data/', '"{data}/')
     text = re.sub(r"(?m)^(name|bleu_sample_size) = .*", "", text)
+    # Higher is better, except for error metrics. A minimum speedup of 0.91 lets Cohort take 10 % longer.
     return pair.Case(
         name, text, {"PyTorch": peer}, metric, "error" not in metric, 0.91, installs=True
     )
@@ -29,13 +30,13 @@ def read_splits(folder: Path) -> list[list[Any]]:
 
 
 def train_epochs(
-    model: Any, rate: float, epochs: int, rows: Any, size: int, loss: Any
+    model: Any, learning_rate: float, epochs: int, rows: Any, batch_size: int, loss: Any
 ) -> Iterator[int]:
     """Trains the model, yielding after each epoch of at most 1,000 steps."""
     import torch
 
-    optimizer = torch.optim.Adam(model.parameters(), rate)
-    loader = torch.utils.data.DataLoader(rows, size, shuffle=True, collate_fn=list)
+    optimizer = torch.optim.Adam(model.parameters(), learning_rate)
+    loader = torch.utils.data.DataLoader(rows, batch_size, shuffle=True, collate_fn=list)
     for epoch in range(epochs):
         model.train().requires_grad_(True)
         for batch in itertools.islice(loader, 1000):
@@ -91,6 +92,7 @@ def seq2seq_baseline(data: Path, clock: pair.Clock) -> float:
 
     def predict(rows: list[Any]) -> tuple[Any, Any]:
         source = encode_and_pad([it["source"] for it in rows])
+        # `<` and `>` are the start and end tokens.
         target = encode_and_pad([f"< {it['target']} >" for it in rows])
         packed = rnn.pack_padded_sequence(
             embedding(source), (source > 0).sum(0), enforce_sorted=False

@@ -62,6 +62,7 @@ def build_detector() -> Any:
     backbone.out_channels = 128
     anchors = AnchorGenerator([(8,), (16,), (32,)], [(1.0,)] * 3)
     detection_options = {"score_thresh": 0.05, "nms_thresh": 0.45, "detections_per_img": 300}
+    # 128 input channels, 1 anchor per location, 1 class and 2 convolution layers.
     head = FCOSHead(128, 1, 1, 2)
     return FCOS(
         backbone,
@@ -170,11 +171,13 @@ def run_torchvision(data: Path, clock: pair.Clock) -> float:
     detections = [
         list(zip(it["scores"].tolist(), it["boxes"].tolist(), strict=True)) for it in predictions
     ]
-    reference_map = map_by_pycocotools(true_boxes, detections)
-    cohort_map = map_by_cohort(true_boxes, detections)
-    if abs(reference_map - cohort_map) > 1e-6:
-        sys.exit(f"pycocotools finds an mAP of {reference_map}, and Cohort's code {cohort_map}")
-    return reference_map
+    reference_mean_ap = map_by_pycocotools(true_boxes, detections)
+    cohort_mean_ap = map_by_cohort(true_boxes, detections)
+    if abs(reference_mean_ap - cohort_mean_ap) > 1e-6:
+        sys.exit(
+            f"pycocotools finds an mAP of {reference_mean_ap}, and Cohort's code {cohort_mean_ap}"
+        )
+    return reference_mean_ap
 
 
 def read_job_map(data: Path, result: dict[str, Any]) -> float:
@@ -186,4 +189,5 @@ def read_job_map(data: Path, result: dict[str, Any]) -> float:
 
 if __name__ == "__main__":
     peers = {"torchvision": run_torchvision}
+    # A higher mAP is better, and 0.0 means that there is no speed target.
     pair.main(pair.Case("tree-crowns", JOB, peers, "validation:mAP", True, 0.0, read_job_map))

@@ -98,6 +98,7 @@ def run_cohort(cluster: str, case: Case, data: Path) -> RunResult:
 
 
 def run_peer(name: str, case: Case, data: Path) -> RunResult:
+    # `-` fills the required CLUSTER argument, which a peer run does not use.
     options = ["-", "--data", str(data), "--only", case.name, "--peer", name]
     report = run_and_parse_last_line([sys.executable, sys.argv[0], *options])
     return RunResult(report["quality"], report["stopped"] - report["started"])

@@ -34,5 +34,6 @@ def isolation_forest(data: Path, clock: pair.Clock) -> float:
 if __name__ == "__main__":
     os.environ.setdefault("COHORT_OFFLINE", "1")
     pair.main(
+        # A higher AUC is better, and Cohort must be at least as fast.
         pair.Case("shuttle", JOB, {"IsolationForest": isolation_forest}, "test:auc", True, 1.0)
     )

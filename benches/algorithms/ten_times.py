@@ -51,7 +51,8 @@ CASES = [
     ("pca", FASHION, 6000, "num_components = 50"),
     ("knn", FASHION, 6000, 'predictor_type = "classifier"\nk = 5\nsample_size = 5000'),
     ("randomcutforest", "shuttle/all.csv", 500_000, ""),
-    # With a higher `min_count`, repeated sentences would have a larger vocabulary.
+    # Repeating sentences raises their word counts. With a `min_count` above 1, more words would reach it, and the
+    # larger run would have a larger vocabulary.
     ("blazingtext", "debian-sections/train.txt", 100_000, "epochs = 2\nmin_count = 1"),
     # Each row is a time series, and an epoch samples one window per series.
     (
@@ -124,6 +125,7 @@ def main() -> None:
 
         cells = [algorithm, Path(name).parent.name, f"{rows:,} → {10 * rows:,}"]
         missed_targets = []
+        # A round is indexed by table (0 is small, 1 is large), then by resource.
         for index, (resource, limit) in enumerate((("time", 11), ("memory", 1.5))):
             small, large = (
                 statistics.median(run[size][index] for run in rounds) for size in (0, 1)

@@ -135,6 +135,7 @@ def ip_insights_baseline(data: Path, clock: pair.Clock) -> float:
                 true_addresses[torch.randperm(count)],
             ]
         )
+        # Take the /8, /16 and /24 prefixes. The leading 1 bit keeps prefixes of different lengths distinct.
         prefixes = (addresses[:, None] | 1 << 32) >> torch.tensor([24, 16, 8])
         vectors = layer(prefix_embeddings(prefixes % (HASH_BUCKETS - 15)))
         logits = (owner_embeddings(rows[:, 0].repeat(3) % (HASH_BUCKETS // 4)) * vectors).sum(1)
@@ -154,6 +155,7 @@ def ip_insights_baseline(data: Path, clock: pair.Clock) -> float:
 
 
 def perplexity(data: Path, result: dict[str, Any]) -> float:
+    # `pwll` is the per-word log-likelihood.
     return math.exp(-result["metrics"]["test:pwll"])
 
 
@@ -166,6 +168,7 @@ if __name__ == "__main__":
     )
     loss_metric = "validation:total_loss"
     auc_metric = "validation:discriminator_auc"
+    # A minimum speedup of 0.91 lets Cohort take 10 % longer. The boolean in each case below is `higher_is_better`.
     build_case = functools.partial(pair.Case, target=0.91, installs=True)
     pair.main(
         build_case("lda", lda, {"sklearn": lda_baseline}, "perplexity", False, score=perplexity),

@@ -23,6 +23,7 @@ from harness.cluster import Cluster
 from harness.label_studio import label_images
 from harness.notebooks import accept_kernels, open_notebook, run_cell
 
+# Pixels in BMP's blue-green-red byte order.
 COLOURS = {"red": b"\0\0\xff", "green": b"\0\xff\0", "blue": b"\xff\0\0"}
 # The hex-encoded header of a 32 x 32 BMP file.
 BMP_HEADER = "424d360c00000000000036000000280000002000000020000000010018" + "00" * 25

@@ -40,6 +40,7 @@ def generate_text(model: str, is_causal: bool, text: str, **options: Any) -> str
     output_ids = model_class.from_pretrained(model, dtype=torch.float32).generate(
         **tokens, **options
     )
+    # A causal model's output starts with the prompt, which is skipped.
     new_ids = output_ids[0, is_causal * len(tokens.input_ids[0]) :]
     return str(tokenizer.decode(new_ids, skip_special_tokens=True))
 
@@ -73,6 +74,7 @@ def reference_prediction(task: str, model: str, body: Any) -> Any:
         return {"text": pipe((wavfile.read(body)[1] / 32768).astype("float32"))["text"]}
     if task == "object-detection":
         outputs = sorted(pipe(body), key=lambda it: -it["score"])
+        # (width, height, width, height): one divisor for each box coordinate.
         sizes = Image.open(body).size * 2
         boxes = [(numpy.array([*it["box"].values()]) / sizes).clip(0, 1).tolist() for it in outputs]
         classes = [pipe.model.config.label2id[it["label"]] for it in outputs]
@@ -101,6 +103,7 @@ def check_entry(entry: dict[str, Any], args: argparse.Namespace, folder: Path) -
     model = entry["model"]
     model_ref = f"catalogue://{entry['id']}"
     name = "at-" + entry["id"].lower()[-50:].strip("-")
+    # This model must be fine-tuned before it can be deployed.
     if not entry["deploy"]:
         model_ref = entry["id"].lower()
         model = str(folder / entry["id"])
@@ -112,6 +115,7 @@ def check_entry(entry: dict[str, Any], args: argparse.Namespace, folder: Path) -
     content_type = entry["example"]["content_type"]
     body = entry["example"]["body"]
     payload = body.encode()
+    # A body that starts with `@` stands for a file.
     if body.startswith("@"):
         body = args.speech if content_type.startswith("audio/") else args.photo
         payload = Path(body).read_bytes()

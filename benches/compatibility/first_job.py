@@ -28,6 +28,7 @@ from collections.abc import Callable
 
 GUIDE = pathlib.Path(__file__).parents[2] / "docs/guides/set-up.md"
 MAX_COMMANDS = 12
+# Three coordinators and two workers.
 SERVERS = ["c1", "c2", "c3", "w1", "w2"]
 HOSTS = [*SERVERS, "admin", "laptop", "s3"]
 ADDRESSES = {host: f"10.52.0.{number}" for number, host in enumerate(HOSTS, 1)}
@@ -94,6 +95,7 @@ class Network:
             f"IdentityFile {folder}/user-key\nStrictHostKeyChecking no\nLogLevel ERROR\n"
         )
 
+        # These folders go on PATH: `servers` in SSH sessions, and `computers` in scripts that are run directly.
         for name in ("servers", "computers"):
             (folder / name).mkdir()
         (folder / "servers/systemctl").write_text(MOCK_SYSTEMCTL)
@@ -230,6 +232,7 @@ def check_doctor(network: Network) -> None:
     (clock_warning,) = doctor_findings(network, "laptop", "faketime -f -1m cluster")
     assert clock_warning.startswith("warning clocks ['this host']") and "behind" in clock_warning
 
+    # Inject three faults: a wrong store on w1, a wrong clock on w2, and a stray bucket.
     restart = f"{network.folder}/servers/systemctl --system restart cohort@worker"
     library = network.ask("w2", "faketime -f +0 printenv LD_PRELOAD").strip()
     skewed_clock_env = f"LD_PRELOAD='{library}' FAKETIME=+10m FAKETIME_DONT_FAKE_MONOTONIC=1"

@@ -99,6 +99,7 @@ def check_case(cluster: list[str], folder: pathlib.Path, name: str) -> bool:
     reports = [json.loads(path.read_text()) for path in (folder / name).rglob("[0-9]*.json")]
     rows = sorted(row for report in reports for row in report["rows"])
     weights = {tuple(report["weights"]) for report in reports}
+    # Expect exit code 0, a report from each process, each row once, and a single set of weights.
     is_correct = (result.returncode, len(reports), rows, len(weights)) == (
         0,
         processes,

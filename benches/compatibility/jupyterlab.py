@@ -25,7 +25,7 @@ from harness.browser import check, chromium
 from harness.cluster import Cluster, free_ports
 from harness.notebooks import accept_kernels, open_notebook, run_cell
 
-# The most work that a lost host may cost, as promised in docs/guides/notebooks.md.
+# Losing a host may lose at most this many seconds of file changes, according to docs/guides/notebooks.md.
 MAX_LOST_SECONDS = 5
 IDLE_SECONDS = 30
 
@@ -103,7 +103,7 @@ def check_restart(page: Page, cluster: TwoWorkerCluster) -> None:
 
 def check_worker_loss(page: Page, cluster: TwoWorkerCluster) -> None:
     run_cell(page, "!mv new newer; rm -r digits")
-    # Append to the file, because one that is constantly rewritten is saved only once the rewriting stops.
+    # Append to the file. If it were constantly rewritten, it would not be saved until the rewriting stopped.
     clock_cell = "import time\nclock = open('clock', 'a')\nwhile True:\n    print(time.time(), file=clock, flush=True)\n    time.sleep(0.25)"
     run_cell(page, clock_cell, wait_for_output=False)
     time.sleep(MAX_LOST_SECONDS + 3)
@@ -139,12 +139,14 @@ def check_idle_shutdown(page: Page, cluster: TwoWorkerCluster) -> None:
     cluster.run_json("stop", "lab")
     page.goto("about:blank")
     open_notebook(page, cluster.run_json("notebook", "lab", "--idle", f"{IDLE_SECONDS}s")["link"])
+    # `False` means not to wait for the cell's output.
     run_cell(page, f"import time; time.sleep({2 * IDLE_SECONDS}); open('woke', 'w').close()", False)
     started_at = time.time()
 
     page.goto("about:blank")
     status = cluster.wait_for_status("notebook", "lab", lambda it: it["phase"] != "running")
     check("it stops when idle", status["reason"], "without activity")
+    # The cell runs for two idle periods, and a third must pass before the notebook stops.
     assert time.time() - started_at > 3 * IDLE_SECONDS - 1
 
     cluster.run_json("download", "lab", "--output", "files")

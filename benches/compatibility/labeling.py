@@ -31,6 +31,7 @@ from harness.browser import chromium
 from harness.cluster import Cluster
 from harness.label_studio import choose_class, label_images, submit
 
+# The second name checks that the editor escapes HTML and template syntax.
 CLASSES = ["cat", '<b>dog</b> & "$item"']
 FIND_WORD_SCRIPT = """word => {
   const nodes = document.createTreeWalker(document.querySelector(".lsf-htx-richtext"), 4);
@@ -148,6 +149,7 @@ class LabelingScenarios:
         time.sleep(5)
         self.kill_editor()
         self.wait("pets", lambda status: status["phase"] != "running")
+        # `human` counts the items that were labelled in the editor.
         self.wait("pets", lambda status: status["phase"] == "running" and status["human"] == 2)
 
         console.goto(record_url)
@@ -168,6 +170,7 @@ class LabelingScenarios:
 
     def boxes(self) -> None:
         self.start("boxes", "image-boxes", self.draw_images(1), "--people", "2")
+        # The two boxes are off in opposite directions, so their average is the true box.
         for person, shift in ("ann", 2), ("bob", -2):
             page = self.open_editor("boxes", person)
             choose_class(page, "dog")

@@ -50,6 +50,7 @@ def normalize(value: Any) -> Any:
     if isinstance(value, list):
         return [normalize(item) for item in value]
     if not hasattr(value, "creation_timestamp"):
+        # Mask ids, which differ between the servers.
         return re.sub(r"/\d+/|[0-9a-f]{32}", "#", value) if isinstance(value, str) else value
 
     fields = {
@@ -101,11 +102,11 @@ def workflow_calls(client: mlflow.MlflowClient) -> Iterator[tuple[str, Call]]:
 
 
 def fetch_all_pages(
-    search: Callable[..., Any], text: str, size: int, order: list[str]
+    search: Callable[..., Any], text: str, page_size: int, order: list[str]
 ) -> list[Any]:
-    items = page = search(text, size, order)
+    items = page = search(text, page_size, order)
     while page.token:
-        page = search(text, size, order, page.token)
+        page = search(text, page_size, order, page.token)
         items = [*items, *page]
     return list(items)
 
@@ -141,7 +142,8 @@ def random_call(client: mlflow.MlflowClient, rng: random.Random) -> tuple[str, C
         ("search_model_versions", pick(FILTERS), pick([3, 100]), order),
     ]
 
-    # Registered models are never deleted here, because only MLflow restarts a recreated model at version 1.
+    # Registered models are never deleted here. MLflow numbers a recreated model's versions from 1 again, and the
+    # cluster does not.
     method, *arguments = pick([*calls * 3, ("delete_model_version", name, version)])
     function = getattr(client, method)
     label = f"{method}{tuple(arguments)}"

@@ -227,6 +227,7 @@ def main() -> None:
                 mlflow_server, *random_search(random.Random(seed), *mlflow_ids), 1000
             )
             kind, body = random_search(random.Random(seed), *cohort_ids)
+            # Cycle through several page sizes.
             actual = run_search(cohort_server, kind, body, [3, 10, 40, 1000][number % 4])
             if actual != expected:
                 counts["differ"] += 1

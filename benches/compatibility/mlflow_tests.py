@@ -68,7 +68,8 @@ class ServerPlugin:
         return "unused"
 
     def pytest_collection_modifyitems(self, items: list[Any]) -> None:
-        # The tests are parametrized by MLflow store, so drop the file store duplicates.
+        # Each test exists once per MLflow storage backend. The backend is not used here, so drop the file store
+        # copies.
         items[:] = [item for item in items if not re.search(r"\[file\b", item.name)]
         for item in items:
             item.module.ServerThread = self.start

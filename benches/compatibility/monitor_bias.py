@@ -30,6 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
 from cohort.monitor import analyzer, clarify, job
 
 STAGES = ("pre_training", "post_training")
+# Maps each sensitive attribute (facet) to the values or threshold that select its group.
 FACETS = {"gender": [0], "race": None, "marital-status": [0, 4], "fnlwgt": [200_000], "age": [40]}
 
 
@@ -151,6 +152,7 @@ def count_false_alarms(data: Any, windows: int) -> int:
         counts["quality"] += bool(summary["violations"])
 
     for index in range(windows):
+        # Every tenth window, compute new baselines and also check a deliberately biased window.
         if index % 10 == 0:
             rows = data.sample(2000, replace=True, random_state=1000 + index)
             analyze_bias(rows, {"gender": [0]}, "bias")
@@ -181,11 +183,13 @@ def main() -> None:
     data = pd.read_parquet(args.adult)
     for name in data.select_dtypes(exclude="number"):
         data[name] = data[name].astype("category").cat.codes.astype(int)
-    # Add jitter, because the flip test depends on how ties between nearest neighbors are broken.
+    # Add jitter, because the flip test, one of the bias metrics, depends on how ties between nearest neighbors are
+    # broken.
     data["hours-per-week"] += np.random.default_rng(0).random(len(data))
 
     features = data.drop(columns="income")
     model = DecisionTreeClassifier(max_depth=8, random_state=0).fit(features, data["income"])
+    # `answer` is the predicted label, and `score` is the probability of the positive class.
     data["answer"], data["score"] = model.predict(features), model.predict_proba(features)[:, 1]
 
     with tempfile.TemporaryDirectory() as folder:

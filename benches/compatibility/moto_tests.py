@@ -183,9 +183,9 @@ REPAIRS = {
 }
 
 
-def no_mock(decorated: Any = None) -> Any:
+def no_mock(decorated_function: Any = None) -> Any:
     """Replaces `mock_aws` with a no-op, both as a decorator and as a context manager."""
-    return decorated or contextlib.nullcontext()
+    return decorated_function or contextlib.nullcontext()
 
 
 class ClusterPlugin:

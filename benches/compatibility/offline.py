@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.cluster import Cluster, Process
 
 ISOLATED_MARKER = "COHORT_ONLY_LOOPBACK"
-# These variables name hosts, or could make a test pass for the wrong reason.
+# Variables with these prefixes can point to other hosts, or make the test pass for the wrong reason.
 REMOVED_VARIABLE_PREFIXES = (
     "AWS_",
     "HF_",
@@ -68,6 +68,7 @@ def isolate_network(arguments: list[str]) -> None:
 
 def count_outbound_attempts() -> int:
     """Counts unroutable connections and packets, plus DNS queries to loopback."""
+    # The file has pairs of lines: counter names, then their values.
     lines = [line.split() for line in Path("/proc/net/snmp").read_text().splitlines()]
     counts = {
         names[0].rstrip(":") + name: value
@@ -132,6 +133,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         if options.only != "digits" and not options.packages:
             packages = download_packages(options.cluster, Path(scratch))
+            # Start again with the downloaded packages. This process stays alive to delete them afterwards.
             rerun_command = [sys.executable, "-B", *sys.argv, "--packages", packages]
             sys.exit(subprocess.run(rerun_command, check=False).returncode)
 

@@ -192,6 +192,7 @@ class MinimalHost:
         elif name in ("lightgbm", "catboost"):
             self.run_tree_algorithm(name)
         else:
+            # Every other case is a method of the same name.
             getattr(self, name)()
 
     def check(self, version: str, cases: list[str]) -> bool:

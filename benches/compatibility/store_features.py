@@ -48,7 +48,7 @@ hyperparameters = {{ label = "y", predictor_type = "regressor" }}
 
 
 class BucketCluster(Cluster):
-    """A running cluster, with the model `line` and its data in the bucket."""
+    """A running cluster with a trained linear model named `line`, whose training data is in the bucket."""
 
     def __init__(self, harness: StoreHarness) -> None:
         super().__init__(harness.program, harness.folder, "--dir", CLUSTER_NAME)
@@ -173,7 +173,8 @@ def monitors(cluster: BucketCluster) -> None:
     check_monitor("drift", "line")
     assert "watched" in cluster.read(cluster.uri("reports/"), "statistics.json")
 
-    # The captures are in the cluster's own bucket, and the manifest that lists them is not.
+    # Here the captured requests are in the cluster's own bucket, while the manifest that lists them is in another
+    # bucket.
     cluster.run_json("deploy", "line", "--name=own", "--capture=100")
     cluster.run("predict", "own", "--input", request)
     check_monitor("own", "own")
@@ -215,6 +216,7 @@ def sagemaker(cluster: BucketCluster) -> None:
 
     wait_until(has_completed)
     model = s3.get_object(Bucket="cohort", Key="out/linear/output/model.tar.gz")["Body"].read()
+    # The gzip magic number.
     assert model.startswith(b"\x1f\x8b")
 
 

@@ -59,6 +59,7 @@ def error_code_of(action: Callable[[], object]) -> str:
 
 def check_objects(harness: StoreHarness) -> None:
     """Exercises the S3 API with boto3, and leaves the training data in the store's `files/data` folder."""
+    # `first` is the original cluster. Its backup is later restored as `second`.
     env = harness.ask("first", "env", "--user", "ann")
     url = env["AWS_ENDPOINT_URL"]
     keys = (env["AWS_ACCESS_KEY_ID"], env["AWS_SECRET_ACCESS_KEY"])
@@ -67,19 +68,20 @@ def check_objects(harness: StoreHarness) -> None:
     assert sagemaker.list_training_jobs()["TrainingJobSummaries"] == []
 
     s3 = client(url, *keys)
-    bucket, root = (BUCKET, "first/files/") if harness.scheme == "s3" else ("cohort", "")
-    bucket_setting = f"DefaultS3Bucket: {json.dumps(bucket) if root else bucket}"
+    # Only an S3 store has a key prefix, so later checks use the prefix to tell S3 from the other stores.
+    bucket, key_prefix = (BUCKET, "first/files/") if harness.scheme == "s3" else ("cohort", "")
+    bucket_setting = f"DefaultS3Bucket: {json.dumps(bucket) if key_prefix else bucket}"
     assert bucket_setting in Path(env["SAGEMAKER_USER_CONFIG_OVERRIDE"]).read_text()
 
     def object_location(key: str) -> dict[str, str]:
-        return {"Bucket": bucket, "Key": root + key}
+        return {"Bucket": bucket, "Key": key_prefix + key}
 
     def list_keys(prefix: str, operation: str = "list_objects_v2", **options: str) -> list[str]:
         pages = s3.get_paginator(operation).paginate(
-            Bucket=bucket, Prefix=root + prefix, PaginationConfig={"PageSize": 2}, **options
+            Bucket=bucket, Prefix=key_prefix + prefix, PaginationConfig={"PageSize": 2}, **options
         )
         listed_keys = pages.search("[Contents[].Key, CommonPrefixes[].Prefix][]")
-        return sorted(key.removeprefix(root) for key in listed_keys if key)
+        return sorted(key.removeprefix(key_prefix) for key in listed_keys if key)
 
     s3.put_object(
         **object_location("data/text.txt"),
@@ -110,10 +112,10 @@ def check_objects(harness: StoreHarness) -> None:
     assert list_keys("o/") == names
     # With ListObjects v1, SeaweedFS repeats an encoded key that ends a page.
     v1_keys = list_keys("o/", "list_objects")
-    assert (sorted(set(v1_keys)) if root else v1_keys) == names, v1_keys
+    assert (sorted(set(v1_keys)) if key_prefix else v1_keys) == names, v1_keys
     assert list_keys("o/a") == names[:3]
     assert list_keys("o/", Delimiter="/") == [*names[:3], "o/b/", "o/empty"]
-    assert list_keys("o/", StartAfter=root + "o/b/1") == names[4:]
+    assert list_keys("o/", StartAfter=key_prefix + "o/b/1") == names[4:]
 
     s3.copy_object(**object_location("o/copy"), CopySource=object_location("o/ab"))
     s3.delete_object(**object_location("o/ab"))
@@ -130,21 +132,23 @@ def check_objects(harness: StoreHarness) -> None:
     s3.download_fileobj(**object_location("larger"), Fileobj=downloaded)
     assert downloaded.getvalue() == large_body
 
-    large_objects = [{"Key": root + name} for name in ("large", "larger")]
+    large_objects = [{"Key": key_prefix + name} for name in ("large", "larger")]
     assert (
         s3.delete_objects(Bucket=bucket, Delete={"Objects": large_objects})["Deleted"]
         == large_objects
     )
     assert list_keys("large") == []
 
-    if root:
-        partly_forbidden = {"Objects": [{"Key": f"{root}o/a"}, {"Key": "first/encryption.json"}]}
+    if key_prefix:
+        partly_forbidden = {
+            "Objects": [{"Key": f"{key_prefix}o/a"}, {"Key": "first/encryption.json"}]
+        }
         assert (
             error_code_of(lambda: s3.delete_objects(Bucket=bucket, Delete=partly_forbidden))
             == "AccessDenied"
         )
         assert "o/a" in list_keys("o/a")
-    if not root:
+    if not key_prefix:
         assert error_code_of(lambda: s3.create_bucket(Bucket="other")) == "AccessDenied"
         # Azure represents a folder like this when the account has a hierarchical namespace.
         s3.put_object(**object_location("o/b"), Body=b"", Metadata={"hdi_isfolder": "true"})
@@ -160,10 +164,10 @@ def check_objects(harness: StoreHarness) -> None:
 
 
 def check_job_lifecycle(harness: StoreHarness, cluster_process: subprocess.Popen[str]) -> None:
-    def checkpoint_digest(cluster: str) -> object:
-        return harness.ask(cluster, "checkpoint", "export", "tiny", "-o", f"{cluster}.out")[
-            "sha256"
-        ]
+    def checkpoint_digest(cluster_name: str) -> object:
+        return harness.ask(
+            cluster_name, "checkpoint", "export", "tiny", "-o", f"{cluster_name}.out"
+        )["sha256"]
 
     (harness.folder / "text.txt").write_bytes(TRAINING_TEXT)
     (harness.folder / "plain.toml").write_text(JOB_TOML.format(uri="text.txt"))
@@ -184,6 +188,7 @@ def check_job_lifecycle(harness: StoreHarness, cluster_process: subprocess.Popen
 
     cluster_process = harness.up("first")
     final_status = harness.ask("first", "follow", "tiny")
+    # The generation increases each time the job's ranks restart.
     assert final_status["generation"] > 1 and checkpoint_digest("first") == expected, final_status
     print("  a killed job has resumed, and has the weights of an undisturbed one")
 

@@ -116,6 +116,7 @@ def run_client(
         expected_jobs[job_id] = {}
 
         target_id = rng.choice(list(expected_jobs))
+        # Tagging, resuming and deleting each have a 1 in 12 chance.
         action = rng.randrange(12)
         if action == 0:
             expected_jobs[target_id][f"t{number % 9}"] = str(number)

@@ -41,7 +41,7 @@ def transform_fn(log, body, kind, accept):
     return f"{{2 * int(body)}} {{os.urandom(8).hex()}}"
 """
 FAULTS = ["replica", "leader", "Python", "worker", "paused leader"]
-# Maps a key of `cluster.processes` to the worker's node number and name.
+# Maps a key of `cluster.processes` to the coordinator whose config the worker uses, and to the worker's name.
 WORKERS = {0: (1, "w"), -1: (2, "v")}
 
 
@@ -78,6 +78,7 @@ def inject_fault(cluster: ReplicatedCluster, fault: str) -> None:
 
     if fault == "paused leader":
         node = wait_until("a leader", cluster.leader)
+        # Stop sending requests to the leader, and let those in flight finish before pausing it.
         with cluster.lock:
             cluster.surviving.remove(node)
         wait_until("its open requests", lambda: cluster.open[node] == 0)
@@ -110,12 +111,13 @@ def inject_fault(cluster: ReplicatedCluster, fault: str) -> None:
 def measure(cluster: ReplicatedCluster, kills: int) -> None:
     requests = int(sys.argv[3]) if len(sys.argv) > 3 else 10_000
     buckets = cluster.folder / "store/buckets"
-    log = cluster.folder / "computed"
+    inference_log = cluster.folder / "computed"
+    # Start the second worker.
     start_worker(cluster, -1)
     cluster.connect()
     cluster.call("s3", "create_bucket", Bucket="mine")
     (buckets / "mine/in").mkdir()
-    (cluster.folder / "inference.py").write_text(INFERENCE_SCRIPT.format(log=str(log)))
+    (cluster.folder / "inference.py").write_text(INFERENCE_SCRIPT.format(log=str(inference_log)))
     (cluster.folder / "key").write_text(f"whsec_{base64.b64encode(os.urandom(32)).decode()}")
 
     url, notified_contents = start_webhook_server(buckets)
@@ -177,7 +179,7 @@ def measure(cluster: ReplicatedCluster, kills: int) -> None:
     print(
         f"{requests} requests in {seconds:.0f} s, each with exactly one output; faults: "
         f"{', '.join(f'{count} × {fault}' for fault, count in faults.items())}; "
-        f"{log.stat().st_size - requests} computations and "
+        f"{inference_log.stat().st_size - requests} computations and "
         f"{sum(map(len, notified_contents.values())) - requests} notifications were repeated"
     )
 

@@ -45,8 +45,8 @@ SETUP_COMMANDS = [
 ]
 
 
-def run_cli(words: str) -> list[Any]:
-    command = [BINARY, "--json", "--dir", "../cluster", *words.split()]
+def run_cli(command_line: str) -> list[Any]:
+    command = [BINARY, "--json", "--dir", "../cluster", *command_line.split()]
     stdout = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
     return [json.loads(line) for line in stdout.splitlines()]
 
@@ -73,6 +73,7 @@ def list_all_records() -> dict[str, list[Any]]:
     help_text = subprocess.run(
         [BINARY, "get", "--help"], stdout=subprocess.PIPE, text=True, check=True
     ).stdout
+    # The help text lists every record type (kind).
     kinds_match = re.search(r"possible values: ([^\]]+)", help_text)
     assert kinds_match, help_text
 
@@ -117,11 +118,11 @@ def measure(folder: Path, megabytes: int) -> None:
                 (store / f"buckets/data/{size}-{number}").write_bytes(os.urandom(size))
 
         original_stats = file_stats(store)
-        total = sum(size for size, _ in original_stats.values())
-        print(f"the store has {total:,} bytes in {len(original_stats):,} files")
+        store_bytes = sum(size for size, _ in original_stats.values())
+        print(f"the store has {store_bytes:,} bytes in {len(original_stats):,} files")
         back_up(f"backup-schedule set {backup_dir} --key-file {key_file}", backup_dir)
         bytes_written = back_up("backup-schedule run", backup_dir)
-        print(f"that is {bytes_written / total:.4%} of the store")
+        print(f"that is {bytes_written / store_bytes:.4%} of the store")
         expected = list_all_records()
 
     (folder / "cluster").rename(folder / "former")
@@ -147,7 +148,9 @@ def measure(folder: Path, megabytes: int) -> None:
     )
     for kind in differing_kinds:
         print(expected[kind], restored[kind], sep="\n")
-    assert bytes_written * 100 <= total and not differing_kinds and not any(mismatches), mismatches
+    assert bytes_written * 100 <= store_bytes and not differing_kinds and not any(mismatches), (
+        mismatches
+    )
 
 
 if __name__ == "__main__":

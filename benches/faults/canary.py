@@ -30,22 +30,24 @@ SAVE_MODEL_SCRIPT = """cat > $CLUSTER_MODEL_DIR/inference.py <<END
 def model_fn(folder): return ['old']
 def transform_fn(model, body, kind, accept): return {}
 END"""
-# Each of the three coordinators may be off by 3 requests, and each client may have one in flight.
+# How many requests the canary's count may differ from 10 %. Each of the three coordinators may be off by 3
+# requests, and each client may have one in flight.
 SHARE_TOLERANCE = 3 * 3 + CLIENT_COUNT
 
+# (arrival time, response body or error code)
 TimedResponses = list[tuple[float, str]]
 
 
 def send_requests(
-    cluster: ReplicatedCluster, answers: TimedResponses, done: threading.Event
+    cluster: ReplicatedCluster, responses: TimedResponses, stop_event: threading.Event
 ) -> None:
     request = {"EndpointName": "web", "ContentType": "text/csv", "Body": "1"}
-    while not done.is_set():
+    while not stop_event.is_set():
         try:
             response = cluster.call("sagemaker-runtime", "invoke_endpoint", **request).decode()
         except ClientError as error:
             response = error.response["Error"]["Code"]
-        answers.append((time.monotonic(), response))
+        responses.append((time.monotonic(), response))
 
 
 def response_window(responses: TimedResponses, response: str) -> TimedResponses:
@@ -69,10 +71,11 @@ def run_failing_canary(
     result = cluster.run_json("deploy", "web:2", "--canary", "10", "--bake", "10m", check=False)
     assert "returns to `web:1`" in str(result), result
 
-    checkpoint_index = len(responses)
-    wait_until("more requests", lambda: len(responses) > checkpoint_index + 100)
+    response_count = len(responses)
+    wait_until("more requests", lambda: len(responses) > response_count + 100)
     assert {body for _, body in responses[start_index:]} == {"old", "ModelError"}
     window = response_window(responses[start_index:], "ModelError")
+    # (failed requests, all requests in the window, seconds from the first failure to the last)
     return count_and_check_share(window, "ModelError"), len(window), window[-1][0] - window[0][0]
 
 
@@ -83,8 +86,8 @@ def run_healthy_canary(cluster: ReplicatedCluster, responses: TimedResponses) ->
         pool.submit(cluster.run_json, *deploy_args, "10m", check=False)
         wait_until("the canary", lambda: any(body == "new" for _, body in responses[start_index:]))
         cluster.kill_leader(for_good=False)
-        checkpoint_index = len(responses)
-        wait_until("more requests", lambda: len(responses) > checkpoint_index + 100)
+        response_count = len(responses)
+        wait_until("more requests", lambda: len(responses) > response_count + 100)
         window = response_window(responses[start_index:], "new")
         # This rollout replaces the first one and runs to completion.
         assert cluster.run_json(*deploy_args, "2s")["spec"]["model"] == "web:3"
@@ -98,7 +101,8 @@ def run_healthy_canary(cluster: ReplicatedCluster, responses: TimedResponses) ->
 def measure(cluster: ReplicatedCluster, _: int) -> None:
     rounds = int(sys.argv[2]) if len(sys.argv) > 2 else 3
     cluster.connect()
-    # The failing model responds only once, to the request that checks a new replica.
+    # Create `web:1` (old), `web:2` (failing) and `web:3` (new). The failing model pops from a one-item list, so it
+    # passes a new replica's test request and fails all later requests.
     for expression in ("'old'", "model.pop()", "'new'"):
         script = SAVE_MODEL_SCRIPT.format(expression)
         cluster.run_json("run", "--name", "web", "--shared-folder", "--", "sh", "-c", script)

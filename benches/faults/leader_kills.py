@@ -48,7 +48,7 @@ SCALING_TARGET = {
 def train(cluster: ReplicatedCluster, number: int) -> None:
     """Runs and checks one training job. Even-numbered jobs complete, and odd-numbered jobs hit their time limit."""
     name = f"job-{number}"
-    is_limited = number % 2 == 1
+    hits_time_limit = number % 2 == 1
     script = f"echo >> {cluster.folder}/{name}; echo {name} > /opt/ml/model/name; exec sleep "
     cluster.call(
         "sagemaker",
@@ -58,11 +58,13 @@ def train(cluster: ReplicatedCluster, number: int) -> None:
         AlgorithmSpecification={
             "TrainingImage": IMAGE,
             "TrainingInputMode": "File",
-            "ContainerEntrypoint": ["sh", "-c", script + ("1000" if is_limited else "1")],
+            "ContainerEntrypoint": ["sh", "-c", script + ("1000" if hits_time_limit else "1")],
         },
         OutputDataConfig={"S3OutputPath": "s3://mine/out"},
         ResourceConfig={"InstanceType": "ml.m5.large", "InstanceCount": 1, "VolumeSizeInGB": 1},
-        StoppingCondition={"MaxRuntimeInSeconds": JOB_TIME_LIMIT_SECONDS if is_limited else 600},
+        StoppingCondition={
+            "MaxRuntimeInSeconds": JOB_TIME_LIMIT_SECONDS if hits_time_limit else 600
+        },
     )
 
     def describe_if_finished() -> Any:
@@ -70,14 +72,14 @@ def train(cluster: ReplicatedCluster, number: int) -> None:
         return description["TrainingJobStatus"] not in ("InProgress", "Stopping") and description
 
     job = wait_until(f"the end of {name}", describe_if_finished)
-    assert job["SecondaryStatus"] == ("MaxRuntimeExceeded" if is_limited else "Completed"), job
+    assert job["SecondaryStatus"] == ("MaxRuntimeExceeded" if hits_time_limit else "Completed"), job
 
     model_archive = cluster.call(
         "s3", "get_object", Bucket="mine", Key=f"out/{name}/output/model.tar.gz"
     )
     start_marker = cluster.folder / name
     # On a busy machine, the time limit can expire before the script starts.
-    if start_marker.exists() or not is_limited:
+    if start_marker.exists() or not hits_time_limit:
         assert start_marker.read_text() == "\n", f"{name} started more than once"
         with tarfile.open(fileobj=io.BytesIO(model_archive)) as archive:
             assert [Path(path).name for path in archive.getnames()] == ["name"], name
@@ -135,6 +137,7 @@ def deploy(cluster: ReplicatedCluster) -> None:
 
 def change(cluster: ReplicatedCluster, number: int) -> None:
     """Updates the endpoint, lets it scale out to two replicas, and scales it back in."""
+    # Alternate between the endpoint configs `b` and `a`.
     config = "ba"[number % 2]
     cluster.call("sagemaker", "update_endpoint", EndpointName="web", EndpointConfigName=config)
     wait_for_endpoint(cluster, config, 1)

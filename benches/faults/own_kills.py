@@ -33,6 +33,7 @@ FAULT_WEIGHTS = {
     "all ranks": 5,
     "a worker": 15,
 }
+# The largest allowed difference between a weight and its value in the undisturbed run.
 TOLERANCE = 1e-5
 
 
@@ -54,6 +55,7 @@ class ProgramMonitor:
 
     def alive(self) -> list[int]:
         started_pids = [event["pid"] for event in self.events("started")]
+        # Signal 0 only checks that the process exists.
         return [pid for pid in started_pids if signal_if_in_folder(pid, 0, self.folder)]
 
     def has_stepped(self, since: float) -> bool:
@@ -87,6 +89,7 @@ def inject_faults(
     stopped_workers: dict[int, int] = {}
     last_kill_at = 0.0
     kills = 0
+    # A warm process has imported the program's libraries in advance, to speed up restarts.
     wait_until("warm processes", lambda: count_warm_processes(program.folder) == len(WORKERS))
 
     def has_recovered() -> bool:
@@ -94,6 +97,7 @@ def inject_faults(
         return program.has_stepped(last_kill_at + 0.1)
 
     while kills < args.kills:
+        # About 30 % of the kills do not wait for the previous recovery.
         if kills and rng.random() < 0.3:
             time.sleep(rng.uniform(0, 0.6))
         else:
@@ -133,6 +137,7 @@ def inject_faults(
 
 def run_benchmark(cluster: ReplicatedCluster, args: argparse.Namespace) -> bool:
     wait_until("a leader", cluster.leader)
+    # Replace the harness's default worker with those in `WORKERS`.
     cluster.processes[0].terminate()
     cluster.processes[0].wait()
     for key in WORKERS:
@@ -180,6 +185,7 @@ def run_benchmark(cluster: ReplicatedCluster, args: argparse.Namespace) -> bool:
     )
 
     epochs = killed_run.events("epoch")
+    # After n epochs, every sample must have been used n times.
     wrong_epochs = [event for event in epochs if event["counts"] != [event["epoch"]]]
     checked_epochs, expected_epochs = (
         {event["epoch"] for event in program.events("epoch")}

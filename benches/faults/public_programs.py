@@ -32,10 +32,12 @@ from watched import ENVIRONMENT, processes_in_folder, signal_if_in_folder
 
 TIMEOUT_SECONDS = 900
 SEEDS = (1337, 1338, 1339)
+# The points in training at which a process is killed.
 KILL_FRACTIONS = (0.45, 0.75)
 
 
 class PublicProgram(NamedTuple):
+    # Extra flags for `cluster run`.
     flags: list[str]
     words: Callable[[int], list[str]]
     """Returns the script and its arguments for a seed."""
@@ -127,6 +129,7 @@ def lightning(args: argparse.Namespace, folder: Path) -> PublicProgram:
     def progress(folder: Path) -> list[float]:
         files = sorted(folder.glob("lightning_logs/*/metrics.csv"))
         rows = [row for file in files for row in csv.DictReader(file.read_text().splitlines())]
+        # The epoch has 860 steps.
         return [int(row["step"]) / 860 for row in rows if row.get("train_loss_step")]
 
     return PublicProgram(
@@ -162,8 +165,8 @@ def train(
                 # Alternate between the first and the last process.
                 rank_pids = [
                     pid
-                    for pid, line in processes_in_folder(folder).items()
-                    if line[1:2] == arguments[:1]
+                    for pid, argv in processes_in_folder(folder).items()
+                    if argv[1:2] == arguments[:1]
                 ]
                 victim = rank_pids[-(len(pending_kills) % 2)]
                 assert signal_if_in_folder(victim, signal.SIGKILL, folder)
@@ -176,6 +179,7 @@ def train(
     output_text = log.read_text()
     assert process.returncode == 0 and not pending_kills, output_text[-4000:]
     progress = program.progress(folder)
+    # A restart from scratch would log the first progress value again.
     assert progress.count(progress[0]) == 1, (
         f"it has started from the beginning:\n{output_text[-4000:]}"
     )

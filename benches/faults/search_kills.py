@@ -23,7 +23,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.cluster import wait_until
 from harness.replicated import ReplicatedCluster, run_fault_test
 
-# Each kill releases this many more trials and steps, so that the work outlasts the kills on any machine.
+# Trials and steps wait until this script releases them. It releases this many of each per kill, so that even a fast
+# machine still has work at the last kill.
 TRIALS_PER_KILL = 4
 STEPS_PER_KILL = 4
 WORK_SCRIPT = """

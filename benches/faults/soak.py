@@ -39,10 +39,10 @@ from soak_cluster import COORDINATORS, SLOTS, SoakCluster, UnknownOutcomeError
 from soak_load import WORKLOAD_TYPES, CommandTracker, Workload
 
 FAULT_TARGETS = ["follower", "worker", "rank", "replica", "s3"]
-# The periods, as fractions of the run, in which faults also hit the leader. Outside them, n1 leads.
+# The periods, as fractions of the run, in which faults also hit the leader. Outside them, coordinator n1 leads.
 LEADER_FAULT_PERIODS = [(0, 2.8 / 9), (4 / 9, 4.8 / 9)]
-# The process to kill and the process to pause, per target. A kill would hide a leak, so it always hits the same
-# coordinator and worker.
+# Maps each target to (process to kill, process to pause). A restart frees whatever a process has leaked. Kills
+# therefore always hit the same coordinator and worker, so that leaks stay visible in the others.
 VICTIMS = {"follower": ("n3", "n2"), "worker": ("w2", "w1"), "s3": ("s3", "s3")}
 SAMPLE_SECONDS = 3
 SETTLE_TIMEOUT_SECONDS = 300
@@ -54,10 +54,11 @@ class SoakRun:
         self.given = given
         self.dice = random.Random(given.seed)
         self.programs = CommandTracker(cluster)
-        self.works = [kind(cluster, self.programs) for kind in WORKLOAD_TYPES]
+        self.works = [workload_type(cluster, self.programs) for workload_type in WORKLOAD_TYPES]
         self.began = time.monotonic()
         self.over = threading.Event()
         self.samples: list[soak_growth.ProcessSample] = []
+        # When each fault was injected, as a fraction of the run.
         self.faults: list[float] = []
         self.wrong: list[str] = []
         self.unknown: collections.Counter[str] = collections.Counter()
@@ -74,9 +75,9 @@ class SoakRun:
         if len(self.wrong) <= 200:
             self.log(f"WRONG: {text}")
 
-    def repeat(self, workload: Workload, numbers: Iterator[int], lane: int) -> None:
+    def repeat(self, workload: Workload, numbers: Iterator[int], thread_index: int) -> None:
         """Runs a workload's operations at its target rate, without catching up after delays."""
-        next_start = time.monotonic() + lane * workload.seconds
+        next_start = time.monotonic() + thread_index * workload.seconds
         while not self.over.wait(max(0, next_start - time.monotonic())):
             next_start = time.monotonic() + workload.seconds * workload.at_once
             number = next(numbers)
@@ -84,6 +85,7 @@ class SoakRun:
             try:
                 workload.do(number)
             except UnknownOutcomeError as error:
+                # Mask numbers and ids, so that similar errors are counted together.
                 self.unknown[
                     f"{workload.name}: {re.sub(r'[0-9a-f]*[0-9][0-9a-f]*', '#', str(error))}"
                 ] += 1
@@ -118,6 +120,7 @@ class SoakRun:
             if name == cluster.leader():
                 self.force_leader("n1")
         elif action == "kill":
+            # n3 is the only coordinator that may be killed, so make it the leader first.
             self.force_leader(name := "n3")
             time.sleep(seconds / 2)
         else:
@@ -166,7 +169,8 @@ class SoakRun:
             may_hit_leader = any(
                 low <= fault_time / duration < high for low, high in LEADER_FAULT_PERIODS
             )
-            # Start a new cycle with each measurement window, so that both windows see the same faults.
+            # Resource use is compared between two time windows. Start a new fault cycle with each, so that both see
+            # the same faults.
             if any(
                 fault_time - interval < low * duration <= fault_time
                 for low, _ in soak_growth.WINDOWS
@@ -203,8 +207,8 @@ class SoakRun:
         threads = [threading.Thread(target=self.watch, daemon=True)]
         for workload in self.works:
             numbers = itertools.count(1)
-            for lane in range(workload.at_once):
-                arguments = (workload, numbers, lane)
+            for thread_index in range(workload.at_once):
+                arguments = (workload, numbers, thread_index)
                 threads.append(threading.Thread(target=self.repeat, args=arguments, daemon=True))
 
         cpu_before = self.cpu_seconds()
@@ -229,6 +233,7 @@ class SoakRun:
             *(it.pid for it in self.cluster.processes.values() if it.poll() is None),
         ]
         stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
+        # The four fields are utime, stime, cutime and cstime.
         return sum(int(it) for stat in stats for it in stat[11:15]) / os.sysconf("SC_CLK_TCK")
 
     def find_unsettled(self) -> list[str]:
@@ -297,6 +302,7 @@ class SoakRun:
         results.check("nothing is lost, changed or there twice", not differences)
         results.check("nothing is stuck", not stuck)
         results.check("no answer was wrong, and no process ended by itself", not self.wrong)
+        # The two measurement windows are ninths 3 and 8 of the run, counting from 0.
         active_ninths = [
             {int(9 * self.part(it)) for it in workload.acknowledged.values()}
             for workload in self.works

@@ -41,10 +41,12 @@ class SoakCluster(Cluster):
 
     def __init__(self, program: Path, minio: Path, folder: Path) -> None:
         super().__init__(program, folder)
+        # One port for S3, then three each for the coordinators' gRPC, HTTP and web apps.
         s3_port, *ports = free_ports(10)
         self.grpc = [f"127.0.0.1:{port}" for port in ports[:3]]
         self.ports = dict(zip(COORDINATORS, ports[3:6], strict=True))
         self.s3 = object_stores.client(f"http://127.0.0.1:{s3_port}")
+        # The name of the paused process, if any.
         self.paused = ""
 
         self.keys = {"admin": secrets.token_hex(32)}
@@ -121,7 +123,7 @@ class SoakCluster(Cluster):
 
         self.ask("roles on", user="admin")
         for user in USERS:
-            self.run_as_user(["login", *self.grpc], user=user, given=self.keys[user])
+            self.run_as_user(["login", *self.grpc], user=user, stdin_text=self.keys[user])
 
     def close(self) -> None:
         # uv forwards signals that this script has already received. Ignore them so that cleanup completes.
@@ -138,13 +140,13 @@ class SoakCluster(Cluster):
             process.kill()
             process.wait()
 
-    def run_as_user(self, words: list[str], user: str = "", given: str = "") -> str:
+    def run_as_user(self, args: list[str], user: str = "", stdin_text: str = "") -> str:
         user = user or random.choice(USERS)
         global_flags = ["--dir", f"{self.folder}/{user}"]
         global_flags += ["--config", f"{self.folder}/n1.toml"] if user == "admin" else []
         try:
             result = self.try_run(
-                *global_flags, *words, input=given, cwd=self.code, timeout=CALL_TIMEOUT_SECONDS
+                *global_flags, *args, input=stdin_text, cwd=self.code, timeout=CALL_TIMEOUT_SECONDS
             )
         except subprocess.TimeoutExpired:
             raise UnknownOutcomeError(f"no end within {CALL_TIMEOUT_SECONDS} s") from None
@@ -159,10 +161,10 @@ class SoakCluster(Cluster):
             raise error_type(f"exit code {result.returncode}: {last_line[:400]}")
         return result.stdout
 
-    def ask(self, line: str, user: str = "") -> list[Any]:
+    def ask(self, command_line: str, user: str = "") -> list[Any]:
         return [
             json.loads(it)
-            for it in self.run_as_user(["--json", *shlex.split(line)], user).splitlines()
+            for it in self.run_as_user(["--json", *shlex.split(command_line)], user).splitlines()
         ]
 
     def send(

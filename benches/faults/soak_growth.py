@@ -28,6 +28,7 @@ class ProcessSample:
     part: float
     name: str
     pid: int
+    # Whether coordinator n1 was the leader. Only such samples are compared.
     n1_leads: bool
     values: dict[str, float]
 
@@ -50,6 +51,7 @@ def sample_processes(cluster: SoakCluster, progress: float) -> list[ProcessSampl
             values["threads"] = status["Threads"]
             for file in (cluster.folder / name / "raft").glob("*/*"):
                 measure = ARCHIVE_INDEX if file.name.startswith("index.") else RAFT_DATABASE
+                # 2048 blocks of 512 bytes are 1 MiB.
                 values[measure] = values.get(measure, 0) + file.stat().st_blocks / 2048
             samples.append(ProcessSample(progress, name, pid, n1_leads, values))
     return samples
@@ -77,6 +79,7 @@ def check_growth(samples: list[ProcessSample]) -> None:
             continue
 
         is_same_process = len({it.pid for window in windows for it in window}) == 1
+        # Only coordinators have a Raft database and an archive index.
         for measure in MEASURES if name in COORDINATORS else MEASURES[:3]:
             first, last = (
                 window_level(measure, [it.values[measure] for it in window]) for window in windows
@@ -106,6 +109,7 @@ def plot(samples: list[ProcessSample], minutes: float, faults: list[float], file
             if process_samples and name != "s3":
                 x = [it.part * minutes for it in process_samples]
                 y = [it.values[measure] for it in process_samples]
+                # Draw thin lines for the two processes that get killed.
                 width = 0.5 if name in ("n3", "w2") else 1.3
                 panel.plot(x, y, f"C{color}", linewidth=width, label=name)
         for low, high in WINDOWS:

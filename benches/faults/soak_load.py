@@ -88,6 +88,7 @@ class CommandTracker:
 
     def __init__(self, cluster: SoakCluster) -> None:
         self.cluster = cluster
+        # Maps each command to the generations that have started. Each restart has a new generation number.
         self.starts: dict[str, list[int]] = collections.defaultdict(list)
         self.server = socket.create_server(("127.0.0.1", 0), backlog=1024)
         port = self.server.getsockname()[1]
@@ -101,7 +102,7 @@ class CommandTracker:
                     self.starts[fields[0]].append(int(fields[1]))
 
     def load(self) -> None:
-        """Reads the lists that the checks need."""
+        """Fetches all command and model records for the checks."""
         self.commands = {it["id"]: it for it in self.cluster.ask("get command")}
         self.models = group_by_key((it["name"], it) for it in self.cluster.ask("get model"))
         self.children = group_by_key(
@@ -182,7 +183,8 @@ class Workload:
         return None
 
     def copies(self, number: int) -> set[int]:
-        # The numbers of copies of this operation's result that are acceptable.
+        # Return how many copies of the operation's result may exist: exactly one if it was acknowledged, at most
+        # one if it was only sent, and otherwise none.
         return {1} if number in self.acknowledged else {0, 1} if number in self.sent else {0}
 
     def acknowledge(self, number: int) -> None:
@@ -220,7 +222,7 @@ class Commands(Workload):
     at_once = 4
 
     def prepare(self) -> None:
-        # Whether the deletion was acknowledged.
+        # Maps each operation whose command was to be deleted to whether the deletion was acknowledged.
         self.deleted: dict[int, bool] = {}
 
     def do(self, number: int) -> None:
@@ -297,7 +299,8 @@ class Jobs(Workload):
             ["metrics", job, "--csv", "-m", "train:loss"]
         ).splitlines()
         steps = {int(it["step"]) for it in csv.DictReader(points)}
-        # A killed rank loses the points that it has not sent yet.
+        # A killed rank loses the metric points that it has not sent yet, so after a restart only the last step is
+        # required.
         required_steps = (
             range(1, self.steps + 1) if found["status"]["generation"] == 1 else [self.steps]
         )
@@ -368,7 +371,9 @@ class Pipelines(Workload):
 
 
 class Requests(Workload):
-    """Sends predictions to `steady`, whose model and replica never change, and to `changing`, where both do."""
+    """Sends prediction requests to two endpoints. `steady` keeps its model and replica, while `changing` has both
+    replaced.
+    """
 
     seconds = 0.05
     at_once = 4
@@ -430,7 +435,8 @@ class Updates(Workload):
 
     def check(self, number: int, found: Any) -> None:
         if number == max(self.sent):
-            # After two minutes, `deploy` succeeds as soon as one new replica is serving.
+            # After two minutes, `deploy` succeeds as soon as one new replica is serving. The update may therefore
+            # still be in progress.
             newest = found["status"]["change"] or found["status"]
             models = [it["spec"]["model"] for it in newest["variants"]]
             expect("model", models, [f"line-{2 + number % 2}:1"])
@@ -445,7 +451,9 @@ class Features(Workload):
 
     seconds = 0.2
     at_once = 4
+    # The number of distinct record ids.
     ids = 500
+    # The first event time, in Unix seconds.
     start = 1_700_000_000
 
     def prepare(self) -> None:
@@ -464,6 +472,7 @@ class Features(Workload):
     def check_online(self, number: int) -> None:
         path = f"/features/users/records?id={number % self.ids}"
         record = json.loads(self.cluster.send("GET", path))["values"]
+        # A later operation may already have overwritten the record.
         newest = max(number, record["number"]) if record["number"] in self.sent else number
         expect("online record", record, self.row(newest) | {"id": number % self.ids})
 
@@ -500,6 +509,7 @@ class Runs(Workload):
 
     def prepare(self) -> None:
         self.experiment = self.call("experiments/create", name="soak")["experiment_id"]
+        # The acknowledged calls of each run: batch numbers, "artifact" and "end".
         self.parts: dict[int, set[Any]] = collections.defaultdict(set)
 
     def call(self, route: str, **request: Any) -> Any:

@@ -71,12 +71,12 @@ def write_files(folder: Path, names: list[str], stop: threading.Event) -> None:
         time.sleep(random.uniform(0, 2))
 
 
-def check_triggers(cluster: ReplicatedCluster, kills: int, old: int) -> None:
+def check_triggers(cluster: ReplicatedCluster, kills: int, old_file_count: int) -> None:
     folder = cluster.folder
     names = list[str]()
     stop = threading.Event()
     (inbox := folder / "in").mkdir()
-    for number in range(old):
+    for number in range(old_file_count):
         (inbox / f"old-{number}").touch()
     (folder / "load.py").write_text(LOAD_SCRIPT)
     (folder / "loaded").touch()
@@ -128,7 +128,7 @@ def check_triggers(cluster: ReplicatedCluster, kills: int, old: int) -> None:
 
     duplicate_count = sum(map(len, message_ids_by_command.values())) - runs
     print(
-        f"{kills} kills; {len(names)} new files beside {old} old ones got {runs} runs, each file "
+        f"{kills} kills; {len(names)} new files beside {old_file_count} old ones got {runs} runs, each file "
         f"one; all {runs} events arrived, {duplicate_count} of them twice with the same id; "
         f"the first look took {first_scan_seconds:.1f} s"
     )

@@ -90,15 +90,16 @@ def verify_and_read_records(program: Path, home: Path) -> list[Any]:
         responses = [run_json(program, home, *query) for query in queries]
 
     assert all(responses), responses
-    facts = [
+    checkpoint_metadata = [
         [checkpoint["fact"] for checkpoint in checkpoints]
         for checkpoints in (responses[-1], expected["checkpoints"])
     ]
-    assert facts[0] == facts[1], facts
+    assert checkpoint_metadata[0] == checkpoint_metadata[1], checkpoint_metadata
     return responses
 
 
 def has_upgrade_started(home: Path) -> bool:
+    # An upgrade writes the database to `.new`, and keeps the old database as `.format1`.
     return any((home / RAFT_DIR / name).exists() for name in ("raft.redb.new", "raft.redb.format1"))
 
 
@@ -188,6 +189,7 @@ def check_rolling_upgrade(program: Path, old_binary: Path, home: Path) -> None:
         def step() -> int:
             return int((status()["checkpoint"] or {"step": 0})["step"])
 
+        # The job saves a checkpoint every 5 steps.
         target_step = step() + 10
         wait("checkpoints", lambda: step() >= target_step, 0.3)
         return target_step
@@ -228,6 +230,7 @@ def check_rolling_upgrade(program: Path, old_binary: Path, home: Path) -> None:
             print(f"rolling: {name} upgraded, checkpoint at step {wait_for_progress()}")
 
         job_status = status()
+        # Generation 1 means that the ranks never restarted.
         assert (job_status["generation"], job_status["failures"]) == (1, 0), job_status
         print("rolling: the job trained in one generation, without a restart")
 

@@ -113,7 +113,7 @@ class Cluster:
         return json.loads(lines[-1]) if lines else {}
 
     def run_json_lines(self, *args: str, check: bool = True, **run_options: Any) -> list[Any]:
-        """Runs a CLI command and returns all its JSON lines. Without `check`, a failure returns none."""
+        """Runs a CLI command and returns all its JSON lines. If `check` is false, a failure returns an empty list."""
         result = self.try_run("--json", *args, **run_options)
         if result.returncode:
             assert not check, f"{args}: {result.stdout}{result.stderr}"

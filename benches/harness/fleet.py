@@ -91,13 +91,16 @@ class SimulatedWorker:
                 if await self.attach(channel, turns):
                     continue
 
+            # Rotate the shared list to the next coordinator, unless another worker already has.
             if address == addresses[0]:
                 addresses.append(addresses.pop(0))
             await asyncio.sleep(random.uniform(0.2, 0.6))
             turns.release()
 
     async def attach(self, channel: grpc.aio.Channel, connect_permits: asyncio.Semaphore) -> bool:
-        """Runs one session. Returns whether the leader accepted it, in which case the permit was released."""
+        """Runs one session, and returns whether the leader accepted it. An accepted session releases its connect
+        permit itself.
+        """
         self.outbox = asyncio.Queue()
         self.outbox.put_nowait(
             {
@@ -132,6 +135,7 @@ class SimulatedWorker:
         except grpc.aio.AioRpcError:
             pass
         finally:
+            # The second task sends heartbeats, and exists only if the leader accepted the session.
             self.counts.attached -= len(background_tasks) - 1
             for task in background_tasks:
                 task.cancel()

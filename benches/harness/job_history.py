@@ -85,13 +85,14 @@ def generate_history(count: int) -> Iterator[Json]:
     """Yields the fields that vary between the generated records."""
     uniform = random.Random(1).random
     for number in range(count):
-        is_run = count // 2 <= number < count // 2 + count // 20
-        name = f"{'run' if is_run else 'sweep'}{number}"
+        # 5 % of the records, from the middle on, are commands (`cluster run`). The rest are jobs.
+        is_command = count // 2 <= number < count // 2 + count // 20
+        name = f"{'run' if is_command else 'sweep'}{number}"
         created_ms = BEGIN_MS + number * 60_000
         state_draw = uniform()
         learning_rate = (0.1, 0.03, 0.01, 0.003, 0.001)[int(uniform() * 5)]
         entry = {
-            "kind": "command" if is_run else "job",
+            "kind": "command" if is_command else "job",
             "name": name,
             "text": name,
             "number": number,
@@ -104,25 +105,29 @@ def generate_history(count: int) -> Iterator[Json]:
             else "stopped",
             "created": created_ms,
             "ended": created_ms + int(uniform() * 3_600_000),
-            "hyperparameters.lr" if is_run else "hyperparameters.learning_rate": learning_rate,
+            "hyperparameters.lr" if is_command else "hyperparameters.learning_rate": learning_rate,
             "width": 64 << int(uniform() * 4),
         }
-        for metric in RUN_METRICS if is_run else JOB_METRICS:
+        for metric in RUN_METRICS if is_command else JOB_METRICS:
             entry[metric] = uniform()
         yield entry
 
 
 def build_template(kind: str, record: Json) -> str:
-    """Returns a `%` template for the `cluster bench archive` input lines of a record and its name record."""
+    """Returns a `%` template for two input lines of `cluster bench archive`: the record, and the entry that maps
+    its name to it.
+    """
     record = json.loads(json.dumps(record))
     spec = record["spec"]
     status = record["status"]
+    # `<field>` is a placeholder for a string, and `#<field>` for a number.
     record.update(id="<name>", name="<name>", owner="<user>", tags={"team": "<tags.team>"})
     spec["name"] = "<name>"
     status.update(phase="<state>", submitted_ms="#<created>", ended_ms="#<ended>")
 
     if kind == "command":
         spec["argv"] = ["python", "train.py", "--lr", "<hyperparameters.lr>", "--seed", "<number>"]
+        # `name[8:]` drops the `metrics.` prefix.
         status["metrics"] = {name[8:]: f"#<{name}>" for name in RUN_METRICS}
     else:
         learning_rate = "#<hyperparameters.learning_rate>"
@@ -171,7 +176,7 @@ def build_page_queries(
     if not (first_cursor := rpc.execute([client], "query", **first_page)["cursor"]):
         return [first_page]
 
-    # Paging that far would take minutes, so build a cursor that points to the middle of the history.
+    # Reaching a deep page by paging would take minutes, so build a cursor that points to the middle of the history.
     middle = [f"sweep{count // 2 - 1}", f"run{count // 2}"]
     middle_cursor = rpc.execute([client], "query", **build_query([("name", "in", middle)], 1))[
         "cursor"
@@ -240,6 +245,7 @@ class HistoryCluster(Cluster):
         return records
 
     def snapshot_bytes(self) -> int:
+        # Write enough Raft entries to trigger a snapshot.
         for number in range(10):
             self.run("tag", "sample", f"round={number}")
         return int(wait_for_logged_number(self.log, r"created a snapshot.*bytes=(\d+)"))

@@ -56,6 +56,7 @@ class StoreHarness:
         self.folder = folder
         self.stack = stack
         self.scheme = "s3"
+        # The type of the cluster's own store: "bucket", "encrypted" or "folder".
         self.store = "bucket"
         # The credential variables, and functions that access the bucket without going through the cluster.
         self.secrets: dict[str, str] = {}
@@ -100,25 +101,30 @@ class StoreHarness:
         assert result.returncode == 0, f"{shlex.join(arguments)}: {result.stdout}{result.stderr}"
         return result.stdout
 
-    def words(self, cluster: str) -> list[str]:
-        return [self.program, "--json", "--dir", cluster]
+    def words(self, cluster_name: str) -> list[str]:
+        return [self.program, "--json", "--dir", cluster_name]
 
-    def config(self, cluster: str) -> str:
-        """Writes a config whose store is the bucket folder named `cluster`, and returns the flag that selects it."""
-        text = f'[store]\nuri = "{"" if self.store == "folder" else self.uri(cluster)}"\n'
+    def config(self, cluster_name: str) -> str:
+        """Writes a config whose store is the bucket folder named `cluster_name`, and returns the flag that selects it."""
+        text = f'[store]\nuri = "{"" if self.store == "folder" else self.uri(cluster_name)}"\n'
         for table, settings in self.tables.items():
             text += "".join(f"{table}.{k} = {json.dumps(v)}\n" for k, v in settings.items())
-        (self.folder / f"{cluster}.toml").write_text(text)
-        return f"--config={cluster}.toml"
+        (self.folder / f"{cluster_name}.toml").write_text(text)
+        return f"--config={cluster_name}.toml"
 
-    def ask(self, cluster: str, *arguments: str) -> Json:
-        result: Json = json.loads(self.run(*self.words(cluster), *arguments).splitlines()[-1])
+    def ask(self, cluster_name: str, *arguments: str) -> Json:
+        result: Json = json.loads(self.run(*self.words(cluster_name), *arguments).splitlines()[-1])
         return result
 
-    def up(self, cluster: str) -> subprocess.Popen[str]:
+    def up(self, cluster_name: str) -> subprocess.Popen[str]:
         started_at = time.monotonic()
         process = self.start(
-            *self.words(cluster), "up", "--port=0", "--slots=6", self.config(cluster), is_read=True
+            *self.words(cluster_name),
+            "up",
+            "--port=0",
+            "--slots=6",
+            self.config(cluster_name),
+            is_read=True,
         )
         wait_for(process, "up")
         print(f"  the cluster has started in {time.monotonic() - started_at:.1f} s")
@@ -156,7 +162,9 @@ def client(url: str, key: str = KEY, secret: str = SECRET, **options: Any) -> An
 
 
 def create_proxy(port: int) -> socketserver.TCPServer:
-    """Creates a proxy that replaces DNS. It accepts only the bucket's virtual host, so path-style requests fail."""
+    """Creates an HTTP proxy that routes the bucket's virtual host name to loopback, so that no DNS entry is needed.
+    It rejects other hosts, which makes path-style requests fail.
+    """
 
     class Tunnel(socketserver.StreamRequestHandler):
         def handle(self) -> None:
@@ -237,6 +245,7 @@ def azurite(harness: StoreHarness) -> None:
     def send(method: str, path: str, body: bytes = b"", **query: str) -> str:
         headers = {"x-ms-blob-type": "BlockBlob", "x-ms-date": formatdate(usegmt=True)}
         headers["x-ms-version"] = "2023-11-03"
+        # Build Azure's Shared Key signature. The empty lines stand for absent standard headers.
         lines = [method, "", "", str(len(body) or ""), "", "text/plain", *[""] * 6]
         lines += [*map(":".join, headers.items()), f"/{KEY}/{KEY}/{BUCKET}{path}"]
         string_to_sign = "\n".join([*lines, *map(":".join, sorted(query.items()))]).encode()
@@ -276,6 +285,7 @@ def google(harness: StoreHarness) -> None:
 
 
 def profile(harness: StoreHarness) -> None:
+    # Use moto as the S3 server, with credentials from an AWS profile's `credential_process`.
     (port,) = free_ports(1)
     harness.start(os.environ["COHORT_MOTO_SERVER"], "-H", "127.0.0.1", "-p", str(port))
     endpoint = f"http://127.0.0.1:{port}"

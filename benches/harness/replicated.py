@@ -16,7 +16,8 @@ from harness.cluster import Cluster, Process, free_ports, wait_until
 
 
 class ReplicatedCluster(Cluster):
-    """Coordinators, keyed by node number, and a worker with key 0.
+    """Runs several coordinators and one worker. In `processes`, a coordinator's key is its node number, and the
+    worker's key is 0.
 
     API calls go to a random coordinator that is not about to be killed.
     """
@@ -34,6 +35,7 @@ class ReplicatedCluster(Cluster):
         members = [
             f'{{ node = {n + 1}, address = "127.0.0.1:{ports[n]}" }}' for n in range(coordinators)
         ]
+        # Maps each node number to its HTTP port.
         self.http = dict(enumerate(ports[coordinators:], 1))
         store_settings = store_settings or f'uri = "file://{folder}/store"'
 
@@ -70,7 +72,7 @@ class ReplicatedCluster(Cluster):
         return None if "down" in states else status.get("leader")
 
     def connect(self) -> None:
-        """Creates the clients for `call`. Only scripts that use them need boto3."""
+        """Creates the AWS clients for `call`. boto3 is imported here, so that other scripts run without it."""
         import boto3
         from botocore.config import Config
 
@@ -98,7 +100,9 @@ class ReplicatedCluster(Cluster):
                 self.open[node] -= 1
 
     def kill_leader(self, for_good: bool) -> float:
-        """Kills the leader, submits a job at once, and returns the seconds until that job runs."""
+        """Kills the leader, submits a job at once, and returns the seconds until that job runs. Restarts the
+        coordinator unless `for_good` is set.
+        """
         node = wait_until("a leader", self.leader)
         with self.lock:
             self.surviving.remove(node)

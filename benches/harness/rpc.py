@@ -32,6 +32,7 @@ def field(number: int, value: bytes | int) -> bytes:
     """Encodes a protobuf field."""
     if isinstance(value, int):
         return encode_varint(number << 3) + encode_varint(value)
+    # Wire type 2 is a length-prefixed value.
     return encode_varint(number << 3 | 2) + encode_varint(len(value)) + value
 
 
@@ -40,6 +41,7 @@ def read_bytes_field(message: bytes, number: int) -> bytes:
     position = 0
     while position < len(message):
         tag = message[position]
+        # Decode the varint after the tag. For wire type 2, it is the length of the bytes that follow.
         value = 0
         shift = 0
         while shift == 0 or message[position] >= 128:
@@ -54,16 +56,16 @@ def read_bytes_field(message: bytes, number: int) -> bytes:
     return b""
 
 
-def load_credentials(files: Sequence[Path]) -> grpc.ChannelCredentials:
+def load_credentials(tls_files: Sequence[Path]) -> grpc.ChannelCredentials:
     """Loads TLS credentials from the CA, key and certificate files, in that order."""
-    return grpc.ssl_channel_credentials(*(file.read_bytes() for file in files))
+    return grpc.ssl_channel_credentials(*(file.read_bytes() for file in tls_files))
 
 
 class Client:
     """Executes commands at one coordinator."""
 
-    def __init__(self, address: str, files: Sequence[Path], token: str):
-        self.channel = grpc.secure_channel(address, load_credentials(files), CHANNEL_OPTIONS)
+    def __init__(self, address: str, tls_files: Sequence[Path], token: str):
+        self.channel = grpc.secure_channel(address, load_credentials(tls_files), CHANNEL_OPTIONS)
         self.call = self.channel.unary_unary("/cohort.v1.Cluster/Execute")
         self.metadata = (("cohort-token", token),)
 
@@ -82,6 +84,7 @@ def execute(clients: Sequence[Client], command: str, **fields: Any) -> Any:
     """Executes a command, retrying across the coordinators for up to two minutes until one has a leader."""
     request_id = uuid.uuid4().hex
     deadline = time.monotonic() + 120
+    # Start at a random coordinator.
     client_index = int(request_id, 16)
     while True:
         try:

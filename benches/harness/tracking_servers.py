@@ -35,7 +35,7 @@ class Server:
     process: subprocess.Popen[bytes]
     address: tuple[str, int]
     headers: str = ""
-    # The number of acknowledged points, by run.
+    # The number of acknowledged metric points, by run.
     points: Counter[str] = field(default_factory=Counter)
 
     def send(
@@ -43,7 +43,7 @@ class Server:
     ) -> Iterator[tuple[int, int, bytes]]:
         """Sends the requests, and yields each response on arrival as (request index, status, body)."""
         host, port = self.address
-        head = (
+        version_and_headers = (
             f"HTTP/1.1\r\nhost: {host}:{port}\r\ncontent-type: application/json\r\n{self.headers}"
         )
         numbered_requests = enumerate(requests)
@@ -56,9 +56,7 @@ class Server:
                     peer.close()
                     return
                 number, (route, body) = next_request
-                request_head = (
-                    f"POST /api/2.0/mlflow/{route} {head}content-length: {len(body)}\r\n\r\n"
-                )
+                request_head = f"POST /api/2.0/mlflow/{route} {version_and_headers}content-length: {len(body)}\r\n\r\n"
                 peer.sendall(request_head.encode() + body)
                 in_flight[peer] = (number, bytearray())
 
@@ -80,6 +78,7 @@ class Server:
                     if body_start >= 4 and length and len(response) >= body_start + int(length[1]):
                         del in_flight[key.data]
                         send_next(key.data)
+                        # Bytes 9 to 11 of the status line are the status code.
                         yield number, int(response[9:12]), bytes(response[body_start:])
 
     def call_all(self, route: str, bodies: list[Json], connections: int = 4) -> list[Json]:

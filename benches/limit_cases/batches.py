@@ -1,4 +1,8 @@
-"""Limit checks for labeling jobs, batch transforms and model optimisation."""
+"""Checks the documented limits of labeling jobs, batch transforms and model optimisation.
+
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. `at` says what to expect exactly at the limit (see `table.py`).
+"""
 
 from typing import Any
 

@@ -1,6 +1,8 @@
 """Checks the documented limits on cluster members, workloads and team records.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. `at` says what to expect exactly at the limit, and `config`,
+even if empty, gives the check its own cluster (see `table.py`).
 """
 
 import asyncio
@@ -169,7 +171,9 @@ rejects_above(
 
 
 def check_backfill_depth(cluster: LimitsCluster, limit: int) -> None:
-    """Queues workloads that need every slot while one is in use, then tries to backfill a short command."""
+    """Occupies one slot and queues workloads that need all slots. Then checks whether a short command behind them
+    can start early (backfill).
+    """
 
     def submit_short_command() -> Any:
         return cluster.json(f"run -d --name={cluster.name()} --max-time=10s true")["id"]
@@ -239,6 +243,7 @@ def cost_group_for_tag(cluster: LimitsCluster, tags: dict[str, str], key: str) -
 
 def count_cost_tags(cluster: LimitsCluster, count: int) -> int:
     tags = {f"t{number:02}": "v" for number in range(count)}
+    # Test only the last two tags, which lie on either side of the limit.
     return count - 2 + sum(cost_group_for_tag(cluster, tags, key) == "v" for key in list(tags)[-2:])
 
 
@@ -257,7 +262,9 @@ rejects_above(
 
 
 def check_role_limit(cluster: LimitsCluster, limit: int) -> None:
-    """Includes the `default` project, which needs no record, to get one role more than the project limit."""
+    """Gives a user one role per project. The built-in `default` project needs no record, so there can be one more
+    role than the limit on projects allows.
+    """
     names = [
         "default",
         *cluster.map_parallel(numbered_names(limit), lambda it: cluster.apply("project", {}, it)),
@@ -542,12 +549,14 @@ check_limit(
 )
 
 
-def query_first_page(c: LimitsCluster, count: int, filler: int) -> Any:
-    c.map_parallel(
-        range(count), lambda _: c.apply("flow", {"file": {"source": {"uri": "x" * filler}}}), 4
+def query_first_page(cluster: LimitsCluster, count: int, padding_bytes: int) -> Any:
+    cluster.map_parallel(
+        range(count),
+        lambda _: cluster.apply("flow", {"file": {"source": {"uri": "x" * padding_bytes}}}),
+        4,
     )
-    assert len(c.cli("--json get flow").splitlines()) == count
-    return c.command("query", kinds=["flow"], limit=count)["records"]
+    assert len(cluster.cli("--json get flow").splitlines()) == count
+    return cluster.command("query", kinds=["flow"], limit=count)["records"]
 
 
 def check_page_size(cluster: LimitsCluster, limit: int) -> None:

@@ -1,6 +1,8 @@
 """Checks the documented limits of the console, notebooks and app WebSockets.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. `at` says what to expect exactly at the limit, and `config`,
+even if empty, gives the check its own cluster (see `table.py`).
 """
 
 import http.server
@@ -145,7 +147,7 @@ def openid_config() -> str:
 
 
 def check_sign_in_expiry(cluster: LimitsCluster, seconds: int) -> None:
-    """Checks the cookie's lifetime, because only the browser stores a sign-in attempt."""
+    """Checks the cookie's lifetime. A pending sign-in is stored only in that cookie, and not on the server."""
     assert f"Max-Age={seconds}" in sign_in(cluster).headers["set-cookie"]
 
 

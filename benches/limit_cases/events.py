@@ -1,6 +1,7 @@
 """Checks the documented limits of triggers, alarms, logs and the audit log.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. See `table.py` for options such as `at`, `step` and `config`.
 """
 
 import json
@@ -40,9 +41,11 @@ def create_trigger(cluster: LimitsCluster, number: int) -> None:
 
 def cause_events(cluster: LimitsCluster, count: int, overlap: str, setting: str = "") -> None:
     name = cluster.python("")
-    line = "trigger create t --on command --changes tags.n --submit"
+    command_line = "trigger create t --on command --changes tags.n --submit"
     cluster.cli(
-        line, cluster.file(f"[run]\nname = 'r'\ncommand = 'true'\n{setting}", "a.toml"), overlap
+        command_line,
+        cluster.file(f"[run]\nname = 'r'\ncommand = 'true'\n{setting}", "a.toml"),
+        overlap,
     )
     tag_request = {"kind": "command", "name": name, "remove": []}
     cluster.map_parallel(
@@ -184,8 +187,10 @@ def tags_in_event(cluster: LimitsCluster, tags: dict[str, str]) -> dict[str, str
     """Sets `tags` on a command and returns the tags included in the resulting event."""
     name = cluster.python("")
     output_file = cluster.file("")
-    line = f"trigger create {cluster.name()} --on command --changes tags.a --filter"
-    cluster.cli(line, f"name = {name}", "--", "sh", "-c", f"printenv CLUSTER_EVENT > {output_file}")
+    command_line = f"trigger create {cluster.name()} --on command --changes tags.a --filter"
+    cluster.cli(
+        command_line, f"name = {name}", "--", "sh", "-c", f"printenv CLUSTER_EVENT > {output_file}"
+    )
     cluster.command("tag", kind="command", name=name, set=tags, remove=[])
 
     event = json.loads(cluster.wait_until(output_file.read_text))
@@ -209,6 +214,7 @@ check_limit("16 KiB", check_event_size)
 def check_audit_backlog(cluster: LimitsCluster, limit: int) -> None:
     block_store_folder(cluster, "audit")
     event = {"time_ms": 1, "action": "a", "target": "t", "outcome": "changed", "count": 1}
+    # The "witness" request adds events to the audit log. Stop one batch short of the limit.
     for _ in range(limit // 1000 - 1):
         cluster.command("witness", events=[event] * 1000)
     cluster.apply("project", {})
@@ -245,6 +251,7 @@ covered_by_test(
 
 def search_logs(cluster: LimitsCluster, patterns: list[str]) -> None:
     name = cluster.python("print('a' * 9)")
+    # Protobuf field 1 is the workload's name, and field 12 is a search pattern.
     cluster.call("Logs", encode_fields((1, name.encode()), *((12, it.encode()) for it in patterns)))
 
 

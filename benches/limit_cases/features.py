@@ -1,6 +1,7 @@
 """Checks the documented limits of the feature store, its queries and its lookups.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. See `table.py` for options such as `at`, `step` and `config`.
 """
 
 import functools
@@ -50,8 +51,8 @@ def put(cluster: LimitsCluster, name: str, *records: dict[str, str], **extra_fie
     )
 
 
-def read_records(c: LimitsCluster, name: str, ids: list[str]) -> str:
-    return c.http("POST", f"/features/{name}/read", {"ids": ids})
+def read_records(cluster: LimitsCluster, name: str, ids: list[str]) -> str:
+    return cluster.http("POST", f"/features/{name}/read", {"ids": ids})
 
 
 def create_group_with_long_name(cluster: LimitsCluster, count: int) -> None:
@@ -168,8 +169,8 @@ def write_with_keys(cluster: LimitsCluster, name: str, keys: range) -> None:
 def check_idempotency_key_expiry(
     cluster: LimitsCluster, approach_limit: Any, exceed_limit: Any
 ) -> None:
-    """Replays an old write, which counts as historic (older than the stored event) only once its idempotency key is
-    forgotten.
+    """Replays an old write to see whether its idempotency key is still remembered. Once the key is forgotten, the
+    write is applied again and reported as historic, meaning older than the stored event.
     """
 
     def is_key_remembered() -> bool:
@@ -256,10 +257,10 @@ def start_athena_query(cluster: LimitsCluster, query: str) -> Any:
     return {"QueryExecutionId": execution["QueryExecutionId"]}
 
 
-def first_result_page(c: LimitsCluster, query: str) -> list[str]:
-    execution = start_athena_query(c, query)
-    client = c.aws("athena")
-    c.wait_until(
+def first_result_page(cluster: LimitsCluster, query: str) -> list[str]:
+    execution = start_athena_query(cluster, query)
+    client = cluster.aws("athena")
+    cluster.wait_until(
         lambda: (
             client.get_query_execution(**execution)["QueryExecution"]["Status"]["State"]
             not in ("QUEUED", "RUNNING")
@@ -282,8 +283,11 @@ def check_page_size(cluster: LimitsCluster, limit: int) -> None:
     assert limit * 0.9 < total_bytes <= limit, total_bytes
 
 
-def count_printed_rows(c: LimitsCluster, _: int) -> int:
-    lines = c.cli("features sql", f"SELECT 'row' || id AS id FROM {sample_table(c)}").split()
+def count_printed_rows(cluster: LimitsCluster, _: int) -> int:
+    lines = cluster.cli(
+        "features sql", f"SELECT 'row' || id AS id FROM {sample_table(cluster)}"
+    ).split()
+    # The sample ids are "w0" to "w999", and "1".
     return sum(it.startswith(("roww", "row1")) for it in lines)
 
 

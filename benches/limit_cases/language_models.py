@@ -1,6 +1,7 @@
 """Checks the documented limits on requests to served language models.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. See `table.py` for options such as `at`, `step` and `config`.
 """
 
 from typing import Any
@@ -62,6 +63,7 @@ rejects_above("20", "to {n}", lambda cluster, n: request_completion(cluster, log
 rejects_above(
     "1,048,576",
     "more than {n}",
+    # Each prompt counts as 100 tokens with 21 log-probabilities each.
     lambda cluster, n: request_completion(
         cluster, prompt=["a"] * (n // 2100 + 1), logprobs=20, max_tokens=100
     ),

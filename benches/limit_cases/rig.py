@@ -131,11 +131,14 @@ class LimitsCluster(Cluster):
         for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
             with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat") as stat:
                 fields = stat.read().rpartition(")")[2].split()
+                # Counting from after the process name, field 1 is the parent's PID and field 21 is the RSS in
+                # pages.
                 children.setdefault(int(fields[1]), []).append(pid)
                 resident[pid] = int(fields[21]) * os.sysconf("SC_PAGESIZE")
 
         # Copy the values, because other threads start processes meanwhile.
         pids = [it.pid for it in list(self.processes.values()) if it.returncode is None]
+        # The loop also visits the PIDs that it appends, so it reaches all descendants.
         for pid in pids:
             pids += children.get(pid, [])
         return {pid: resident[pid] for pid in pids if pid in resident}
@@ -232,6 +235,7 @@ class LimitsCluster(Cluster):
     def command(self, command: str, /, **fields: Any) -> Any:
         """Executes a command of the coordinator protocol and returns the reply."""
         document = json.dumps({"command": command, **fields}, separators=(",", ":")).encode()
+        # The protobuf fields are the request id, the command and the user.
         reply = self.call(
             "Execute", encode_fields((1, uuid.uuid4().hex.encode()), (2, document), (3, b"ann"))
         )

@@ -1,6 +1,7 @@
 """Checks the documented limits of the SageMaker API and of pipelines.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. See `table.py` for options such as `at`, `step` and `config`.
 """
 
 import contextlib
@@ -71,7 +72,9 @@ def fail_step(name: str, text: str = "") -> Any:
 
 
 def create_large_pipeline(cluster: LimitsCluster, count: int) -> None:
-    """Fills the steps with random hex, whose compressed copy adds half of its size again."""
+    """Fills the steps with random hex. A compressed copy also counts towards the limit, and random hex compresses
+    only to half its size.
+    """
     create_pipeline(
         cluster, [fail_step(it, os.urandom(1500).hex()) for it in numbered_names(count // 5200)]
     )
@@ -147,8 +150,8 @@ skip_limit("30 minutes", "it would wait for as long")
 def log_in(cluster: LimitsCluster) -> None:
     """Switches the AWS clients to a new user's key."""
     cluster.cli("user add", user := cluster.name(), "--administrator")
-    id, secret = cluster.json("key create --user", user)["key"].split(".")
-    cluster.variables |= {"AWS_ACCESS_KEY_ID": id, "AWS_SECRET_ACCESS_KEY": secret}
+    key_id, secret = cluster.json("key create --user", user)["key"].split(".")
+    cluster.variables |= {"AWS_ACCESS_KEY_ID": key_id, "AWS_SECRET_ACCESS_KEY": secret}
     cluster.variables.pop("AWS_ENDPOINT_URL_S3", None)
     cluster.clients.clear()
 
@@ -174,6 +177,7 @@ rejects_above("128 MiB", "more than 128 MiB", upload_through_proxy, is_slow=True
 def upload_file_list(cluster: LimitsCluster, count: int) -> None:
     log_in(cluster)
     body = b"{}".ljust(count)
+    # The key contains the number of weeks since the Unix epoch.
     key = f"source/{int(time.time()) // 604_800}/folders/{hashlib.sha256(body).hexdigest()}.json"
     cluster.aws("s3").put_object(Bucket="cohort-own-store", Key=key, Body=body)
 
@@ -219,9 +223,11 @@ rejects_above(
 )
 
 
-def run_pipeline_command(c: LimitsCluster, text: str, line: str = "run", *options: str) -> str:
-    file = c.file(f"name = '{c.name()}'\n{text}", "pipeline.toml")
-    return c.cli(f"pipeline {line}", file, *options)
+def run_pipeline_command(
+    cluster: LimitsCluster, text: str, subcommand: str = "run", *options: str
+) -> str:
+    file = cluster.file(f"name = '{cluster.name()}'\n{text}", "pipeline.toml")
+    return cluster.cli(f"pipeline {subcommand}", file, *options)
 
 
 def read_large_step_results(cluster: LimitsCluster, count: int) -> None:

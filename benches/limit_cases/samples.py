@@ -13,7 +13,8 @@ from typing import Any
 from .rig import ROLE, Body, LimitsCluster, RejectedError
 
 MIB = 1 << 20
-# Returns N bytes for `bytes N`, and otherwise the request's size. Sleeps first for `sleep N`.
+# An inference script. It responds to the body "bytes N" with N bytes, and to any other body with that body's size.
+# For "sleep N", it first sleeps for N seconds.
 HANDLER_SOURCE = """import time
 def model_fn(folder): pass
 def transform_fn(model, body, kind, accept):
@@ -92,14 +93,14 @@ def gzip_repeated(head: bytes, piece: bytes, times: int, tail: bytes = b"") -> b
     return gzip.compress(head) + gzip.compress(piece) * times + gzip.compress(tail)
 
 
-def black_png(width: int, height: int, colour: int = 0, is_whole: bool = True) -> bytes:
+def black_png(width: int, height: int, colour: int = 0, include_pixels: bool = True) -> bytes:
     """Returns a black PNG image. `colour` is 0 for greyscale or 6 for RGBA."""
 
     def chunk(data: bytes) -> bytes:
         return struct.pack(">I", len(data) - 4) + data + struct.pack(">I", zlib.crc32(data))
 
     head = b"IHDR" + struct.pack(">IIBBBBB", width, height, 8, colour, 0, 0, 0)
-    pixels = bytes((1 + width * (4 if colour else 1)) * height * is_whole)
+    pixels = bytes((1 + width * (4 if colour else 1)) * height * include_pixels)
     return b"\x89PNG\r\n\x1a\n" + b"".join(
         map(chunk, [head, b"IDAT" + zlib.compress(pixels), b"IEND"])
     )
@@ -154,6 +155,7 @@ def train(
     """Trains a model and returns its name."""
     file = write_job_file(c, algorithm, data, more, **settings)
     c.cli("submit --follow", file)
+    # The name is the first quoted string in the job file.
     return file.read_text().split("'")[1]
 
 

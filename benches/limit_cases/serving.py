@@ -1,6 +1,7 @@
 """Checks the documented serving limits on bodies, queues and connections.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. See `table.py` for options such as `at`, `step` and `config`.
 """
 
 import base64
@@ -41,8 +42,8 @@ BINARY_HEADERS = {"content_type": "application/octet-stream"}
 LARGE_BODY_CONFIG = "serve = { body_max = '200MiB', queue_bytes = '1GiB' }"
 
 
-def send_zeros(c: LimitsCluster, name: str, count: int, route: str = "invocations") -> str:
-    return invoke(c, name, zero_chunks(count), route, content_length=count, **BINARY_HEADERS)
+def send_zeros(cluster: LimitsCluster, name: str, count: int, route: str = "invocations") -> str:
+    return invoke(cluster, name, zero_chunks(count), route, content_length=count, **BINARY_HEADERS)
 
 
 def check_body_limit(cluster: LimitsCluster, _: int) -> None:
@@ -244,10 +245,15 @@ covered_by_test(
 )
 
 
-def classify_padded_image(c: LimitsCluster, count: int) -> None:
-    table = c.file("label,p0,p1,p2,p3\n" + "a,0,0,0,9\nb,9,0,0,0\n" * 9, "a.csv")
-    model = train(c, "image-classification", table, "stop.max_steps = 1", stages=1, width=8)
-    invoke(c, deploy(c, model), black_png(2, 2).ljust(count, b"\0"), content_type="image/png")
+def classify_padded_image(cluster: LimitsCluster, count: int) -> None:
+    table = cluster.file("label,p0,p1,p2,p3\n" + "a,0,0,0,9\nb,9,0,0,0\n" * 9, "a.csv")
+    model = train(cluster, "image-classification", table, "stop.max_steps = 1", stages=1, width=8)
+    invoke(
+        cluster,
+        deploy(cluster, model),
+        black_png(2, 2).ljust(count, b"\0"),
+        content_type="image/png",
+    )
 
 
 row("image file in a request")

@@ -38,6 +38,7 @@ class LimitCase:
     section: str
     row: str
     quote: str
+    # Whether the limit is checked here, by an existing test, or not at all.
     sort: Literal["tried", "in a test", "not tried"]
     run: CaseFunction | None = None
     note: str = ""
@@ -51,11 +52,13 @@ class LimitCase:
 
     @property
     def number(self) -> int:
+        # The limit is the last number in the quote, or 0 if there is none.
         digits, unit = [("0", ""), *NUMBER_PATTERN.findall(self.quote)][-1]
         return int(digits.replace(",", "")) * UNITS.get(unit, 1)
 
     @property
     def seconds(self) -> int:
+        # The case's timeout.
         return 400 if self.is_slow else 60
 
     @property
@@ -156,7 +159,7 @@ def assert_times_out(seconds: int, message: str, call: Callable[[], Any]) -> Non
 
 
 def covered_by_test(quote: str, file: str, test: str) -> None:
-    """Declares that an existing test exceeds the limit at its shipped value."""
+    """Declares that an existing test already covers the limit, using its real value."""
     CASES.append(
         LimitCase(
             current_section_and_row[0],
@@ -201,6 +204,7 @@ def find_mismatches() -> list[str]:
     for case in CASES:
         keys = [it for it in limits if it[0] == case.section and it[1].startswith(case.row)]
         keys = [it for it in keys if it[1] == case.row] or keys
+        # Do not match the quote inside a longer number.
         quote = re.compile(rf"(?<![\d-])(?<!\d,){re.escape(case.quote)}(?!,?\d)")
         if len(keys) != 1 or not quote.search(limits[keys[0]]):
             mismatches.append(f"the page has no such limit: {case}")

@@ -1,6 +1,7 @@
 """Checks the documented limits of data preparation flows and model monitors.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. See `table.py` for options such as `at`, `step` and `config`.
 """
 
 import json

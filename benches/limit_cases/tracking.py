@@ -1,6 +1,7 @@
 """Checks the documented limits of metrics, artifacts and run tracking.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. See `table.py` for options such as `at`, `step` and `config`.
 """
 
 import json
@@ -115,6 +116,7 @@ def record_header(length: int) -> bytes:
 
 
 def scalar_event(step: int) -> bytes:
+    # 0x15 and 0x09 are the protobuf tags of the scalar's value and the event's wall time.
     value = encode_fields((1, b"loss")) + b"\x15" + struct.pack("<f", 1)
     event = (
         b"\x09"
@@ -145,7 +147,9 @@ def count_read_event_files(cluster: LimitsCluster, count: int) -> int:
 
 
 def check_large_record_skipped(cluster: LimitsCluster, limit: int) -> None:
-    """Checks that an oversized record is skipped unread, so that its wrong checksum goes unnoticed."""
+    """Checks that an oversized record is skipped unread. Both test records have a wrong checksum, but only the one
+    within the limit is reported as damaged.
+    """
     assert (
         write_tensorboard_files(
             cluster, f"[{record_header(limit + 1)!r} + bytes({limit + 5}) + {scalar_event(1)!r}]"
@@ -240,6 +244,7 @@ def log_point_batches(cluster: LimitsCluster, run: str, count: int) -> None:
                 )
                 break
             except RejectedError:
+                # Retry, unless the case has deliberately blocked the store by replacing this folder with a file.
                 if (cluster.store / "jobs").is_file():
                     raise
                 time.sleep(0.1)
@@ -311,11 +316,11 @@ rejects_above(
 )
 
 
-def plot_metrics(c: LimitsCluster, runs: int, metrics: int) -> str:
-    ids = c.map_parallel(range(runs), lambda _: c.create_run())
-    c.map_parallel(ids, lambda it: log(c, it, numbered_names(metrics, "chart")))
-    c.cli("metrics", *ids, "--metric=chart*", f"--plot={c.work}/plot.svg")
-    return (c.work / "plot.svg").read_text()
+def plot_metrics(cluster: LimitsCluster, runs: int, metrics: int) -> str:
+    ids = cluster.map_parallel(range(runs), lambda _: cluster.create_run())
+    cluster.map_parallel(ids, lambda it: log(cluster, it, numbered_names(metrics, "chart")))
+    cluster.cli("metrics", *ids, "--metric=chart*", f"--plot={cluster.work}/plot.svg")
+    return (cluster.work / "plot.svg").read_text()
 
 
 row("charts in one")
@@ -446,7 +451,8 @@ def require_code_snapshot(cluster: LimitsCluster, sizes: list[int]) -> None:
         (folder / str(number // 500)).mkdir(parents=True, exist_ok=True)
         (folder / f"{number // 500}/{number}.py").write_text("#" * count)
 
-    # Let the command sleep, because an exiting process waits only briefly for the copy.
+    # Let the command sleep while its code is copied. After the command exits, the copy gets only a little more
+    # time.
     if not (recorded_provenance := run_and_get_provenance(cluster, folder, len(sizes) // 100)).get(
         "code"
     ):

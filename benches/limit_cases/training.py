@@ -1,6 +1,7 @@
 """Checks the documented limits of training and of the built-in algorithms' data.
 
-`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+`row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
+`rejects_above` also takes the expected error text. See `table.py` for options such as `at`, `step` and `config`.
 """
 
 import functools
@@ -43,6 +44,7 @@ def sample_text_file(cluster: LimitsCluster) -> Path:
 
 
 def train_with_lanes(cluster: LimitsCluster, count: int) -> None:
+    # A lane is a fixed share of each step's microbatches.
     extra_toml = f"stop.max_steps = 1\nbatch = {{ global = {count}, lanes = {count} }}"
     train(
         cluster,
@@ -112,9 +114,11 @@ skip_limit("2 GiB", "the model and its export would need 4 GiB of disk")
 section("Data of built-in algorithms")
 
 
-def check_data(c: LimitsCluster, path: Path) -> None:
-    """Runs `data check` and raises on unusable rows, which the command itself only reports if they are few."""
-    if "cannot be used" in (report := c.cli("data check", path)):
+def check_data(cluster: LimitsCluster, path: Path) -> None:
+    """Runs "cluster data check" and raises if any row is unusable. If only a few rows are unusable, the command
+    lists them without failing.
+    """
+    if "cannot be used" in (report := cluster.cli("data check", path)):
         raise RejectedError(report)
 
 
@@ -418,8 +422,8 @@ def require_exact_pca(cluster: LimitsCluster, features: int) -> None:
         raise RejectedError(log)
 
 
-def predict_rows(c: LimitsCluster, model: str, rows: int) -> None:
-    invoke(c, deploy(c, model), b"0 1:1\n" * rows, content_type="text/libsvm")
+def predict_rows(cluster: LimitsCluster, model: str, rows: int) -> None:
+    invoke(cluster, deploy(cluster, model), b"0 1:1\n" * rows, content_type="text/libsvm")
 
 
 row("components of PCA")

@@ -33,10 +33,10 @@ def main() -> None:
 
     job = tomllib.loads(args.job.read_text())
     hyperparameters = job["hyperparameters"]
-    batch = job["batch"]["microbatch"]
-    # Round the vocabulary up to a multiple of 64.
+    batch_size = job["batch"]["microbatch"]
     sequence_length = hyperparameters["sequence_length"]
-    vocabulary = -(-hyperparameters["vocabulary"] // 64) * 64
+    # Round the vocabulary up to a multiple of 64.
+    vocab_size = -(-hyperparameters["vocabulary"] // 64) * 64
 
     if args.device == "cuda":
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -50,7 +50,7 @@ def main() -> None:
         hyperparameters["width"],
         hyperparameters["heads"],
         sequence_length,
-        vocabulary,
+        vocab_size,
     )
     torch.nn.init.normal_(net.token.weight, std=0.02)
     net.head.weight = net.token.weight
@@ -64,7 +64,7 @@ def main() -> None:
     tokens = torch.frombuffer(text, dtype=torch.uint8).to(args.device).long()
     windows = tokens.unfold(0, sequence_length + 1, sequence_length)
     order = torch.randint(
-        len(windows), (WARMUP_STEPS + args.steps, world_size, batch), device=args.device
+        len(windows), (WARMUP_STEPS + args.steps, world_size, batch_size), device=args.device
     )
 
     def compute_loss(rows: torch.Tensor) -> torch.Tensor:
@@ -89,7 +89,7 @@ def main() -> None:
     start = time.perf_counter()
     train(order[WARMUP_STEPS:])
     tokens_per_second = (
-        args.steps * world_size * batch * sequence_length / (time.perf_counter() - start)
+        args.steps * world_size * batch_size * sequence_length / (time.perf_counter() - start)
     )
 
     if rank == 0:

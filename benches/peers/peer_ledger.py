@@ -60,6 +60,8 @@ def main() -> None:
             batch_size = min(GLOBAL_BATCH, SAMPLES - epoch_offset)
             for batch in step.batches:
                 loss = nn.functional.mse_loss(net(inputs[batch]), targets[batch])
+                # The factor cancels the averaging over the batch, so that each sample's counter gets a gradient of
+                # 1.
                 (loss + batch_size * sample_counts(batch).mean()).backward()
                 time.sleep(args.pause)
             step.update()

@@ -19,11 +19,13 @@ def main() -> None:
     parser.add_argument("--data", required=True)
     parser.add_argument("--batch", type=int, required=True, help="samples per process and step")
     parser.add_argument("--ranks", type=int, required=True, help="at full size")
+    # The file in which the start of each step is logged.
     parser.add_argument("--begun", required=True)
     args = parser.parse_args()
 
     torch.set_num_threads(1)
     torch.manual_seed(1)
+    # Layers, width, heads, sequence length and vocabulary size.
     net = Gpt(6, 384, 6, 128, 256)
     optimizer = torch.optim.AdamW(net.parameters(), lr=0.001)
 

@@ -29,6 +29,7 @@ TIMEOUT = timedelta(seconds=30)
 def train(args: argparse.Namespace) -> None:
     torch.set_num_threads(1)
     torch.manual_seed(1)
+    # Layers, width, heads, sequence length and vocabulary size.
     net = Gpt(6, 384, 6, 128, 256)
     adam = torch.optim.AdamW(net.parameters(), lr=0.001)
 
@@ -86,6 +87,7 @@ def main() -> None:
     parser.add_argument("--data")
     parser.add_argument("--batch", type=int, help="samples per process and step")
     parser.add_argument("--ranks", type=int)
+    # The file in which the start of each step is logged.
     parser.add_argument("--begun")
     args = parser.parse_args()
 

@@ -63,7 +63,9 @@ def curve_point(classes: Any, truth: Any, annotated_indices: list[int]) -> tuple
     )
 
 
-def plot_curves(path: Path, title: str, curves: dict[str, Curve], end: tuple[float, float]) -> None:
+def plot_curves(
+    path: Path, title: str, curves: dict[str, Curve], final_point: tuple[float, float]
+) -> None:
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7, 4), dpi=100, layout="constrained")
@@ -75,7 +77,9 @@ def plot_curves(path: Path, title: str, curves: dict[str, Curve], end: tuple[flo
         axes.plot(
             [100 * fraction for fraction, _ in curve], overall_accuracy, marker=".", label=name
         )
-    axes.plot(100 * end[0], 100 * end[1], "k*", markersize=12, label="the end of the job")
+    axes.plot(
+        100 * final_point[0], 100 * final_point[1], "k*", markersize=12, label="the end of the job"
+    )
     axes.set(title=title, xlabel="labelled by people, %", ylabel="all labels that are right, %")
     axes.set_xlim(left=0)
     axes.grid(alpha=0.3)
@@ -83,10 +87,10 @@ def plot_curves(path: Path, title: str, curves: dict[str, Curve], end: tuple[flo
     figure.savefig(path)
 
 
-def run_benchmark(given: argparse.Namespace, folder: Path) -> dict[str, Any]:
-    kind, items, label_names = load_items(given.data, given.items, folder)
+def run_benchmark(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
+    task_type, items, label_names = load_items(args.data, args.items, folder)
     classes, truth = numpy.unique(label_names, return_inverse=True)
-    task = Task("bench", kind, tuple(map(str, classes)), "bench", accuracy=given.accuracy)
+    task = Task("bench", task_type, tuple(map(str, classes)), "bench", accuracy=args.accuracy)
     learner = RecordingLearner(task, items)
     state = None
     started_at = time.process_time()
@@ -102,8 +106,10 @@ def run_benchmark(given: argparse.Namespace, folder: Path) -> dict[str, Any]:
             f"{len(labels):6} labels, {len(last_round.ask):5} more: {last_round.note}",
             file=sys.stderr,
         )
+        # `ask` lists the items that annotators should label next.
         if not last_round.ask:
             break
+        # Simulate annotators who always give the true class.
         labels |= {index: Label(int(truth[index]), 0, True, 0) for index in last_round.ask}
         state = json.loads(json.dumps(last_round.state))
     seconds = time.process_time() - started_at
@@ -127,13 +133,13 @@ def run_benchmark(given: argparse.Namespace, folder: Path) -> dict[str, Any]:
                 )
             )
 
-    if given.plot:
+    if args.plot:
         curves = {
             "the least sure first": active_curve,
             "random choice, the same model": random_curve,
         }
-        title = f"{given.data.parent.name}, {len(items):,} items"
-        plot_curves(given.plot, title, curves, (is_human.mean(), is_correct.mean()))
+        title = f"{args.data.parent.name}, {len(items):,} items"
+        plot_curves(args.plot, title, curves, (is_human.mean(), is_correct.mean()))
 
     has_model_labels = not is_human.all()
     return {

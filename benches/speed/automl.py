@@ -50,6 +50,7 @@ class Case:
             pandas.read_csv(self.folder / it) for it in ("train.csv", "test.csv")
         )
         self.truth = self.rows.pop(self.target)
+        # A target with fewer than 30 distinct values means classification.
         self.classes = sorted(set(self.truth)) if self.truth.nunique() < 30 else []
         self.metric = (
             "r2" if not self.classes else "roc_auc" if len(self.classes) == 2 else "accuracy"
@@ -180,6 +181,7 @@ def summarize(arguments: argparse.Namespace, metric_by_table: dict[str, str]) ->
             for table_name in metric_by_table
         ]
     )
+    # The axes are table, tool (Cohort first), and (score, seconds).
     scores = measurements[..., 0]
     seconds = measurements[..., 1]
     for table, row in zip(metric_by_table, scores.tolist(), strict=True):

@@ -66,6 +66,7 @@ def read_table(folder: Path, name: str) -> Any:
             subprocess.run(["dpkg", "--extract", package, folder], check=True)
 
     warnings.simplefilter("ignore")
+    # A name without an extension is a dataset inside the R package modeldata.
     if "." not in name:
         index = next(folder.rglob("modeldata/data/Rdata.rdx"))
         start, size = rdata.read_rds(index)["variables"][name]

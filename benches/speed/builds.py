@@ -71,6 +71,7 @@ def main(binary: str, other_binary: str, rounds: int) -> None:
         gpt = gpt_job(folder, text_file(folder))
 
         def training_rate(job: str, ranks: int, batch: int, steps: int) -> Callable[[str], float]:
+            # `ours` trains with Cohort and returns its speed report.
             return lambda build: ours(build, job, ranks, 1, batch, ranks, steps)[
                 "samples_per_second"
             ]

@@ -22,6 +22,7 @@ import results
 from serving import BODY, TRAIN
 
 MAX_DIGITS_SECONDS = 0.3
+# The lowest allowed ratio of the import time to the cold-start time.
 MIN_IMPORT_RATIO = 0.67
 IMPORTS = "import joblib, sklearn.ensemble"
 
@@ -44,6 +45,7 @@ def measure(base_command: list[str], rounds: int) -> None:
         request = urllib.request.Request(url, body, {"content-type": content_type})
 
         def time_cold_request() -> float:
+            # `gang` is set while the endpoint has replica processes.
             while any(
                 json.loads(line)["status"]["gang"]
                 for line in run_cli("--json", "endpoints").splitlines()

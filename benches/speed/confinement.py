@@ -57,6 +57,7 @@ class TimedCluster(Cluster):
 
     def __init__(self, binary: str, folder: pathlib.Path, roles: str) -> None:
         super().__init__(binary, folder / "data", "--dir", str(folder / roles.replace(" ", "")))
+        # The wrk arguments for calling the endpoint: any authorization header, and the URL.
         self.endpoint: list[str] = []
 
     def events(self, line: str) -> list[Any]:
@@ -82,6 +83,7 @@ class TimedCluster(Cluster):
 
     def requests(self) -> float:
         load = argparse.Namespace(connections=32, seconds=1)
+        # Convert requests per second to milliseconds per 1,000 requests.
         return 1e6 / endpoint_load.measure_throughput(self.endpoint, self.folder, load)
 
 
@@ -97,6 +99,7 @@ def running_cluster(binary: str, folder: pathlib.Path, roles: str) -> Iterator[T
             cluster.events(f"project set default --folder {cluster.folder}")
             cluster.events(f"roles {roles}")
 
+        # This also trains the model `line`.
         cluster.rank()
         cluster.endpoint.append(cluster.events("deploy line")[-1]["url"])
         yield cluster

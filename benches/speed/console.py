@@ -134,6 +134,7 @@ def main() -> None:
         }
 
         line_count = add_log(base_command, args.log_megabytes)
+        # A line id is generation.rank.line. A run that has never restarted is in generation 1.
         last_line_id = f"1.0.{line_count - 1}"
         middle_line_id = f"1.0.{line_count // 2}"
 

@@ -33,13 +33,13 @@ DAYS = 7
 MAX_LOAD_SECONDS = 9.8
 
 
-def generate_table(seed: int, rows: int, ids: int, first_day: int) -> Any:
+def generate_table(seed: int, rows: int, id_count: int, first_day: int) -> Any:
     """Generates rows with distinct timestamps, so that the result does not depend on how a tool breaks ties."""
     rng = numpy.random.default_rng(seed)
     offsets = rng.choice((DAYS - first_day) * 86_400_000, rows, replace=False)
     start = pandas.Timestamp("2025-01-01", tz="UTC") + timedelta(days=first_day)
     times = (start + pandas.to_timedelta(offsets, unit="ms")).as_unit("us")
-    return pandas.DataFrame({"user": rng.integers(ids, size=rows), "event_timestamp": times})
+    return pandas.DataFrame({"user": rng.integers(id_count, size=rows), "event_timestamp": times})
 
 
 def create_feast_store(folder: Path, store_type: str) -> Any:
@@ -89,8 +89,8 @@ def compare(args: argparse.Namespace, folder: Path) -> None:
     events.to_parquet(folder / "events.parquet")
     generate_table(3, args.rows, args.ids, 1).to_parquet(folder / "rows.parquet")
 
-    def run_features(words: str, *extra_args: str) -> Any:
-        command = [args.cluster, "--json", "features", *words.split(), *extra_args]
+    def run_features(command_line: str, *extra_args: str) -> Any:
+        command = [args.cluster, "--json", "features", *command_line.split(), *extra_args]
         process = subprocess.run(command, cwd=folder, check=True, stdout=subprocess.PIPE)
         return json.loads(process.stdout.splitlines()[-1])
 

@@ -78,6 +78,7 @@ class PartitionableCluster(ReplicatedCluster):
         super().__init__(program, folder)
 
     def start(self, key: int, node: int, *cli_args: str) -> subprocess.Popen[bytes]:
+        # On a node's first start, point its config at proxies for the other coordinators.
         if node not in self.relayed:
             self.relayed.add(node)
             self.is_reachable[node].set()
@@ -281,6 +282,7 @@ class StaleReadDetector:
 
     def write(self, node: int) -> None:
         count = self.acknowledged[node] + 1
+        # Counters use negative ids, so that they do not collide with the other writes.
         row = {"id": -node, "time": BASE_TIMESTAMP + count, "n": count}
         self.callers[node]("PUT", "records", {"put": [row], "only": "online"})
         self.acknowledged[node] = count
@@ -300,6 +302,7 @@ class StaleReadDetector:
 
     @contextlib.contextmanager
     def monitoring(self) -> Iterator[None]:
+        # One writer and three readers per coordinator.
         work = list(itertools.product([self.write, *[self.read] * 3], self.callers))
         with ThreadPoolExecutor(len(work)) as pool:
             futures = [pool.submit(self.repeat, *it) for it in work]

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Benchmarks data preparation flows against pandas, and fails if a target is missed.
+"""Benchmarks flows (files of steps that prepare a table) against pandas, and fails if a target is missed.
 
 Checks correctness on the Adult dataset, speed on 3 million US flights, memory on ten times as many, and preview
 latency.
@@ -215,7 +215,8 @@ def postgres(uri: str, folder: Path) -> None:
         try:
             with db.cursor().copy(f"COPY {schema}.adult ({names}) FROM STDIN CSV HEADER") as copy:
                 copy.write(ADULT.read_bytes())
-            # Updating rows moves them to the physical end of the table.
+            # Updating rows moves them to the physical end of the table. The flow must still read them in their
+            # original order.
             db.execute(f"UPDATE {schema}.adult SET age = age WHERE id < 100")
             source = {"uri": uri, "table": f"{schema}.adult"}
             steps = [{"type": "drop", "columns": ["id"]}]
@@ -269,6 +270,7 @@ def speed(args: argparse.Namespace, folder: Path) -> None:
         for name in (f"train.{extension}", f"test.{extension}"):
             assert_equal(read(folder / "output" / name), read(folder / name))
 
+        # Each pair is (Cohort, pandas), and each of those is (seconds, peak MB).
         cohort_seconds, pandas_seconds = ([pair[side][0] for pair in pairs] for side in (0, 1))
         note = "{:.0f}/{:.0f} MB".format(*(max(it[side][1] for it in pairs) for side in (0, 1)))
         name = f"flights as {'CSV' if extension == 'csv' else 'Parquet'}"

@@ -34,9 +34,11 @@ stop = {{ max_steps = 1000 }}
 """
 
 
-def write_model(folder: Path, layers: int, weights: str) -> Path:
+def write_model(folder: Path, layers: int, weight_format: str) -> Path:
     """Writes a sparse model in the format and dtypes of `cluster import`. A real import would fill the disk."""
-    head_dtype, body_dtype = ("q8_0", "q4_0") if weights == "int4" else (weights, weights)
+    head_dtype, body_dtype = (
+        ("q8_0", "q4_0") if weight_format == "int4" else (weight_format, weight_format)
+    )
     kv_width = WIDTH // HEADS * KV_HEADS
     # Each matrix is (dtype, input size, output size of each fused part).
     matrices = {
@@ -73,6 +75,7 @@ def write_model(folder: Path, layers: int, weights: str) -> Path:
         offsets = [end, end := end + size]
         header[f"{name}.weight"] = {"dtype": dtype, "shape": shape, "data_offsets": offsets}
     header_bytes = json.dumps(header).encode()
+    # Pad the header so that the data is aligned to 64 bytes, counting the 8-byte length prefix.
     header_bytes += b" " * (-(8 + len(header_bytes)) % 64)
 
     model = folder / "model"
@@ -98,8 +101,8 @@ def write_model(folder: Path, layers: int, weights: str) -> Path:
     return model
 
 
-def count_serving(cluster: str, folder: Path, layers: int, weights: str) -> list[str]:
-    model = write_model(folder, layers, weights)
+def count_serving(cluster: str, folder: Path, layers: int, weight_format: str) -> list[str]:
+    model = write_model(folder, layers, weight_format)
     step_bytes = []
     command = ["env", *dry_run_env(folder), cluster, "serve", model, "--gpu", "--listen"]
     with start_server(lambda port: [*command, f"127.0.0.1:{port}"], str(folder)) as server:
@@ -111,6 +114,7 @@ def count_serving(cluster: str, folder: Path, layers: int, weights: str) -> list
             server.ask("/v1/completions", completion_request([], 2) | prompts)
 
             calls = read_trace(trace)
+            # Each step ends with a download from the GPU.
             step_ends = [
                 index for index in range(first_call, len(calls)) if calls[index].kind == "download"
             ]
@@ -121,14 +125,20 @@ def count_serving(cluster: str, folder: Path, layers: int, weights: str) -> list
 
             step = sum_work(calls[step_ends[0] : step_ends[1]])
             peak_gb = max(call.live_bytes for call in calls) / 1e9
-            print(f"| serving in {weights}, texts: {batch_size} | {step.cells()} | {peak_gb:.2f} |")
+            print(
+                f"| serving in {weight_format}, texts: {batch_size} | {step.cells()} | {peak_gb:.2f} |"
+            )
             step_bytes.append(step.bytes)
 
     violations = check_limit(
-        f"in {weights}, the ratio of bytes for 8 texts and 1", step_bytes[1] / step_bytes[0], 1.1
+        f"in {weight_format}, the ratio of bytes for 8 texts and 1",
+        step_bytes[1] / step_bytes[0],
+        1.1,
     )
     return violations + check_limit(
-        f"the memory in {weights}, in GB,", peak_gb, MEMORY_LIMITS_GB[f"serve-{weights}"]
+        f"the memory in {weight_format}, in GB,",
+        peak_gb,
+        MEMORY_LIMITS_GB[f"serve-{weight_format}"],
     )
 
 

@@ -102,6 +102,7 @@ def train(args: argparse.Namespace) -> None:
     steps = 3 if args.stand_ins else 30 if args.precision == "bf16" else 8
 
     def cohort_rate(ranks: int) -> float:
+        # `ours` trains with Cohort and returns its speed report.
         report = ours(args.cluster, job, ranks, 1, args.batch, ranks, steps)
         versions["Cohort"] = report["fingerprint"]
         return float(report["tokens_per_second"])
@@ -170,6 +171,7 @@ def kill(args: argparse.Namespace) -> None:
 
             if process.returncode:
                 sys.exit(f"the {name} job has failed: {event}")
+            # The generation starts at 1 and increases when the ranks restart.
             if name == "killed" and event["generation"] < 2:
                 sys.exit("the job has ended before a rank could be killed")
 
@@ -239,7 +241,8 @@ def serve(args: argparse.Namespace) -> None:
             )
             return list(response["choices"][0]["logprobs"]["tokens"])
 
-        # Prompts are shorter than a KV cache page, so the second request recomputes them.
+        # The prompts are shorter than a KV cache page and therefore are not cached. Sending a prompt again
+        # recomputes it.
         batch = random_prompts(CONCURRENCY_LEVELS[-1], min(length, 12))
         batched_outputs = list(pool.map(generate, batch))
         return sum(
@@ -305,6 +308,7 @@ def main() -> None:
     parser.add_argument("--model", required=True)
     parser.add_argument("--gpus", type=int, required=True)
     parser.add_argument("--precision", required=True)
+    # Runs a tiny model on the mock CUDA libraries instead of a GPU.
     parser.add_argument("--stand-ins", action="store_true")
     args = parser.parse_args()
 

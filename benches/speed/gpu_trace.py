@@ -24,10 +24,12 @@ class TracedCall:
     name: str
     bytes: int
     operations: int
+    # The GPU memory that is allocated at the time of the call.
     live_bytes: int
 
     def seconds(self) -> float:
         rate = TENSOR_CORE_FLOPS if self.name.startswith(TENSOR_CORE_PREFIXES) else KERNEL_FLOPS
+        # A "product" is a cuBLAS matrix multiplication. Its name starts with the precision.
         if self.kind == "product":
             rate = MATMUL_FLOPS[self.name.split()[0]]
         return LAUNCH_GAP_SECONDS + max(self.bytes / MEMORY_BANDWIDTH, self.operations / rate)

@@ -69,10 +69,12 @@ def expected_page(
 
     def sort_key(entry: Json) -> tuple[Any, ...]:
         value = (entry["name"][0], entry["number"]) if field == "name" else entry.get(field, 0)
+        # Records without the field come last in either direction.
         return (field in entry) == is_descending, value, entry["created"]
 
     matches = history
     if "cursor" in query:
+        # Records were created one minute apart, so the cursor's time gives its record's index.
         cursor_key = sort_key(history[(decode_cursor(query["cursor"])[2] - BEGIN_MS) // 60_000])
         comes_after = operator.lt if is_descending else operator.gt
         matches = [entry for entry in matches if comes_after(sort_key(entry), cursor_key)]

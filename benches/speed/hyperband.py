@@ -25,7 +25,8 @@ PARAMETERS = [
     "weight_decay=log:1e-4..1",
     "width=4,8,16",
 ]
-# Nine validations put the rungs at 1/9 and 1/3 of the steps. The first rung must come after the warm-up.
+# With nine validations, Hyperband stops poor trials at 1/9 and 1/3 of the steps. The first of these points must
+# come after the warm-up.
 VALIDATIONS = 9
 
 

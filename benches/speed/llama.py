@@ -129,12 +129,12 @@ def measure_round(
         seconds = time_call(lambda: list(pool.map(server.complete, prompts, [tokens] * SLOTS)))
     measurements["eight at once, tokens/s"] = SLOTS * tokens / seconds
 
-    with contextlib.ExitStack() as load:
+    with contextlib.ExitStack() as background_requests:
         for _ in range(SLOTS - 1):
             body = completion_request(
                 next_prompt(SHORT_PROMPT_TOKENS), CONTEXT_TOKENS - 2 * SHORT_PROMPT_TOKENS
             ) | {"stream": True}
-            load.enter_context(server.open("/v1/completions", body)).readline()
+            background_requests.enter_context(server.open("/v1/completions", body)).readline()
         measurements["first token under load, ms"] = 1000 * time_call(
             lambda: server.complete(next_prompt(LATE_PROMPT_TOKENS), 1)
         )
@@ -147,6 +147,7 @@ def measure_round(
 
 def is_busy(server: Server) -> bool:
     def cpu_ticks() -> int:
+        # The two fields are utime and stime.
         return sum(
             map(int, Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()[11:13])
         )
@@ -162,6 +163,7 @@ def stolen_seconds() -> float:
 
 
 def unique_prompt_source(text: list[int]) -> Callable[[int], list[int]]:
+    # Keep one start position for each distinct four-token prefix.
     starts = iter(
         {
             tuple(text[start : start + 4]): start for start in range(len(text) - LONG_PROMPT_TOKENS)
@@ -181,6 +183,7 @@ def speed(args: argparse.Namespace) -> None:
             start_llama_cpp(args, model) as llama_server,
         ):
             text = llama_server.tokens((ROOT / "LICENSE-APACHE").read_text())
+            # Each entry is (server, prompt source, results of each round).
             contenders: list[tuple[Server, Callable[[int], list[int]], list[dict[str, float]]]]
             contenders = [
                 (server, unique_prompt_source(text), []) for server in (cohort_server, llama_server)
@@ -199,11 +202,11 @@ def speed(args: argparse.Namespace) -> None:
             memory = [it.peak_mib() for it in (cohort_server, llama_server)]
             weight_bytes = llama_server.ask("/v1/models")["data"][0]["meta"]["size"]
 
-        for kind in contenders[0][2][0]:
+        for scenario in contenders[0][2][0]:
             cohort_values, llama_values = (
-                [it[kind] for it in round_results] for *_, round_results in contenders
+                [it[scenario] for it in round_results] for *_, round_results in contenders
             )
-            (name, unit), note = kind.split(", "), ""
+            (name, unit), note = scenario.split(", "), ""
             if name == "one conversation":
                 # Each generated token reads all weights once.
                 share = statistics.median(cohort_values) * weight_bytes / memory_bandwidth

@@ -29,7 +29,8 @@ def main() -> None:
     binary = str(pathlib.Path(sys.argv[1]).resolve())
     line_count = 10_000 * (int(sys.argv[2]) if len(sys.argv) > 2 else 1_000)
     folder = tempfile.TemporaryDirectory(prefix="cohort-logs.")
-    # If the worker were lost on a busy machine, the command would print everything again.
+    # Use a long lease. If a busy machine made the worker miss its heartbeats, the command would restart and print
+    # everything again.
     pathlib.Path(folder.name, "cluster.toml").write_text('[coordinator]\nworker_lease = "60s"\n')
 
     def run_cli(command: str, *arguments: str) -> list[dict[str, Any]]:

@@ -50,8 +50,8 @@ class TrainingResult:
         return BATCH_SIZE * SEQUENCE_LENGTH / statistics.median(self.seconds[1:])
 
 
-def cluster(args: argparse.Namespace, *words: str) -> list[dict[str, Any]]:
-    command = [args.binary, "--dir", "cluster", "--json", *words]
+def cluster(args: argparse.Namespace, *cli_args: str) -> list[dict[str, Any]]:
+    command = [args.binary, "--dir", "cluster", "--json", *cli_args]
     result = subprocess.run(command, check=False, capture_output=True, text=True)
     if result.returncode:
         sys.exit(f"{command}: {result.stderr}")

@@ -75,6 +75,7 @@ def measure_python_memory(cluster_pid: int) -> tuple[int, int]:
             if Path(f"/proc/{pid}/comm").read_text().startswith("python"):
                 text = Path(f"/proc/{pid}/smaps_rollup").read_text()
                 sizes.append(int(text.split("\nPss:")[1].split()[0]) << 10)
+    # The parent process holds only the libraries.
     return sum(sizes), len(sizes) - 1
 
 
@@ -84,11 +85,14 @@ class EndpointClient:
         self.connection = http.client.HTTPConnection(self.url.netloc)
         self.wrong = 0
 
-    def ask(self, number: int) -> float:
+    def ask(self, model_index: int) -> float:
         """Requests a prediction, checks it, and returns the latency in milliseconds."""
         row = numpy.random.default_rng().integers(0, 10, FEATURES)
         body = ",".join(map(str, row.tolist())).encode()
-        headers = {"Content-Type": "text/csv", "X-Amzn-SageMaker-Target-Model": f"{number}.tar.gz"}
+        headers = {
+            "Content-Type": "text/csv",
+            "X-Amzn-SageMaker-Target-Model": f"{model_index}.tar.gz",
+        }
 
         started_at = time.perf_counter()
         while True:
@@ -100,10 +104,10 @@ class EndpointClient:
                 break
         latency_ms = 1e3 * (time.perf_counter() - started_at)
 
-        expected = model_weights(number) @ row
+        expected = model_weights(model_index) @ row
         if response.status != 200 or not numpy.allclose(json.loads(text), expected, 1e-9, 0):
             self.wrong += 1
-            print(f"model {number}: {response.status} {text[:200]!r}")
+            print(f"model {model_index}: {response.status} {text[:200]!r}")
         return latency_ms
 
 
@@ -160,8 +164,8 @@ def run_benchmark(args: argparse.Namespace, folder: str, cluster_pid: int) -> bo
     print(f"the first model, with the imports: {clients[0].ask(0):.0f} ms")
     time.sleep(2)
 
-    # Time these requests before memory sampling starts, because it uses much of a core. The later requests also
-    # evict a model.
+    # Time these requests before starting the memory sampler, which uses much of a core. Once the memory is full,
+    # each request also evicts a model.
     timed_model_count = min(args.models, 4 * args.room)
     cold_latencies = [clients[0].ask(model_index) for model_index in range(1, timed_model_count)]
     print(f"{len(cold_latencies)} cold models: {format_latencies(cold_latencies)}")

@@ -55,9 +55,9 @@ def export_query(query: str, name: str) -> str:
     return name
 
 
-def export_month(number: int, suffix: str = "parquet") -> str:
+def export_month(month: int, suffix: str = "parquet") -> str:
     return export_query(
-        f"SELECT {COLUMNS} FROM flights WHERE month(date) = {number}", f"{number}.{suffix}"
+        f"SELECT {COLUMNS} FROM flights WHERE month(date) = {month}", f"{month}.{suffix}"
     )
 
 
@@ -140,6 +140,7 @@ def measure_alarm_rates(args: argparse.Namespace) -> None:
     baseline_settings = {"baseline_statistics": "baseline", "baseline_constraints": "baseline"}
     drift_windows = range(0, args.windows, 10)
     for index in range(args.windows):
+        # Every tenth window, compute a new baseline and also check a window with injected drift.
         if index in drift_windows:
             analyze(sample(5000), "baseline")
             hub = "CASE WHEN hash(noisy0) % 5 = 0 THEN 'ORD' ELSE origin END"

@@ -144,11 +144,13 @@ class OptimizeBenchmark:
         # The method named after the model creates it, and returns its `optimize` options and a sample request.
         options, body, content_type = getattr(self, name)(rows)
         status = self.cluster("optimize", name, *options, "--speedup", "0")["status"]
+        # Version 1 is the original model, and version 2 the optimized model.
         urls = [
             self.cluster("deploy", f"{name}:{version}", "--name", f"{name}-{version}")["url"]
             for version in (1, 2)
         ]
 
+        # Discard the first round as warm-up.
         rounds = [
             [measure_median_latency(url, body, content_type) for url in urls]
             for _ in range(ROUNDS + 1)

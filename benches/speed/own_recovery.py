@@ -38,6 +38,8 @@ from watched import (
 )
 
 # Each variant's script and its `cluster run` flags. None means that the baseline's own launcher is used.
+# A warm process has imported the libraries in advance, which `--cold` disables. A spare is a standby process that
+# is ready to replace a lost rank.
 VARIANTS: dict[str, tuple[str, list[str] | None]] = {
     "torchrun": ("peer_recovery.py", None),
     "cold": ("peer_recovery.py", ["--cold"]),
@@ -61,18 +63,22 @@ TITLES = {
     "trainer": "Trainer with `--recover`",
     "lightning": "Lightning with `--recover`",
 }
+# The minimum ratio of torchrun's stall to Cohort's.
 STALL_TARGETS = {"run": 10, "spare": 10}
+# The minimum throughput with kills, as a percentage of the undisturbed throughput.
 GOODPUT_TARGETS = {"spare": 95}
 CHECKPOINT_STEPS = 5
 KILL_INTERVAL_SECONDS = 15
-# The tail of each period between kills, when all ranks have recovered. Using it as the reference cancels drift in
-# the machine's speed.
+# The last seconds between two kills, when all ranks have recovered. The undisturbed rate is measured there, right
+# next to each kill, so that drift in the machine's speed cancels out.
 STEADY_SECONDS = 6
 TURN_SECONDS = 3
 
 
-def build_command(args: argparse.Namespace, way: str, every: int = CHECKPOINT_STEPS) -> list[str]:
-    script, flags = VARIANTS[way]
+def build_command(
+    args: argparse.Namespace, variant: str, every: int = CHECKPOINT_STEPS
+) -> list[str]:
+    script, flags = VARIANTS[variant]
     arguments = [str(BENCHES_DIR / script), "--data", args.text, "--batch", str(args.batch)]
     if script in ("peers/peer_run.py", "peers/peer_torchft.py"):
         arguments += ["--ranks", str(args.ranks)]
@@ -84,26 +90,29 @@ def build_command(args: argparse.Namespace, way: str, every: int = CHECKPOINT_ST
     if flags is None:
         return (
             [python, *arguments]
-            if way == "torchft"
+            if variant == "torchft"
             else [*torchrun(args.venv, args.ranks), *arguments]
         )
-    ranks = f"1..{args.ranks}" if way == "elastic" else args.ranks
+    ranks = f"1..{args.ranks}" if variant == "elastic" else args.ranks
     return [args.cluster, "run", "--local", f"--ranks={ranks}", *flags, "--", python, *arguments]
 
 
-def start_training(program: WatchedProgram, args: argparse.Namespace, way: str, every: int) -> None:
+def start_training(
+    program: WatchedProgram, args: argparse.Namespace, variant: str, every: int
+) -> None:
     """Launches a variant, and waits until it is training and Cohort has prepared a warm process."""
-    arguments = build_command(args, way, every)
+    arguments = build_command(args, variant, every)
     program.launch(arguments)
-    if way == "torchft":
+    if variant == "torchft":
         program.until("the lighthouse", lambda _: (program.folder / "lighthouse").exists())
         for replica in range(args.ranks):
             program.launch([*arguments, f"--replica={replica}"])
 
     program.wait_until_steady(2)
-    if VARIANTS[way][1] is not None:
+    if VARIANTS[variant][1] is not None:
         program.until(
-            "a warm process", lambda _: way == "cold" or count_warm_processes(program.folder) > 0
+            "a warm process",
+            lambda _: variant == "cold" or count_warm_processes(program.folder) > 0,
         )
         # Give a spare time to start from the warm process.
         time.sleep(2)
@@ -194,11 +203,13 @@ def measure_rates_with_kills(args: argparse.Namespace, variant: str) -> list[tup
                 )
 
         time.sleep(max(0, period_starts[-1] - time.time()))
-        rows = program.wait_until_steady(3, since=period_starts[-1])
+        step_starts = program.wait_until_steady(3, since=period_starts[-1])
     samples_per_step = args.batch * (1 if variant == "torchft" else args.ranks)
 
     def rate(*periods: tuple[float, float]) -> float:
-        steps, seconds = zip(*(measure_progress(rows, *period) for period in periods), strict=True)
+        steps, seconds = zip(
+            *(measure_progress(step_starts, *period) for period in periods), strict=True
+        )
         return float(samples_per_step * sum(steps) / sum(seconds))
 
     return [
@@ -240,6 +251,7 @@ def measure_overhead(args: argparse.Namespace) -> None:
     step_seconds: dict[str, list[float]] = defaultdict(list)
 
     def pause(log: IO[str]) -> None:
+        # The program locks its step log before each step, so holding the lock pauses it.
         fcntl.flock(log, fcntl.LOCK_EX)
         # Let the current step finish.
         time.sleep(TURN_SECONDS / 3)
@@ -256,10 +268,12 @@ def measure_overhead(args: argparse.Namespace) -> None:
             since = time.time()
             fcntl.flock(log, fcntl.LOCK_UN)
             time.sleep(TURN_SECONDS)
-            rows = program.wait_until_steady(4, since)
+            step_starts = program.wait_until_steady(4, since)
             pause(log)
             # In the first step, one rank may be ahead.
-            step_start_times = [row.time for row in rows if row.rank == 0 and row.time > since][1:]
+            step_start_times = [
+                row.time for row in step_starts if row.rank == 0 and row.time > since
+            ][1:]
             step_seconds[variant].append(
                 (step_start_times[-1] - step_start_times[0]) / (len(step_start_times) - 1)
             )

@@ -47,7 +47,7 @@ from harness.job_history import Json, time_call
 from harness.tls import write_tls_configs
 
 SCALE_FACTOR = 10
-# Allows for noise, cache effects and deeper trees.
+# How much more than its work an operation's cost may grow. This allows for noise, cache effects and deeper trees.
 GROWTH_TOLERANCE = 2
 # Maps each console page to the factor by which its work grows.
 PAGE_WORK_GROWTH = {
@@ -111,6 +111,7 @@ class FleetCluster(Cluster):
         home.mkdir()
         write_tls_configs(program, home)
         if nodes == 1:
+            # Remove coordinators 2 and 3 from the member list.
             path = home / "n1.toml"
             path.write_text(re.sub(r", \{ node = [23],.*?\}", "", path.read_text()))
 
@@ -145,8 +146,13 @@ class FleetCluster(Cluster):
         """Starts the workers and deploys one endpoint per worker. Returns the deployment time in seconds."""
         cluster_id = self.config["cluster"]["id"]
         model = job["status"]["model"]
-        plan = fleet.FleetConfig(workers, cluster_id, self.addresses, self.token, self.files, model)
-        self.fleet, self.workers = self.stack.enter_context(fleet.running_fleet(plan)), workers
+        fleet_config = fleet.FleetConfig(
+            workers, cluster_id, self.addresses, self.token, self.files, model
+        )
+        self.fleet, self.workers = (
+            self.stack.enter_context(fleet.running_fleet(fleet_config)),
+            workers,
+        )
         self.attached(0)
 
         models = [number // ENDPOINTS_PER_MODEL for number in range(workers)]
@@ -163,13 +169,14 @@ class FleetCluster(Cluster):
 
         def all_attached() -> bool:
             counts = self.fleet.counts()
+            # All workers are attached, and at least as many new sessions have been opened.
             return counts.attached == self.workers <= counts.sessions - previous_sessions
 
         wait_until("all workers to attach", all_attached, 0.02)
 
     @contextmanager
-    def undisturbed(self, description: str, sessions: int) -> Iterator[None]:
-        """Checks that the workers open exactly `sessions` new sessions during the block, and that no replica
+    def undisturbed(self, description: str, expected_sessions: int) -> Iterator[None]:
+        """Checks that the workers open exactly `expected_sessions` new sessions during the block, and that no replica
         restarts.
         """
         before = self.fleet.counts()
@@ -178,7 +185,7 @@ class FleetCluster(Cluster):
         # Wait longer than a lease, so that any expiry shows.
         time.sleep(3)
         after = self.fleet.counts()
-        extra_sessions = after.sessions - before.sessions - sessions
+        extra_sessions = after.sessions - before.sessions - expected_sessions
         restarted_replicas = after.replicas_started - before.replicas_started
         name = f"{self.workers:,} workers keep their leases and replicas {description}"
         details = f" ({extra_sessions} further sessions, {restarted_replicas} replicas started)"
@@ -264,6 +271,7 @@ def measure_commands(
         time_transition(name, "running", "submit", spec={**job["spec"], "name": name})
         time_transition(name, "stopped", "stop", kind="job", name=name)
 
+        # Each worker has room for one replica, so stop an endpoint before deploying another.
         previous_endpoint = f"again{repetition - 1}" if repetition else f"e{size.workers - 1}"
         cluster.execute("stop", kind="endpoint", name=previous_endpoint)
         cluster.wait("replicas", previous_endpoint, "stopped")

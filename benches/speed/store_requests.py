@@ -119,6 +119,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         parts = (batch_keys[0] if batch_keys else key or query.get("prefix", "")).split("/")
 
         with BUCKET.lock:
+            # Group requests by top-level folder, or by subfolder within each job.
             BUCKET.counts[kind, "/".join(parts[: 3 if parts[0] == "jobs" else 1])] += 1
             status, headers, content = self.execute_operation(kind, key, query, body, batch_keys)
 
@@ -203,6 +204,7 @@ def measure_daily_requests(seconds: int, folders: dict[str, str], source_count: 
     total = sum(count for _, count in counts)
     factor = SECONDS_PER_DAY / seconds / source_count
     for activity, pattern in folders.items():
+        # Each item is ((request kind, folder), count).
         activity_counts = [it for it in counts if re.match(pattern, it[0][1])]
         counts = [it for it in counts if it not in activity_counts]
         request_count = sum(count for _, count in activity_counts)
@@ -310,7 +312,7 @@ def measure_logs(cluster: ReplicatedCluster, seconds: int) -> tuple[int, float]:
             BUCKET.objects[f"jobs/slow/logs/g2/r{rank}/{line:012}.jsonl.zst"] = b"lines"
         BUCKET.keys = sorted(BUCKET.objects)
 
-    BUCKET.is_slow, longest = True, 0.0
+    BUCKET.is_slow, longest_deletion_seconds = True, 0.0
     for name in ("long", "slow"):
         prefix = f"jobs/{name}/logs/"
 
@@ -325,12 +327,13 @@ def measure_logs(cluster: ReplicatedCluster, seconds: int) -> tuple[int, float]:
         poll("the deletion", is_gone)
         elapsed = time.monotonic() - started_at
         print(f"a log of {count:,} objects is deleted in {elapsed:.1f} s", flush=True)
-        longest = max(longest, elapsed)
-    return objects, longest
+        longest_deletion_seconds = max(longest_deletion_seconds, elapsed)
+    return objects, longest_deletion_seconds
 
 
 def main() -> None:
     numbers = [int(word) for word in sys.argv[2:] if word != "--idle"]
+    # The defaults fill in for missing arguments.
     seconds, coordinator_count = numbers + [300, 3][len(numbers) :]
 
     http.server.ThreadingHTTPServer.request_queue_size = 128

@@ -155,7 +155,8 @@ def main() -> None:
 
             rates: dict[tuple[str, str], list[float]] = {}
             for _ in range(args.rounds):
-                # Let the cluster finish its background work, so that it does not slow MLflow down.
+                # Let the cluster finish its background work, so that it does not slow MLflow down. The journal
+                # holds the metric points that are still to be processed.
                 wait_until(
                     lambda: not any(journal.glob("*/*")),
                     cohort_server.process,

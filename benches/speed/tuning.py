@@ -61,6 +61,7 @@ def cohort_values(binary: str, function: str, trials: int, seed: int) -> list[fl
     command = [binary, "--json", "tune", "--local", f"--trials={trials}", f"--seed={seed}"]
     command += ["--minimize=loss", r"--metric=loss=loss (\S+)"]
     trial_command = [sys.executable, "-S", tuning_functions.__file__, function]
+    # Each entry of `FUNCTIONS` is (objective, minimum, parameter ranges).
     for name, domain in FUNCTIONS[function][2].items():
         text = ",".join(domain) if isinstance(domain, list) else "{2}:{0}..{1}".format(*domain)
         command.append(f"--param={name}={text}")

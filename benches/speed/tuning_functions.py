@@ -62,7 +62,7 @@ def styblinski_tang(**point: float) -> float:
     return sum(x**4 - 16 * x * x + 5 * x for x in point.values()) / 2
 
 
-# The function, its minimum, and its ranges: a list of categories, or (low, high, scale).
+# Each entry is (objective, minimum, parameter ranges). A range is a list of categories, or (low, high, scale).
 FUNCTIONS: dict[str, tuple[Callable[..., float], float, dict[str, Any]]] = {
     "branin": (branin, 0.39788735772973816, {"x": (-5, 10, "linear"), "y": (0, 15, "linear")}),
     "hartmann6": (hartmann6, -3.3223680114155147, {f"x{i}": (0, 1, "linear") for i in range(6)}),

@@ -43,7 +43,9 @@ def format_table(rows: list[Row], columns: list[tuple[str, Callable[[Row], str]]
 
 
 def only(values: list[str]) -> str:
-    """Returns the value shared by all cells, which can move to the heading, or an empty string."""
+    """Returns the value that all cells share, or an empty string if they differ. A shared value is shown in the
+    heading instead.
+    """
     return values[0] if len(set(values)) == 1 else ""
 
 
@@ -74,6 +76,7 @@ def format_tables(rows: list[Row], notes_heading: str) -> str:
                 lambda it: format_values(it, it.ours, not unit),
             ),
             (peer or "beside", lambda it: f"{it.peer}: " * (not peer) + format_spread(it.theirs)),
+            # Make the median bold, but not the range after it.
             ("ratio", lambda it: "**{}**{}{}".format(*format_spread(it.values).partition(" "))),
         ]
         tables_by_position[rows.index(comparison_rows[0])] = format_table(
@@ -97,7 +100,7 @@ def render(measurements: dict[str, Any]) -> dict[Path, str]:
     parts = rows_by_part(measurements)
     misses = missed_targets(measurements)
     dates = sorted({it["date"] for it in measurements["parts"].values()})
-    facts = {name: measurements[name] for name in ("processor", "machine", "commit")} | {
+    template_values = {name: measurements[name] for name in ("processor", "machine", "commit")} | {
         "date": " to ".join(dict.fromkeys([dates[0], dates[-1]])),
         "peers": ", ".join(f"{name} {version}" for name, version in measurements["peers"].items()),
         "targets": sum(bool(row.target) for rows in parts.values() for row in rows),
@@ -108,7 +111,7 @@ def render(measurements: dict[str, Any]) -> dict[Path, str]:
     title = ""
     unused_parts = dict(parts)
     groups: dict[str, list[Row]] = {}
-    for line in string.Template(TEMPLATE.read_text()).substitute(facts).splitlines():
+    for line in string.Template(TEMPLATE.read_text()).substitute(template_values).splitlines():
         title = line.removeprefix("## ") if line.startswith("## ") else title
         if line.startswith("@ "):
             names, _, notes_heading = line[2:].partition(": ")

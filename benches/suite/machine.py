@@ -13,7 +13,7 @@ ZEN_GENERATIONS = {
     (25, True): "Zen 4",
     (26, True): "Zen 5",
 }
-# How many cores other processes may use when a benchmark starts, and how long to wait for that.
+# The machine counts as idle when other processes use at most this many cores.
 MAX_BUSY_CORES = 0.15
 IDLE_WAIT_SECONDS = 300
 

@@ -33,6 +33,7 @@ from .peers import DependencyCache, install_system
 
 PART_TIMEOUT_SECONDS = 1800
 CLEANUP_SECONDS = 20
+# These environment variables are set to 1 for every script.
 ENABLED_VARIABLES = (
     "HF_HUB_DISABLE_TELEMETRY MLFLOW_DISABLE_TELEMETRY DO_NOT_TRACK PYTHONUNBUFFERED"
 )
@@ -114,7 +115,9 @@ class SuiteRun:
         )
 
     def check_checkout(self, selected_parts: list[Part]) -> None:
-        """Checks that the checkout's Python package matches the binary, because the document names a single commit."""
+        """Checks that the checkout's Python package is from the binary's commit. Some benchmarks import that
+        package, and all results are published under that one commit.
+        """
         if self.is_trial or all(
             self.kept(it) for it in selected_parts if it.name in PARTS_IMPORTING_CHECKOUT
         ):

@@ -121,6 +121,7 @@ def install_system() -> None:
 class DependencyCache:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        # Maps each cache entry to its install function and its inputs. Changing the inputs reinstalls the entry.
         self.recipes: dict[str, tuple[Callable[[Path], None], object]] = {
             name: (self._install_environment, packages) for name, packages in ENVIRONMENTS.items()
         } | {
@@ -147,7 +148,7 @@ class DependencyCache:
         return self.get(name) / "bin/python"
 
     def versions(self) -> dict[str, str]:
-        found = {"llama.cpp of llama-cpp-python": LLAMA_CPP_PYTHON_VERSION}
+        version_by_peer = {"llama.cpp of llama-cpp-python": LLAMA_CPP_PYTHON_VERSION}
         for name, peers in PEERS.items():
             list_command = [self.uv, "pip", "list", "-q", "--format=json", f"-p{self.python(name)}"]
             installed = {
@@ -155,8 +156,8 @@ class DependencyCache:
                 for it in json.loads(subprocess.check_output(list_command))
             }
             for peer in (it.split("[")[0].split("=")[0] for it in peers):
-                found[peer] = installed[peer.replace(".", "-")]
-        return found
+                version_by_peer[peer] = installed[peer.replace(".", "-")]
+        return version_by_peer
 
     @functools.cached_property
     def uv(self) -> str:

@@ -53,6 +53,7 @@ def quoted_figures(measurements: dict[str, Any], parts: dict[str, list[Row]]) ->
     def format_median(values: list[float]) -> str:
         return format_short(statistics.median(values))
 
+    # An empty name selects the benchmark's first row.
     recovery = find_row("recovery", "")
     ranks = find_row("automl", "mean rank").scores
     algorithms = ("linear", "geometry", "factorization", "forest", "text", "deepar")

@@ -1,4 +1,5 @@
-//! Copies a checkpoint to another job, which can then outlive the original.
+//! Copies a checkpoint to another job, so that the new job does not depend on the original job's
+//! files.
 
 use api::Name;
 use api::protocol::events::CheckpointInfo;
@@ -10,8 +11,8 @@ use crate::format::manifest::{self, MAX_MANIFEST_BYTES, Manifest};
 /// Each shard being copied buffers a few upload parts in memory.
 const MAX_CONCURRENT_SHARDS: usize = 4;
 
-/// Copies a checkpoint and the earlier shards that it references, verifying every byte. Calls
-/// `on_progress` with the size of each chunk. Returns the record of the copy.
+/// Copies a checkpoint, including the shards that it reuses from earlier checkpoints, and verifies
+/// every byte. Calls `on_progress` with the size of each chunk. Returns the record of the copy.
 ///
 /// # Errors
 /// Returns `Corrupt` or `NotFound` if the checkpoint is damaged, or any other store error.

@@ -1,6 +1,7 @@
 //! Compares two checkpoints tensor by tensor.
 //!
-//! Two tensors are in memory at a time. For each tensor in a compressed shard, the whole shard is read.
+//! Only two tensors are in memory at a time. A compressed shard cannot be read in part, so it is
+//! read in full for each of its tensors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -129,6 +130,7 @@ async fn read_tensor(
     let dtype = tensor.dtype;
     let shape = tensor.shape.clone();
     let mut targets = [PieceTarget { name, dtype, shape, slice, out: &mut buffer }];
+    // `false` allows partial reads, instead of forcing whole shards to be read.
     read_targets(store, manifest, &mut targets, &ReadOptions::for_rank(Rank(0)), false).await?;
     Ok(buffer)
 }
@@ -139,10 +141,10 @@ fn compare_values(dtype: Dtype, left: &[u8], right: &[u8]) -> Option<Difference>
         return None;
     }
 
-    let size = dtype.bytes() as usize;
+    let element_bytes = dtype.bytes() as usize;
     let mut differing = 0;
     let mut max_difference = Some(0.0f64);
-    for (a, b) in left.chunks_exact(size).zip(right.chunks_exact(size)) {
+    for (a, b) in left.chunks_exact(element_bytes).zip(right.chunks_exact(element_bytes)) {
         if a != b {
             differing += 1;
             let distance = element_distance(dtype, a, b);
@@ -151,7 +153,11 @@ fn compare_values(dtype: Dtype, left: &[u8], right: &[u8]) -> Option<Difference>
                 .map(|current_max| current_max.max(distance));
         }
     }
-    Some(Difference::Values { elements: (left.len() / size) as u64, differing, max_difference })
+    Some(Difference::Values {
+        elements: (left.len() / element_bytes) as u64,
+        differing,
+        max_difference,
+    })
 }
 
 fn element_distance(dtype: Dtype, a: &[u8], b: &[u8]) -> f64 {
@@ -196,7 +202,9 @@ fn decode_element(dtype: Dtype, bytes: &[u8]) -> f64 {
         Dtype::F8E4M3 if word & 0x7f == 0x7f => f64::NAN,
         Dtype::F8E4M3Fnuz | Dtype::F8E5M2Fnuz if word == 0x80 => f64::NAN,
         Dtype::F8E8M0 if word == 0xff => f64::NAN,
+        // The arguments are the mantissa width and the exponent bias.
         Dtype::F8E4M3 => decode_fp8(word as u8, 3, 7),
+        // E5M2 has the same layout as the upper byte of an f16.
         Dtype::F8E5M2 => f16::from_bits((word as u16) << 8).into(),
         Dtype::F8E4M3Fnuz => decode_fp8(word as u8, 3, 8),
         Dtype::F8E5M2Fnuz => decode_fp8(word as u8, 2, 16),
@@ -210,6 +218,7 @@ mod tests {
 
     #[test]
     fn comparison_counts_bitwise_differences_and_finds_the_largest() {
+        // Returns (element count, differing elements, largest difference).
         let compare = |dtype, left: &[u8], right: &[u8]| match compare_values(dtype, left, right) {
             Some(Difference::Values { elements, differing, max_difference }) => {
                 Some((elements, differing, max_difference))

@@ -66,7 +66,8 @@ pub async fn export_weights(
         tempfile::Builder::new().prefix(".export-").tempfile_in(parent).map_err(io_error)?;
     temp_file.as_file().write_all_at(&header, 0).map_err(io_error)?;
 
-    // Shards without weights are read too: only a complete checkpoint is exported.
+    // Read shards without weights too. Reading verifies them, and only an intact checkpoint is
+    // exported.
     for (index, shard) in shards.iter().enumerate() {
         let (shard_sources, remaining_sources): (Vec<_>, Vec<_>) =
             sources.into_iter().partition(|s| s.shard == index);
@@ -80,7 +81,7 @@ pub async fn export_weights(
 
     temp_file.as_file().rewind().map_err(io_error)?;
     let (sha256, bytes) = store::sha256_of(temp_file.as_file()).map_err(io_error)?;
-    // Temporary files can be read by their owner only.
+    // Temporary files are readable only by their owner, so switch to normal file permissions.
     temp_file.as_file().set_permissions(Permissions::from_mode(0o644)).map_err(io_error)?;
     temp_file.as_file().sync_all().map_err(io_error)?;
     temp_file.persist(destination).map_err(|error| io_error(error.error))?;

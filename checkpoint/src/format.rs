@@ -155,7 +155,8 @@ pub struct TensorEntry {
     pub tilings: Vec<TileChecksums>,
 }
 
-/// One tiling of a stored tensor. The per-tile checksums are stored at the end of the shard.
+/// One way of splitting a stored tensor into equal boxes (tiles), each with its own checksum. The
+/// checksums are stored at the end of the shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TileChecksums {
     /// Extent of a tile per dimension.
@@ -165,9 +166,10 @@ pub struct TileChecksums {
 }
 
 impl TileChecksums {
-    /// Returns the size of the checksums for a stored tensor with extents `length`.
-    pub(crate) fn bytes(&self, length: &[u64]) -> u64 {
-        tiles::tile_count(length, &self.tile).map_or(u64::MAX, |n| n.saturating_mul(CHECKSUM_BYTES))
+    /// Returns the size of the checksums for a stored tensor with these extents.
+    pub(crate) fn bytes(&self, extents: &[u64]) -> u64 {
+        tiles::tile_count(extents, &self.tile)
+            .map_or(u64::MAX, |n| n.saturating_mul(CHECKSUM_BYTES))
     }
 }
 
@@ -186,8 +188,8 @@ impl TensorEntry {
 
     /// Returns the total size of the entry's tile checksums.
     pub(crate) fn checksum_bytes(&self) -> u64 {
-        let length = self.stored_slice().length;
-        self.tilings.iter().fold(0, |sum, tiling| sum.saturating_add(tiling.bytes(&length)))
+        let extents = self.stored_slice().length;
+        self.tilings.iter().fold(0, |sum, tiling| sum.saturating_add(tiling.bytes(&extents)))
     }
 
     /// Returns the key that orders entries within a file.
@@ -247,7 +249,9 @@ pub(crate) fn compute_layout(
         )));
     }
 
-    let too_many = FormatError(format!("{} tensors do not fit into one file", entries.len()));
+    let too_large_error =
+        FormatError(format!("{} tensors do not fit into one file", entries.len()));
+    // The first 8 bytes will hold the length of the JSON that follows.
     let mut header = vec![0; 8];
     header.push(b'{');
     let mut offset = 0u64;
@@ -260,12 +264,12 @@ pub(crate) fn compute_layout(
         };
         entry.offset = offset;
         entry.bytes = end - offset;
-        let length = entry.slice.as_ref().map_or(&entry.shape, |slice| &slice.length);
+        let stored_shape = entry.slice.as_ref().map_or(&entry.shape, |slice| &slice.length);
         push_header_entry(
             &mut header,
             &entry.name_in_file(),
             json!(entry.dtype),
-            length,
+            stored_shape,
             offset..end,
         );
         offset = end;
@@ -275,7 +279,7 @@ pub(crate) fn compute_layout(
         entries.iter().try_fold(0u64, |sum, entry| sum.checked_add(entry.checksum_bytes()));
     let Some(end) = checksum_size.and_then(|checksum_size| offset.checked_add(checksum_size))
     else {
-        return Err(too_many);
+        return Err(too_large_error);
     };
     if end > offset {
         push_header_entry(
@@ -290,11 +294,11 @@ pub(crate) fn compute_layout(
     header.push(b'}');
     header.resize(header.len().next_multiple_of(8), b' ');
     if header.len() > MAX_HEADER_BYTES || end.checked_add(header.len() as u64).is_none() {
-        return Err(too_many);
+        return Err(too_large_error);
     }
 
-    let length = (header.len() - 8) as u64;
-    header[..8].copy_from_slice(&length.to_le_bytes());
+    let json_length = (header.len() - 8) as u64;
+    header[..8].copy_from_slice(&json_length.to_le_bytes());
     for entry in &mut entries {
         entry.offset += header.len() as u64;
     }
@@ -361,12 +365,13 @@ pub(crate) fn sorted_entries(
         if elements > 0 && slice.is_empty() {
             continue;
         }
-        // Every part of a tensor without elements is the whole tensor.
+        // `None` means the whole tensor. An empty tensor is always stored whole.
         let part = (elements > 0 && *slice != Slice::whole(shape)).then(|| slice.clone());
         entries.push((index, TensorEntry::new(name, *dtype, shape, part)));
     }
 
     entries.sort_by(|(_, a), (_, b)| a.sort_key().cmp(&b.sort_key()));
+    // Several parts of an empty tensor have become identical entries. Keep one.
     entries.dedup_by(|(_, a), (_, b)| a == b && element_count(&a.shape) == Some(0));
     Ok(entries)
 }
@@ -383,6 +388,7 @@ mod tests {
 
     fn serialize_tensors(tensors: &[TensorRef<'_>]) -> Result<Vec<u8>, FormatError> {
         let pieces: Vec<TensorPiece<'_>> = tensors.iter().map(TensorPiece::from).collect();
+        // `false` omits the tile checksums.
         Ok(StagedShard::copy(&pieces, BytesMut::new(), false)?.file_segments().concat())
     }
 

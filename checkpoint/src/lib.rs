@@ -4,9 +4,9 @@
 //! its shards, with put-if-absent, and never changed, so a reader never sees an incomplete
 //! checkpoint. This crate does not decide when to save, what to resume from or what to delete.
 //!
-//! Tensors can be restored with a different sharding than they were saved with. Each part is a
-//! [`Slice`]: `reshard` finds the stored parts that a reader needs, `fetch` plans the reads, and
-//! `tiles` computes their checksums.
+//! Tensors can be restored with a different sharding than they were saved with. Each part of a
+//! tensor is a [`Slice`]. The `reshard` module finds the stored parts that a reader needs, `fetch`
+//! plans the reads, and `tiles` computes the checksums that verify partial reads.
 //!
 //! The functions in `tools` are asynchronous, for the coordinator, the worker and the CLI.
 //! [`CheckpointSaver`] and [`CheckpointReader`] are blocking APIs with their own threads, for a

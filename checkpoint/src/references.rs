@@ -1,10 +1,12 @@
 //! Finds shards that must outlive their checkpoint because another checkpoint reuses them, and
 //! objects that no checkpoint needs.
 //!
-//! The manifests of all retained checkpoints are read before any deletion. If one is unreadable or
-//! does not match its recorded digest, nothing is deleted: the error may be transient, and its
-//! shards may be intact. An object that is not a manifest and was never recorded is ignored, since
-//! nothing can be restored from it.
+//! The manifests of all retained checkpoints are read before any deletion. If a manifest is
+//! unreadable or does not match the digest that the leader recorded, nothing is deleted. The error
+//! may be transient, and the checkpoint's shards may be intact.
+//!
+//! An invalid manifest that the leader never recorded is ignored, since nothing can be restored
+//! from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -150,10 +152,12 @@ async fn read_references(
     Ok(Some(reused_shards.map(|shard| shard.key).collect()))
 }
 
-/// Finds objects in a job's checkpoint directories that no manifest lists, left by killed writers
-/// or interrupted deletions. Also finds models outside the `retained_models` directories. Ignores
-/// generations (launches of the job) after `last_finished_generation`, whose manifests may still be
-/// written.
+/// Finds objects in a job's checkpoint directories that no manifest lists. Killed writers and
+/// interrupted deletions leave such objects. Also finds models outside the `retained_models`
+/// directories.
+///
+/// Generations (launches of the job) after `last_finished_generation` are ignored, because they may
+/// still write their manifests.
 ///
 /// # Errors
 /// Fails if a manifest is unreadable, since the set of needed objects is then unknown.

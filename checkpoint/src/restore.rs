@@ -30,7 +30,8 @@ pub enum RestoreError {
     /// The manifest is not damaged but cannot be understood: another release wrote it.
     #[error(transparent)]
     Manifest(Box<StoreError>),
-    /// The manifest is not the one that was recorded.
+    /// The manifest does not match the record that the leader made when it committed the
+    /// checkpoint.
     #[error("manifest `{key}` is not the one that was recorded: {problem}")]
     NotRecorded {
         /// The manifest's key.
@@ -120,8 +121,8 @@ impl CheckpointReader {
         &self.manifest
     }
 
-    /// Restores all tensors of the checkpoint, which must be exactly the targets. After an error the
-    /// targets' contents are undefined.
+    /// Restores the whole checkpoint. `targets` must name every tensor in the checkpoint, and no
+    /// others. After an error, the targets' contents are undefined.
     pub fn read_all(&mut self, targets: &mut [PieceTarget<'_>]) -> Result<(), RestoreError> {
         let target_names: HashSet<&str> = targets.iter().map(|target| target.name).collect();
         if let Some(extra) =
@@ -130,14 +131,16 @@ impl CheckpointReader {
             let problem = format!("it holds tensor `{}`, which this model lacks", extra.name);
             return Err(RestoreError::Tensors { key: self.manifest.key(), problem });
         }
+        // `true` reads whole shards, so that every byte is verified.
         self.read_pieces(targets, &ReadOptions::for_rank(Rank(0)), true).map(drop)
     }
 
     /// Restores arbitrary parts of tensors, regardless of how they were sharded when saved. After
     /// an error, the targets' contents are undefined.
     ///
-    /// `options` limits the extra bytes fetched, provided that the parts are large compared with
-    /// the checksum tiles. Compressed shards are always read in full.
+    /// `options` limits the extra bytes fetched. Reads are rounded up to whole tiles (the blocks
+    /// that have checksums), so very small parts can exceed that limit. Compressed shards are
+    /// always read in full.
     pub fn read(
         &mut self,
         targets: &mut [PieceTarget<'_>],

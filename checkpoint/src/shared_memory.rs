@@ -2,9 +2,9 @@
 //! worker.
 //!
 //! Shards are uploaded directly from that memory. The user's process may have exited by then, so
-//! ranks coordinate through the store: each writer uploads a receipt for its shard, then lists the
-//! receipts. At least the last writer sees them all, and writes the manifest. If several do, they
-//! write identical bytes.
+//! the writers coordinate through the store. Each writer uploads a small receipt for its shard, and
+//! then lists all receipts. A writer that sees every receipt writes the manifest, and the last
+//! writer always sees them all. If several writers write the manifest, its bytes are identical.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -98,6 +98,7 @@ pub async fn read_into_shared_memory(
         targets.push(PieceTarget { name: &piece.name, dtype: piece.dtype, shape, slice, out });
     }
 
+    // `false` allows partial reads, instead of forcing whole shards to be read.
     read_targets(store, manifest, &mut targets, &ReadOptions::for_rank(Rank(0)), false)
         .await
         .map(drop)
@@ -148,7 +149,8 @@ impl SharedMemoryShard {
         }
         let staged = StagedShard::in_place(&tensor_pieces, &spans, memory.clone())?;
 
-        // Hash the ID, because it becomes part of object keys.
+        // The id comes from user code and becomes part of object keys, so reduce it to 16
+        // hexadecimal digits.
         let mut writer_id =
             manifest::digest(format!("{} {writer_id}", options.world_size).as_bytes());
         writer_id.truncate(16);
@@ -168,8 +170,10 @@ impl SharedMemoryShard {
             None => {
                 let options = &self.options;
                 let staged = &mut self.staged;
-                let name = nonce();
-                write_shard(store, options, &name, self.step, staged, None, Arc::default()).await?
+                let unique_suffix = nonce();
+                // No earlier checkpoint is reused (`None`), and the cancellation flag is never set.
+                write_shard(store, options, &unique_suffix, self.step, staged, None, Arc::default())
+                    .await?
             }
         };
         self.uploaded_shard = Some(shard.clone());
@@ -230,8 +234,8 @@ impl SharedMemoryShard {
         }
     }
 
-    /// Reads the manifest that already exists. An earlier call may have written it without
-    /// receiving a response.
+    /// Reads the manifest that already exists, and checks that it belongs to this save attempt.
+    /// Another rank may have written it, or an earlier call whose response was lost.
     async fn read_existing_commit(&self, store: &Store) -> Result<CheckpointInfo, SaveError> {
         let key = keys::manifest(&self.options.job, self.step, self.options.generation);
         let bytes = with_retries(|| store.get_bounded(&key, MAX_MANIFEST_BYTES)).await?;

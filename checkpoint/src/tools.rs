@@ -169,9 +169,9 @@ pub async fn verify(
 /// Deletes a checkpoint, except for the shards in `references`. Returns whether there was anything
 /// to delete. Missing objects are not an error.
 ///
-/// The manifest is deleted first, so that it never exists without its shards. For the same reason no
-/// writer of this checkpoint may be running, and of several checkpoints the newest must be deleted
-/// first.
+/// The manifest is deleted first, so that it never exists without its shards. To keep that
+/// guarantee, no writer of this checkpoint may still be running. When deleting several checkpoints,
+/// start with the newest, because it may reuse shards of older ones.
 pub async fn delete_checkpoint(
     store: &Store,
     manifest_key: &str,

@@ -94,8 +94,8 @@ impl AbortHandle {
         codec: FrameCodec,
         connections: Vec<PeerConnections>,
     ) -> Result<(), CollectiveError> {
-        // The lock makes this safe: an abort comes either before this (and is seen here) or after
-        // it (and finds the connections).
+        // Holding the lock rules out a race with `abort`. An earlier abort has already set the
+        // reason, and a later abort will find the connections.
         let mut details = self.0.lock();
         if let Some(reason) = details.reason.clone() {
             return Err(CollectiveError::Aborted { reason });

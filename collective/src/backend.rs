@@ -20,8 +20,8 @@ pub(crate) enum TransportBackend {
 }
 
 impl TransportBackend {
-    /// Picks the same transport on all ranks: shared memory if some hosts have several ranks and
-    /// all of them can share memory, and otherwise TCP.
+    /// Picks the same transport on all ranks. Ranks on the same host use shared memory, provided
+    /// that this works on every host with several ranks. Otherwise all ranks use TCP.
     pub(crate) fn negotiate(
         peers: &mut PeerMesh,
         options: &GroupOptions,
@@ -31,11 +31,12 @@ impl TransportBackend {
         }
 
         let host = options.host.clone().or_else(local_host_id);
+        // Round 0 of the setup exchange collects every rank's host id.
         let host_names = peers.exchange_setup(0, host.unwrap_or_default().as_bytes())?;
         let hosts = HostTopology::from_host_names(&host_names, peers.rank);
 
         let requires_shared_memory = options.transport == Transport::Shared;
-        let reason = if hosts.has_one_rank_per_host()
+        let fallback_reason = if hosts.has_one_rank_per_host()
             || (requires_shared_memory && !hosts.is_single_host())
         {
             "its ranks are on several hosts".to_owned()
@@ -48,13 +49,13 @@ impl TransportBackend {
         };
 
         if requires_shared_memory {
-            let message = format!("shared memory was asked for, but {reason}");
+            let message = format!("shared memory was asked for, but {fallback_reason}");
             return Err(CollectiveError::InvalidOptions { group: options.group.clone(), message });
         }
         if !hosts.has_one_rank_per_host() {
             let group = &options.group;
             let rank = peers.rank;
-            tracing::warn!(%group, rank, %reason, "shared memory cannot be used; using TCP");
+            tracing::warn!(%group, rank, reason = %fallback_reason, "shared memory cannot be used; using TCP");
         }
         Ok(Self::Tcp)
     }

@@ -17,9 +17,9 @@ pub enum ElementType {
     I64 = 3,
     /// Byte; sums wrap.
     U8 = 4,
-    /// bfloat16; every addition is rounded to it.
+    /// bfloat16; the result of every addition is rounded to bfloat16.
     Bf16 = 5,
-    /// IEEE half precision; every addition is rounded to it.
+    /// IEEE half precision; the result of every addition is rounded to half precision.
     F16 = 6,
     /// 32-bit signed integer; sums wrap.
     I32 = 7,
@@ -81,9 +81,9 @@ pub enum Buffer<'a> {
     I64(&'a [i64]),
     /// Byte; sums wrap.
     U8(&'a [u8]),
-    /// bfloat16; every addition is rounded to it.
+    /// bfloat16; the result of every addition is rounded to bfloat16.
     Bf16(&'a [bf16]),
-    /// IEEE half precision; every addition is rounded to it.
+    /// IEEE half precision; the result of every addition is rounded to half precision.
     F16(&'a [f16]),
     /// 32-bit signed integer; sums wrap.
     I32(&'a [i32]),
@@ -100,14 +100,15 @@ pub enum BufferMut<'a> {
     I64(&'a mut [i64]),
     /// Byte; sums wrap.
     U8(&'a mut [u8]),
-    /// bfloat16; every addition is rounded to it.
+    /// bfloat16; the result of every addition is rounded to bfloat16.
     Bf16(&'a mut [bf16]),
-    /// IEEE half precision; every addition is rounded to it.
+    /// IEEE half precision; the result of every addition is rounded to half precision.
     F16(&'a mut [f16]),
     /// 32-bit signed integer; sums wrap.
     I32(&'a mut [i32]),
 }
 
+// Implements the accessors and `From` conversions of both buffer types, for each element type.
 macro_rules! views {
     ($($variant:ident($element:ty)),*) => {
         impl Buffer<'_> {

@@ -1,8 +1,8 @@
 //! Describes a rank's call. Every frame carries this description, so that two ranks can compare
 //! their calls.
 //!
-//! A call takes 16 bytes on the wire. The calls of two ranks must be equal; if they differ, the
-//! error of each rank names both.
+//! A call takes 16 bytes on the wire. The calls of two ranks must be equal. If they differ, each
+//! rank reports an error that names both calls.
 
 use std::fmt;
 
@@ -12,14 +12,14 @@ use crate::buffer::ElementType;
 
 /// The size of an encoded `CallSignature`.
 pub(crate) const CALL_BYTES: usize = 16;
-/// The size of an encoded `CallSite`.
+/// The size of an encoded `NumberedCall`.
 pub(crate) const NUMBERED_CALL_BYTES: usize = CALL_BYTES + 8;
 
 /// How values of several ranks are combined into one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ReduceOp {
-    /// The sum, in the fixed order of the tree; integers wrap.
+    /// The sum, added in a fixed binary-tree order so that it is deterministic. Integers wrap.
     Sum = 1,
     /// The largest; NaN if any is NaN.
     Max = 2,
@@ -72,12 +72,13 @@ pub enum Operation {
     AllToAll = 10,
     /// Not a call: the ranks agree on how they share memory.
     Join = 11,
-    /// [`crate::nccl::NcclGroup::send_receive`]. Appears only in the flight recorder, never on the
-    /// wire.
+    /// [`crate::nccl::NcclGroup::send_receive`]. Appears only in the log of recent operations,
+    /// never on the wire.
     SendReceive = 12,
 }
 
 impl Operation {
+    /// The operations that can appear on the wire, which excludes `SendReceive`.
     const ALL: [Self; 12] = [
         Self::Leave,
         Self::AllReduce,
@@ -127,7 +128,8 @@ pub struct CallSignature {
     pub element: Option<ElementType>,
     /// The reduction, if there is one.
     pub reduce: Option<ReduceOp>,
-    /// The root, the peer or the number of lanes, depending on the method; otherwise 0.
+    /// The root rank, the peer rank or the number of lanes (fixed slices of the global batch),
+    /// depending on the method. Otherwise 0.
     pub detail: u32,
     /// The number of elements in the whole buffer, across all chunks.
     pub count: u64,
@@ -287,6 +289,8 @@ mod tests {
             assert_eq!(NumberedCall::decode(&numbered_call.encode()[..23]), None);
         }
 
+        // Bytes 0, 1 and 2 hold the operation, element type and reduction. Set each to its first
+        // invalid code.
         for (index, code) in [(0, 12), (1, 8), (2, 5)] {
             let mut bytes = cases[0].0.encode();
             bytes[index] = code;

@@ -98,6 +98,8 @@ pub(crate) fn check_peer(
     Ok(())
 }
 
+/// Checks that this rank passes one sum of `len` elements for each subtree of lanes that it owns. A
+/// lane is a fixed slice of the global batch.
 pub(crate) fn check_partials(
     peers: &PeerMesh,
     numbered_call: NumberedCall,
@@ -148,13 +150,13 @@ fn check_subtrees(
 
 pub(crate) fn check_equal_lengths(
     numbered_call: NumberedCall,
-    input: usize,
-    output: usize,
+    input_len: usize,
+    output_len: usize,
 ) -> CollectiveResult<()> {
-    if input != output {
+    if input_len != output_len {
         return invalid_call(
             numbered_call,
-            format!("the input holds {input} elements, the output {output}"),
+            format!("the input holds {input_len} elements, the output {output_len}"),
         );
     }
     Ok(())

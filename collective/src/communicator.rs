@@ -2,8 +2,8 @@
 //!
 //! Calls block. Every rank must make the same calls in the same order, from one thread.
 //! Point-to-point messages are part of that order: entering a collective while a peer still has to
-//! send or receive an earlier message is an error. It may go undetected if the collective needs no
-//! data from that peer, but callers must not rely on that.
+//! send or receive an earlier message is an error. Such a collective may happen to succeed if it
+//! needs no data from that peer, but callers must not rely on this.
 //!
 //! Mismatched calls, a peer's death and an abort all fail the group permanently, and every later
 //! call returns the same error. The job then forms a new group with a new *generation* number.
@@ -64,7 +64,8 @@ pub struct SubgroupSpec {
     pub ranks: Vec<u32>,
 }
 
-/// The sum over one subtree of a rank's lanes. A lane is a fixed slice of the global batch.
+/// The sum of some of a rank's lanes. A lane is a fixed slice of the global batch. Lanes are added
+/// in a fixed binary tree, and a partial sum covers one subtree.
 #[derive(Clone, Copy, Debug)]
 pub struct PartialSum<'a> {
     /// The lanes that were summed.
@@ -147,8 +148,9 @@ pub trait Communicator: Send {
     /// Sums over all lanes in the order of `tree`. The result is on every rank, and has the same
     /// bits for every number of ranks from 1 to the number of lanes.
     ///
-    /// `partials` are the sums of this rank's subtrees ([`LaneTree::owned_subtrees`] of its
-    /// [`LaneTree::lanes_of`]) in lane order, each as long as `output`.
+    /// `partials` holds the sums of this rank's subtrees in lane order, each as long as `output`.
+    /// To list the subtrees, pass the result of [`LaneTree::lanes_of`] to
+    /// [`LaneTree::owned_subtrees`].
     fn reduce_lanes(
         &mut self,
         tree: &LaneTree,
@@ -156,14 +158,16 @@ pub trait Communicator: Send {
         output: BufferMut<'_>,
     ) -> Result<(), CollectiveError>;
 
-    /// Forms subgroups with their own connections. All ranks call it, each with the subgroup that
-    /// it belongs to. The failure of a subgroup does not affect this group, and an abort of this
-    /// group does not abort its subgroups: keep their handles too.
+    /// Forms subgroups with their own connections. Every rank calls this with its own subgroup.
+    ///
+    /// The failure of a subgroup does not affect this group. Aborting this group does not abort its
+    /// subgroups either, so keep each subgroup's abort handle too.
     fn subgroup(&mut self, group: &SubgroupSpec) -> Result<Box<dyn Communicator>, CollectiveError>;
 
     /// Returns a handle that can abort blocked calls from any thread.
     fn abort_handle(&self) -> AbortHandle;
 
-    /// Returns the group's flight recorder, and each member's rank in the job.
+    /// Returns the recorder that logs the group's recent operations, and each member's rank in the
+    /// job.
     fn flight_recorder(&self) -> (&FlightRecorder, &[Rank]);
 }

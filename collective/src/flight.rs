@@ -1,9 +1,11 @@
 //! The flight recorder: the last operations of a process in all of its groups, in a ring buffer
 //! that any thread can read at any time.
 //!
-//! Recording an operation locks one mutex for a short time and reads the clock, a few times each.
-//! It allocates nothing unless the operation fails. Later operations overwrite finished ones first,
-//! so the log of a process that hangs always shows the operation in which it hangs.
+//! Recording an operation takes a few short mutex locks and clock reads, and allocates nothing
+//! unless the operation fails. New operations overwrite finished operations first, so the log of a
+//! hung process always shows the pending call.
+//!
+//! A *generation* is one launch of a job's ranks.
 
 use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -177,16 +179,16 @@ impl FlightRecorder {
         &self,
         group: &Arc<str>,
         generation: Generation,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
     ) -> FlightToken {
         let started_ns = self.elapsed_ns();
         let mut ring = self.lock();
         ring.serial += 1;
         let serial = ring.serial;
 
-        if !site.call.operation.is_point_to_point() {
+        if !numbered_call.call.operation.is_point_to_point() {
             let progress = ring.group_progress(group, generation, serial);
-            progress.call_count = progress.call_count.max(site.number.saturating_add(1));
+            progress.call_count = progress.call_count.max(numbered_call.number.saturating_add(1));
         }
 
         let index = ring.claim_slot();
@@ -195,7 +197,7 @@ impl FlightRecorder {
             serial,
             group: Arc::clone(group),
             generation,
-            site,
+            site: numbered_call,
             state: FlightState::Started,
             started_ns,
             first_byte_ns: 0,
@@ -254,7 +256,7 @@ impl FlightRecorder {
         self.snapshot_recent(MAX_FLIGHT_ENTRIES)
     }
 
-    /// Returns the last `entries` operations, plus any older ones that are still pending.
+    /// Returns the last `max_entries` operations, plus any older ones that are still pending.
     pub fn snapshot_recent(&self, max_entries: usize) -> FlightLog {
         let ring = self.lock();
         let taken_ns = self.elapsed_ns();
@@ -369,7 +371,7 @@ impl OperationRecord {
     fn to_flight_entry(&self) -> FlightEntry {
         let nonzero_time = |time: u64| (time > 0).then_some(time);
         let call = &self.site.call;
-        let size = call.element.map_or(0, |element| element.bytes() as u64);
+        let element_bytes = call.element.map_or(0, |element| element.bytes() as u64);
         FlightEntry {
             group: self.group.to_string(),
             generation: self.generation,
@@ -379,7 +381,7 @@ impl OperationRecord {
                 element: call.element.map(|element| element.name().to_owned()),
                 reduce: call.reduce.map(|op| op.name().to_owned()),
                 count: call.count,
-                bytes: call.count.saturating_mul(size),
+                bytes: call.count.saturating_mul(element_bytes),
                 detail: match call.operation {
                     Operation::Broadcast => Some(FlightDetail::Root(call.detail)),
                     Operation::Send => Some(FlightDetail::To(call.detail)),
@@ -457,6 +459,7 @@ mod tests {
 
     #[test]
     fn ring_retains_recent_and_pending_operations() {
+        // A world size of 2, and room for 4 operations.
         let recorder = FlightRecorder::with_capacity(GENERATION, Rank(0), 2, 4);
         let data_group: Arc<str> = "data".into();
         let hung_call = recorder.record_start(&data_group, GENERATION, site(0));
@@ -515,6 +518,7 @@ mod tests {
     #[test]
     fn the_largest_log_fits_a_message() {
         let recorder = FlightRecorder::new(GENERATION, Rank(0), 2);
+        // Quotes double in size when they are escaped in JSON.
         recorder.set_tag("\"".repeat(MAX_FLIGHT_TAG_BYTES));
         let data_group: Arc<str> = "data".into();
         for number in 0..2 * MAX_FLIGHT_ENTRIES as u64 {

@@ -28,6 +28,7 @@ use crate::tcp::peers::PeerMesh;
 /// Dropping it leaves the group. A peer that still needs this rank then gets an error.
 #[derive(Debug)]
 pub struct ProcessGroup {
+    /// The connections and the transport on which calls run.
     core: GroupTransport,
     /// Number of collectives called so far.
     collective_count: u64,
@@ -45,6 +46,7 @@ pub struct ProcessGroup {
 #[derive(Debug)]
 pub(crate) struct GroupTransport {
     pub peers: PeerMesh,
+    /// The backend that carries the data: TCP, shared memory, or both.
     pub carrier: TransportBackend,
 }
 
@@ -99,33 +101,33 @@ impl ProcessGroup {
         call: CallSignature,
         body: impl FnOnce(&mut GroupTransport, NumberedCall) -> CollectiveResult<R>,
     ) -> CollectiveResult<R> {
-        let site = NumberedCall { call, number: self.collective_count };
+        let numbered_call = NumberedCall { call, number: self.collective_count };
         self.collective_count += 1;
-        self.core.peers.record_collective(site);
+        self.core.peers.record_collective(numbered_call);
 
-        let result = self.run_call(site, |core, site| {
-            check_average(site)?;
-            body(core, site)
+        let result = self.run_call(numbered_call, |core, numbered_call| {
+            check_average(numbered_call)?;
+            body(core, numbered_call)
         })?;
-        self.core.carrier.finish_call(site);
+        self.core.carrier.finish_call(numbered_call);
         Ok(result)
     }
 
     /// Runs a call. Any error permanently fails the group.
     fn run_call<R>(
         &mut self,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         body: impl FnOnce(&mut GroupTransport, NumberedCall) -> CollectiveResult<R>,
     ) -> CollectiveResult<R> {
         if let Some(error) = &self.first_error {
             return Err(error.clone());
         }
 
-        let token = self.recorder.record_start(&self.name, self.generation(), site);
+        let token = self.recorder.record_start(&self.name, self.generation(), numbered_call);
         self.core.peers.meter.start_call(&self.recorder, token);
         let result = match self.core.peers.abort.abort_error() {
             Some(abort_error) => Err(abort_error),
-            None => body(&mut self.core, site),
+            None => body(&mut self.core, numbered_call),
         };
         if result.is_ok() {
             self.recorder.record_finish(token, Ok(()));
@@ -136,10 +138,11 @@ impl ProcessGroup {
             let error = self.core.peers.abort.abort_error().unwrap_or(error);
             let rank = self.core.peers.rank;
             let group = &self.options.group;
-            tracing::debug!(%group, rank, call = %site, %error, "the group failed");
+            tracing::debug!(%group, rank, call = %numbered_call, %error, "the group failed");
 
             self.recorder.record_finish(token, Err(&error.to_string()));
             self.core.peers.fail_and_disconnect(&error);
+            // Replacing the backend releases any shared memory.
             self.core.carrier = TransportBackend::Tcp;
             self.first_error = Some(error.clone());
             error
@@ -166,7 +169,7 @@ impl ProcessGroup {
             Err(CollectiveError::InvalidOptions { group: group.name.clone(), message })
         };
 
-        let world = self.core.peers.world_size;
+        let world_size = self.core.peers.world_size;
         let Some(subgroup_rank) = group.ranks.iter().position(|rank| *rank == self.core.peers.rank)
         else {
             return invalid_options(format!(
@@ -174,10 +177,11 @@ impl ProcessGroup {
                 self.core.peers.rank, group.ranks
             ));
         };
-        if !group.ranks.is_sorted_by(|a, b| a < b) || group.ranks.iter().any(|rank| *rank >= world)
+        if !group.ranks.is_sorted_by(|a, b| a < b)
+            || group.ranks.iter().any(|rank| *rank >= world_size)
         {
             return invalid_options(format!(
-                "its ranks {:?} are not in order and below the world size of {world}",
+                "its ranks {:?} are not in order and below the world size of {world_size}",
                 group.ranks
             ));
         }
@@ -208,9 +212,9 @@ impl Communicator for ProcessGroup {
         let call =
             CallSignature::with_elements(Operation::AllReduce, buffer.element(), buffer.len())
                 .with_reduction(op);
-        self.run_collective(call, |core, site| {
+        self.run_collective(call, |core, numbered_call| {
             with_element!(buffer.element(), T => {
-                dispatch!(core, all_reduce(site, op, typed_output::<T>(site, buffer)?))
+                dispatch!(core, all_reduce(numbered_call, op, typed_output::<T>(numbered_call, buffer)?))
             })
         })
     }
@@ -224,11 +228,11 @@ impl Communicator for ProcessGroup {
         let call =
             CallSignature::with_elements(Operation::ReduceScatter, input.element(), input.len())
                 .with_reduction(op);
-        self.run_collective(call, |core, site| {
-            check_chunk(&core.peers, site, "output", output.len(), input.len())?;
+        self.run_collective(call, |core, numbered_call| {
+            check_chunk(&core.peers, numbered_call, "output", output.len(), input.len())?;
             with_element!(input.element(), T => {
-                let output = typed_output::<T>(site, output)?;
-                dispatch!(core, reduce_scatter(site, op, typed_input::<T>(site, input)?, output))
+                let output = typed_output::<T>(numbered_call, output)?;
+                dispatch!(core, reduce_scatter(numbered_call, op, typed_input::<T>(numbered_call, input)?, output))
             })
         })
     }
@@ -236,30 +240,30 @@ impl Communicator for ProcessGroup {
     fn all_gather(&mut self, input: Buffer<'_>, output: BufferMut<'_>) -> CollectiveResult<()> {
         let call =
             CallSignature::with_elements(Operation::AllGather, output.element(), output.len());
-        self.run_collective(call, |core, site| {
-            check_chunk(&core.peers, site, "input", input.len(), output.len())?;
+        self.run_collective(call, |core, numbered_call| {
+            check_chunk(&core.peers, numbered_call, "input", input.len(), output.len())?;
             with_element!(output.element(), T => {
-                let (input, output) = (typed_input::<T>(site, input)?, typed_output::<T>(site, output)?);
+                let (input, output) = (typed_input::<T>(numbered_call, input)?, typed_output::<T>(numbered_call, output)?);
                 let local_chunk = chunk_range(output.len(), core.peers.world_size, core.peers.rank);
                 output[local_chunk].copy_from_slice(input);
-                dispatch!(core, all_gather(site, output))
+                dispatch!(core, all_gather(numbered_call, output))
             })
         })
     }
 
     fn all_to_all(&mut self, input: Buffer<'_>, output: BufferMut<'_>) -> CollectiveResult<()> {
         let call = CallSignature::with_elements(Operation::AllToAll, input.element(), input.len());
-        self.run_collective(call, |core, site| {
-            check_equal_lengths(site, input.len(), output.len())?;
+        self.run_collective(call, |core, numbered_call| {
+            check_equal_lengths(numbered_call, input.len(), output.len())?;
             let len = input.len();
-            let world = core.peers.world_size;
-            if !len.is_multiple_of(world as usize) {
-                return invalid_call(site, format!("{len} elements are not {world} equal parts"));
+            let world_size = core.peers.world_size;
+            if !len.is_multiple_of(world_size as usize) {
+                return invalid_call(numbered_call, format!("{len} elements are not {world_size} equal parts"));
             }
 
             with_element!(input.element(), T => {
-                let (input, output) = (typed_input::<T>(site, input)?, typed_output::<T>(site, output)?);
-                dispatch!(core, all_to_all(site, input, output))
+                let (input, output) = (typed_input::<T>(numbered_call, input)?, typed_output::<T>(numbered_call, output)?);
+                dispatch!(core, all_to_all(numbered_call, input, output))
             })
         })
     }
@@ -267,10 +271,10 @@ impl Communicator for ProcessGroup {
     fn broadcast(&mut self, buffer: BufferMut<'_>, root: Rank) -> CollectiveResult<()> {
         let call =
             CallSignature::with_elements(Operation::Broadcast, buffer.element(), buffer.len());
-        self.run_collective(call.with_detail(root.0), |core, site| {
-            check_peer(&core.peers, site, root)?;
+        self.run_collective(call.with_detail(root.0), |core, numbered_call| {
+            check_peer(&core.peers, numbered_call, root)?;
             with_element!(buffer.element(), T => {
-                dispatch!(core, broadcast(site, typed_output::<T>(site, buffer)?, root.0))
+                dispatch!(core, broadcast(numbered_call, typed_output::<T>(numbered_call, buffer)?, root.0))
             })
         })
     }
@@ -279,9 +283,9 @@ impl Communicator for ProcessGroup {
         let call = CallSignature::with_elements(Operation::Send, buffer.element(), buffer.len())
             .with_detail(to.0);
         let number = self.core.peers.link_mut(to).map_or(0, |link| link.messages_sent);
-        self.run_call(NumberedCall { call, number }, |core, site| {
-            check_peer(&core.peers, site, to)?;
-            dispatch!(core, send(site, buffer.as_bytes(), to.0))?;
+        self.run_call(NumberedCall { call, number }, |core, numbered_call| {
+            check_peer(&core.peers, numbered_call, to)?;
+            dispatch!(core, send(numbered_call, buffer.as_bytes(), to.0))?;
             core.peers.link_mut(to).into_iter().for_each(|link| link.messages_sent += 1);
             Ok(())
         })
@@ -291,31 +295,35 @@ impl Communicator for ProcessGroup {
         let call = CallSignature::with_elements(Operation::Recv, buffer.element(), buffer.len())
             .with_detail(from.0);
         let number = self.core.peers.link_mut(from).map_or(0, |link| link.messages_received);
-        self.run_call(NumberedCall { call, number }, |core, site| {
-            check_peer(&core.peers, site, from)?;
-            dispatch!(core, recv(site, buffer.as_bytes_mut(), from.0))?;
+        self.run_call(NumberedCall { call, number }, |core, numbered_call| {
+            check_peer(&core.peers, numbered_call, from)?;
+            dispatch!(core, recv(numbered_call, buffer.as_bytes_mut(), from.0))?;
             core.peers.link_mut(from).into_iter().for_each(|link| link.messages_received += 1);
             Ok(())
         })
     }
 
     fn barrier(&mut self) -> CollectiveResult<()> {
-        self.run_collective(CallSignature::without_data(Operation::Barrier), |core, site| {
-            dispatch!(core, barrier(site))
-        })
+        self.run_collective(
+            CallSignature::without_data(Operation::Barrier),
+            |core, numbered_call| dispatch!(core, barrier(numbered_call)),
+        )
     }
 
     fn gather_bytes(&mut self, local_payload: &[u8]) -> CollectiveResult<Vec<Vec<u8>>> {
-        self.run_collective(CallSignature::without_data(Operation::GatherBytes), |core, site| {
-            let max_bytes = core.peers.max_gather_bytes();
-            if local_payload.len() > max_bytes {
-                return invalid_call(
-                    site,
-                    format!("{} bytes, at most {max_bytes} are allowed", local_payload.len()),
-                );
-            }
-            dispatch!(core, gather_bytes(site, local_payload, max_bytes))
-        })
+        self.run_collective(
+            CallSignature::without_data(Operation::GatherBytes),
+            |core, numbered_call| {
+                let max_bytes = core.peers.max_gather_bytes();
+                if local_payload.len() > max_bytes {
+                    return invalid_call(
+                        numbered_call,
+                        format!("{} bytes, at most {max_bytes} are allowed", local_payload.len()),
+                    );
+                }
+                dispatch!(core, gather_bytes(numbered_call, local_payload, max_bytes))
+            },
+        )
     }
 
     fn reduce_lanes(
@@ -328,15 +336,15 @@ impl Communicator for ProcessGroup {
             CallSignature::with_elements(Operation::ReduceLanes, output.element(), output.len())
                 .with_reduction(ReduceOp::Sum)
                 .with_detail(tree.lanes());
-        self.run_collective(call, |core, site| {
-            check_partials(&core.peers, site, tree, partials, output.len())?;
+        self.run_collective(call, |core, numbered_call| {
+            check_partials(&core.peers, numbered_call, tree, partials, output.len())?;
             with_element!(output.element(), T => {
                 let parts: Vec<&[T]> = partials
                     .iter()
-                    .map(|partial| typed_input::<T>(site, partial.data))
+                    .map(|partial| typed_input::<T>(numbered_call, partial.data))
                     .collect::<CollectiveResult<_>>()?;
-                let output = typed_output::<T>(site, output)?;
-                dispatch!(core, reduce_lanes(site, tree, &parts, output))
+                let output = typed_output::<T>(numbered_call, output)?;
+                dispatch!(core, reduce_lanes(numbered_call, tree, &parts, output))
             })
         })
     }
@@ -385,7 +393,8 @@ impl Communicator for ProcessGroup {
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        // If the thread panics, the peers get an error: they see a broken connection.
+        // Announce a clean exit only if nothing has failed. After a panic, just close the
+        // connections, so that the peers report an error.
         if self.first_error.is_none() && !std::thread::panicking() {
             let call = CallSignature::without_data(Operation::Leave);
             self.core.peers.leave(NumberedCall { call, number: self.collective_count });

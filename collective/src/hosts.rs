@@ -1,8 +1,11 @@
 //! Maps a group's ranks to hosts, and decides which ranks communicate across hosts.
 //!
-//! Ranks should be numbered host by host; otherwise one host counts as several. A *rail* consists
-//! of the i-th rank of every host, and these ranks communicate with each other. There are as many
-//! rails as the smallest host has ranks, and each carries an equal share of a buffer.
+//! The ranks of a host should have consecutive numbers. Otherwise each consecutive run counts as a
+//! separate host.
+//!
+//! A *rail* consists of the i-th rank of every host, and these ranks communicate with each other.
+//! The number of rails is the smallest number of ranks on any host. Each rail carries an equal
+//! share of a buffer.
 
 use std::ops::Range;
 
@@ -68,8 +71,8 @@ impl HostTopology {
 
     /// Returns, for each rank, its host index if it is a peer on this rank's rail.
     pub(crate) fn rail_peer_hosts(&self) -> Vec<Option<usize>> {
-        let world = self.rank_ranges.last().map_or(0, |rank_range| rank_range.end);
-        let mut peer_hosts = vec![None; world as usize];
+        let world_size = self.rank_ranges.last().map_or(0, |rank_range| rank_range.end);
+        let mut peer_hosts = vec![None; world_size as usize];
         if let Some(rail) = self.rail() {
             for (host, rank_range) in
                 self.rank_ranges.iter().enumerate().filter(|(host, _)| *host != self.host_index)
@@ -92,10 +95,10 @@ impl HostTopology {
     /// Returns the range that a host's ranks own when `len` elements are split into one chunk per
     /// rank.
     pub(crate) fn host_region(&self, host: usize, len: usize) -> Range<usize> {
-        let world = self.rank_ranges.last().map_or(0, |rank_range| rank_range.end);
+        let world_size = self.rank_ranges.last().map_or(0, |rank_range| rank_range.end);
         let rank_range = &self.rank_ranges[host];
-        chunk_range(len, world, rank_range.start).start
-            ..chunk_range(len, world, rank_range.end - 1).end
+        chunk_range(len, world_size, rank_range.start).start
+            ..chunk_range(len, world_size, rank_range.end - 1).end
     }
 }
 
@@ -103,6 +106,7 @@ impl HostTopology {
 mod tests {
     use super::*;
 
+    /// Parses one host name per rank, separated by spaces. `-` stands for an empty name.
     fn parse_host_names(text: &str) -> Vec<Vec<u8>> {
         text.split(' ').map(|name| name.trim_matches('-').as_bytes().to_vec()).collect()
     }

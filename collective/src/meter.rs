@@ -1,5 +1,6 @@
-//! Counts the bytes received during a call. The count goes to the flight recorder only when the
-//! call blocks, since a call that never blocks finishes too quickly to be inspected.
+//! Counts the bytes received during a call, for the flight recorder (the log of recent operations).
+//! The count is passed on only when the call blocks, since a call that never blocks finishes too
+//! quickly to be inspected.
 
 use crate::flight::{FlightRecorder, FlightToken};
 
@@ -15,6 +16,7 @@ impl ByteMeter {
     /// Resets the counter for a new call.
     pub(crate) fn start_call(&mut self, recorder: &FlightRecorder, token: FlightToken) {
         self.unreported_bytes = 0;
+        // If the recorder is unchanged, replace only the token, which saves a clone per call.
         match &mut self.log {
             Some((current_recorder, current_token))
                 if current_recorder.shares_log_with(recorder) =>

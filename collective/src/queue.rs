@@ -1,8 +1,8 @@
 //! Runs collectives asynchronously on a background thread, and returns a handle for each.
 //!
 //! Calls run sequentially in submission order, so all ranks must submit them in the same order. A
-//! call owns its buffers while it runs, and its handle returns them. This prevents changes during a
-//! reduction without copying.
+//! call owns its buffers while it runs, and its handle returns them. The caller therefore cannot
+//! modify a buffer during a reduction, and no copy is needed.
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};

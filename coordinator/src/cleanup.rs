@@ -26,7 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// records.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// After this time, all records are read again: a new one that refers to a candidate may have been archived.
+/// A scan for candidates is repeated after this time. By then, a new record that refers to a
+/// candidate may have been archived, where the final check before deletion would miss it.
 const MAX_SCAN_AGE: Duration = Duration::from_secs(60);
 
 /// Returns the version of the records, and the items that `rules` would clean up at that version.
@@ -70,7 +71,8 @@ pub(crate) async fn run(raft: RaftHandle, leadership: LeaderHandle, store: Store
         for candidate in all_candidates.iter().filter(|candidate| candidate.is_unreferenced) {
             let records = raft.records();
             let item = &candidate.item;
-            // When an administrator withdraws a rule, that must take effect before the round ends.
+            // Start over if the rules have changed, so that a withdrawn rule stops deleting
+            // immediately.
             if cleanup::rules_by_project(&records) != rules || scanned_at.elapsed() > MAX_SCAN_AGE {
                 continue 'rounds;
             }
@@ -89,6 +91,8 @@ pub(crate) async fn run(raft: RaftHandle, leadership: LeaderHandle, store: Store
     }
 }
 
+/// Deletes an expired record or moves its files to another storage class. Returns the verb for the
+/// log message.
 async fn clean_up(
     leadership: &LeaderHandle,
     store: &StoreSection,

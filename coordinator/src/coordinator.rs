@@ -59,7 +59,8 @@ pub struct CoordinatorOptions {
     /// The signing keys, initially just the cluster token. The coordinator keeps them current, and
     /// shares them with its frontends and handlers.
     pub keys: SigningKeys,
-    /// Checks a job against the schema of its algorithm, which this crate does not know.
+    /// Checks a job against its algorithm's schema. The caller supplies this, because this crate
+    /// does not know the algorithms.
     pub validate_job: JobValidator,
     /// An already bound listener. With `None`, the coordinator listens on the configured address.
     pub listener: Option<TcpListener>,
@@ -96,8 +97,9 @@ const DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Coordinator;
 
 impl Coordinator {
-    /// Runs a coordinator until `shutdown`. While its disk is full it cannot take part: it steps
-    /// down, tells callers why, and resumes when space is available.
+    /// Runs a coordinator until `shutdown`. While its disk is full, the coordinator cannot take
+    /// part in Raft. It steps down, rejects requests with the reason, and resumes when space is
+    /// available.
     ///
     /// # Errors
     /// If it cannot start, or if Raft or the server end with an error.
@@ -116,13 +118,15 @@ impl Coordinator {
         } = options;
         config.validate()?;
 
-        // Check before any port is open. Coordinators with a pre-bound listener skip this, because
-        // they start together and would wait for each other.
+        // Before opening any port, ask the other coordinators whether the token has been retired.
+        // Coordinators with a pre-bound listener skip this, because they start together and would
+        // wait for each other's response.
         if listener.is_none() && is_token_retired(&config, &keys.current_token()).await {
             return Err(CoordinatorError::RetiredToken);
         }
 
-        // Both ports stay open while the disk is full.
+        // Bind once and clone the listener for each restart, so that the gRPC port stays open while
+        // the disk is full. The HTTP port is reused too.
         let (listener, address) = bind(&config, listener)?;
         let clone_listener = || {
             let listen_error =
@@ -181,8 +185,8 @@ impl Coordinator {
                     () = shutdown.cancelled() => return Ok(()),
                     () = tokio::time::sleep(DISK_POLL_INTERVAL) => {}
                 }
-                // The Raft log can often be opened even though there is no space for the next
-                // entry.
+                // Test with a real write before restarting. Opening the Raft log often succeeds
+                // even if there is no space for the next entry.
                 if let Err(error) = check_disk_space(dir) {
                     last_error = error;
                     continue;
@@ -210,8 +214,8 @@ impl Coordinator {
         Self::start_reusing_http(options, &mut None)
     }
 
-    /// Gives a stopped single-coordinator cluster a long history, for benchmarks. `lines` use the
-    /// archive segment format. Returns the number of records.
+    /// Fills a stopped single-coordinator cluster's archive with finished records, for benchmarks.
+    /// `lines` use the archive segment format. Returns the number of records.
     ///
     /// # Errors
     /// If a line is wrong, the store or Raft fail, or the cluster has archived records already.
@@ -291,7 +295,8 @@ impl Coordinator {
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(token_file_task));
         }
 
-        let (leaderships_sender, leaderships) = watch::channel(None);
+        // Holds a handle to the leader loop while this coordinator leads, and `None` otherwise.
+        let (leader_handle_sender, leaderships) = watch::channel(None);
         let node = config.coordinator.node;
         let loader = ArchiveLoader::new(index.clone(), SegmentStore(store.clone()));
         raft.attach_archive(loader.clone());
@@ -308,7 +313,7 @@ impl Coordinator {
         let audit = frontends.audit.clone();
         let audit_log = AuditLog::new(store.clone(), raft.clone(), is_active);
 
-        let options = TermOptions {
+        let term_options = TermOptions {
             issues_store_keys: !config.store.s3.role.is_empty(),
             audit: audit.clone(),
             audit_log: audit_log.clone(),
@@ -323,11 +328,11 @@ impl Coordinator {
             http: HttpUrl::default(),
         };
         let mut leader_loop = LeaderLoop {
-            options,
+            options: term_options,
             queues: queues.clone(),
             store: config.store_section(),
             features,
-            leadership_tx: leaderships_sender,
+            leadership_tx: leader_handle_sender,
         };
 
         let peers = PeerClients::new(&config, raft.clone());
@@ -627,12 +632,12 @@ fn raft_options(
     })
 }
 
-fn leader_options(config: &ClusterConfig, reconciles: bool) -> LeaderOptions {
+fn leader_options(config: &ClusterConfig, is_active: bool) -> LeaderOptions {
     let lease = config.coordinator.worker_lease.0;
     LeaderOptions {
         lease_ms: config.coordinator.worker_lease.as_millis(),
         grace_ms: config.coordinator.grace_period.as_millis(),
-        should_reconcile: reconciles,
+        should_reconcile: is_active,
         store_uri: config.store_uri(),
         cluster_id: config.cluster.id.clone(),
         heartbeat: TimeSpan(lease / HEARTBEATS_PER_LEASE),

@@ -37,7 +37,7 @@ pub enum CoordinatorError {
     #[error("the cluster token is empty or not printable ASCII: check `cluster.token_file`")]
     Token,
     /// The token is no longer accepted.
-    #[error("{}", crate::raft_node::TOKEN_RETIRED)]
+    #[error("{}", crate::raft_node::TOKEN_RETIRED_MESSAGE)]
     RetiredToken,
     /// The certificates cannot be used.
     #[error(transparent)]

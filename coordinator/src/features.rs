@@ -41,7 +41,8 @@ pub(crate) fn feature_store_config(
         objects: ObjectClient::from_config(&config.store_section()),
         folder: config.cluster.dir.join("raft").join(config.coordinator.node.to_string()),
         valkey: valkey.transpose().map_err(config_error)?,
-        // Each leader term overrides this.
+        // A placeholder: the real value is set from the Raft membership at the start of each leader
+        // term.
         has_peers: true,
     }))
 }
@@ -77,6 +78,7 @@ pub(crate) async fn handle_call(
     let mut group = request.group;
     let request = parse_json(request.json, parse_request).await?;
 
+    // If several projects use this name, switch to the id of the caller's group.
     let name = coordinator_core::kinds::feature_group::name_from_title(&group);
     match permissions.resolve_id(&authenticator.raft.records(), "feature-group", name.as_str()) {
         Ok(id) if id != name.as_str() => group = id,
@@ -168,8 +170,8 @@ impl FeatureStoreClient {
         let forward_to_leader =
             |mut rpc: ClusterClient<Channel>, request: tonic::Request<FeatureStoreRequest>| {
                 let request = request.map(|request| encode_request(group, &request));
-                // Box the future, so that it does not enlarge the future for requests that the leader
-                // handles itself.
+                // Box this large future. Otherwise it would enlarge the future of every `send`
+                // call, including those handled locally.
                 Box::pin(async move { rpc.features(request).await })
             };
         let response = batcher

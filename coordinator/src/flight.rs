@@ -2,8 +2,10 @@
 //! queries the running ranks for theirs, reads the stored logs of the other ranks, and has the core
 //! compare them.
 //!
-//! Nothing here is recorded or acknowledged. A rank that does not respond in time has no log, which
-//! is itself a useful finding.
+//! Queries are best effort, and nothing is written to Raft. A rank that does not respond in time
+//! has no log, which is itself a useful finding.
+//!
+//! A generation is one incarnation of a job's set of ranks (its gang).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,7 +37,8 @@ use crate::rpc::status::leadership_lost;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A worker gets a rank's thread stacks within two seconds, from the rank or from the kernel.
 const STACKS_TIMEOUT: Duration = Duration::from_secs(3);
-/// If a store request takes longer, the report is built without it, before the caller gives up.
+/// The timeout for one store request. It is short, so that a partial report is returned before the
+/// client times out.
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_CONCURRENT_READS: usize = 16;
 /// Maximum number of operations across all ranks. At about 350 bytes each, the response stays well
@@ -84,6 +87,7 @@ struct OpenQuery {
 impl Default for RankQueries {
     fn default() -> Self {
         Self {
+            // Skip the id that is reserved for a rank's final flight log.
             next_id: AtomicU64::new(FINAL_FLIGHT_LOG_REQUEST + 1),
             open_queries: Mutex::default(),
         }
@@ -118,13 +122,13 @@ struct QueryHandle {
 }
 
 impl QueryHandle {
-    /// Waits for `count` responses, or returns those that arrived within `wait`.
+    /// Waits for `count` responses, or returns those that arrived within `max_wait`.
     async fn collect_responses(
         &mut self,
         count: usize,
-        wait: Duration,
+        max_wait: Duration,
     ) -> BTreeMap<TaskId, RankResult> {
-        let deadline = Instant::now() + wait;
+        let deadline = Instant::now() + max_wait;
         let mut responses = BTreeMap::new();
         while responses.len() < count
             && let Ok(Some((task, result))) = timeout_at(deadline, self.inbox.recv()).await
@@ -192,6 +196,7 @@ impl FlightLogCollector {
         let stacks = match stacks {
             StackSelection::None => Vec::new(),
             StackSelection::Live => {
+                // Query all ranks, and do not store the dumps.
                 self.query_stacks(leadership, name, generation, None, false).await?
             }
             StackSelection::Stored => {
@@ -251,22 +256,23 @@ impl FlightLogCollector {
         job: &Name,
         generation: Generation,
         request: RankQuery,
-        wait: Duration,
+        max_wait: Duration,
     ) -> Result<Vec<(TaskLocation, Option<RankResult>)>, Status> {
+        // `MAX_LANES` is also the upper bound on a job's rank count.
         let mut query = self.queries.start_query(job, MAX_LANES as usize);
         let query_id = query.query_id;
-        let placements = leadership.query_ranks(job.clone(), generation, query_id, request).await?;
+        let locations = leadership.query_ranks(job.clone(), generation, query_id, request).await?;
 
         let connected_count =
-            placements.iter().filter(|placement| placement.session.is_some()).count();
+            locations.iter().filter(|placement| placement.session.is_some()).count();
         let mut responses = tokio::select! {
-            responses = query.collect_responses(connected_count, wait) => responses,
+            responses = query.collect_responses(connected_count, max_wait) => responses,
             // The sessions ended with the leadership, so missing responses would say nothing about
             // the ranks.
             () = leadership.term_ended.cancelled() => return Err(leadership_lost()),
         };
 
-        let results = placements.into_iter().map(|placement| {
+        let results = locations.into_iter().map(|placement| {
             let result = responses.remove(&placement.task);
             (placement, result)
         });
@@ -315,17 +321,17 @@ impl FlightLogCollector {
         Ok(is_live)
     }
 
-    /// Requests thread stacks from all running ranks, or from `only` one. Returns the dumps that
-    /// arrived in time, ordered by rank. With `keep`, the workers also store them.
+    /// Requests thread stacks from all running ranks, or only from `target_rank`. Returns the dumps
+    /// that arrived in time, ordered by rank. With `keep`, the workers also store them.
     pub(crate) async fn query_stacks(
         &self,
         leadership: &LeaderHandle,
         job: &Name,
         generation: Generation,
-        only: Option<Rank>,
+        target_rank: Option<Rank>,
         keep: bool,
     ) -> Result<Vec<StackDump>, Status> {
-        let request = RankQuery::Stacks { only_rank: only, keep };
+        let request = RankQuery::Stacks { only_rank: target_rank, keep };
         let responses =
             self.query_ranks(leadership, job, generation, request, STACKS_TIMEOUT).await?;
         let stacks = responses.into_iter().filter_map(|(_, result)| match result? {
@@ -344,9 +350,9 @@ impl FlightLogCollector {
     ) -> Result<Vec<StackDump>, String> {
         let stored_keys =
             with_store_timeout(list_stored_keys(&self.store, job, keys::parse_stacks)).await?;
-        let newest = requested.or_else(|| stored_keys.keys().next_back().copied());
+        let selected_generation = requested.or_else(|| stored_keys.keys().next_back().copied());
         let mut dumps = Vec::new();
-        for key in newest
+        for key in selected_generation
             .and_then(|requested| stored_keys.get(&requested))
             .into_iter()
             .flat_map(StoredKeys::values)
@@ -404,7 +410,7 @@ impl FlightLogCollector {
     }
 }
 
-/// Parses keys of one kind.
+/// Extracts the generation and rank from the object key of a job's flight log or stack dump.
 type ParseKey = fn(&Name, &str) -> Option<(Generation, Rank)>;
 
 /// The object keys stored for one generation, by rank.

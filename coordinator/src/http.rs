@@ -100,7 +100,7 @@ impl HttpFrontend {
         let endpoints =
             Arc::new(ClusterEndpointDirectory::new(current_raft, features.clone(), gate.clone()));
         let metrics = options.metrics.clone();
-        let demands = endpoints.demands.clone();
+        let demand_tracker = endpoints.demands.clone();
         let routes = HttpRoutes::default();
         tokio::spawn(serve_http(
             options,
@@ -111,11 +111,21 @@ impl HttpFrontend {
         ));
 
         let _shutdown = shutdown.drop_guard();
-        Self { address, routes, metrics, features, gate, raft, peers, demands, _shutdown }
+        Self {
+            address,
+            routes,
+            metrics,
+            features,
+            gate,
+            raft,
+            peers,
+            demands: demand_tracker,
+            _shutdown,
+        }
     }
 
-    /// Connects the gate to the leader, and reports the load on autoscaled variants to the leader
-    /// until `shutdown`.
+    /// Gives the access gate a connection to the leader. Also reports the request load on
+    /// autoscaled endpoint variants to the leader, until `shutdown`.
     pub(crate) fn connect(&self, forwarder: LeaderForwarder, shutdown: CancellationToken) {
         self.peers.send_replace(Some(Arc::clone(&forwarder.peers)));
         let demand_task = demand::report_loop(self.demands.clone(), forwarder);

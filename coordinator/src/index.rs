@@ -1,8 +1,8 @@
 //! A coordinator's record index, which serves filtered, sorted and paginated lists.
 //!
 //! The index consists of two SQLite databases with the same tables: one in memory for the records
-//! in Raft, and a file for the archived ones. Both are caches. The Raft thread does no work for
-//! them, and the leader loop reads only single records.
+//! in Raft, and a file for the archived ones. Both are caches. Updates and list queries run on
+//! other threads, so they delay neither Raft nor the leader loop, which reads only single records.
 //!
 //! SQLite is used only for storage. The *cells* (field values) are kept in sorted columns
 //! (`block.rs`, `column.rs`), which `select.rs` searches.
@@ -96,7 +96,7 @@ impl RecordIndex {
             query.kinds.iter().copied().filter(|kind| query.may_match_archived(kind)).collect();
         kinds.extend(query.needs_experiments().then_some(KIND_EXPERIMENT));
 
-        let page = self.with_sources(raft, &kinds, move |sources| sources.page(&query)).await?;
+        let page = self.with_snapshot(raft, &kinds, move |snapshot| snapshot.page(&query)).await?;
         page.map_err(Status::invalid_argument)
     }
 
@@ -105,9 +105,11 @@ impl RecordIndex {
         &self,
         raft: &RaftHandle,
     ) -> Result<Vec<(&'static str, String, u64)>, Status> {
-        self.with_sources(raft, &Vec::from_iter(KINDS.iter().map(|kind| kind.name())), |sources| {
-            sources.counts()
-        })
+        self.with_snapshot(
+            raft,
+            &Vec::from_iter(KINDS.iter().map(|kind| kind.name())),
+            |snapshot| snapshot.counts(),
+        )
         .await
     }
 
@@ -131,6 +133,8 @@ impl RecordIndex {
                 records_by_id.insert(id, record);
                 bytes <= MAX_LIST_BYTES
             };
+            // `add` returns false at the size limit. An archived record is skipped if Raft has a
+            // newer version or a tombstone.
             if records.list_live(&kind, &id_prefix).all(|(key, record)| add(key.id.clone(), record.clone())) {
                 let visit = |id: String, record| is_superseded(&records, &kind, &id) || add(id, record);
                 archived.read_snapshot(min_position, |db| archived::for_each_record(db, &kind, &id_prefix, "", visit))?;
@@ -161,7 +165,7 @@ impl RecordIndex {
         })
     }
 
-    async fn with_sources<T: Send + 'static>(
+    async fn with_snapshot<T: Send + 'static>(
         &self,
         raft: &RaftHandle,
         kinds: &[&str],
@@ -193,7 +197,8 @@ impl RecordIndex {
     }
 }
 
-/// Returns the position that the index must have reached to contain all records of these kinds.
+/// Returns the position (archive batch number) that the index must have loaded to contain all
+/// records of these kinds.
 pub(crate) fn required_position(records: &Records, kinds: &[&str]) -> u64 {
     let head = records.archive_head();
     if head.kinds.iter().any(|kind| kinds.contains(&kind.as_str())) {

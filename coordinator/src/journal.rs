@@ -2,9 +2,10 @@
 //!
 //! The leader writes all queued requests to the store as one journal object, and then acknowledges
 //! them (`append.rs`). The points stay in memory, where reads find them (`pending.rs`). Every few
-//! seconds the leader writes them to their runs' segments, commits the latest values to the
-//! records, and only then deletes the objects (`flush.rs`). A new leader replays the remaining
-//! objects. Identical points count once, so every step is safe to repeat.
+//! seconds the leader writes them to their runs' *segments* (the permanent metric files), and
+//! commits each metric's latest value to the run's record. Only then does it delete the journal
+//! objects (`flush.rs`). A new leader replays the remaining objects. Duplicate points count once,
+//! so every step is safe to repeat.
 
 mod append;
 mod flush;
@@ -94,7 +95,8 @@ impl MetricsJournal {
     pub(crate) async fn get_record(&self, key: &RecordKey) -> Result<VersionedRecord, Status> {
         let is_run = self.prepare_read(&[&key.kind]).await?;
 
-        // Read pending values before the record, because a flush may move them there meanwhile.
+        // Read the pending values before the record. In the other order, a concurrent flush could
+        // move them into the record between the two reads, and they would be missed.
         let latest =
             if is_run { lock(&self.pending).latest_of(&key.id) } else { LatestMetrics::new() };
         let mut record = get_record(&self.raft.records(), key)?;
@@ -112,7 +114,8 @@ impl MetricsJournal {
         kinds: &[impl AsRef<str> + Sync],
     ) -> Result<(), Status> {
         if self.prepare_read(kinds).await? {
-            // If a run cannot be read from the archive, any list that might include it fails too.
+            // The result `false` (the archive is unreadable) can be ignored, because any list that
+            // needs the affected runs will fail for the same reason.
             self.commit_latest(leadership).await?;
         }
         Ok(())
@@ -124,8 +127,8 @@ impl MetricsJournal {
         lock(&self.pending).points_of(run)
     }
 
-    /// Returns the warning to show with metric curves while an object is damaged. The affected runs
-    /// are unknown.
+    /// Returns the warning to show with metric curves while a journal object is damaged. It applies
+    /// to all runs, because there is no way to tell whose points the object held.
     pub(crate) fn damage_warning(&self) -> Option<String> {
         let key = lock(&self.damaged_keys).first()?.clone();
         Some(format!(
@@ -154,8 +157,9 @@ impl MetricsJournal {
         )))
     }
 
-    /// Returns whether these kinds can include runs, and if so waits for the replay. Workloads stay
-    /// readable even while the store is down.
+    /// Returns whether these record kinds can include runs, and if so waits for the replay. A
+    /// failed replay is an error only for `KIND_RUN`, so that workloads stay readable while the
+    /// store is down.
     async fn prepare_read(&self, kinds: &[impl AsRef<str> + Sync]) -> Result<bool, Status> {
         if !kinds.iter().any(|kind| RUN_KINDS.contains(&kind.as_ref())) {
             return Ok(false);
@@ -180,6 +184,8 @@ impl MetricsJournal {
         let records = self.raft.records();
         let mut transactions = Vec::<BTreeMap<_, _>>::new();
         let mut transaction_bytes = 0;
+        // Keep the updates that will be marked as committed. An unreadable run stays pending.
+        // Deleted runs and serving replicas need no commit.
         updates.retain(|(run, latest)| {
             let Ok(record) = runs::find(&records, run.as_str()) else { return false };
             let is_run = records.get_live(api::records::KIND_REPLICAS, run.as_str()).is_none();

@@ -1,11 +1,11 @@
 //! The coordinator: Raft and its on-disk log, the gRPC services, and the leader loop.
 //!
 //! Decisions are made in `coordinator-core`. This crate feeds the core one input at a time, commits
-//! the resulting writes, and then executes the effects.
+//! the resulting writes, and then performs the I/O that the decision requested.
 //!
 //! Commands are linearizable: the leader responds only after a majority has confirmed its
 //! leadership, and remembers results and rejections by request id. Every coordinator keeps the
-//! latest changes, so a watch can continue under a new leader.
+//! latest record changes, so a client that watches them can continue under a new leader.
 
 #![forbid(unsafe_code)]
 

@@ -29,7 +29,7 @@ const LINE_OVERHEAD: usize = size_of::<WindowLine>();
 /// Limits how many lines are copied while the lock is held.
 const MAX_BATCH_SIZE: usize = 256;
 
-/// A log line, with the generation and rank that printed it.
+/// A log line, with the rank that printed it and its generation (one start of the job's ranks).
 #[derive(Clone, Debug)]
 pub(crate) struct WindowLine {
     pub(crate) generation: Generation,
@@ -45,6 +45,7 @@ struct JobWindow {
     bytes: usize,
     next_sequence: BTreeMap<(Generation, Rank), u64>,
     change_tx: watch::Sender<u64>,
+    /// The value of `access_counter` when the window was last used.
     last_used: u64,
 }
 
@@ -154,7 +155,8 @@ impl LogReader {
         let mut state = lock(&self.window.state);
         let window = state.get_or_create(&self.job);
         if self.change_rx.has_changed().is_err() {
-            // The lines of this job were dropped, so the reader starts again with the new ones.
+            // This job's window was evicted and recreated, so continue from the start of the new
+            // window.
             self.change_rx = window.change_tx.subscribe();
             self.cursor = 0;
         }
@@ -168,7 +170,7 @@ impl LogReader {
 
     /// Waits for new lines.
     pub(crate) async fn changed(&mut self) {
-        // An error means that the lines were dropped. `read` handles this.
+        // An error means that the job's window was evicted, which `read` handles.
         let _ = self.change_rx.changed().await;
     }
 }

@@ -16,7 +16,7 @@ use crate::index::RecordIndex;
 use crate::leader::leadership::LeaderHandleWatch;
 use crate::raft_node::RaftHandle;
 
-/// Slower metrics are omitted, so that the Raft metrics are always served.
+/// Metrics that take longer to collect are omitted, so that the Raft metrics are always served.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Gathers the metrics for one scrape.
@@ -30,15 +30,27 @@ pub(crate) struct MetricsCollector {
 impl MetricsCollector {
     pub(crate) async fn collect(self) -> MetricsPage {
         let mut metrics = MetricsPage::default();
-        let raft = self.raft.status();
+        let raft_status = self.raft.status();
         for (name, help, value) in [
-            ("node", "Id of this coordinator.", raft.node.0),
-            ("leader", "Id of the leader; 0: none is known.", raft.leader.map_or(0, |it| it.0)),
-            ("is_leader", "1 if this coordinator leads.", raft.is_leader.into()),
-            ("term", "The current term.", raft.term),
-            ("commit_index", "The last entry that a majority has.", raft.commit_index),
-            ("applied_index", "The last entry that the records contain.", raft.applied_index),
-            ("first_index", "The oldest entry that is not only in the snapshot.", raft.first_index),
+            ("node", "Id of this coordinator.", raft_status.node.0),
+            (
+                "leader",
+                "Id of the leader; 0: none is known.",
+                raft_status.leader.map_or(0, |it| it.0),
+            ),
+            ("is_leader", "1 if this coordinator leads.", raft_status.is_leader.into()),
+            ("term", "The current term.", raft_status.term),
+            ("commit_index", "The last entry that a majority has.", raft_status.commit_index),
+            (
+                "applied_index",
+                "The last entry that the records contain.",
+                raft_status.applied_index,
+            ),
+            (
+                "first_index",
+                "The oldest entry that is not only in the snapshot.",
+                raft_status.first_index,
+            ),
         ] {
             metrics.gauge(&format!("cohort_raft_{name}"), help).add(&[], value);
         }
@@ -46,6 +58,7 @@ impl MetricsCollector {
         let Some(leadership) = self.leaderships.borrow().clone() else { return metrics };
         add_backups(&backup::list_schedules(&self.raft.records()), &mut metrics);
 
+        // `true` includes the workers that are lost or have left.
         let (workers, all_workers, counts) = tokio::join!(
             timeout(COLLECT_TIMEOUT, leadership.list_workers(false)),
             timeout(COLLECT_TIMEOUT, leadership.list_workers(true)),

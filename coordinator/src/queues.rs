@@ -100,7 +100,7 @@ impl EndpointQueues {
     ) {
         let term_ended = leadership.term_ended.clone();
         let view = self.view(watch::channel(raft).1);
-        let term = Arc::new(QueueLeader {
+        let queue_leader = Arc::new(QueueLeader {
             view,
             leadership,
             handlers,
@@ -111,10 +111,10 @@ impl EndpointQueues {
         let storage = self.storage.clone();
 
         tokio::spawn(term_ended.run_until_cancelled_owned(async move {
-            // Once the journal is replayed, `restore_idle_metrics` has finished too. If the store
-            // is slow, requests go ahead without it.
-            let _ = term.leadership.journal.wait_for_replay().await;
-            queue::run_queues(term, storage, tls, drain_timeout).await;
+            // Wait for the metrics journal's replay, which includes `restore_idle_metrics`. If the
+            // store is slow, the wait times out and the queues are served anyway.
+            let _ = queue_leader.leadership.journal.wait_for_replay().await;
+            queue::run_queues(queue_leader, storage, tls, drain_timeout).await;
         }));
     }
 }
@@ -152,8 +152,9 @@ impl EndpointView {
     }
 
     fn endpoint_from_record(&self, records: &Records, record: EndpointRecord) -> Option<Endpoint> {
-        let routes = record.status.routed_variants();
-        let settings = routes.iter().find_map(|variant| variant.spec.serving.asynchronous.clone());
+        let routed_variants = record.status.routed_variants();
+        let settings =
+            routed_variants.iter().find_map(|variant| variant.spec.serving.asynchronous.clone());
         let settings = settings.map(|it| {
             queue::with_default_output(it, &self.store_uri, record.project(), &record.name)
         });
@@ -179,7 +180,8 @@ impl EndpointView {
             }
         };
 
-        let usable_variants = routes.iter().filter(|variant| variant.state != VariantState::Failed);
+        let usable_variants =
+            routed_variants.iter().filter(|variant| variant.state != VariantState::Failed);
         (record.desired_state == DesiredState::Running).then(|| Endpoint {
             name: record.name.clone(),
             title: record.spec.title.clone().unwrap_or_else(|| record.id.clone()),
@@ -281,12 +283,12 @@ impl LeaderView for QueueLeader {
     }
 
     fn subscribers(&self, topic: &str) -> Vec<Subscriber> {
-        let to_subscriber = |RecordOf::<Trigger> { id, spec, desired_state: desired, .. }| match (
+        let to_subscriber = |RecordOf::<Trigger> { id, spec, desired_state, .. }| match (
             spec.source,
             spec.target,
         ) {
             (TriggerSource::Topic(trigger_topic), TriggerTarget::Webhook { url, secret })
-                if trigger_topic == topic && desired == DesiredState::Running =>
+                if trigger_topic == topic && desired_state == DesiredState::Running =>
             {
                 Some(Subscriber { name: id, url, secret, is_paused: spec.paused })
             }
@@ -305,13 +307,13 @@ impl LeaderView for QueueLeader {
         id: String,
         body: String,
     ) -> BoxFuture<'_, Result<(), String>> {
-        let rules = coordinator_core::kinds::team::webhooks::allowlist(&self.view.records());
+        let allowlist = coordinator_core::kinds::team::webhooks::allowlist(&self.view.records());
         let delivery = WebhookDelivery {
             url: subscriber.url.clone(),
             secret: subscriber.secret.clone(),
             id,
             body,
-            allowlist: rules,
+            allowlist,
         };
         let task = DELIVER_TASK.task("", &delivery);
 

@@ -13,7 +13,8 @@ use crate::raft_node::RaftStatus;
 /// A normal election finishes within this time, so a shorter wait is not logged.
 const ELECTION_ALLOWANCE: Duration = Duration::from_secs(3);
 
-/// Logs a line whenever the coordinator gets a leader, or has been without one for a while. Ends with the Raft node.
+/// Logs a line whenever the coordinator learns of a leader, or has been without a leader for a
+/// while. Returns when the Raft node stops.
 pub(crate) async fn log_readiness(
     mut status: watch::Receiver<RaftStatus>,
     section: CoordinatorSection,

@@ -1,5 +1,5 @@
 //! Detects that the store has moved to a new URI, and rewrites the objects that refer to the
-//! previous one. The rules for records are in `coordinator_core::moved`.
+//! previous URI. The rules for records are in `coordinator_core::store_move`.
 //!
 //! A cluster recognizes a copy of its store by a *marker* object that it writes there.
 
@@ -23,40 +23,41 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// `store`, located at `uri`.
 pub(crate) async fn relocation_transactions(
     records: &Records,
-    base: StoreBase,
+    store_base: StoreBase,
     (store, uri): (&Store, &str),
     term_ended: &CancellationToken,
 ) -> Result<Vec<Transaction>, StoreRequestError> {
-    let close_other_stores = || {
+    let deny_access_to_other_stores = || {
         let writes = store_move::close_other_stores(records, uri, None);
         Vec::from_iter(
             (!writes.is_empty()).then(|| Transaction { writes, ..Transaction::default() }),
         )
     };
 
-    let Some(relocation) = StoreMove::between(&base.uri, uri) else {
+    let Some(relocation) = StoreMove::between(&store_base.uri, uri) else {
         let ownership =
             StoreOwnership::from_records(records).filter(|ownership| ownership.store_uri == uri);
         let marker_task = ensure_marker(
             store.clone(),
-            base.marker_key(),
+            store_base.marker_key(),
             ownership.and_then(|ownership| ownership.mount_point),
         );
         tokio::spawn(term_ended.clone().run_until_cancelled_owned(marker_task));
-        return Ok(close_other_stores());
+        return Ok(deny_access_to_other_stores());
     };
 
     let StoreMove { from, to } = &relocation;
-    match with_timeout(STORE_TIMEOUT, store.size(&base.marker_key())).await {
-        // Leave the URIs alone. Moving there and back would also rewrite the URIs of user data
-        // stored at the mistaken location.
+    match with_timeout(STORE_TIMEOUT, store.size(&store_base.marker_key())).await {
+        // Without the marker, this store is not a copy, and `store.uri` is probably a mistake.
+        // Leave the records' URIs alone. Rewriting them now, and back once the mistake is fixed,
+        // would also change the URIs of user data that really is at this location.
         Err(StoreRequestError::Store(error)) if error.is_not_found() => {
             warn!(
                 "the store `{to}` is no copy of this cluster's store `{from}`, so records still name that, and it is closed \
                  to all projects: correct `store.uri`, or add the `--config` that you have used before, or copy all \
                  objects and start again; to go on with what `{to}` has, make a backup and restore it"
             );
-            return Ok(close_other_stores());
+            return Ok(deny_access_to_other_stores());
         }
         result => result?,
     };
@@ -74,16 +75,17 @@ pub(crate) async fn relocation_transactions(
         );
     }
 
-    let steps = store_move::plan_store_move(records, &relocation);
-    steps.warnings.iter().for_each(|warning| warn!("{warning}"));
-    Ok(steps.transactions)
+    let move_plan = store_move::plan_store_move(records, &relocation);
+    move_plan.warnings.iter().for_each(|warning| warn!("{warning}"));
+    Ok(move_plan.transactions)
 }
 
-/// Writes the cluster's marker if the store lacks it. The term does not wait for this, because
-/// decisions need no store. Each new marker has fresh content, so backups can detect that the store
-/// was emptied.
+/// Writes the cluster's marker if the store lacks it. Runs in the background, because the leader
+/// can make decisions without the store. Each new marker has random content, so a backup can tell
+/// from a changed marker that the store was emptied.
 async fn ensure_marker(store: Store, key: String, mount_point: Option<String>) {
-    // A marker in the empty mount point would make this host's workers write their results there.
+    // Workers use a store once they find the marker. If it were written to an unmounted folder,
+    // this host's workers would write their results to the wrong disk.
     if let Some(point) = mount_point.filter(|point| is_unmounted(&store, point))
         && store.size(&key).await.is_err()
     {
@@ -109,7 +111,7 @@ async fn ensure_marker(store: Store, key: String, mount_point: Option<String>) {
 }
 
 /// Updates this cluster's objects in the new `store` that refer to the previous store.
-/// `open_with_key` is called only if objects must be read.
+/// `open_with_encryption_key` is called only if objects must be read.
 ///
 /// # Errors
 /// Fails if a store request fails. Retrying is safe.
@@ -117,7 +119,7 @@ pub async fn rewrite_objects(
     relocation: &StoreMove,
     records: &Records,
     store: &Store,
-    open_with_key: impl FnOnce() -> Result<Store, StoreError>,
+    open_with_encryption_key: impl FnOnce() -> Result<Store, StoreError>,
 ) -> Result<(), StoreError> {
     let has_segment = |key: &str, index: usize, name: &str| key.split('/').nth(index) == Some(name);
 
@@ -143,10 +145,10 @@ pub async fn rewrite_objects(
         return Ok(());
     }
 
-    let store = open_with_key()?;
-    let mover = relocation.rewriter();
+    let store = open_with_encryption_key()?;
+    let rewriter = relocation.rewriter();
     for object in pending_requests {
-        if let Some(json) = mover.rewrite_document(&store.get(&object.key).await?) {
+        if let Some(json) = rewriter.rewrite_document(&store.get(&object.key).await?) {
             store.put(&object.key, json.into()).await?;
         }
     }

@@ -27,7 +27,8 @@ use store::{SigningKeys, StoreError};
 
 type Handler =
     Arc<dyn Fn(Value) -> LocalBoxFuture<'static, Result<Value, TaskError>> + Send + Sync>;
-/// Runs a heavy task in a child process.
+/// Runs a *heavy* task, which is too expensive for the coordinator's own process, in a child
+/// process.
 pub type SpawnHeavyTask =
     Arc<dyn Fn(OffloadedTask) -> BoxFuture<'static, OffloadOutcome> + Send + Sync>;
 
@@ -78,8 +79,8 @@ impl TaskHandlers {
             window::write_capture_manifests(&store, request).await.map_err(store_task_error)
         });
 
-        // Errors are final here, because a trigger does its own retries and shows the error
-        // meanwhile.
+        // These handlers report every error as permanent, so that the task runner does not retry. A
+        // trigger does its own retries, and shows the error to users in the meantime.
         handlers.register(&SCAN_TASK, &store, async |store: StoreSection, request| {
             objects::scan(&store, request).await.map_err(TaskError::permanent)
         });
@@ -123,12 +124,13 @@ impl TaskHandlers {
     /// disabled.
     pub async fn run(
         &self,
-        work: &str,
+        task_type: &str,
         input: Value,
         confinement: Option<Confinement>,
     ) -> Result<Value, TaskError> {
-        let unknown_task_error = || TaskError::permanent(format!("this coordinator cannot {work}"));
-        let handler = self.by_task_type.get(work).cloned().ok_or_else(unknown_task_error)?;
+        let unknown_task_error =
+            || TaskError::permanent(format!("this coordinator cannot {task_type}"));
+        let handler = self.by_task_type.get(task_type).cloned().ok_or_else(unknown_task_error)?;
         store::run_off_runtime_confined(confinement.map(Arc::new), move || handler(input)).await
     }
 }

@@ -1,6 +1,6 @@
-//! Keeps this coordinator's token file current, because the coordinator restarts with that token.
-//! Previous tokens are saved next to the file, because restoring a backup needs the token from that
-//! time.
+//! Keeps this coordinator's token file up to date, because the coordinator reads it when it
+//! restarts. Previous tokens are saved next to the file, because restoring a backup needs the token
+//! that was in use when the backup was made.
 
 use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -20,8 +20,8 @@ pub fn previous_token_file(token_file: &Path, id: &str) -> PathBuf {
     previous_tokens_dir(token_file).join(id)
 }
 
-/// Returns the id of the token in a file. The result is never empty, even if the file is
-/// unreadable.
+/// Returns the id of the token in a file, or a placeholder if the file is unreadable. The result is
+/// never empty, because peers take an empty id to mean an earlier release.
 pub(crate) fn token_id_in_file(path: &Path) -> String {
     read_token(path).map_or_else(|_| "unreadable".to_owned(), |token| token_id(&token))
 }
@@ -31,15 +31,15 @@ pub(crate) async fn sync_token_file(keys: SigningKeys, path: PathBuf) {
     let mut changes = keys.watch();
     loop {
         let tokens = changes.borrow_and_update().tokens.clone();
-        let current_number = active_index(&tokens);
+        let active_token_index = active_index(&tokens);
         let is_outdated =
-            |token: Secret| tokens[..current_number].iter().any(|it| it.secret == token);
-        if current_number > 0 && read_token(&path).is_ok_and(is_outdated) {
+            |token: Secret| tokens[..active_token_index].iter().any(|it| it.secret == token);
+        if active_token_index > 0 && read_token(&path).is_ok_and(is_outdated) {
             let file = path.display();
             // Save all older tokens, since this coordinator may have been down during several
             // renewals.
-            let previous = tokens[..current_number].iter().map(|it| it.secret.clone());
-            match replace_token(&path, &tokens[current_number].secret, previous) {
+            let previous_tokens = tokens[..active_token_index].iter().map(|it| it.secret.clone());
+            match replace_token(&path, &tokens[active_token_index].secret, previous_tokens) {
                 Ok(()) => info!(%file, "saved the new token"),
                 Err(error) => {
                     warn!(%file, %error, "cannot save the new token: copy it there before the former one is retired");
@@ -47,26 +47,27 @@ pub(crate) async fn sync_token_file(keys: SigningKeys, path: PathBuf) {
             }
         }
 
-        let next_activation_ms =
-            tokens.get(current_number + 1).map(|it| it.since_ms.saturating_sub(api::now_ms()));
+        let ms_until_activation =
+            tokens.get(active_token_index + 1).map(|it| it.since_ms.saturating_sub(api::now_ms()));
         let activation =
-            tokio::time::sleep(Duration::from_millis(next_activation_ms.unwrap_or_default()));
+            tokio::time::sleep(Duration::from_millis(ms_until_activation.unwrap_or_default()));
         tokio::select! {
             _ = changes.changed() => {}
-            () = activation, if next_activation_ms.is_some() => {}
+            () = activation, if ms_until_activation.is_some() => {}
         }
     }
 }
 
-/// Atomically replaces the token in a file, after saving that token and the `previous` ones. An
-/// existing file keeps its owner and mode, and a new one is private.
+/// Atomically replaces the token in a file, after saving the file's old token and
+/// `previous_tokens`. An existing file keeps its owner and mode. A new file is readable only by its
+/// owner.
 ///
 /// # Errors
 /// Fails if the file's folder is not writable.
 pub fn replace_token(
     path: &Path,
     token: &Secret,
-    previous: impl IntoIterator<Item = Secret>,
+    previous_tokens: impl IntoIterator<Item = Secret>,
 ) -> io::Result<()> {
     let metadata = fs::metadata(path).ok();
     let metadata = metadata.as_ref();
@@ -79,7 +80,9 @@ pub fn replace_token(
         }
     }
 
-    for old_token in previous.into_iter().chain(read_token(path).ok()).filter(|it| it != token) {
+    for old_token in
+        previous_tokens.into_iter().chain(read_token(path).ok()).filter(|it| it != token)
+    {
         write_token_file(
             &previous_token_file(path, &token_id(&old_token)),
             &old_token,

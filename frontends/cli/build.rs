@@ -13,8 +13,8 @@ fn main() -> io::Result<()> {
     let commit_override = env::var("COHORT_COMMIT").ok().filter(|commit| !commit.is_empty());
     let build_label = match commit_override.or_else(packaged_commit) {
         Some(commit) => commit.chars().take(12).collect(),
-        // Embedding the commit would rebuild the binary after every commit, and a stale hash would
-        // mislead.
+        // Debug builds omit the commit. Keeping it current would rebuild the binary after every
+        // commit, and a stale hash would mislead.
         None if env::var("PROFILE").as_deref() == Ok("debug") => "debug build".to_owned(),
         None => checked_out_commit().unwrap_or_else(|| "unknown commit".to_owned()),
     };
@@ -41,10 +41,12 @@ fn packaged_commit() -> Option<String> {
 
 /// Returns the commit of the Git checkout. `cargo install --git` also builds in a checkout.
 fn checked_out_commit() -> Option<String> {
-    // The sources may have been unpacked inside of another repository.
+    // Check that Git tracks this file, because the sources may have been unpacked inside an
+    // unrelated repository.
     run_git(&["ls-files", "--error-unmatch", "build.rs"])?;
 
-    // The reflog of HEAD changes even if the branch has no ref file, as after `git gc`.
+    // Rebuild when the commit changes. Watch HEAD's reflog too, because the branch may have no ref
+    // file, as after `git gc`.
     let branch = run_git(&["symbolic-ref", "HEAD"]);
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
         let path = run_git(&["rev-parse", "--git-path", name])?;

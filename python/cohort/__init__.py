@@ -25,7 +25,8 @@ else:
         return [*globals(), *__all__]
 
 
-# Python 3.10 ignores PYTHONSAFEPATH, so a user's `numpy.py` would shadow the real library.
+# Python 3.10 ignores PYTHONSAFEPATH and puts the working directory on `sys.path`. Remove it, or a user's `numpy.py`
+# would shadow the real library.
 _IS_IGNORED = os.environ.get("PYTHONSAFEPATH") and not hasattr(sys.flags, "safe_path")
 if _IS_IGNORED and sys.argv[:1] == ["-m"] and sys.path[:1] == [os.getcwd()]:
     del sys.path[0]

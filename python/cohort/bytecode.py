@@ -29,7 +29,9 @@ def pyc_path(source: Path) -> Path:
 
 
 def copy(other: Path, source: Path) -> bool:
-    """Reuses the bytecode of `other` for `source`, if it is current and the files are identical."""
+    """Reuses the bytecode of `other` for `source`, if that bytecode is up to date and both source files are
+    identical.
+    """
     with contextlib.suppress(OSError):
         code = pyc_path(other).read_bytes()
         donor_header = pyc_header(other)
@@ -50,7 +52,8 @@ def is_flushed(marker: Path) -> bool:
 
 
 def main(environment: Path) -> None:
-    # A rerun replaces packages, and the bytecode check misses changes with the same size and mtime second.
+    # Delete existing bytecode, because a job rerun replaces packages. Python would not notice a replaced file with
+    # the same size and the same mtime in seconds.
     for stale_file in list(environment.glob("lib/**/__pycache__/*.pyc")):
         stale_file.unlink()
 

@@ -24,7 +24,8 @@ CELL_PATTERNS = {
     "timestamp": DATE_PATTERN + " (?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9]",
     "text": r"[\w<>][\w .:/+()&<>=@-]*(?<! )",
 }
-# The reader's first result confirms whether these matches are the row's cells.
+# Finds likely cell values in a JSON body. The matches are trusted only after they have agreed with the full
+# reader's result for a first request.
 JSON_VALUE = re.compile(r'(?<=[:,[])( ?(?:"[^",]*"|[-.0-9a-z]+))(?=[]},])')
 STRIP_SEPARATORS = str.maketrans("", "", " _-.")
 
@@ -59,7 +60,7 @@ class CleanRowMatcher:
         types = options.get("types", {})
         columns_by_name = {column["name"]: column for column in layout["columns"]}
         columns = [columns_by_name.get(name, {}) for name in names]
-        kinds = [types.get(column.get("name")) or column.get("type") for column in columns]
+        column_types = [types.get(column.get("name")) or column.get("type") for column in columns]
 
         # With custom conventions, the reader might parse even clean cells differently or add a note.
         has_default_format = (
@@ -72,13 +73,15 @@ class CleanRowMatcher:
             )
             and not any(column.get("zone") for column in columns)
             and len(names) > 1
-            and all(kinds)
+            and all(column_types)
         )
 
-        runs = itertools.groupby(kinds) if has_default_format else ()
+        same_type_runs = itertools.groupby(column_types) if has_default_format else ()
         cells = "".join(
-            f"(?:{cell_pattern(kind, is_json)}){{{len(list(run))}}}" for kind, run in runs
+            f"(?:{cell_pattern(column_type, is_json)}){{{len(list(run))}}}"
+            for column_type, run in same_type_runs
         )
+        # `(?!)` never matches, which sends every row to the full reader.
         self.pattern = re.compile(cells or "(?!)", re.ASCII)
         self.is_json = is_json
 
@@ -92,7 +95,9 @@ class CleanRowMatcher:
             for index, column in enumerate(columns)
             if column.get("categories") is not None
         }
-        text_indices = (index for index, kind in enumerate(kinds) if kind == "text")
+        text_indices = (
+            index for index, column_type in enumerate(column_types) if column_type == "text"
+        )
         self.texts = [index for index in text_indices if index not in self.categories]
 
     def cells(self, raw_cells: list[str]) -> list[str | None] | None:

@@ -16,7 +16,9 @@ _has_warned = False
 
 
 def _warn_once(filename: str) -> None:
-    """Warns a script that may behave differently than under release a4043d3."""
+    """Warns that the script may behave differently than under an older release (a4043d3), which left `LOCAL_RANK`
+    unset.
+    """
     global _has_warned
     is_library = "site-packages" in filename or "dist-packages" in filename
     if _has_warned or is_library:
@@ -49,6 +51,7 @@ def _should_hide(default: object = None) -> bool:
     ):
         return False
 
+    # Skip this function and the `LocalRankEnviron` method.
     caller = sys._getframe(2)
     # Skip the frame of `os.getenv`.
     if caller.f_globals is vars(os) and caller.f_back:

@@ -38,6 +38,7 @@ class Table:
         self.cells: list[list[str | None]] = answer["cells"]
         self.rows: int = summary["rows"]
         self.notes: list[str] = answer["notes"] + summary["notes"]
+        # The number of unknown categories in each column.
         self.unknown: dict[str, int] = summary["unknown"]
         self.misfits: dict[str, int] = summary["misfits"]
         self.skipped: int = summary["skipped"]
@@ -45,6 +46,7 @@ class Table:
         self.direct = [(Path(path), values) for path, values in answer["direct"] or ()]
         # A location prefix for each file, such as `train.csv, line `.
         self.places: list[str] = answer["places"]
+        # Each entry is [first row, file index, line] for a run of consecutive rows.
         self._origins = summary["origins"]
 
     def place(self, row: int) -> str:
@@ -70,17 +72,17 @@ class _ReaderProcess:
         self.options: Mapping[str, Any] | None = None
         self.layout: dict[str, Any] | None = None
 
-    def ask(self, question: Mapping[str, Any], options: Mapping[str, Any], body: bytes) -> Any:
+    def ask(self, request: Mapping[str, Any], options: Mapping[str, Any], body: bytes) -> Any:
         with self.lock:
             # Retry once, because a signal to the process group may have killed the reader.
-            line = self.round_trip(question, options, body) or self.round_trip(
-                question, options, body
+            line = self.round_trip(request, options, body) or self.round_trip(
+                request, options, body
             )
             if not line:
                 raise OSError("the reader of tables has ended: is there enough memory?")
 
             response = json.loads(line)
-            if "content_type" in question and "layout" in response:
+            if "content_type" in request and "layout" in response:
                 # The reader sends the layout only when it changes, so requests share one object.
                 response["layout"] = self.layout = response["layout"] or self.layout
 
@@ -96,7 +98,8 @@ class _ReaderProcess:
             self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             self.options = None
 
-        # A model's layout is large, so it is sent only once. Callers must not mutate it afterwards.
+        # The `like` option holds a model's input schema, which is large, so it is sent only once. Callers must not
+        # mutate it afterwards.
         already_sent = "like" in options and options == self.options
         lines = f"{json.dumps(request)}\n{'' if already_sent else json.dumps(options)}\n"
         self.options, line = options, b""
@@ -115,8 +118,8 @@ class _ReaderProcess:
 
 
 class _RequestTemplate:
-    """A fast path that parses single-row requests without the subprocess, if they differ from an earlier one only
-    in their cells.
+    """Parses single-row requests without the subprocess. This fast path applies to a request that differs from an
+    earlier request only in its cell values.
     """
 
     def __init__(self, options: Mapping[str, Any], is_json: bool, first_table: Table) -> None:

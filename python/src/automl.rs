@@ -1,8 +1,8 @@
-//! Builds the AutoML job, which trains a model from a raw table. The CLI, pipelines and the console
-//! all start this command.
+//! Builds the command that runs an AutoML job, which trains a model from a raw table. The CLI,
+//! pipelines and the console all use it.
 //!
-//! A flow is the list of steps that prepare the table. If the user supplies none, the job drafts
-//! one.
+//! A flow is the list of steps that prepare the table. If the user supplies none, the job generates
+//! one from the data, which is called drafting.
 
 mod error;
 
@@ -135,10 +135,11 @@ impl AutoMlRequest {
         })
     }
 
-    /// Returns the minimum `gain` metric at which a pipeline deploys the model.
+    /// Returns the minimum `gain` (the improvement over the baseline) at which a pipeline deploys
+    /// the model.
     pub fn min_gain(&self) -> f64 {
-        // The naive forecast is often the best, and an equally good model can score slightly worse
-        // on the test set.
+        // Forecasts may have a slightly negative gain. Their baseline, the naive forecast, is often
+        // the best possible, and an equally good model can score slightly worse on the test set.
         if self.horizon.is_some() { -0.1 } else { 0.01 }
     }
 
@@ -209,6 +210,7 @@ impl AutoMlRequest {
         };
         let encode_list = |items: &[String]| (!items.is_empty()).then(|| json!(items).to_string());
 
+        // 0 means no time limit.
         let default_seconds =
             if self.max_trials.is_some() { 0 } else { DEFAULT_TIME_LIMIT_SECONDS };
         let entries = [
@@ -236,8 +238,9 @@ impl AutoMlRequest {
 /// Configures a command to use all cores of these workers. Each process holds the whole table, so
 /// the command uses as few processes as possible.
 ///
-/// The command starts as soon as one slot is free and reserves no cores. The result does not depend
-/// on the workers' current load, so the pipeline cache stays valid.
+/// The command starts as soon as one worker has a free slot, and reserves no cores. Its settings
+/// ignore the workers' current load, because a command that changed between runs would miss the
+/// pipeline cache.
 pub fn spread_across_workers(command: &mut CommandSpec, workers: &[WorkerView]) {
     let is_usable = |worker: &&WorkerView| {
         worker.slots > 0 && matches!(worker.state, WorkerState::Attached | WorkerState::Checking)

@@ -274,8 +274,9 @@ impl Flow {
             )
         });
 
-        // Only the channels carry file URIs, so the pipeline cache depends on the files' content
-        // and not on their location.
+        // Remove the file URIs from the flow, leaving them only in the channels (the command's
+        // named inputs). The pipeline cache then depends on the files' content and not on their
+        // location.
         let mut flow_without_uris = self.clone();
         for section in flow_without_uris.tables.values_mut().chain([&mut flow_without_uris.source])
         {
@@ -284,8 +285,8 @@ impl Flow {
             }
         }
 
-        // `reading` versions the rules for reading tables. Stored commands of schedules and
-        // pipelines that lack this key keep the earlier rules.
+        // `reading` is the version of the rules for parsing tables. Older commands stored in
+        // schedules and pipelines lack this key, and so keep the earlier rules.
         let mut flow_json = json!(flow_without_uris);
         flow_json["reading"] = json!(2);
 

@@ -44,6 +44,7 @@ pub fn generates_text(folder: &Path) -> bool {
 
     let is_conditional_generator =
         architecture_ends_with("ForConditionalGeneration") && accepts_text && !uses_beam_search;
+    // `modules.json` marks a sentence-transformers model, which produces embeddings.
     (architecture_ends_with("ForCausalLM")
         || architecture_ends_with("LMHeadModel")
         || is_conditional_generator)

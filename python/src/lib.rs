@@ -31,7 +31,7 @@ static FILES: OnceLock<EmbeddedFiles> = OnceLock::new();
 /// # Panics
 /// If the files were already read or registered.
 pub fn register_files(files: EmbeddedFiles) {
-    assert!(FILES.set(files).is_ok(), "`python::provide` must come first, and only once");
+    assert!(FILES.set(files).is_ok(), "`python::register_files` must come first, and only once");
 }
 
 /// Returns the registered files. If there are none, test binaries (which cargo names `NAME-HASH`)
@@ -41,7 +41,10 @@ fn embedded_files() -> EmbeddedFiles {
         let executable = std::env::current_exe().unwrap_or_default().to_string_lossy().into_owned();
         let hash = executable.rsplit('-').next().unwrap_or_default();
         let is_test = hash.len() == 16 && hash.bytes().all(|it| it.is_ascii_hexdigit());
-        assert!(is_test, "`{executable}` has no Python files: call `python::provide` in `main`");
+        assert!(
+            is_test,
+            "`{executable}` has no Python files: call `python::register_files` in `main`"
+        );
 
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let source_paths = sources::list(&root).expect("tests run in the repository").into_iter();
@@ -68,8 +71,8 @@ pub fn sdk_settings(default_uri: Option<&str>) -> String {
         .and_then(|uri| uri.strip_prefix("s3://")?.trim_end_matches('/').split_once('/'));
     let Some((bucket, prefix)) = bucket_and_prefix else { return settings.to_owned() };
 
-    // The SDK lists its prefix without a trailing slash, so `projects/a` alone would also match
-    // `projects/ab`.
+    // Add a subfolder. The SDK lists its prefix without a trailing slash, so `projects/a` alone
+    // would also match `projects/ab`.
     let prefix = format!("{prefix}/sagemaker");
     let [bucket, prefix] = [bucket, prefix.as_str()].map(serde_json::Value::from);
     let location_settings =

@@ -142,8 +142,8 @@ impl LibraryAlgorithm {
 
     /// Returns the algorithm with this name.
     pub fn find_by_name(name: &str) -> Option<&'static Self> {
-        // Every job calls this function. A substring search first saves jobs that need no library
-        // from parsing all schemas at startup.
+        // Every job calls this function, so search the raw schema text first. Jobs that use no
+        // library then avoid parsing all schemas at startup.
         let mentions_name =
             |(path, text): (&str, &str)| path.ends_with("/schema.toml") && text.contains(name);
         crate::files_under("algorithms/").find(|file| mentions_name(*file))?;
@@ -200,7 +200,8 @@ impl LibraryAlgorithm {
 
         let hyperparameter_strings =
             job.hyperparameters.iter().map(|(name, value)| (name.clone(), value.to_string()));
-        let is_set = |(name, text): &(String, String)| {
+        // Omit hyperparameters that are still at an empty or `auto` default.
+        let should_pass = |(name, text): &(String, String)| {
             let mut definitions = self.schema.hyperparameters.iter().filter(|it| it.name == *name);
             !definitions.any(|it| ["", AUTO].contains(&&**text) && it.default.to_string() == *text)
         };
@@ -231,7 +232,7 @@ impl LibraryAlgorithm {
             channels: job.channel_uris(),
             selections: job.selections(),
             sagemaker: true,
-            hyperparameters: Some(hyperparameter_strings.filter(is_set).collect()),
+            hyperparameters: Some(hyperparameter_strings.filter(should_pass).collect()),
             rules: job.rules.clone(),
             queue: job.queue.clone(),
             resources: TaskResources { cpus: None, memory: resources.memory, gpus: has_gpu.into() },

@@ -17,8 +17,9 @@ fn list_directory(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|it| it.path())
 }
 
-/// Concatenates the model configurations and the standard model file names found in version
-/// folders. `folder` is a repository or a single model.
+/// Returns text in which to search for the backends that the models use: their configurations, and
+/// the names of the standard model files in their version folders. `folder` is a repository or a
+/// single model.
 fn collect_backend_hints(folder: &Path) -> String {
     let mut hints = String::new();
     for model in list_directory(folder).chain([folder.to_owned()]) {
@@ -46,6 +47,7 @@ pub fn is_repository(folder: &Path) -> bool {
 /// multi-model endpoint loads its models later.
 pub fn requirements(folder: Option<&Path>) -> String {
     let hints = folder.map(collect_backend_hints);
+    // A line that ends in `# for A or B` is needed only if the hints contain one of those keywords.
     let is_needed = |line: &&str| match (line.split_once("# for "), &hints) {
         (Some((_, keywords)), Some(hints)) => {
             keywords.split(" or ").any(|keyword| hints.contains(keyword))

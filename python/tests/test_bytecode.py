@@ -11,11 +11,14 @@ from cohort import bytecode
 PACKAGE = "lib/python3/site-packages/package"
 
 
-def compile_environment(environment: Path, texts: dict[str, str]) -> dict[str, tuple[str, object]]:
+def compile_environment(
+    environment: Path, sources: dict[str, str]
+) -> dict[str, tuple[str, object]]:
     """Writes and compiles modules. Maps each to the environment that compiled its bytecode, and its value of `a`."""
     (environment / PACKAGE).mkdir(parents=True, exist_ok=True)
-    for name, source in texts.items():
+    for name, source in sources.items():
         (environment / PACKAGE / f"{name}.py").write_text(source)
+        # Give each environment's files a different mtime.
         os.utime(environment / PACKAGE / f"{name}.py", (0, len(environment.name)))
 
     subprocess.run([sys.executable, "-I", "-S", bytecode.__file__, environment], check=True)
@@ -26,6 +29,7 @@ def compile_environment(environment: Path, texts: dict[str, str]) -> dict[str, t
     for path in (environment / PACKAGE).glob("__pycache__/*"):
         name = path.name.split(".")[0]
         content = path.read_bytes()
+        # A .pyc file starts with a 16-byte header.
         assert content[:16] == bytecode.pyc_header(environment / PACKAGE / f"{name}.py")
         code = marshal.loads(content[16:])
         exec(code, namespace)  # noqa: S102

@@ -42,6 +42,7 @@ def recordio_record(numbers, image):
     for word in (content[index : index + 4] for index in range(0, len(content), 4)):
         parts[-1:] = [parts[-1], b""] if word == RECORDIO_MAGIC else [parts[-1] + word]
 
+    # 0 marks a complete record. 1, 2 and 3 mark the first, middle and last parts of a split record.
     flags = [0] if len(parts) == 1 else [1, *[2] * (len(parts) - 2), 3]
     return b"".join(
         RECORDIO_MAGIC + struct.pack("<I", flag << 29 | len(part)) + part + bytes(-len(part) % 4)
@@ -66,6 +67,7 @@ def test_recordio_round_trips_images_and_detects_truncation(tmp_path):
 MANIFEST = '{"source-ref": "s3://b/x/a/1.png", "job": 1, "job-metadata": {"class-name": "cat"}}'
 
 
+# Here and below, `notes` holds the annotation files, by path.
 @pytest.mark.parametrize(
     ("notes", "kind", "is_multiple", "keys", "names"),
     [
@@ -109,6 +111,7 @@ def test_classes_come_from_the_training_data(tmp_path):
         ClassIndex([1, 2], {}, 2).number(2, ImageSource("x.png", tmp_path))
 
 
+# The header length, the number of values per box, and then one box: its class and corners.
 PACKED_BOX_LABEL = [2, 5, 1, 0.25, 0.25, 0.5, 1]
 SAGEMAKER_ANNOTATION = {
     "image_size": [{"width": 200, "height": 100}],

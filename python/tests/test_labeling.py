@@ -34,6 +34,7 @@ def output_labels(job):
     job.update()
     job.write()
     text = (job.output / "manifests/output/output.manifest").read_text()
+    # `[10:]` strips the prefix `s3://b/in/`. "j" is the job's label attribute.
     return {
         entry["source-ref"][10:]: entry.get("j") for entry in map(json.loads, text.splitlines())
     }
@@ -78,6 +79,7 @@ def test_answers_follow_their_items_when_the_folder_changes(tmp_path):
     for index, person, value in (0, "ann", 1), (0, "bob", None), (1, "ann", 0), (2, "ann", 0):
         job.answers.put(index, person, value)
     job.answers.withdraw(2, "ann")
+    # Simulate a crash in the middle of a write.
     with next(job.answers.folder.iterdir()).open("a") as stream:
         stream.write('{"item": "cut o')
 
@@ -114,6 +116,7 @@ def test_a_restart_at_any_time_keeps_every_answer(tmp_path):
 
 def test_active_learning_rounds_survive_a_restart(tmp_path, monkeypatch):
     """Uses a mock learner with scripted rounds. `arrays/test_active.py` tests the real one."""
+    # Each round is (items to send to people, labels assigned by the model).
     rounds = [([2, 0], {}), ([3], {1: Label(1, 0.9, False, 0)})]
 
     def step(_, state):
@@ -228,12 +231,12 @@ def test_joiners_and_direction_marks_are_preserved():
 
 @pytest.mark.parametrize("name", ["a.webp", "a.gif", "a.tiff"])
 def test_an_image_stays_transparent(tmp_path, name):
-    image = pytest.importorskip("PIL.Image")
+    pil_image = pytest.importorskip("PIL.Image")
     from cohort.labeling.editor import media
 
-    drawing = image.new("RGBA", (2, 1))
+    drawing = pil_image.new("RGBA", (2, 1))
     drawing.putpixel((1, 0), (0, 0, 0, 255))
     drawing.save(tmp_path / name)
 
-    served_image = image.open(io.BytesIO(b"".join(media.image_response(tmp_path / name)[2])))
+    served_image = pil_image.open(io.BytesIO(b"".join(media.image_response(tmp_path / name)[2])))
     assert served_image.getchannel("A").tobytes() == b"\0\xff"

@@ -56,6 +56,7 @@ def test_reliable_annotators_outweigh_random_guessers():
 
 
 def test_one_answer_has_no_confidence_and_the_first_wins_a_tie():
+    # A label's fields are its value, its confidence, whether a person chose it, and its time.
     assert consolidate_one_item("image-classes", 2) == Label(2, 0, True, 0)
     tie = consolidate_one_item("image-classes", 2, 1)
     unanimous = consolidate_one_item("image-classes", 1, 1)

@@ -51,11 +51,13 @@ def test_hugging_face_requests_are_accepted_up_to_each_limit(monkeypatch, limit,
 
     model.task = "zero-shot-classification" if body is zero_shot_body else "text-generation"
     model.model = SimpleNamespace(name_or_path=".", can_generate=lambda: body is not zero_shot_body)
-    forms = HubHandlers(model)
-    monkeypatch.setattr(forms, "check_length", lambda *texts: None)
+    handlers = HubHandlers(model)
+    monkeypatch.setattr(handlers, "check_length", lambda *texts: None)
 
     def send_request(value):
-        forms.predict(forms.decode(json.dumps(body(value)).encode(), formats.JSON, model), model)
+        handlers.predict(
+            handlers.decode(json.dumps(body(value)).encode(), formats.JSON, model), model
+        )
 
     with pytest.raises(ModelCalled):
         send_request(limit)

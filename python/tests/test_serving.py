@@ -96,8 +96,10 @@ def test_expensive_settings_are_limited_in_every_request_format(monkeypatch):
 
         model.task = task
         model.model = SimpleNamespace(name_or_path=".", can_generate=lambda: "class" not in task)
-        forms = HubHandlers(model)
-        return forms.predict(forms.decode(json.dumps(body).encode(), formats.JSON, model), model)
+        handlers = HubHandlers(model)
+        return handlers.predict(
+            handlers.decode(json.dumps(body).encode(), formats.JSON, model), model
+        )
 
     max_settings = {"num_beams": 128, "max_new_tokens": 8192}
     generation_task = "text-generation"

@@ -26,10 +26,10 @@ MOCK_LIBRARIES = {
 
 
 def run_python(folder, hooks, code, *options, user_hook=None, **variables):
-    """Runs `code`, and returns the words of its stdout, and its stderr.
+    """Runs `code`. Returns its stdout, split into words, and its stderr.
 
-    `hooks` lists the hook folders that precede the user's folder on PYTHONPATH; `job` is the one that a worker
-    installs. `user_hook` is the user's own sitecustomize.py.
+    `hooks` lists the hook folders that precede the user's folder on PYTHONPATH. The folder `job` stands for the
+    hook that a worker installs. `user_hook` is the user's own sitecustomize.py.
     """
     for name in hooks:
         (folder / name).mkdir()

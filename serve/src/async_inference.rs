@@ -31,8 +31,8 @@ use crate::container::UnbufferedBody;
 
 /// Larger inputs are streamed. Smaller ones are buffered, so that they can be batched.
 const MAX_BUFFERED_BYTES: u64 = 1 << 20;
-/// How long it can take to notice that the model's process has exited. This process then exits too,
-/// and the request is retried.
+/// How long to wait before failing a request whose response was cut off. If the model's process has
+/// exited, this process notices within that time and exits too, so the request is retried instead.
 const EXIT_DETECTION_DELAY: Duration = Duration::from_secs(2);
 
 struct AsyncInvoker {
@@ -91,24 +91,29 @@ impl AsyncInvoker {
         let storage =
             self.storage.get_or_init(|| QueueStorage::open(&self.store_config)).clone()?;
         let queue = storage.queue(dispatch.folder.clone());
+        // The ticket is the stored request. It is gone if the request has already finished.
         let (ticket, stored_outcome) =
             tokio::try_join!(queue.ticket(dispatch.id), queue.outcome(dispatch.id))?;
         let Some(ticket) = ticket else { return Ok(()) };
 
-        let seconds = ticket.timeout_seconds;
+        let timeout_seconds = ticket.timeout_seconds;
         let timeout_outcome = |_| {
-            Ok(RequestOutcome::failure(format!("the model has not answered within {seconds} s")))
+            Ok(RequestOutcome::failure(format!(
+                "the model has not answered within {timeout_seconds} s"
+            )))
         };
         let outcome = match stored_outcome {
             Some(outcome) => outcome,
             None => {
                 let invocation = self.invoke_from_store(&storage, &queue, &ticket);
-                timeout(Duration::from_secs(seconds), invocation)
+                timeout(Duration::from_secs(timeout_seconds), invocation)
                     .await
                     .unwrap_or_else(timeout_outcome)?
             }
         };
 
+        // `false`: this is not the last attempt, so a failed write returns the request to the
+        // queue.
         if queue.complete_request(&ticket, &outcome, false).await?
             && let Some(reason) = outcome.reason()
         {

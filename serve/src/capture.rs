@@ -120,8 +120,8 @@ impl DataCapture {
             .into()
     }
 
-    /// Advances SplitMix64. Sampling every n-th request instead could see only one of several
-    /// alternating clients.
+    /// Returns the next SplitMix64 random number. Sampling is random because taking every n-th
+    /// request could capture only one of several alternating clients.
     fn next_random(&self) -> u64 {
         let mut bits = self.rng_state.fetch_add(0x9E37_79B9_7F4A_7C15, Relaxed);
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -249,7 +249,8 @@ impl HttpBody for CapturingBody {
 
 impl Drop for CapturingBody {
     fn drop(&mut self) {
-        // The server does not poll a body of known length to end-of-stream.
+        // Enqueue here rather than in `poll_frame`, because the server does not poll a body of
+        // known length to end-of-stream.
         let is_complete = |state: &&ResponseState| {
             state.remaining_bytes == Some(0) || self.inner.size_hint().exact() == Some(0)
         };

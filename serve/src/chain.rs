@@ -43,8 +43,8 @@ struct ChainMember {
 }
 
 impl RunningContainerChain {
-    /// Starts all containers concurrently. `exec` has each one's `cluster exec` plan; built-in
-    /// models have none.
+    /// Starts all containers concurrently. `exec` holds the plan for launching each container's
+    /// process. Built-in models run in this process and have no plan.
     pub(crate) async fn start(
         chain: &ContainerChain,
         exec: ModelPlans,
@@ -53,7 +53,8 @@ impl RunningContainerChain {
         let mut gpu = context.gpu;
         let startups = chain.containers.iter().enumerate().map(|(index, member)| {
             let exec = exec.container(index).cloned().map(Box::new);
-            // A GPU has one stream, so only one model can compute on it.
+            // Give the GPU to the first built-in model only. It has a single CUDA stream, which
+            // models cannot share.
             let gpu = gpu.take_if(|_| exec.is_none());
             ChainMember::start(member, exec, ReplicaContext { gpu, ..context.clone() })
         });
@@ -110,14 +111,14 @@ impl RunningContainerChain {
         RejectionKind::Invalid.reject(StatusCode::BAD_REQUEST, &message)
     }
 
-    /// Runs the containers in order. Only the last gets the client's `Accept`. The others respond
-    /// in their own format, as in SageMaker, except that a data flow adds column names for a model
-    /// that can use them.
+    /// Runs the containers in order. Only the last container gets the client's `Accept` header. The
+    /// others respond in their own format, as in SageMaker. The exception is a data preparation
+    /// container, which adds column names if the next model can use them.
     async fn invoke_serial(&self, mut head: Parts, mut body: Payload) -> Response {
-        // A monitor's probe requests the input of the last container.
-        let wants_features = head.headers.get(PROBE_HEADER).is_some_and(|it| it == "features");
+        // A monitor can request the input of the last container, which is then skipped.
+        let wants_last_input = head.headers.get(PROBE_HEADER).is_some_and(|it| it == "features");
         let stages = &self.members
-            [..self.members.len() - usize::from(wants_features && self.members.len() > 1)];
+            [..self.members.len() - usize::from(wants_last_input && self.members.len() > 1)];
         let Some((last, earlier_stages)) = stages.split_last() else { return Response::default() };
 
         // The request's memory reservation also covers the intermediate responses.
@@ -126,7 +127,7 @@ impl RunningContainerChain {
             Payload::Streamed(..) => None,
         };
 
-        let mut all_remarks = ParseNotes::default();
+        let mut parse_notes = ParseNotes::default();
         for member in earlier_stages {
             let mut member_head = head.clone();
             member_head
@@ -139,9 +140,9 @@ impl RunningContainerChain {
             }
 
             let (response_head, content) = response.into_parts();
-            all_remarks.merge(parse_remarks(&response_head.headers));
+            parse_notes.merge(parse_remarks(&response_head.headers));
             let notes = member.handover.note.iter().cloned().collect();
-            all_remarks.merge(ParseNotes { notes, ..ParseNotes::default() });
+            parse_notes.merge(ParseNotes { notes, ..ParseNotes::default() });
 
             head.headers.remove(header::CONTENT_TYPE);
             for name in [header::CONTENT_TYPE, CUSTOM_ATTRIBUTES_HEADER] {
@@ -169,8 +170,8 @@ impl RunningContainerChain {
         }
 
         let mut response = last.invoke(head, body).await;
-        all_remarks.merge(parse_remarks(response.headers()));
-        remarks::write_headers(&all_remarks, response.headers_mut());
+        parse_notes.merge(parse_remarks(response.headers()));
+        remarks::write_headers(&parse_notes, response.headers_mut());
         response
     }
 }
@@ -267,9 +268,11 @@ impl Container for RunningContainerChain {
             let mut layout = first.container.layout().await?;
 
             if let [_, .., last] = &self.members[..] {
-                let answers = last.container.layout().await.map(|it| it["answers"].clone());
-                let answers = answers.unwrap_or_else(|| json!({ "kind": "other" }));
-                layout.as_object_mut()?.insert("answers".into(), answers);
+                let output_description =
+                    last.container.layout().await.map(|it| it["answers"].clone());
+                let output_description =
+                    output_description.unwrap_or_else(|| json!({ "kind": "other" }));
+                layout.as_object_mut()?.insert("answers".into(), output_description);
                 layout.as_object_mut()?.remove("outputs");
                 layout.as_object_mut()?.insert("has_features".into(), true.into());
             }

@@ -33,7 +33,8 @@ pub(crate) trait Container: Send + Sync {
         Box::pin(async { None })
     }
 
-    /// Returns the model's names in OpenAI's API, if it serves this path of that API.
+    /// Returns the model's names for OpenAI's API, or `None` if the model does not serve the given
+    /// OpenAI route.
     fn openai_models(&self, _path: &str) -> Option<ModelList> {
         None
     }

@@ -40,7 +40,7 @@ pub(crate) struct ContainerServer {
 
 struct ContainerState {
     container: Box<dyn Container>,
-    intake: BodyReader,
+    body_reader: BodyReader,
     metrics: Arc<ServerMetrics>,
     examples: Arc<ExampleRecorder>,
     stop_signal: CancellationToken,
@@ -64,10 +64,11 @@ impl ContainerServer {
 
         frontend.is_triton = crate::triton::is_triton_model(model);
         let ReplicaContext { config, metrics, .. } = context;
-        let intake = BodyReader::new(config.body_max.0, config.queue_bytes.0);
+        let body_reader = BodyReader::new(config.body_max.0, config.queue_bytes.0);
         let stop_signal = frontend.stop_signal.clone();
         let examples = Arc::clone(&frontend.examples);
-        let state = Arc::new(ContainerState { container, intake, metrics, examples, stop_signal });
+        let state =
+            Arc::new(ContainerState { container, body_reader, metrics, examples, stop_signal });
         Ok(Self { frontend, state, failure_receiver })
     }
 
@@ -142,8 +143,10 @@ async fn get_layout(State(state): State<Arc<ContainerState>>) -> Response {
 }
 
 async fn render_metrics(State(state): State<Arc<ContainerState>>) -> Response {
-    let queue_stats =
-        QueueStats { depth: state.container.queue_depth(), bytes: state.intake.reserved_bytes() };
+    let queue_stats = QueueStats {
+        depth: state.container.queue_depth(),
+        bytes: state.body_reader.reserved_bytes(),
+    };
     state.metrics.render(queue_stats)
 }
 
@@ -154,7 +157,7 @@ async fn invoke(State(state): State<Arc<ContainerState>>, request: Request) -> R
     let (head, body) = request.into_parts();
     let payload = match unbuffered_length(&head) {
         Some(bytes) => Ok(Payload::Streamed(body, bytes)),
-        None => state.intake.read(&head.headers, body).await.map(Payload::Buffered),
+        None => state.body_reader.read(&head.headers, body).await.map(Payload::Buffered),
     };
 
     let started_at = Instant::now();
@@ -162,7 +165,8 @@ async fn invoke(State(state): State<Arc<ContainerState>>, request: Request) -> R
         Ok(_) if arrived_during_shutdown => queue_error_response(InferenceError::Closed),
         Ok(body) => {
             let example = match &body {
-                // Examples are replayed at `/invocations`, so OpenAI requests are unsuitable.
+                // Sampled requests are later replayed at `/invocations` as smoke tests, so OpenAI
+                // requests are unsuitable.
                 _ if head.uri.path().starts_with("/v1/") => None,
                 Payload::Buffered(body) => state.examples.sample(&head.headers, &body.bytes),
                 Payload::Streamed(..) => None,

@@ -9,8 +9,8 @@ pub(crate) fn is_accepted(media: &str, patterns: &[String]) -> bool {
     patterns.iter().any(|pattern| {
         pattern == media
             || pattern == "*/*"
-            || pattern.strip_suffix("/*").is_some_and(|kind| {
-                media.strip_prefix(kind).is_some_and(|rest| rest.starts_with('/'))
+            || pattern.strip_suffix("/*").is_some_and(|main_type| {
+                media.strip_prefix(main_type).is_some_and(|rest| rest.starts_with('/'))
             })
     })
 }
@@ -57,19 +57,19 @@ pub(crate) fn decode_text<'a>(content_type: &str, body: &'a [u8]) -> Result<Cow<
         },
     };
 
-    let name = encoding.name();
+    let encoding_name = encoding.name();
     let body = &body[bom_length..];
     let Some(text) = encoding.decode_without_bom_handling_and_without_replacement(body) else {
         let offset = if encoding == UTF_8 { Encoding::utf8_valid_up_to(body) } else { 0 };
         return Err(format!(
-            "the text is not {name} from byte {offset} on: send UTF-8, or name its encoding in the \
+            "the text is not {encoding_name} from byte {offset} on: send UTF-8, or name its encoding in the \
              content type (`charset=`)"
         ));
     };
 
     if text.contains('\0') {
         return Err(format!(
-            "the text holds zero bytes when read as {name}: UTF-16 needs a byte order mark or \
+            "the text holds zero bytes when read as {encoding_name}: UTF-16 needs a byte order mark or \
              `charset=utf-16le` in the content type"
         ));
     }

@@ -17,7 +17,8 @@ use response::DialectReply;
 
 /// DJL's default of `max_new_tokens`.
 const DJL_DEFAULT_MAX_TOKENS: u32 = 30;
-/// TGI generates until the context is full; Cohort caps that default here.
+/// By default, TGI generates until the context is full. Cohort stops after at most this many
+/// tokens.
 const TGI_DEFAULT_MAX_TOKENS: usize = 8192;
 
 /// The container image whose request and response format a model emulates.
@@ -26,7 +27,8 @@ pub struct ApiDialect {
     is_tgi: bool,
     /// True for TGI, and for DJL when it imitates TGI's responses.
     is_tgi_compatible: bool,
-    /// DJL can force one framing regardless of `stream`. `Some(None)` disables streaming.
+    /// The stream format that DJL's `OPTION_OUTPUT_FORMATTER` forces. `None` leaves the choice to
+    /// the request's `stream` field, and `Some(None)` disables streaming.
     forced_framing: Option<Option<StreamFraming>>,
     /// The default of `return_full_text`.
     returns_full_text: bool,
@@ -77,34 +79,34 @@ impl ApiDialect {
     }
 
     /// Omits the prompt by default, for models whose output does not continue the prompt.
-    pub(crate) fn without_prompt(self) -> Self {
+    pub(crate) fn without_prompt_in_output(self) -> Self {
         Self { returns_full_text: false, ..self }
     }
 
     pub(crate) fn parse_request(
         self,
-        mut settings: RequestFields,
-        reader: Option<&RequestPreprocessor>,
+        mut fields: RequestFields,
+        preprocessor: Option<&RequestPreprocessor>,
     ) -> Result<GenerationRequest, String> {
         let default_framing =
             if self.is_tgi_compatible { StreamFraming::Events } else { StreamFraming::Lines };
         // DJL selects adapters with this field.
-        let adapters = settings.take_strings("adapters")?;
+        let adapters = fields.take_strings("adapters")?;
 
-        let mut request = if settings.contains("messages") || settings.contains("prompt") {
-            let parse = if settings.contains("messages") {
+        let mut request = if fields.contains("messages") || fields.contains("prompt") {
+            let parse = if fields.contains("messages") {
                 chat::parse_request
             } else {
                 completions::parse_request
             };
-            let request = parse(settings, reader)?;
-            let is_lines =
+            let request = parse(fields, preprocessor)?;
+            let uses_json_lines =
                 self.forced_framing.flatten().unwrap_or(default_framing) == StreamFraming::Lines;
             let framing =
-                request.framing.map(|it| if is_lines { StreamFraming::Lines } else { it });
+                request.framing.map(|it| if uses_json_lines { StreamFraming::Lines } else { it });
             GenerationRequest { framing, ..request }
         } else {
-            self.parse_inputs_request(settings, default_framing, reader)?
+            self.parse_inputs_request(fields, default_framing, preprocessor)?
         };
 
         if adapters.len() > 1 && adapters.len() != request.inputs.len() {
@@ -119,15 +121,15 @@ impl ApiDialect {
 
     fn parse_inputs_request(
         self,
-        mut settings: RequestFields,
+        mut fields: RequestFields,
         default_framing: StreamFraming,
-        reader: Option<&RequestPreprocessor>,
+        preprocessor: Option<&RequestPreprocessor>,
     ) -> Result<GenerationRequest, String> {
-        let raw_inputs = settings.take_prompts("inputs")?;
-        let has_parameters = settings.contains("parameters");
-        settings.flatten("parameters")?;
+        let raw_inputs = fields.take_prompts("inputs")?;
+        let has_parameters = fields.contains("parameters");
+        fields.flatten("parameters")?;
         let framing =
-            self.forced_framing.unwrap_or(settings.take_flag("stream")?.then_some(default_framing));
+            self.forced_framing.unwrap_or(fields.take_flag("stream")?.then_some(default_framing));
         let is_list = raw_inputs.starts_with('[');
         let prompts: Vec<String> = parse_one_or_many(&raw_inputs)
             .filter(|_| !is_list || (!self.is_tgi && framing.is_none()))
@@ -135,31 +137,31 @@ impl ApiDialect {
                 "`inputs` must be a text; only DJL's image takes a list of texts, without a stream",
             )?;
 
-        let mut input = settings.take_sampling()?;
-        self.apply_sampling_defaults(&mut input, settings.take("do_sample")?, has_parameters);
-        let context_limit = reader
+        let mut input = fields.take_sampling()?;
+        self.apply_sampling_defaults(&mut input, fields.take("do_sample")?, has_parameters);
+        let context_limit = preprocessor
             .map_or(usize::MAX, RequestPreprocessor::context_length)
             .min(TGI_DEFAULT_MAX_TOKENS) as u32;
-        let limits = [settings.take_u32("max_new_tokens")?, settings.take_u32("max_tokens")?];
+        let limits = [fields.take_u32("max_new_tokens")?, fields.take_u32("max_tokens")?];
         let default_max_tokens = if self.is_tgi { context_limit } else { DJL_DEFAULT_MAX_TOKENS };
         input.max_tokens = limits.into_iter().flatten().min().unwrap_or(default_max_tokens);
-        input.min_tokens = settings.take_u32("min_new_tokens")?.unwrap_or(input.min_tokens);
-        input.truncate = settings.take_u32("truncate")?;
+        input.min_tokens = fields.take_u32("min_new_tokens")?.unwrap_or(input.min_tokens);
+        input.truncate = fields.take_u32("truncate")?;
 
-        if let Some(name) = settings.take("adapter_id")? {
+        if let Some(name) = fields.take("adapter_id")? {
             input.adapter = AdapterSelection::Named(name);
         }
-        let constraint = format::parse_constraint(&mut settings, "grammar")?;
+        let constraint = format::parse_constraint(&mut fields, "grammar")?;
         input.grammar =
             constraint.map(|constraint| format::compile("grammar", &constraint)).transpose()?;
 
-        input.echo = settings.take_flag("decoder_input_details")?;
+        input.echo = fields.take_flag("decoder_input_details")?;
         if input.echo && framing.is_some() {
             return Err("`decoder_input_details` cannot be used with a stream".into());
         }
-        let details = settings.take("details")?.unwrap_or(self.is_tgi_compatible && !self.is_tgi);
+        let details = fields.take("details")?.unwrap_or(self.is_tgi_compatible && !self.is_tgi);
         let has_details = details || input.echo;
-        let top_n_tokens = settings.take_u32("top_n_tokens")?;
+        let top_n_tokens = fields.take_u32("top_n_tokens")?;
         input.logprobs =
             (has_details || framing.is_some()).then_some(top_n_tokens.unwrap_or_default());
 
@@ -167,15 +169,16 @@ impl ApiDialect {
             dialect: self,
             prompts: prompts.clone(),
             is_list,
-            returns_full_text: settings.take("return_full_text")?.unwrap_or(self.returns_full_text),
+            returns_full_text: fields.take("return_full_text")?.unwrap_or(self.returns_full_text),
             is_greedy: input.temperature == Some(0.0),
             has_details,
             pending_token: None,
-            sent_tokens: 0,
+            sent_token_count: 0,
         };
+        // Generate one completion per prompt.
         let inputs =
-            settings.into_inputs(&input, prompts.into_iter().map(Prompt::Text).collect(), 1)?;
-        Ok(GenerationRequest { inputs, framing, reply: Box::new(reply) })
+            fields.into_inputs(&input, prompts.into_iter().map(Prompt::Text).collect(), 1)?;
+        Ok(GenerationRequest { inputs, framing, formatter: Box::new(reply) })
     }
 
     /// Applies the image's sampling defaults instead of the model's. TGI and DJL differ in when
@@ -207,7 +210,7 @@ impl ApiDialect {
         self,
         GenerationError { status, message, .. }: &GenerationError,
     ) -> (StatusCode, Value) {
-        let (status, kind) = match *status {
+        let (status, error_type) = match *status {
             StatusCode::BAD_REQUEST if self.is_tgi => {
                 (StatusCode::UNPROCESSABLE_ENTITY, "validation")
             }
@@ -217,7 +220,7 @@ impl ApiDialect {
         };
 
         match self.is_tgi {
-            true => (status, json!({ "error": message, "error_type": kind })),
+            true => (status, json!({ "error": message, "error_type": error_type })),
             false => (status, json!({ "error": message, "code": status.as_u16() })),
         }
     }
@@ -238,13 +241,14 @@ mod tests {
     fn parse_for_image(image: &str, extra_fields: &str) -> GenerationRequest {
         let variables = BTreeMap::from([("COHORT_REQUEST_FORMAT".into(), image.into())]);
         let dialect = ApiDialect::from_environment(&variables).expect("known").expect("named");
-        let settings =
+        let fields =
             RequestFields::parse("the body", &format!(r#"{{"inputs": "a"{extra_fields}}}"#));
-        dialect.parse_request(settings.expect("JSON"), None).expect(extra_fields)
+        dialect.parse_request(fields.expect("JSON"), None).expect(extra_fields)
     }
 
     #[test]
     fn sampling_defaults_match_the_sagemaker_images() {
+        // Each case is (request parameters, TGI's temperature, DJL's temperature). 0 means greedy.
         for (parameters, tgi, djl) in [
             ("null", 1.0, 0.0),
             ("{}", 0.0, 0.0),
@@ -268,7 +272,7 @@ mod tests {
         let completion =
             Completion { text, finish_reason, stop, tokens: 2, ..Completion::default() };
         let full_response =
-            |image| parse_for_image(image, "").reply.format_response(vec![completion.clone()]);
+            |image| parse_for_image(image, "").formatter.format_response(vec![completion.clone()]);
         assert_eq!(full_response("tgi"), json!([{"generated_text": "ab!"}]));
         assert_eq!(full_response("djl"), json!({"generated_text": "b"}));
 
@@ -288,9 +292,9 @@ mod tests {
             };
             StreamEvent::Chunk { index: 0, part }
         };
-        let pieces = [token("b"), token(""), StreamEvent::Finished { index: 0, completion }];
+        let stream_events = [token("b"), token(""), StreamEvent::Finished { index: 0, completion }];
         let events: Vec<Value> =
-            pieces.into_iter().flat_map(|it| tgi.reply.format_event(it)).collect();
+            stream_events.into_iter().flat_map(|it| tgi.formatter.format_event(it)).collect();
 
         let summarize_event =
             |it: &Value| json!([it["index"], it["token"]["text"], it["generated_text"]]);

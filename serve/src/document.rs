@@ -120,7 +120,7 @@ impl<'de> Visitor<'de> for DocumentVisitor {
     fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<RequestDocument, A::Error> {
         let mut values = Vec::new();
         let shape = FlattenRows(&mut values).visit_seq(list)?;
-        // The list grew by doubling, and may wait in the queue for a while.
+        // Free the spare capacity, because the request may wait in the queue for a while.
         values.shrink_to_fit();
         Ok(DocumentInput::Image(ImageInput::Pixels { values, shape }).into())
     }

@@ -52,7 +52,8 @@ pub(crate) async fn wrap_request(
 
     let mut response = match targets.unsupported_target_reason(request.headers()) {
         Some(reason) => {
-            // The client reads the response only after sending its whole body.
+            // Drain the body first, because the client reads the response only after sending all of
+            // it.
             let mut body = request.into_body().into_data_stream();
             while let Some(Ok(_)) = body.next().await {}
             let message = format!("Endpoint {} {reason}", endpoint.to_str().unwrap_or_default());

@@ -52,7 +52,8 @@ pub(crate) struct PythonEngine {
     max_jobs: usize,
 }
 
-/// Sends commands to the process, and routes its events to jobs.
+/// Sends commands to the process, and routes its events to jobs. A job is the work for one HTTP
+/// request.
 struct EngineChannel {
     commands: mpsc::UnboundedSender<Value>,
     jobs: Mutex<HashMap<u64, mpsc::UnboundedSender<EngineEvent>>>,
@@ -119,8 +120,8 @@ struct GenerationJob {
 }
 
 impl GenerationJob {
-    /// Waits for the next event and converts it to stream pieces.
-    async fn next_pieces(&mut self) -> Option<Vec<StreamEvent>> {
+    /// Waits for the process's next event, and converts it to events for the response stream.
+    async fn next_stream_events(&mut self) -> Option<Vec<StreamEvent>> {
         let event = if self.unfinished_count == 0 { None } else { self.events.recv().await }?;
         let EngineEvent { input_index, text, is_end, stop, prompt_tokens, seed, .. } = event;
         let request_error = event.request_error.map(|it| InferenceError::InvalidRequest {
@@ -141,7 +142,7 @@ impl GenerationJob {
 
         let part =
             CompletionDelta { text, logprobs: Vec::from_iter(token), ..CompletionDelta::default() };
-        let mut pieces = vec![StreamEvent::Chunk { index: input_index, part }];
+        let mut stream_events = vec![StreamEvent::Chunk { index: input_index, part }];
         if let Some(finish_reason) = event.finish_reason {
             let completion = Completion {
                 finish_reason,
@@ -152,39 +153,41 @@ impl GenerationJob {
             };
             self.channel.metrics.record_completion(&completion);
             self.unfinished_count -= 1;
-            pieces.push(StreamEvent::Finished { index: input_index, completion });
+            stream_events.push(StreamEvent::Finished { index: input_index, completion });
         }
-        Some(pieces)
+        Some(stream_events)
     }
 }
 
 impl Drop for GenerationJob {
     fn drop(&mut self) {
         lock(&self.channel.jobs).remove(&self.id);
+        // A command without inputs cancels the job.
         let _ = self.channel.commands.send(json!({ "job": self.id }));
     }
 }
 
 impl PythonEngine {
-    /// Starts the process from its `cluster exec` plan, and waits until it has loaded the model.
+    /// Starts the Python process that `exec` describes, and waits until it has loaded the model.
     pub(crate) async fn start(
-        model_fact: &ModelArtifact,
+        artifact: &ModelArtifact,
         exec: &ExecPlan,
         context: &ReplicaContext,
     ) -> Result<Self, ServeError> {
         let mut variables =
-            model_fact.program.as_ref().map(|it| it.environment.clone()).unwrap_or_default();
-        variables.extend(model_fact.environment.clone());
+            artifact.program.as_ref().map(|it| it.environment.clone()).unwrap_or_default();
+        variables.extend(artifact.environment.clone());
         let dialect = ApiDialect::from_environment(&variables)
             .map_err(|message| ServeError::Malformed { file: "Environment".into(), message })?;
 
+        // There is only one process, so its index is 0.
         let socket = spawn_handler(exec, 0, Vec::new(), &context.failure_sender)
             .map_err(|error| ServeError::Server(format!("cannot start Python: {error}")))?;
         let (reader, mut writer) = socket.into_split();
         let mut reader = BufReader::new(reader);
 
-        // The process sends a first message before loading the model, so package setup does not
-        // count towards the timeout.
+        // The process sends a first message before it loads the model. Start the timeout only after
+        // that message, so that package setup does not count towards it.
         let _ = read_head::<Value>(&mut reader).await;
         let seconds =
             crate::program::numeric_variable(exec, PING_VARIABLE).unwrap_or(u32::MAX.into());
@@ -195,7 +198,8 @@ impl PythonEngine {
                 return Err(ServeError::Handler(error));
             }
             Ok(handshake) => handshake,
-            // The thread that waits for the process reports why it exited.
+            // The process has exited. The thread that waits for it sends the reason to
+            // `failure_sender`, so do not return a less specific error here.
             Err(_) => std::future::pending().await,
         };
 
@@ -222,13 +226,13 @@ impl PythonEngine {
             }
         });
 
-        let dialect =
-            dialect.map(|it| if model.continues_prompt { it } else { it.without_prompt() });
+        let dialect = dialect
+            .map(|it| if model.continues_prompt { it } else { it.without_prompt_in_output() });
         let max_jobs = (context.config.queue_max + context.config.batch_max.max(1)) as usize;
         Ok(Self { model, dialect, channel, max_jobs })
     }
 
-    /// Starts generating. Waits for the first piece, so that a rejection can still set the HTTP
+    /// Starts generating. Waits for the first event, so that a rejection can still set the HTTP
     /// status.
     async fn generate_stream(
         &self,
@@ -258,14 +262,14 @@ impl PythonEngine {
         };
 
         let advance = |mut job: GenerationJob| async move {
-            Some((stream::iter(job.next_pieces().await?), job))
+            Some((stream::iter(job.next_stream_events().await?), job))
         };
-        let mut pieces = stream::unfold(job, advance).flatten().fuse().boxed();
-        match pieces.next().await {
+        let mut stream_events = stream::unfold(job, advance).flatten().fuse().boxed();
+        match stream_events.next().await {
             Some(StreamEvent::Failed(rejection)) => {
                 Err(GenerationError::from_inference_error(&rejection, inputs.len() > 1))
             }
-            first => Ok(stream::iter(first).chain(pieces).boxed()),
+            first => Ok(stream::iter(first).chain(stream_events).boxed()),
         }
     }
 
@@ -274,10 +278,10 @@ impl PythonEngine {
         inputs: &[GenerateInput],
         engine_options: Map<String, Value>,
     ) -> Result<Vec<Completion>, GenerationError> {
-        let mut pieces = self.generate_stream(inputs, engine_options).await?;
+        let mut stream_events = self.generate_stream(inputs, engine_options).await?;
         let mut completions = vec![Completion::default(); inputs.len()];
-        while let Some(piece) = pieces.next().await {
-            match piece {
+        while let Some(stream_event) = stream_events.next().await {
+            match stream_event {
                 StreamEvent::Chunk { .. } => {}
                 StreamEvent::Finished { index: input_index, completion } => {
                     completions[input_index] = completion
@@ -299,7 +303,7 @@ impl PythonEngine {
         request: GenerationRequest,
         engine_options: Map<String, Value>,
     ) -> Result<Response, GenerationError> {
-        let GenerationRequest { inputs, framing, mut reply } = request;
+        let GenerationRequest { inputs, framing, formatter: mut reply } = request;
         Ok(match framing {
             Some(framing) => streaming_response(
                 self.generate_stream(&inputs, engine_options).await?,
@@ -314,16 +318,17 @@ impl PythonEngine {
         })
     }
 
-    /// Handles a request in another server's format.
+    /// Handles a request in the OpenAI, TGI or DJL format, which `parse` reads.
     async fn invoke_with_parser(
         &self,
         bytes: &[u8],
         parse: impl FnOnce(RequestFields) -> Result<GenerationRequest, String> + Send + 'static,
     ) -> Result<Response, GenerationError> {
-        let mut settings = RequestFields::parse("the body", &decode_text("", bytes)?)?;
-        let engine_options = settings.extract(&self.model.extra_options)?;
-        // Compiling a schema can take a second.
-        let request = tokio::task::spawn_blocking(|| parse(settings)).await;
+        let mut fields = RequestFields::parse("the body", &decode_text("", bytes)?)?;
+        let engine_options = fields.extract(&self.model.extra_options)?;
+        // Parse on a blocking thread, because compiling the request's JSON schema can take a
+        // second.
+        let request = tokio::task::spawn_blocking(|| parse(fields)).await;
         self.generate_response(request.map_err(|error| error.to_string())??, engine_options).await
     }
 
@@ -348,7 +353,7 @@ impl PythonEngine {
             let request = GenerationRequest {
                 inputs,
                 framing: Some(StreamFraming::EventsAndDone),
-                reply: Box::new(NativeReply),
+                formatter: Box::new(NativeReply),
             };
             return self.generate_response(request, Map::new()).await;
         }

@@ -21,7 +21,7 @@ use crate::smoke_test::{self, ExampleRecorder};
 
 /// Connections allowed beyond those of queued and running requests: uploads, health checks, metric
 /// scrapes and idle ones. With the default queue the total is about a thousand.
-const SPARE_CONNECTIONS: usize = 768;
+const EXTRA_CONNECTIONS: usize = 768;
 
 /// A bound port and the options for serving on it.
 pub(crate) struct Frontend {
@@ -29,15 +29,16 @@ pub(crate) struct Frontend {
     pub(crate) address: SocketAddr,
     limits: ConnectionLimits,
     endpoint: Option<HeaderValue>,
-    /// Requests for other kinds of target are rejected.
+    /// Whether a request's headers may select a target model or a target container.
     pub(crate) targets: SupportedTargets,
     /// Whether to serve Triton's routes.
     pub(crate) is_triton: bool,
     /// Records a sample of the requests.
     pub(crate) capture: Option<Arc<DataCapture>>,
-    /// The workload name and store that locate asynchronous requests. Queued ones are served even
-    /// if new ones are no longer accepted.
+    /// The workload name and store that locate asynchronous requests. Requests that are already
+    /// queued are served even if the endpoint accepts no new asynchronous requests.
     pub(crate) async_queue: Option<(Name, StoreSection)>,
+    /// Records an example request, with which new replicas test their model.
     pub(crate) examples: Arc<ExampleRecorder>,
     pub(crate) metrics: Arc<ServerMetrics>,
     /// Lets other replicas read the example request.
@@ -56,10 +57,10 @@ impl Frontend {
         let address = listener.local_addr().map_err(listen_error)?;
 
         let max_requests = config.queue_max + config.batch_max.max(1);
-        let max_connections = max_requests as usize + SPARE_CONNECTIONS;
+        let max_connections = max_requests as usize + EXTRA_CONNECTIONS;
         let limits = ConnectionLimits::new(max_connections, config.drain_timeout.0);
 
-        let examples = Arc::default();
+        let example_recorder = Arc::default();
         let stop_signal = CancellationToken::new();
         let endpoint = None;
         let example_secret = None;
@@ -74,7 +75,7 @@ impl Frontend {
             is_triton: false,
             capture: None,
             async_queue: None,
-            examples,
+            examples: example_recorder,
             metrics,
             example_secret,
             stop_signal,
@@ -117,8 +118,8 @@ impl Frontend {
             router = router.layer(axum::middleware::from_fn(gateway::reject_workers));
         }
 
-        // Added last, because other replicas call this route with a worker certificate and the
-        // secret.
+        // Add this route after the `reject_workers` layer, so that the layer does not apply to it.
+        // Other replicas call the route with a worker certificate and the secret.
         if let Some(example_secret) = &self.example_secret {
             router = router.merge(smoke_test::example_routes(self.examples, example_secret));
         }

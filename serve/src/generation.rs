@@ -24,10 +24,10 @@ pub(crate) struct GenerationRequest {
     pub(crate) inputs: Vec<GenerateInput>,
     /// `None` if the response is not streamed.
     pub(crate) framing: Option<StreamFraming>,
-    pub(crate) reply: Box<dyn ReplyFormatter>,
+    pub(crate) formatter: Box<dyn ReplyFormatter>,
 }
 
-/// How the documents of a stream are separated.
+/// How the JSON documents of a streamed response are separated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamFraming {
     /// Server-sent events.
@@ -131,13 +131,14 @@ impl IntoResponse for GenerationError {
 /// Runs a request. Dropping the future or the response stream cancels it.
 pub(crate) async fn generate_response(
     queue: &InferenceQueue,
-    GenerationRequest { inputs, framing, mut reply }: GenerationRequest,
+    GenerationRequest { inputs, framing, mut formatter }: GenerationRequest,
     memory_permit: OwnedSemaphorePermit,
 ) -> Result<Response, GenerationError> {
     check_tokens(inputs.iter())?;
+    // Several completions of the same prompt count as one request in error messages.
     let is_batch = inputs.iter().any(|input| input.prompt != inputs[0].prompt);
     let to_error = |cause| GenerationError::from_inference_error(&cause, is_batch);
-    let headers = reply.headers();
+    let headers = formatter.headers();
 
     let Some(framing) = framing else {
         let requests = inputs.into_iter().map(InferenceRequest::Generate).collect();
@@ -147,7 +148,7 @@ pub(crate) async fn generate_response(
             _ => Err("this model writes no text".to_owned()),
         };
         let completions = predictions.into_iter().map(into_completion).collect::<Result<_, _>>()?;
-        return Ok((headers, axum::Json(reply.format_response(completions))).into_response());
+        return Ok((headers, axum::Json(formatter.format_response(completions))).into_response());
     };
 
     let count = inputs.len();
@@ -155,7 +156,7 @@ pub(crate) async fn generate_response(
         queue.stream(inputs, memory_permit).await.map_err(to_error)?,
         count,
         framing,
-        reply,
+        formatter,
     ))
 }
 
@@ -164,15 +165,19 @@ pub(crate) fn streaming_response(
     stream_events: BoxStream<'static, StreamEvent>,
     mut unfinished_count: usize,
     framing: StreamFraming,
-    mut reply: Box<dyn ReplyFormatter>,
+    mut formatter: Box<dyn ReplyFormatter>,
 ) -> Response {
-    let headers = reply.headers();
+    let headers = formatter.headers();
     let documents = stream_events.flat_map(move |event| {
         unfinished_count -= usize::from(matches!(event, StreamEvent::Finished { .. }));
         let done_marker = (unfinished_count == 0 && framing == StreamFraming::EventsAndDone)
             .then(|| "[DONE]".to_owned());
         stream::iter(
-            reply.format_event(event).into_iter().map(|part| part.to_string()).chain(done_marker),
+            formatter
+                .format_event(event)
+                .into_iter()
+                .map(|part| part.to_string())
+                .chain(done_marker),
         )
     });
 

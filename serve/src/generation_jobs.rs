@@ -1,4 +1,5 @@
-//! Tracks the jobs that a language model is working on, and forwards its events to their clients.
+//! Tracks the jobs that a language model is working on, and forwards the generated output to their
+//! clients. Here, a job is the prompts of one request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ pub(crate) struct GenerationJob {
 
 /// The receiver of a job's output.
 pub(crate) struct GenerationClient {
-    /// Unbounded, so that a slow reader delays nobody. The tokens of a body are limited.
+    /// The channel is unbounded, so that a slow client does not delay the others. Its size is still
+    /// limited, because a request can generate only a limited number of tokens.
     pub(crate) events: UnboundedSender<StreamEvent>,
     pub(crate) is_streaming: bool,
     pub(crate) received_at: Instant,
@@ -45,8 +47,8 @@ pub(crate) struct GenerationJobs {
     last_job_id: u64,
     queue_timeout: Duration,
     metrics: Arc<ServerMetrics>,
-    /// The load last reported. Only differences are applied, because several models can share the
-    /// metrics.
+    /// The scheduler load that was last added to `metrics`. Several models can share the metrics,
+    /// so each model adds only the change since its last report.
     reported_load: SchedulerLoad,
     has_logged_long_chat: bool,
 }
@@ -90,7 +92,7 @@ impl GenerationJobs {
             generator.step(&mut |id, event| self.forward_event(id.job, id.index, event))
         }) {
             Ok(0) => {}
-            Ok(size) => self.metrics.record_batch(size),
+            Ok(batch_size) => self.metrics.record_batch(batch_size),
             Err(error @ cuda::Error::OutOfMemory { .. }) => {
                 if let Some(job_id) = generator.recover_from_oom() {
                     eprintln!("cluster: warning: a request was refused: {error}");
@@ -103,7 +105,7 @@ impl GenerationJobs {
         // Expire jobs after the step, so that each has had a chance to join the batch.
         let expired_jobs = started_at
             .checked_sub(self.queue_timeout)
-            .map(|time| generator.expire_queued_jobs(time));
+            .map(|cutoff| generator.expire_queued_jobs(cutoff));
         for job_id in expired_jobs.unwrap_or_default() {
             self.reject(job_id, InferenceError::QueueTimeout(self.queue_timeout));
         }
@@ -167,6 +169,8 @@ impl GenerationJobs {
 
 impl Drop for GenerationJobs {
     fn drop(&mut self) {
+        // Remove this model's load from the shared metrics. The preemption counter must not
+        // decrease.
         self.report_load(SchedulerLoad {
             preemptions: self.reported_load.preemptions,
             ..SchedulerLoad::default()

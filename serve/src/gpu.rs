@@ -32,8 +32,8 @@ pub(crate) fn open_replica_gpu(
         Some(Err(error)) => {
             let text = format!("the model computes on the processor, not on its GPU: {error}");
             eprintln!("cluster: warning: {text}");
-            // Report only for transforms: a warning stays on the workload's record, and an endpoint
-            // outlives its replicas.
+            // Report the warning only for a batch transform. A warning stays on the workload's
+            // record, so an endpoint would still show it after this replica is gone.
             if assignment.transform_shard.is_some() {
                 let _ = control.report(&RankReport::Warning { text });
             }

@@ -33,10 +33,12 @@ use crate::server::queue_error_response;
 
 /// The environment variable that gives a handler the file descriptor of its socket.
 pub(crate) const SOCKET_VARIABLE: &str = "COHORT_SOCKET";
+/// The maximum size of a message head: the JSON metadata that precedes the bodies.
 const MAX_HEAD_BYTES: u32 = 16 << 20;
-/// How many chunks a handler may run ahead of its client. Each is at most 1 MiB.
+/// How many response chunks are buffered for a slow client. Each chunk is at most 1 MiB.
 const CHUNK_BUFFER_SIZE: usize = 16;
-/// This or `ABORT_SIGNAL` is sent after each response chunk, and after a streamed request body.
+/// One of these two signal bytes is sent to the handler after each response chunk, and after a
+/// streamed request body.
 const CONTINUE_SIGNAL: u8 = b'+';
 const ABORT_SIGNAL: u8 = b'-';
 
@@ -46,7 +48,7 @@ type Socket = BufReader<UnixStream>;
 pub(crate) struct HandlerPool {
     requests: mpsc::Sender<HandlerRequest>,
     process_count: usize,
-    /// Whether the model finds its columns by the names in a header.
+    /// Whether the model finds its columns by the names in a table's header row.
     pub(crate) reads_header: bool,
     /// Whether the model serves `/v1/embeddings`.
     pub(crate) serves_embeddings: bool,
@@ -68,10 +70,11 @@ struct RequestHead {
     /// The Triton path, if the request used one.
     route: String,
     bytes: u64,
-    /// A signal follows the body.
+    /// Whether the body is forwarded as it arrives. If so, `CONTINUE_SIGNAL` or `ABORT_SIGNAL`
+    /// follows it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_streamed: bool,
-    /// Whether this is a bodiless request for the model's layout.
+    /// Whether the request asks for the model's column layout. Such a request has no body.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_layout: bool,
 }
@@ -134,7 +137,8 @@ impl HandlerPool {
             return Ok(handlers);
         }
 
-        // The thread that waits for the process reports why it exited.
+        // A process has exited. The thread that waits for it sends the reason to `failure_sender`,
+        // so do not return a less specific error here.
         std::future::pending().await
     }
 
@@ -148,10 +152,10 @@ impl HandlerPool {
             let mut socket = BufReader::new(socket);
             match read_head(&mut socket).await {
                 Ok(
-                    kind @ (HandlerHandshake::Batch(batch_size)
+                    handshake @ (HandlerHandshake::Batch(batch_size)
                     | HandlerHandshake::Table(batch_size)
                     | HandlerHandshake::Embedder(batch_size)),
-                ) => Ok((socket, batch_size.max(1), kind)),
+                ) => Ok((socket, batch_size.max(1), handshake)),
                 Ok(HandlerHandshake::Error(error)) => Err(Some(ServeError::Handler(error))),
                 Err(_) => Err(None),
             }
@@ -166,10 +170,12 @@ impl HandlerPool {
         let (requests, receiver) = mpsc::channel(context.config.queue_max.max(1) as usize);
         let receiver = Arc::new(Mutex::new(receiver));
         let process_count = ready_handlers.len();
-        let reads_header =
-            ready_handlers.iter().any(|(.., kind)| matches!(kind, HandlerHandshake::Table(_)));
-        let serves_embeddings =
-            ready_handlers.iter().any(|(.., kind)| matches!(kind, HandlerHandshake::Embedder(_)));
+        let reads_header = ready_handlers
+            .iter()
+            .any(|(.., handshake)| matches!(handshake, HandlerHandshake::Table(_)));
+        let serves_embeddings = ready_handlers
+            .iter()
+            .any(|(.., handshake)| matches!(handshake, HandlerHandshake::Embedder(_)));
 
         for (socket, batch_size, _) in ready_handlers {
             let receiver = Arc::clone(&receiver);
@@ -264,7 +270,7 @@ pub(crate) fn spawn_handler(
     UnixStream::from_std(parent_socket)
 }
 
-/// Sends a new process the sources of the package that it imports.
+/// Sends a new process the source files of Cohort's Python package, which the handler imports.
 pub(crate) async fn send_modules(socket: &mut UnixStream) -> io::Result<()> {
     let modules: BTreeMap<&str, &str> = python::files_under("").collect();
     socket.write_all(&encode_message(&modules)?).await
@@ -305,32 +311,33 @@ async fn dispatch_batches(
     metrics: &ServerMetrics,
 ) -> io::Result<()> {
     loop {
-        let mut group = Vec::new();
-        if requests.lock().await.recv_many(&mut group, batch_size).await == 0 {
+        let mut batch = Vec::new();
+        if requests.lock().await.recv_many(&mut batch, batch_size).await == 0 {
             return Ok(());
         }
 
         // Drop requests whose clients have disconnected.
-        group.retain(|request| !request.reply.is_closed());
+        batch.retain(|request| !request.reply.is_closed());
+        // Each request with a streamed body runs as a batch of its own.
         let streamed_requests: Vec<HandlerRequest> =
-            group.extract_if(.., |request| request.head.is_streamed).collect();
-        for group in
-            [group].into_iter().chain(streamed_requests.into_iter().map(|request| vec![request]))
+            batch.extract_if(.., |request| request.head.is_streamed).collect();
+        for batch in
+            [batch].into_iter().chain(streamed_requests.into_iter().map(|request| vec![request]))
         {
-            if !group.is_empty() {
-                metrics.record_batch(group.len());
-                run_batch(&mut socket, group).await?;
+            if !batch.is_empty() {
+                metrics.record_batch(batch.len());
+                run_batch(&mut socket, batch).await?;
             }
         }
     }
 }
 
 /// Sends a batch of requests and forwards the responses.
-async fn run_batch(socket: &mut Socket, group: Vec<HandlerRequest>) -> io::Result<()> {
+async fn run_batch(socket: &mut Socket, batch: Vec<HandlerRequest>) -> io::Result<()> {
     let mut message =
-        encode_message(&group.iter().map(|request| &request.head).collect::<Vec<_>>())?;
-    let mut pending_replies = Vec::with_capacity(group.len());
-    for HandlerRequest { body, reply, .. } in group {
+        encode_message(&batch.iter().map(|request| &request.head).collect::<Vec<_>>())?;
+    let mut pending_replies = Vec::with_capacity(batch.len());
+    for HandlerRequest { body, reply, .. } in batch {
         match body {
             Payload::Buffered(buffered) => {
                 message.extend(buffered.bytes);
@@ -351,8 +358,9 @@ async fn run_batch(socket: &mut Socket, group: Vec<HandlerRequest>) -> io::Resul
     let is_single_request = pending_replies.len() == 1;
     for ((reply, _memory_permit), head) in pending_replies.into_iter().zip(heads) {
         let body = if head.is_chunked {
-            // No response may block on another being read: the next container may read them in a
-            // different order.
+            // In a batch, buffer each whole response, with one slot per MiB. The next container of
+            // a chain may read the responses in a different order, so an unread response must not
+            // block the others.
             let extra_capacity =
                 head.bytes.filter(|_| !is_single_request).map_or(0, |bytes| (bytes >> 20) as usize);
             let (chunk_sender, body) = mpsc::channel(CHUNK_BUFFER_SIZE + extra_capacity);
@@ -362,7 +370,7 @@ async fn run_batch(socket: &mut Socket, group: Vec<HandlerRequest>) -> io::Resul
         } else {
             read_bytes(socket, head.bytes.unwrap_or(0) as usize).await?.into()
         };
-        // It does not matter if the caller has left.
+        // The client may have disconnected.
         let _ = reply.send(head.into_response(body));
     }
 

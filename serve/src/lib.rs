@@ -4,9 +4,12 @@
 //! started by a worker. In a batch transform, the same server reads its requests from files.
 //!
 //! User programs, built-in models, container chains and multi-model endpoints all implement the
-//! trait in `container.rs`. On a multi-model endpoint, one Python process forks a child per model,
-//! so unloading frees its memory, and the gateway hashes the model's name to pick a replica.
-//! Replicas report histograms, so that percentiles can be merged.
+//! trait in `container.rs`.
+//!
+//! On a multi-model endpoint, one Python process forks a child per model, so that unloading a model
+//! frees its memory. The gateway picks a replica by hashing the model's name.
+//!
+//! Replicas report latency histograms, which can be merged to compute percentiles across replicas.
 
 #![forbid(unsafe_code)]
 

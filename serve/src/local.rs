@@ -1,4 +1,5 @@
-//! The server of `cluster serve` and `cluster predict` for a model that has a program or several containers.
+//! The local server behind `cluster serve` and `cluster predict`, for a model that is served by its
+//! own program or by several containers.
 
 use std::net::SocketAddr;
 

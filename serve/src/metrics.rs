@@ -45,7 +45,8 @@ struct Counters {
 /// Sums over the language models of a server.
 #[derive(Debug, Default)]
 struct GenerationMetrics {
-    /// Used, retained and free KV cache pages, then running, waiting and preempted sequences.
+    /// In order: used, cached and free KV cache pages, then running, waiting and preempted
+    /// sequences.
     load: [u64; 6],
     /// Prompt tokens, cached prompt tokens and generated tokens.
     tokens: [u64; 3],
@@ -54,15 +55,15 @@ struct GenerationMetrics {
 
 impl GenerationMetrics {
     fn write_to(&self, page: &mut MetricsPage) {
-        let [used, retained, free, running, waiting, preemptions] = self.load;
+        let [used, cached, free, running, waiting, preemptions] = self.load;
         let mut pages = page.gauge("cohort_serve_cache_pages", "Pages of 16 tokens.");
-        for (state, count) in [("used", used), ("kept", retained), ("free", free)] {
+        for (state, count) in [("used", used), ("kept", cached), ("free", free)] {
             pages.add(&[("state", state)], count);
         }
 
-        let mut generation = page.gauge("cohort_serve_texts", "Texts that are not complete.");
-        generation.add(&[("state", "running")], running);
-        generation.add(&[("state", "waiting")], waiting);
+        let mut sequences = page.gauge("cohort_serve_texts", "Texts that are not complete.");
+        sequences.add(&[("state", "running")], running);
+        sequences.add(&[("state", "waiting")], waiting);
         let help = "Sequences evicted from the KV cache.";
         page.counter("cohort_serve_preemptions_total", help).add(&[], preemptions);
 
@@ -81,8 +82,8 @@ impl GenerationMetrics {
 struct IntervalMetrics {
     completed_requests: usize,
     abandoned_requests: usize,
-    /// 503 responses. A gateway or a queue retries these requests, so they are counted where they
-    /// finish.
+    /// The number of 503 responses. A gateway or a queue retries these requests, so only the
+    /// replica that finally serves them counts them as requests.
     busy_responses: usize,
     /// The count of each named event, and the total seconds for timed ones.
     events: BTreeMap<&'static str, (f64, Option<f64>)>,
@@ -247,7 +248,7 @@ impl ServerMetrics {
         counters.batched_requests += size as u64;
     }
 
-    fn update_generation(&self, update: impl FnOnce(&mut GenerationMetrics)) {
+    fn update_generation_metrics(&self, update: impl FnOnce(&mut GenerationMetrics)) {
         let mut counters = lock(&self.inner);
         update(counters.generation.get_or_insert_default());
     }
@@ -267,7 +268,7 @@ impl ServerMetrics {
             [pages_used, pages_kept, pages_free, running, waiting, preemptions as usize]
         });
 
-        self.update_generation(|generation| {
+        self.update_generation_metrics(|generation| {
             for (sum, (previous, current)) in
                 generation.load.iter_mut().zip(previous.into_iter().zip(current))
             {
@@ -278,13 +279,15 @@ impl ServerMetrics {
 
     /// Records a sequence's time to first token.
     pub(crate) fn record_first_token(&self, duration: Duration) {
-        self.update_generation(|generation| generation.time_to_first_token.record(duration));
+        self.update_generation_metrics(|generation| {
+            generation.time_to_first_token.record(duration)
+        });
     }
 
     /// Records the token counts of a finished sequence.
     pub(crate) fn record_completion(&self, completion: &Completion) {
         let counts = [completion.prompt_tokens, completion.cached_tokens, completion.tokens];
-        self.update_generation(|generation| {
+        self.update_generation_metrics(|generation| {
             generation
                 .tokens
                 .iter_mut()
@@ -299,8 +302,8 @@ impl ServerMetrics {
         counters.interval.events.entry(name).or_default().0 += 1.0;
     }
 
-    /// Records a timed event. The report has the mean under `name`, and the count under `name` plus
-    /// `s`.
+    /// Records a timed event. The report has the mean duration under `name`, such as `models:wait`,
+    /// and the count under its plural, `models:waits`.
     pub(crate) fn observe_duration(&self, name: &'static str, duration: Duration) {
         let mut counters = lock(&self.inner);
         let (count, seconds) = counters.interval.events.entry(name).or_default();
@@ -321,7 +324,7 @@ impl ServerMetrics {
     }
 
     /// Returns the request count, errors and latency in seconds since the last call.
-    pub(crate) fn take_interval(&self) -> BTreeMap<String, f64> {
+    pub(crate) fn take_interval_report(&self) -> BTreeMap<String, f64> {
         let mut counters = lock(&self.inner);
         let mut interval = std::mem::take(&mut counters.interval);
         let gauges = counters.gauges.clone();
@@ -352,13 +355,13 @@ mod tests {
         metrics.record_abandoned();
         metrics.record_response(503, Duration::ZERO);
 
-        let report = metrics.take_interval();
+        let report = metrics.take_interval_report();
         assert_eq!(report["busy"], 1.0, "it is no request, no error and no latency");
         let names = ["requests", "errors:4xx", "errors:5xx"];
         assert_eq!(names.map(|name| report[name]), [201.0, 2.0, 1.0]);
         let latency =
             ["mean", "min", "p50", "p99", "max"].map(|it| report[&format!("latency:{it}")]);
         assert_eq!(latency, [100.5, 1.0, 100.0, 198.0, 200.0]);
-        assert_eq!(metrics.take_interval(), names.map(|name| (name.to_owned(), 0.0)).into());
+        assert_eq!(metrics.take_interval_report(), names.map(|name| (name.to_owned(), 0.0)).into());
     }
 }

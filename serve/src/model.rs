@@ -83,7 +83,7 @@ impl ModelFiles {
         Ok(Self { sha256: Some(actual), ..files })
     }
 
-    /// Fetches a model that a command job saved as a file tree.
+    /// Fetches a model that a user's program (`cluster run`) saved as a file tree.
     pub(crate) async fn from_tree(store: &Store, key: &str) -> Result<Self, ServeError> {
         let tree = store::FileTree::load_model(store, key).await?;
         let find_key = |name: &str| {
@@ -125,8 +125,8 @@ impl ModelFiles {
     pub fn load(self, gpu: Option<Gpu>) -> Result<LoadedModel, ServeError> {
         let algorithm = algorithms::find_algorithm(&self.descriptor.algorithm)?;
 
-        // A language model fills its cache gradually. With huge pages, the allocator's half-empty
-        // blocks cost 35 MiB more and bring no speedup.
+        // Disable transparent huge pages for a language model, which fills its cache gradually.
+        // With huge pages, the allocator's half-empty blocks cost 35 MiB more and bring no speedup.
         if self.descriptor.algorithm == "transformer" {
             let _ = nix::sys::prctl::set_thp_disable(true);
         } else if let Some(gpu) = gpu {
@@ -181,6 +181,7 @@ async fn map_object(store: &Store, key: &str) -> Result<SharedBytes, ServeError>
         return map_file(&folder.join(key));
     }
 
+    // The outer `Result` holds errors of the temporary file, and the inner one holds store errors.
     let copy_to_temp_file = async {
         let mut file = tempfile::tempfile()?;
         let mut chunks = object.read(0..object.bytes);

@@ -53,7 +53,7 @@ pub(crate) struct MultiModelContainer {
 }
 
 impl MultiModelContainer {
-    /// Starts the process that the models share, from its `cluster exec` plan.
+    /// Starts the process that the models share, which `exec` describes.
     pub(crate) async fn start(
         (prefix, model): (&str, &ModelArtifact),
         exec: ExecPlan,
@@ -61,8 +61,8 @@ impl MultiModelContainer {
     ) -> Result<Self, ServeError> {
         // A model server sees this folder as `/opt/ml/models`.
         let folder = exec.opt_ml.as_ref().map(|opt_ml| Path::new(&opt_ml.folder).join("models"));
-        // If the process runs as a separate user, the models are in a folder that it cannot write
-        // to.
+        // If the process runs as a separate user, `exec.models` is used instead. The process cannot
+        // write to that folder.
         let folder = exec.models.clone().or(folder);
         let folder = folder.ok_or_else(|| ServeError::Program("it has no /opt/ml".into()))?;
         let (folder, free_bytes) = create_empty_folder(&folder).map_err(|error| {
@@ -100,8 +100,8 @@ impl MultiModelContainer {
         Ok(Self { models, load_timeout, waiter_permits: Semaphore::new(max_waiters(context)) })
     }
 
-    /// Leases the request's model, loading it if needed. Returns `None` if too many requests are
-    /// waiting.
+    /// Loads the request's model if needed, and returns a lease that keeps it loaded. Returns
+    /// `None` if too many requests are waiting.
     async fn acquire_lease(
         &self,
         headers: &HeaderMap,
@@ -118,7 +118,7 @@ impl MultiModelContainer {
                     metrics.increment("models:hits");
                     return Ok(Some(lease));
                 }
-                Some(LeaseStatus::Pending(lease)) => lease,
+                Some(LeaseStatus::Pending(lease_receiver)) => lease_receiver,
             };
 
             metrics.increment("models:misses");

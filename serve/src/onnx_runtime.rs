@@ -61,9 +61,9 @@ fn run_inference(
     socket.read_exact(bytemuck::cast_slice_mut(probabilities))
 }
 
-/// Starts the ONNX process from its `cluster exec` plan, and loads the model in this replica.
+/// Starts the ONNX Runtime process that `exec` describes, and loads the model in this replica.
 pub(crate) async fn start(
-    model_fact: &ModelArtifact,
+    artifact: &ModelArtifact,
     exec: ExecPlan,
     context: &ReplicaContext,
 ) -> Result<BuiltInModel, ServeError> {
@@ -79,9 +79,9 @@ pub(crate) async fn start(
     });
 
     let store = Store::open(&context.store, &context.store.uri)?;
-    let mut model = ModelFiles::from_tree(&store, &model_fact.key).await?.load(None)?;
+    let mut model = ModelFiles::from_tree(&store, &artifact.key).await?.load(None)?;
     model.use_onnx_process(parent_socket).await?;
     let model = BuiltInModel::start(model, &context.config, Arc::clone(&context.metrics))?;
-    model.report_failure(context.failure_sender.clone());
+    model.forward_failures_to(context.failure_sender.clone());
     Ok(model)
 }

@@ -51,7 +51,7 @@ pub(crate) enum UserProgram {
     Http(ContainerClient),
 }
 
-/// Reads a number from the plan's environment, or else from this process's.
+/// Reads a numeric variable from `exec.environment`, or else from this process's environment.
 pub(crate) fn numeric_variable(exec: &ExecPlan, name: &str) -> Option<u64> {
     exec.environment.get(name).cloned().or(std::env::var(name).ok())?.parse().ok()
 }
@@ -63,7 +63,8 @@ pub(crate) fn is_server(exec: &ExecPlan) -> bool {
 }
 
 impl UserProgram {
-    /// Starts the program from its `cluster exec` plan, and waits until it is ready.
+    /// Starts the program through `cluster exec`, the launcher that sets up its environment, and
+    /// waits until it is ready.
     pub(crate) async fn start(
         mut exec: ExecPlan,
         context: &ReplicaContext,
@@ -77,13 +78,16 @@ impl UserProgram {
         let is_server = is_server(&exec);
         exec.replica = Some(ReplicaSettings { pipe: child_pipe.as_raw_fd(), is_server });
 
-        let seconds = numeric_variable(&exec, PING_VARIABLE);
+        let timeout_seconds = numeric_variable(&exec, PING_VARIABLE);
         let (port_sender, port) = oneshot::channel();
-        // The timeout starts only after the model, image and packages have been fetched.
+        // `cluster exec` writes the port to the pipe once it has fetched the model, image and
+        // packages. The timeout starts only then.
         let startup_timeout = async {
             let _ = port_sender.send(startup_pipe.read_u16().await);
-            match seconds {
-                Some(seconds) => tokio::time::sleep(Duration::from_secs(seconds)).await,
+            match timeout_seconds {
+                Some(timeout_seconds) => {
+                    tokio::time::sleep(Duration::from_secs(timeout_seconds)).await
+                }
                 None => std::future::pending().await,
             }
         };
@@ -102,16 +106,16 @@ impl UserProgram {
             }
             std::thread::spawn(process_runner(exec, Vec::new(), context.failure_sender.clone()));
             let port = port.await.map_err(io::Error::other).flatten();
-            let proxy = ContainerClient::new(port.map_err(pipe_error)?);
-            proxy.wait_until_healthy(seconds.is_some(), &mut problem).await;
-            Ok(Self::Http(proxy))
+            let client = ContainerClient::new(port.map_err(pipe_error)?);
+            client.wait_until_healthy(timeout_seconds.is_some(), &mut problem).await;
+            Ok(Self::Http(client))
         };
 
         tokio::select! {
             startup = startup => return startup,
             () = startup_timeout => {}
         }
-        Err(ServeError::Unhealthy { seconds: seconds.unwrap_or_default(), problem })
+        Err(ServeError::Unhealthy { seconds: timeout_seconds.unwrap_or_default(), problem })
     }
 }
 
@@ -128,16 +132,16 @@ impl Container for UserProgram {
                     None => std::future::pending().await,
                 }
             }),
-            Self::Http(proxy) => Box::pin(forward(proxy, head, body)),
+            Self::Http(client) => Box::pin(forward(client, head, body)),
         }
     }
 
     fn batch_preferences(&self) -> BoxFuture<'_, BatchPreferences> {
         Box::pin(async move {
             match self {
-                Self::Http(proxy) => {
-                    BatchPreferences::from_execution_parameters(&proxy.execution_parameters().await)
-                }
+                Self::Http(client) => BatchPreferences::from_execution_parameters(
+                    &client.execution_parameters().await,
+                ),
                 // Two per process, so that the next request is already queued when one finishes.
                 Self::Handlers(handlers) => BatchPreferences {
                     concurrency: Some(2 * handlers.process_count() as u32),
@@ -160,6 +164,7 @@ impl Container for UserProgram {
     fn openai_models(&self, path: &str) -> Option<ModelList> {
         let serves_embeddings =
             matches!(self, Self::Handlers(handlers) if handlers.serves_embeddings);
+        // An embedding model lists no context length and no chat support.
         (serves_embeddings && ![CHAT_PATH, COMPLETIONS_PATH].contains(&path))
             .then(|| ModelList::single(None, false))
     }
@@ -173,7 +178,7 @@ impl Container for UserProgram {
 }
 
 /// Forwards a request to a model server, and streams its response back.
-pub(crate) async fn forward(proxy: &ContainerClient, mut head: Parts, body: Payload) -> Response {
+pub(crate) async fn forward(client: &ContainerClient, mut head: Parts, body: Payload) -> Response {
     let (bytes, body, _memory_permit) = match body {
         Payload::Buffered(buffered) => {
             (buffered.bytes.len() as u64, Body::from(buffered.bytes), Some(buffered.permit))
@@ -187,7 +192,7 @@ pub(crate) async fn forward(proxy: &ContainerClient, mut head: Parts, body: Payl
     head.headers.remove(header::CONTENT_ENCODING);
     head.headers.insert(header::CONTENT_LENGTH, bytes.into());
 
-    match proxy.send(Request::from_parts(head, body)).await {
+    match client.send(Request::from_parts(head, body)).await {
         Ok(mut response) => {
             for reserved_header in [REJECTION_HEADER, CONTAINER_HEADER] {
                 response.headers_mut().remove(reserved_header);
@@ -214,8 +219,8 @@ pub(crate) fn process_runner(
                 return run_via_broker(&exec, variables);
             }
 
-            // When confined, `cluster exec` sets these itself after dropping the worker's
-            // permissions.
+            // For a sandboxed program, `cluster exec` sets the plan's variables itself, after it
+            // has dropped the worker's permissions.
             let plan_variables = exec.confinement.is_none().then_some(&exec.environment);
             let plan_variables = plan_variables.into_iter().flatten();
             let mut command = Command::new(std::env::current_exe()?);
@@ -226,8 +231,9 @@ pub(crate) fn process_runner(
             let (log_guard, logs_drained) = std::sync::mpsc::channel::<()>();
             let mut output: Box<dyn Write + Send> = Box::new(io::stdout());
             if exec.is_standalone {
-                // Reserve stdout for the response, and Ctrl-C for this process, which lets requests
-                // finish.
+                // Send the program's output to stderr, because stdout is for the response. Give the
+                // program its own process group, so that Ctrl-C reaches only this process, which
+                // lets running requests finish.
                 output = Box::new(io::stderr());
                 command.stdout(io::stderr()).process_group(0);
             }
@@ -256,8 +262,8 @@ pub(crate) fn process_runner(
     }
 }
 
-/// Runs the plan through the broker, because a confined replica may not give a process its own
-/// filesystem view.
+/// Asks the broker to start the program, because a sandboxed replica lacks the permission to set up
+/// a separate file system view for it.
 fn run_via_broker(exec: &ExecPlan, variables: Vec<(&'static str, String)>) -> io::Result<String> {
     let (log_guard, logs_drained) = std::sync::mpsc::channel::<()>();
     let pipes = match exec.label.as_deref() {

@@ -55,10 +55,10 @@ impl ContainerClient {
         fetch.await.unwrap_or_default()
     }
 
-    /// Polls `/ping` until it succeeds, storing the latest failure in `problem`. With `is_strict`,
-    /// slow responses count as failures.
-    pub(crate) async fn wait_until_healthy(&self, is_strict: bool, problem: &mut String) {
-        let limit = if is_strict { PING_TIMEOUT } else { Duration::MAX };
+    /// Polls `/ping` until it succeeds, storing the latest failure in `problem`. With
+    /// `enforces_timeout`, slow responses count as failures.
+    pub(crate) async fn wait_until_healthy(&self, enforces_timeout: bool, problem: &mut String) {
+        let limit = if enforces_timeout { PING_TIMEOUT } else { Duration::MAX };
         loop {
             let ping = self.send(Request::get("/ping").body(Body::empty()).unwrap_or_default());
             *problem = match tokio::time::timeout(limit, ping).await {
@@ -78,8 +78,8 @@ impl ContainerClient {
         *request.uri_mut() = uri.map_err(|error| error.to_string())?;
 
         let mut response = self.client.request(request).await.map_err(|error| error.to_string())?;
-        // Otherwise a server that closes its connection after each response would also close the
-        // gateway's.
+        // Do not forward headers such as `Connection: close`, which would also close the gateway's
+        // connection to this replica.
         gateway::drop_hop_headers(response.headers_mut());
         Ok(response.map(Body::new))
     }

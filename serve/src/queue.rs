@@ -22,7 +22,7 @@ use crate::compute::ComputeLoop;
 use crate::generation_jobs::{GenerationClient, GenerationJob};
 use crate::metrics::ServerMetrics;
 
-/// More would take CPUs away from the model.
+/// Kept low, because tokenizing competes with the model for CPUs.
 const MAX_CONCURRENT_TOKENIZATIONS: usize = 4;
 
 /// Why a job produced no responses.
@@ -54,7 +54,7 @@ pub enum InferenceError {
 /// A job's responses, in request order.
 pub type JobResult = Result<Vec<InferenceResponse>, InferenceError>;
 
-/// An event in a stream of generations.
+/// An event in a streamed response. A *generation* is one completion of one prompt.
 #[derive(Debug)]
 pub enum StreamEvent {
     /// New output for one generation.
@@ -85,8 +85,8 @@ pub struct QueueOptions {
 }
 
 impl QueueOptions {
-    /// Derives the options. A learner (an algorithm of the `learners` crate) handles one whole body
-    /// at a time.
+    /// Derives the options. A learner (a built-in algorithm for tables, sentences or time series)
+    /// handles one whole body at a time, so its batch size is 1.
     pub fn from_config(config: &ServeSection, is_learner: bool) -> Self {
         let max_batch_size = if is_learner { 1 } else { config.batch_max.max(1) as usize };
         Self { max_batch_size, config: config.clone() }
@@ -116,13 +116,13 @@ impl InferenceQueue {
             failure_reason: OnceLock::new(),
         });
 
-        let reader =
+        let preprocessor =
             predictor.text_generator().map(|generator| Arc::clone(generator.preprocessor()));
         let compute = ComputeLoop::new(predictor, Arc::clone(&shared), options, metrics);
         std::thread::Builder::new().name("predict".into()).spawn(move || compute.run())?;
         Ok(Self {
             shared,
-            reader,
+            reader: preprocessor,
             tokenizer_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_TOKENIZATIONS)),
         })
     }
@@ -132,15 +132,15 @@ impl InferenceQueue {
         self.reader.as_deref()
     }
 
-    /// Computes requests, batched with others. `memory_permit` is their body's part of the byte
-    /// budget. Dropping the future abandons the job.
+    /// Computes requests, batched with those of other clients. `memory_permit` counts their body
+    /// towards the limit on buffered bytes. Dropping the future abandons the job.
     pub async fn predict(
         &self,
         requests: Vec<InferenceRequest>,
         memory_permit: OwnedSemaphorePermit,
     ) -> JobResult {
         let is_text = matches!(requests.first(), Some(InferenceRequest::Generate(_)));
-        let Some(reader) = self.reader.as_ref().filter(|_| is_text) else {
+        let Some(preprocessor) = self.reader.as_ref().filter(|_| is_text) else {
             let (reply, result) = oneshot::channel();
             let requests = requests.into_iter();
             let job = InferenceJob {
@@ -161,7 +161,7 @@ impl InferenceQueue {
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
 
         let mut responses = vec![None; inputs.len()];
-        let mut events = self.submit_generation(reader, inputs, false).await?;
+        let mut events = self.submit_generation(preprocessor, inputs, false).await?;
         while let Some(event) = events.recv().await {
             match event {
                 StreamEvent::Chunk { .. } => {}
@@ -182,7 +182,7 @@ impl InferenceQueue {
         inputs: Vec<GenerateInput>,
         memory_permit: OwnedSemaphorePermit,
     ) -> Result<BoxStream<'static, StreamEvent>, InferenceError> {
-        let Some(reader) = &self.reader else {
+        let Some(preprocessor) = &self.reader else {
             // Submit anyway, so that the model's error explains which inputs it accepts.
             let prediction = self.predict(
                 inputs.into_iter().map(InferenceRequest::Generate).collect(),
@@ -191,7 +191,7 @@ impl InferenceQueue {
             return Err(prediction.await.err().unwrap_or(InferenceError::ModelFailed));
         };
 
-        let mut events = self.submit_generation(reader, inputs, true).await?;
+        let mut events = self.submit_generation(preprocessor, inputs, true).await?;
         let first = match events.recv().await {
             Some(StreamEvent::Failed(error)) => return Err(error),
             first => first.ok_or(InferenceError::ModelFailed)?,
@@ -206,12 +206,12 @@ impl InferenceQueue {
 
     async fn submit_generation(
         &self,
-        reader: &Arc<RequestPreprocessor>,
+        preprocessor: &Arc<RequestPreprocessor>,
         inputs: Vec<GenerateInput>,
         is_streaming: bool,
     ) -> Result<mpsc::UnboundedReceiver<StreamEvent>, InferenceError> {
         let removal_message = |input: &GenerateInput| match &input.adapter {
-            AdapterSelection::Named(name) => reader.removed_adapter_message(name),
+            AdapterSelection::Named(name) => preprocessor.removed_adapter_message(name),
             AdapterSelection::Default => None,
         };
         if let Some(message) = inputs.iter().find_map(removal_message) {
@@ -220,8 +220,8 @@ impl InferenceQueue {
 
         let is_unlimited = inputs.iter().map(|input| input.is_unlimited).collect();
         let received_at = Instant::now();
-        let reader = Arc::clone(reader);
-        let tokenized = self.run_blocking(move || reader.prepare_requests(inputs)).await?;
+        let preprocessor = Arc::clone(preprocessor);
+        let tokenized = self.run_blocking(move || preprocessor.prepare_requests(inputs)).await?;
         let sequences =
             tokenized.map_err(|(index, error)| InferenceError::InvalidRequest { index, error })?;
 
@@ -246,6 +246,7 @@ impl InferenceQueue {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, InferenceError> {
+        // Push nothing. This only checks that the queue is open and has room.
         self.shared.try_push(|_| ())?;
         let permit = Arc::clone(&self.tokenizer_permits).acquire_owned().await;
         let task = tokio::task::spawn_blocking(move || {
@@ -253,7 +254,7 @@ impl InferenceQueue {
             work()
         });
 
-        // A tokenizer panic leaves the model intact.
+        // A tokenizer panic leaves the model intact, so it fails only this request.
         task.await.map_err(|error| {
             let error = RequestError::Invalid(format!("the request cannot be read: {error}"));
             InferenceError::InvalidRequest { index: 0, error }

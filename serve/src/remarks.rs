@@ -79,6 +79,7 @@ mod tests {
         assert_eq!(parse_remarks(&headers), remarks);
 
         write_headers(&ParseNotes { notes: vec!["ö".repeat(999)], ..remarks }, &mut headers);
+        // Percent-encoded, `ö` takes 6 bytes.
         assert_eq!(parse_remarks(&headers).notes, ["ö".repeat(MAX_HEADER_BYTES / 6)]);
     }
 }

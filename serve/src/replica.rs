@@ -1,4 +1,5 @@
-//! The replica process: `cluster replica`, started by a worker for an endpoint or a transform.
+//! The replica process, `cluster replica`, which serves one model for an endpoint or a batch
+//! transform. A worker starts it and sends it an *assignment* that says what to serve.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -28,7 +29,7 @@ use crate::{gpu, model, smoke_test};
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a replica checks whether it was asked to stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a replica reports its requests.
+/// How often a replica reports its request metrics.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs one replica until it is asked to stop.
@@ -37,14 +38,14 @@ pub fn run_replica() -> ExitCode {
         eprintln!("replica: {error}");
     }
 
-    let (control, commands) = match ControlSocket::from_stdin() {
+    let (control, orders) = match ControlSocket::from_stdin() {
         Ok(parts) => parts,
         Err(error) => {
             eprintln!("error: {error}");
             return ExitCode::from(ExitClass::Usage.code());
         }
     };
-    let assignment = match commands.next(ASSIGNMENT_TIMEOUT) {
+    let assignment = match orders.next(ASSIGNMENT_TIMEOUT) {
         Ok(assignment) => assignment,
         Err(error) => {
             eprintln!("error: {error}");
@@ -57,7 +58,8 @@ pub fn run_replica() -> ExitCode {
         match builder.worker_threads(network_thread_count(&assignment)).enable_all().build() {
             Ok(runtime) => {
                 let result = runtime.block_on(serve(&control, assignment));
-                // A transform may be waiting for the store.
+                // Do not wait for the remaining tasks, because a transform may be blocked on the
+                // store.
                 runtime.shutdown_background();
                 result
             }
@@ -89,11 +91,12 @@ pub fn run_replica() -> ExitCode {
     ExitCode::from(error.exit_class().code())
 }
 
-/// Returns the number of threads that handle connections. When they only forward to another
-/// process, extra threads cost more in wake-ups than they gain, and take cores from that process.
-fn network_thread_count(command: &RankOrder) -> usize {
+/// Returns the number of threads that handle connections. A replica that only forwards requests to
+/// another process uses a quarter of the cores. More threads would cost more in wake-ups than they
+/// gain, and take cores from that process.
+fn network_thread_count(order: &RankOrder) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    match command {
+    match order {
         RankOrder::Assignment { assignment, exec: Some(ModelPlans::Single(_)), .. } if matches!(&**assignment, Assignment::Serve(serve) if serve.transform_shard.is_none()) => {
             cores.div_ceil(4)
         }
@@ -118,7 +121,7 @@ fn resolve_listen_address(
     Ok((listen, Some(tls)))
 }
 
-async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeError> {
+async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeError> {
     let RankOrder::Assignment {
         assignment,
         store,
@@ -126,8 +129,8 @@ async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeE
         data: data_plane,
         exec,
         secret,
-        access_scope: reach,
-    } = command
+        access_scope,
+    } = order
     else {
         return Err(ServeError::Server("the first order is not an assignment".into()));
     };
@@ -135,8 +138,8 @@ async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeE
         return Err(ServeError::Server("this assignment is not for a replica".into()));
     };
 
-    if let Some(reach) = reach {
-        store::access_scope::restrict_process(*reach);
+    if let Some(access_scope) = access_scope {
+        store::access_scope::restrict_process(*access_scope);
     }
 
     let serving = &assignment.serving;
@@ -157,8 +160,7 @@ async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeE
             return Err(ServeError::Transform(message.into()));
         }
         Some(shard) => {
-            let transform =
-                ShardTransformer::in_flight(*shard, assignment.generation, &store).await?;
+            let transform = ShardTransformer::open(*shard, assignment.generation, &store).await?;
             (transform::relax_server_limits(serve_config), Some(transform))
         }
         None => (serve_config, None),
@@ -185,8 +187,8 @@ async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeE
     let startup = async {
         let server_parts: (_, _, BoxFuture<'_, _>) = match exec {
             Some(exec) => {
-                let mut members = chain.iter().flat_map(|chain| &chain.containers);
-                let has_built_in = members.any(|member| member.artifact.program.is_none());
+                let mut containers = chain.iter().flat_map(|chain| &chain.containers);
+                let has_built_in = containers.any(|container| container.artifact.program.is_none());
                 let (failure_sender, failure_receiver) = tokio::sync::mpsc::channel(1);
                 let context = ReplicaContext {
                     config: serve_config,
@@ -221,7 +223,8 @@ async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeE
 
     let (address, preferences, mut server_task) = tokio::select! {
         server_parts = startup => server_parts?,
-        // A transform succeeds only if it has produced all of its output.
+        // A stop request is an error for a transform, which succeeds only if it has produced all of
+        // its output.
         () = wait_for_stop() => return if is_transform { Err(ServeError::Stopped) } else { Ok(()) },
     };
 
@@ -233,7 +236,8 @@ async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeE
     }
 
     tokio::select! {
-        // The smoke test can crash the server, whose error takes priority.
+        // The smoke test replays a request that the previous replicas handled. If that crashes the
+        // server, report the server's error rather than the test's.
         biased;
         result = &mut server_task => return result.map_err(|error| match assignment.previous_replicas.is_empty() {
             true => error,
@@ -244,7 +248,7 @@ async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeE
     }
 
     // Discard the smoke test's metrics.
-    metrics.take_interval();
+    metrics.take_interval_report();
     let capture_writer =
         capture.clone().map(|capture| CaptureWriter::start(capture, store.clone()));
 
@@ -262,7 +266,7 @@ async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeE
 
     // Send errors are ignored: if the worker is gone, this process exits too.
     let report_metrics = || {
-        let mut metrics = metrics.take_interval();
+        let mut metrics = metrics.take_interval_report();
         metrics.extend(capture.iter().flat_map(|capture| capture.take_metrics()));
         drop(control.report(&RankReport::Measured { metrics }));
     };

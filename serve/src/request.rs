@@ -26,7 +26,7 @@ pub const MAX_REQUESTS: usize = 1024;
 const DEFAULT_MAX_TOKENS: u32 = 64;
 /// The limit on the sum of `max_tokens` in one body. Generating this many takes minutes.
 const MAX_BODY_TOKENS: u64 = 64 << 10;
-// A full body with the default number of tokens is always allowed.
+// A body of `MAX_REQUESTS` requests with the default `max_tokens` must be within the limit.
 const _: () = assert!(MAX_REQUESTS as u64 * DEFAULT_MAX_TOKENS as u64 <= MAX_BODY_TOKENS);
 /// The first bytes of every gzip file.
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
@@ -603,8 +603,8 @@ mod tests {
         assert!(error.contains("content-encoding: gzip"), "{error}");
         let error = parse_for(&IMAGE_TYPES, "", b"hello").expect_err("a text");
         assert!(error.contains("no rows of numbers"), "{error}");
-        let prompts = ["application/json", "text/plain"];
-        let error = parse_for(&prompts, "", b"\x89PNG\r\n\x1a\n\0\0").expect_err("a picture");
+        let prompt_types = ["application/json", "text/plain"];
+        let error = parse_for(&prompt_types, "", b"\x89PNG\r\n\x1a\n\0\0").expect_err("a picture");
         assert!(error.contains("`image/png` (found from the content) is not one"), "{error}");
     }
 

@@ -1,5 +1,5 @@
-//! Reads the fields of a text generation request in another server's format. Each field must be
-//! applied or have no effect; anything else is rejected.
+//! Reads the fields of a text generation request in the OpenAI, TGI or DJL format. A field that
+//! Cohort does not implement is rejected, unless its value has no effect.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use crate::request::check_count;
 
-/// Limits a request's size after it has been copied for each generation.
+/// Limits the total size of a request's copies. One copy is made for each completion to generate.
 const MAX_EXPANDED_BYTES: usize = 64 << 20;
 
 /// The fields not yet consumed. Values stay raw JSON, which preserves the key order in schemas.
@@ -20,7 +20,7 @@ const MAX_EXPANDED_BYTES: usize = 64 << 20;
 pub(crate) struct RequestFields {
     fields: BTreeMap<String, Box<RawValue>>,
     /// The size of the request without its prompts.
-    shared_bytes: usize,
+    settings_bytes: usize,
 }
 
 impl RequestFields {
@@ -29,7 +29,7 @@ impl RequestFields {
         let fields = serde_json::from_str(json);
         let fields =
             fields.map_err(|error| format!("{description} is not an object in JSON: {error}"))?;
-        Ok(Self { fields, shared_bytes: json.len() })
+        Ok(Self { fields, settings_bytes: json.len() })
     }
 
     pub(crate) fn contains(&self, key: &str) -> bool {
@@ -48,17 +48,17 @@ impl RequestFields {
     pub(crate) fn take_raw(&mut self, key: &str) -> Option<String> {
         let value = self.fields.remove(key)?;
         let characters = value.get().chars().filter(|character| !character.is_whitespace());
-        let is_empty =
+        // Five characters suffice, because the longest empty value, `null`, has four.
+        let is_empty_value =
             ["null", "[]", "{}"].contains(&characters.take(5).collect::<String>().as_str());
-        (!is_empty && value.get() != "\"\"").then(|| value.get().to_owned())
+        (!is_empty_value && value.get() != "\"\"").then(|| value.get().to_owned())
     }
 
-    /// Takes the required prompts field. Its bytes do not count as shared, because each generation
-    /// gets only one prompt.
+    /// Takes the required prompts field, and subtracts its size from `settings_bytes`.
     pub(crate) fn take_prompts(&mut self, key: &str) -> Result<String, String> {
         let raw = self.take_raw(key);
         let raw = raw.ok_or_else(|| format!("`{key}` is missing or empty, expected some text"))?;
-        self.shared_bytes = self.shared_bytes.saturating_sub(raw.len());
+        self.settings_bytes = self.settings_bytes.saturating_sub(raw.len());
         Ok(raw)
     }
 
@@ -79,7 +79,8 @@ impl RequestFields {
     pub(crate) fn extract(&mut self, names: &[String]) -> Result<Map<String, Value>, String> {
         if self.contains("parameters") {
             self.flatten("parameters")?;
-            // TGI's defaults depend on whether `parameters` was present.
+            // Leave an empty `parameters` behind, because TGI's defaults depend on whether it was
+            // present.
             self.fields
                 .extend(RawValue::from_string("{}".into()).map(|it| ("parameters".to_owned(), it)));
         }
@@ -126,7 +127,7 @@ impl RequestFields {
 
     /// Takes the sampling options, which have the same names in all formats.
     pub(crate) fn take_sampling(&mut self) -> Result<GenerateInput, String> {
-        // Other servers take -1 and 0 for all tokens.
+        // As in other servers, -1 and 0 disable top-k filtering.
         let top_k = self.take::<i64>("top_k")?.map(|top_k| match top_k {
             -1 | 0 => u32::MAX,
             _ => top_k.clamp(0, u32::MAX.into()) as u32,
@@ -162,12 +163,13 @@ impl RequestFields {
         })
     }
 
-    /// Rejects unconsumed fields, and creates `choices` copies of `input` for each prompt.
+    /// Rejects unconsumed fields, and creates `choices_per_prompt` copies of `input` for each
+    /// prompt.
     pub(crate) fn into_inputs(
         self,
         input: &GenerateInput,
         prompts: Vec<Prompt>,
-        choices: u32,
+        choices_per_prompt: u32,
     ) -> Result<Vec<GenerateInput>, String> {
         for (key, raw) in &self.fields {
             if !serde_json::from_str(raw.get()).is_ok_and(|value| is_no_op(key, &value)) {
@@ -175,10 +177,13 @@ impl RequestFields {
             }
         }
 
-        check_count(prompts.len().saturating_mul(choices as usize), "prompts (times `n`)")?;
+        check_count(
+            prompts.len().saturating_mul(choices_per_prompt as usize),
+            "prompts (times `n`)",
+        )?;
         let expanded_bytes =
-            prompts.iter().map(|prompt| self.shared_bytes + prompt.bytes()).sum::<usize>();
-        let expanded_bytes = expanded_bytes * choices as usize;
+            prompts.iter().map(|prompt| self.settings_bytes + prompt.bytes()).sum::<usize>();
+        let expanded_bytes = expanded_bytes * choices_per_prompt as usize;
         if expanded_bytes > MAX_EXPANDED_BYTES {
             return Err(format!(
                 "the prompts and settings of all answers have {expanded_bytes} bytes, expected at most \
@@ -187,7 +192,7 @@ impl RequestFields {
         }
 
         let expand_choices =
-            |prompt| GenerateInput { prompt, ..input.clone() }.into_choices(choices);
+            |prompt| GenerateInput { prompt, ..input.clone() }.into_choices(choices_per_prompt);
         Ok(prompts.into_iter().flat_map(expand_choices).collect())
     }
 }
@@ -200,7 +205,8 @@ pub(crate) fn parse_one_or_many<T: DeserializeOwned>(json: &str) -> Option<Vec<T
 /// Returns whether a field has no effect on the response.
 fn is_no_op(key: &str, value: &Value) -> bool {
     let number = value.as_f64();
-    // An empty object enables `web_search_options`.
+    // An empty value counts as unset, except for `web_search_options`, where `{}` enables the
+    // search.
     let is_unset = value.is_null() || (is_blank(value) && key != "web_search_options");
     is_unset
         || match key {

@@ -70,7 +70,7 @@ pub struct ModelServer {
 
 struct ServerState {
     model: BuiltInModel,
-    intake: BodyReader,
+    body_reader: BodyReader,
     metrics: Arc<ServerMetrics>,
     examples: Arc<ExampleRecorder>,
     description: Value,
@@ -82,8 +82,10 @@ struct ServerState {
 pub(crate) struct BuiltInModel {
     queue: Arc<InferenceQueue>,
     content_types: Vec<String>,
+    /// Whether the response for a single image is a plain list of class probabilities.
     responds_with_list: bool,
-    /// The model reads whole bodies, one at a time.
+    /// Whether the model is a learner: a built-in algorithm for tables, sentences or time series. A
+    /// learner parses whole bodies itself, one at a time.
     is_learner: bool,
     /// The column layout of a tabular model.
     layout: Option<Value>,
@@ -99,8 +101,8 @@ impl BuiltInModel {
         metrics: Arc<ServerMetrics>,
     ) -> Result<Self, ServeError> {
         if config.threads > 0 {
-            // This fails if the pool has already been started in this process, which then keeps its
-            // size.
+            // Ignore the error if this process has already started the pool. The pool then keeps
+            // its size.
             let threads = config.threads as usize;
             let _ = rayon::ThreadPoolBuilder::new().num_threads(threads).build_global();
         }
@@ -131,7 +133,7 @@ impl BuiltInModel {
     }
 
     /// Notifies `failure_sender` if the model fails on a request.
-    pub(crate) fn report_failure(&self, failure_sender: mpsc::Sender<ServeError>) {
+    pub(crate) fn forward_failures_to(&self, failure_sender: mpsc::Sender<ServeError>) {
         let queue = Arc::clone(&self.queue);
         tokio::spawn(async move {
             queue.failure_signal().cancelled().await;
@@ -140,13 +142,13 @@ impl BuiltInModel {
         });
     }
 
-    fn transform_limits(&self) -> BatchPreferences {
+    fn transform_preferences(&self) -> BatchPreferences {
         // Generation is slow and each request has a token limit, so language models get few records
         // at once.
         let generates_text =
             !self.is_learner && self.content_types.iter().any(|kind| kind == "text/plain");
-        let prompts = if self.dialect.is_some() { 1 } else { PROMPTS_PER_TRANSFORM_REQUEST };
-        let max_records = Some(if generates_text { prompts } else { MAX_REQUESTS as u32 });
+        let max_prompts = if self.dialect.is_some() { 1 } else { PROMPTS_PER_TRANSFORM_REQUEST };
+        let max_records = Some(if generates_text { max_prompts } else { MAX_REQUESTS as u32 });
         BatchPreferences {
             concurrency: Some(8),
             max_records,
@@ -176,7 +178,7 @@ impl Container for BuiltInModel {
     }
 
     fn batch_preferences(&self) -> BoxFuture<'_, BatchPreferences> {
-        Box::pin(async { self.transform_limits() })
+        Box::pin(async { self.transform_preferences() })
     }
 
     fn layout(&self) -> BoxFuture<'_, Option<Value>> {
@@ -202,7 +204,7 @@ impl ModelServer {
         model: LoadedModel,
     ) -> Result<Self, ServeError> {
         let metrics = Arc::clone(&frontend.metrics);
-        let mut description = json!({
+        let mut ping_response = json!({
             "status": "ok", "algorithm": model.descriptor.algorithm, "sha256": model.sha256,
             "device": if model.gpu.is_some() { "cuda" } else { "cpu" },
             "gpu": model.gpu.map(|gpu| &gpu.properties().name),
@@ -211,16 +213,23 @@ impl ModelServer {
             model.gpu.into_iter().flat_map(|gpu| gpu.rejected_kernels()).map(|it| it.to_string());
         let rejected_kernels: Vec<String> = rejected_kernels.collect();
         if !rejected_kernels.is_empty() {
-            description["refused_kernels"] = rejected_kernels.into();
+            ping_response["refused_kernels"] = rejected_kernels.into();
         }
 
         let model = BuiltInModel::start(model, &config, Arc::clone(&metrics))?;
-        let intake = BodyReader::new(config.body_max.0, config.queue_bytes.0);
+        let body_reader = BodyReader::new(config.body_max.0, config.queue_bytes.0);
         let stop_signal = frontend.stop_signal.clone();
-        let examples = Arc::clone(&frontend.examples);
-        let models = ModelList::from_reader(model.queue.reader());
-        let state =
-            ServerState { model, intake, metrics, examples, description, models, stop_signal };
+        let example_recorder = Arc::clone(&frontend.examples);
+        let models = ModelList::from_preprocessor(model.queue.reader());
+        let state = ServerState {
+            model,
+            body_reader,
+            metrics,
+            examples: example_recorder,
+            description: ping_response,
+            models,
+            stop_signal,
+        };
         Ok(Self { frontend, state: Arc::new(state) })
     }
 
@@ -240,7 +249,7 @@ impl ModelServer {
 
     /// Returns how a batch transform should send its requests.
     pub(crate) fn batch_preferences(&self) -> BatchPreferences {
-        self.state.model.transform_limits()
+        self.state.model.transform_preferences()
     }
 
     /// Serves until `shutdown` or a model failure, which is returned as an error. Running requests
@@ -289,7 +298,12 @@ async fn list_models(State(state): State<Arc<ServerState>>) -> Response {
 }
 
 async fn get_model(State(state): State<Arc<ServerState>>, Path(id): Path<String>) -> Response {
-    match state.model.queue.reader().and_then(|reader| reader.removed_adapter_message(&id)) {
+    match state
+        .model
+        .queue
+        .reader()
+        .and_then(|preprocessor| preprocessor.removed_adapter_message(&id))
+    {
         Some(message) => reject(StatusCode::NOT_FOUND, &message),
         None => axum::Json(state.models.find(&id)).into_response(),
     }
@@ -301,7 +315,7 @@ async fn get_layout(State(state): State<Arc<ServerState>>) -> Response {
 
 async fn render_metrics(State(state): State<Arc<ServerState>>) -> Response {
     let queue_stats =
-        QueueStats { depth: state.model.queue.depth(), bytes: state.intake.reserved_bytes() };
+        QueueStats { depth: state.model.queue.depth(), bytes: state.body_reader.reserved_bytes() };
     state.metrics.render(queue_stats)
 }
 
@@ -313,7 +327,7 @@ async fn invoke(
     // Requests that arrived before shutdown started are still served.
     let arrived_during_shutdown = state.stop_signal.is_cancelled();
     let (head, body) = request.into_parts();
-    let read_result = state.intake.read(&head.headers, body).await;
+    let read_result = state.body_reader.read(&head.headers, body).await;
 
     let started_at = Instant::now();
     let response = match read_result {
@@ -376,8 +390,8 @@ async fn invoke_built_in(
 
     let BufferedBody { bytes, permit: memory_permit } = body;
     if let Some(dialect) = model.dialect {
-        let request = parse_generation_request(model, bytes, move |fields, reader| {
-            dialect.parse_request(fields, reader)
+        let request = parse_generation_request(model, bytes, move |fields, preprocessor| {
+            dialect.parse_request(fields, preprocessor)
         });
         let generation =
             async { generate_response(&model.queue, request.await?, memory_permit).await };
@@ -407,7 +421,7 @@ async fn invoke_built_in(
     {
         let inputs = vec![input.clone()];
         let framing = Some(StreamFraming::EventsAndDone);
-        let request = GenerationRequest { inputs, framing, reply: Box::new(NativeReply) };
+        let request = GenerationRequest { inputs, framing, formatter: Box::new(NativeReply) };
         return generate_response(&model.queue, request, memory_permit).await.into_response();
     }
 
@@ -431,8 +445,8 @@ async fn invoke_built_in(
     }
 }
 
-/// Parses a body in another server's format. Runs on a blocking thread, because compiling a schema
-/// can take a second.
+/// Parses a body in the OpenAI, TGI or DJL format. Runs on a blocking thread, because compiling a
+/// JSON schema can take a second.
 async fn parse_generation_request(
     model: &BuiltInModel,
     bytes: Vec<u8>,
@@ -461,7 +475,8 @@ async fn invoke_openai(
         Err(failure) => return failure.into_response(),
     };
 
-    // Convert the smoke test example to the format of `/invocations`, where it will be replayed.
+    // This request may be recorded as the example with which new replicas test their model. They
+    // send it to `/invocations`, so convert it to that route's format.
     let json = HeaderValue::from_static("application/json");
     let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, json)]);
     let example = request.inputs.first().and_then(prompt_json);

@@ -73,8 +73,8 @@ impl ExampleRecorder {
         Some(ExampleRequest { headers, body, received_at: Instant::now() })
     }
 
-    /// Retains a request that succeeded quickly enough. An asynchronous request can take so long
-    /// that every replay would time out.
+    /// Retains a request if it succeeded within half of `REPLAY_TIMEOUT`. A slower request, such as
+    /// an asynchronous one, could make every replay time out.
     pub(crate) fn record_outcome(&self, example: Option<ExampleRequest>, status: StatusCode) {
         let is_suitable = |it: &ExampleRequest| {
             status.is_success() && it.received_at.elapsed() < REPLAY_TIMEOUT / 2
@@ -106,8 +106,8 @@ fn example_path(secret: &Secret) -> String {
 }
 
 /// Builds the route that serves the example to other replicas.
-pub(crate) fn example_routes(examples: Arc<ExampleRecorder>, secret: &Secret) -> Router {
-    Router::new().route(&example_path(secret), get(move || async move { examples.to_response() }))
+pub(crate) fn example_routes(recorder: Arc<ExampleRecorder>, secret: &Secret) -> Router {
+    Router::new().route(&example_path(secret), get(move || async move { recorder.to_response() }))
 }
 
 /// Replays an example from one of `previous_replicas` on `new_replica`. If none has an example,
@@ -151,7 +151,8 @@ pub(crate) async fn run_smoke_test(
             }
 
             let text = to_bytes(response.into_body(), MAX_ERROR_BYTES).await.unwrap_or_default();
-            // The rest of the error may quote the request, which is private.
+            // Report only the exception's type. Its message may quote the request, which is
+            // private.
             Err(match exception_type(&String::from_utf8_lossy(&text)) {
                 Some(name) => format!("{status} ({name})"),
                 None => status.to_string(),
@@ -214,9 +215,9 @@ mod tests {
 
     #[tokio::test]
     async fn new_model_must_succeed_and_errors_do_not_leak_the_request() {
-        let examples = Arc::<ExampleRecorder>::default();
+        let recorder = Arc::<ExampleRecorder>::default();
         let secret = Secret::new("s");
-        let previous_replicas = [listen(example_routes(Arc::clone(&examples), &secret)).await];
+        let previous_replicas = [listen(example_routes(Arc::clone(&recorder), &secret)).await];
         let start_mock_replica = |status: u16, text: &'static str| {
             let status = StatusCode::from_u16(status).expect("a status");
             let handler = async move |headers: HeaderMap| {
@@ -236,8 +237,8 @@ mod tests {
 
         let headers = [(header::CONTENT_TYPE, "text/csv"), (header::COOKIE, "mine")];
         let headers = headers.map(|(name, value)| (name, value.parse().expect("valid")));
-        let example = examples.sample(&headers.into_iter().collect(), b"2");
-        examples.record_outcome(example, StatusCode::OK);
+        let example = recorder.sample(&headers.into_iter().collect(), b"2");
+        recorder.record_outcome(example, StatusCode::OK);
         let error = run_smoke_test(&previous_replicas, failing_replica, None, &secret)
             .await
             .expect_err("it fails")

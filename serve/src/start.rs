@@ -16,10 +16,10 @@ use crate::multi_model::MultiModelContainer;
 use crate::program::UserProgram;
 use crate::server::BuiltInModel;
 
-/// Starts a model, and waits until it is ready. `exec` holds the `cluster exec` plans; a built-in
-/// model has none.
+/// Starts a model, and waits until it is ready. `exec` describes the processes to start, and is
+/// `None` for a built-in model.
 pub(crate) fn start_container<'a>(
-    model_fact: &'a ModelArtifact,
+    artifact: &'a ModelArtifact,
     mut exec: Option<ModelPlans>,
     context: &'a ReplicaContext,
 ) -> BoxFuture<'a, Result<Box<dyn Container>, ServeError>> {
@@ -28,31 +28,31 @@ pub(crate) fn start_container<'a>(
             crate::triton::select_runtime(exec).await;
         }
 
-        let container: Box<dyn Container> = match (exec, &model_fact.chain) {
+        let container: Box<dyn Container> = match (exec, &artifact.chain) {
             (Some(exec), Some(chain)) => {
                 Box::new(RunningContainerChain::start(chain, exec, context).await?)
             }
             (Some(ModelPlans::Single(exec)), None)
                 if exec.module_name() == Some(NETWORK_MODULE) =>
             {
-                Box::new(crate::onnx_runtime::start(model_fact, *exec, context).await?)
+                Box::new(crate::onnx_runtime::start(artifact, *exec, context).await?)
             }
             (Some(ModelPlans::Single(exec)), None)
                 if exec.module_name() == Some(python::hub::ENGINE_MODULE) =>
             {
-                Box::new(PythonEngine::start(model_fact, &exec, context).await?)
+                Box::new(PythonEngine::start(artifact, &exec, context).await?)
             }
-            (Some(ModelPlans::Single(exec)), None) => match &model_fact.multi_model_uri {
-                Some(prefix) => Box::new(
-                    MultiModelContainer::start((prefix, model_fact), *exec, context).await?,
-                ),
+            (Some(ModelPlans::Single(exec)), None) => match &artifact.multi_model_uri {
+                Some(prefix) => {
+                    Box::new(MultiModelContainer::start((prefix, artifact), *exec, context).await?)
+                }
                 None => Box::new(UserProgram::start(*exec, context).await?),
             },
             (None, _) | (Some(ModelPlans::Chain(_)), None) => {
-                let model = model::load_built_in(&context.store, model_fact, context.gpu).await?;
+                let model = model::load_built_in(&context.store, artifact, context.gpu).await?;
                 let model =
                     BuiltInModel::start(model, &context.config, Arc::clone(&context.metrics))?;
-                model.report_failure(context.failure_sender.clone());
+                model.forward_failures_to(context.failure_sender.clone());
                 Box::new(model)
             }
         };

@@ -48,8 +48,8 @@ use crate::proxy::ContainerClient;
 
 /// SageMaker's default request size.
 const SAGEMAKER_PAYLOAD_BYTES: u64 = 6 << 20;
-/// Cohort's default is smaller, because Python needs about fifty times this much memory to parse
-/// CSV.
+/// Cohort's default request size. It is smaller than SageMaker's, because parsing CSV in Python
+/// takes about fifty times the request's size in memory.
 const DEFAULT_REQUEST_BYTES: u64 = 256 << 10;
 /// The largest file or record that is sent whole when the payload limit is 0 (unlimited).
 const MAX_UNSPLIT_BYTES: u64 = 1 << 30;
@@ -57,7 +57,8 @@ const MAX_UNSPLIT_BYTES: u64 = 1 << 30;
 const TARGET_PIECE_COUNT: u64 = 64;
 const PIECE_BYTES_RANGE: (u64, u64) = (1 << 10, 4 << 20);
 const CONCURRENT_SAVES: usize = 8;
-/// How often each process reports progress. Scaled up when there are more than four.
+/// How often each process reports progress. The interval grows if there are more than four
+/// processes.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// The most notes that one process reports.
 const MAX_NOTES: usize = 20;
@@ -81,8 +82,11 @@ impl BatchPreferences {
     }
 
     /// Chooses the record, request and piece sizes. `total_bytes` covers all input files.
+    ///
+    /// A *verbatim* transform sends its input unconverted, and uses SageMaker's default sizes.
     fn split_limits(self, batch: &BatchConfig, total_bytes: u64) -> SplitLimits {
-        // A power of two, so that the saved pieces still fit after a user has corrected a file.
+        // Saved pieces can be reused only with the same limits. Round to a power of two, so that
+        // the piece size rarely changes when a user corrects a file.
         let piece_bytes = (total_bytes / TARGET_PIECE_COUNT)
             .next_power_of_two()
             .clamp(PIECE_BYTES_RANGE.0, PIECE_BYTES_RANGE.1);
@@ -153,7 +157,8 @@ fn classify_store_error(error: StoreError) -> ServeError {
     }
 }
 
-/// Collects remarks for the final report, and logs each new note.
+/// Collects remarks (parser notes and counts of unknown categories) for the final report, and logs
+/// each new note.
 fn record_remarks(remarks: &Mutex<ParseNotes>, mut new_remarks: ParseNotes) {
     let mut remarks = lock(remarks);
     new_remarks.notes.retain(|note| !remarks.notes.contains(note));
@@ -171,7 +176,7 @@ pub(crate) struct ShardTransformer {
 
 impl ShardTransformer {
     /// Lists the input files, so that a wrong URI is reported before the model is loaded.
-    pub(crate) async fn in_flight(
+    pub(crate) async fn open(
         shard: TransformShard,
         generation: Generation,
         store: &StoreSection,
@@ -180,6 +185,8 @@ impl ShardTransformer {
             .await
             .map_err(classify_store_error)?;
         for file in &files {
+            // This only validates the file's type, so the record limit and partition flag are
+            // placeholders.
             input::FileFormat::detect(&file.name, &shard.batch, (1, false))
                 .map_err(ServeError::Transform)?;
         }
@@ -222,7 +229,8 @@ impl ShardTransformer {
         let in_flight = Mutex::default();
 
         let client = ContainerClient::with_keep_alive(port);
-        // The server responds only while it is polled.
+        // The server is a future in this task, so it must be polled while `/layout` is fetched. The
+        // layout describes the model's input columns and predictions.
         let mut server = std::pin::pin!(server);
         let layout = tokio::select! {
             biased;
@@ -239,7 +247,8 @@ impl ShardTransformer {
                 (plan.files.len() > 1).then_some(MULTI_FILE_FORECAST_WARNING.to_owned());
         }
 
-        // `label_size` changes what the positions mean, which only the model knows.
+        // A `label_size` parameter in the content type changes the meaning of the column positions.
+        // Only the model can interpret it, so the layout is then ignored.
         let has_label_size =
             shard.batch.content_type.iter().any(|kind| kind.contains("label_size"));
         let model_inputs = ModelInputs::deserialize(&layout)
@@ -253,7 +262,8 @@ impl ShardTransformer {
             && batch.content_type.as_deref().map(input::RecordSyntax::from_content_type)
                 == Some(input::RecordSyntax::Csv);
         if reads_header && is_table {
-            // The reader must find the header, or only the first request of a file would have it.
+            // Turn off verbatim mode, so that the header is detected and repeated. Otherwise only a
+            // file's first request would have it.
             shard.batch.is_verbatim = false;
         }
 
@@ -275,12 +285,12 @@ impl ShardTransformer {
         let interval = REPORT_INTERVAL * shard.instances.div_ceil(4);
         let mut has_warned = false;
         // Send errors are ignored: if the worker is gone, this process exits too.
-        let mut report_progress = |is_last| {
+        let mut report_progress = |is_finished| {
             if let Some(text) = invoker.warning.get().filter(|_| !has_warned) {
                 eprintln!("cluster: warning: {text}");
                 has_warned = control.report(&RankReport::Warning { text: text.clone() }).is_ok();
             }
-            let snapshot = TransformProgress { is_finished: is_last, ..*lock(&progress) };
+            let snapshot = TransformProgress { is_finished, ..*lock(&progress) };
             let _ = control.report(&RankReport::TransformProgress(snapshot));
             snapshot
         };
@@ -297,8 +307,8 @@ impl ShardTransformer {
             biased;
             result = server => {
                 let error = result.err().map_or("the model has ended".into(), |it| it.to_string());
-                let in_flight = lock(&invoker.in_flight);
-                let location = in_flight.first().map(|location| format!("{location}: ")).unwrap_or_default();
+                let in_flight_locations = lock(&invoker.in_flight);
+                let location = in_flight_locations.first().map(|location| format!("{location}: ")).unwrap_or_default();
                 Err(ServeError::Crash(format!("{location}{error}")))
             }
             result = context.run(&invoker, concurrency as usize, &progress) => result,
@@ -397,7 +407,7 @@ impl TransformContext {
         let predictions = ReceiverStream::new(steps).map(invoke_step).buffered(concurrency);
         let mut saved_steps = std::pin::pin!(predictions.map(save).buffered(CONCURRENT_SAVES));
         while let Some(step) = saved_steps.try_next().await? {
-            let (records, bytes, sent) = match step {
+            let (records, bytes, records_sent) = match step {
                 PipelineStep::Group(_, _, Some(piece)) => {
                     (piece.records, piece.bytes, piece.records)
                 }
@@ -416,7 +426,7 @@ impl TransformContext {
             let mut progress = lock(progress);
             (progress.records, progress.bytes) =
                 (progress.records + records, progress.bytes + bytes);
-            progress.records_sent += sent;
+            progress.records_sent += records_sent;
         }
 
         reader.await.map_err(join_error)

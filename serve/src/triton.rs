@@ -1,6 +1,6 @@
-//! Supports Triton's `/v2` routes. Requests are converted to the format of SageMaker's Triton
-//! image, whose content type gives the length of the JSON part. Captured and replayed requests
-//! therefore do not need Triton's own header.
+//! Supports Triton's `/v2` routes. A binary Triton request has a JSON part, whose length is given
+//! in a special header. This module moves that length into the content type, as SageMaker's Triton
+//! image expects. Captured and replayed requests therefore work without the special header.
 
 use std::process::Command;
 
@@ -18,7 +18,8 @@ pub(crate) const TRITON_ROUTE_HEADER: HeaderName = HeaderName::from_static("x-co
 const JSON_LENGTH_HEADER: HeaderName = HeaderName::from_static("inference-header-content-length");
 const BINARY_TYPE_PREFIX: &str = "application/vnd.sagemaker-triton.binary+json;json-header-size=";
 
-/// Returns whether a model is a Triton repository, or a multi-model prefix of them.
+/// Returns whether a model is a Triton model repository, or a multi-model endpoint's folder of such
+/// repositories.
 pub(crate) fn is_triton_model(model: &ModelArtifact) -> bool {
     let image = model.program.as_ref().and_then(|it| it.environment.get("COHORT_IMAGE"));
     model.chain.is_none() && image.is_some_and(|it| it.starts_with(python::triton::IMAGE))

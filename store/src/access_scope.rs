@@ -1,8 +1,8 @@
 //! Restricts a process that has its worker's permissions to the URIs of the project it works for.
 //! The set of allowed and denied URI prefixes is the project's *scope*.
 //!
-//! The leader checks the URIs in a spec, but only the hosts can see what manifests refer to and
-//! where symlinks lead.
+//! The leader already checks the URIs in a job's spec. Hosts must check as well, because only they
+//! can see what data manifests refer to and where symlinks lead.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -62,9 +62,10 @@ pub fn for_project(tenant: &Tenant, store_uri: &str, cluster_paths: &[PathBuf]) 
     if !default_uri(store_uri, "").starts_with("s3://cohort/") {
         // With an S3 store, `cohort` is an ordinary bucket on the server, and still holds the files
         // of removed projects.
-        let is_claimed =
+        let is_assigned_to_a_project =
             tenant.buckets.iter().chain(&tenant.other_buckets).any(|it| it == "cohort");
-        if tenant.removed_ms == 0 && (is_claimed || !tenant.is_strict) {
+        // `removed_ms` is 0 unless an earlier project of this name was removed.
+        if tenant.removed_ms == 0 && (is_assigned_to_a_project || !tenant.is_strict) {
             allowed.push(format!("s3://cohort/projects/{}/", tenant.project));
         }
         denied.push("s3://cohort/projects/".to_owned());
@@ -77,8 +78,8 @@ pub fn for_project(tenant: &Tenant, store_uri: &str, cluster_paths: &[PathBuf]) 
 /// slash.
 pub fn task_store_keys(task: &TaskId, assignment: &Assignment) -> Vec<(String, bool)> {
     fn model_keys(model: &ModelArtifact) -> Vec<(String, bool)> {
-        let members = model.chain.iter().flat_map(|chain| &chain.containers);
-        let keys = members.map(|member| &member.artifact.key).chain([&model.key]);
+        let containers = model.chain.iter().flat_map(|chain| &chain.containers);
+        let keys = containers.map(|container| &container.artifact.key).chain([&model.key]);
         keys.map(|key| (key.clone(), false)).collect()
     }
 
@@ -94,7 +95,7 @@ pub fn task_store_keys(task: &TaskId, assignment: &Assignment) -> Vec<(String, b
                 serve
                     .transform_shard
                     .iter()
-                    .map(|share| (keys::transform_results(&share.command), true)),
+                    .map(|shard| (keys::transform_results(&shard.command), true)),
             );
             folders.extend(serve.queue_key.clone().map(|queue| (queue, true)));
         }
@@ -119,7 +120,7 @@ pub fn task_data_uris(assignment: &Assignment) -> Vec<(String, bool)> {
     let (input_uris, batch): (Vec<String>, _) = match assignment {
         Assignment::Train(train) => (train.spec.channel_uris().into_values().collect(), None),
         Assignment::Serve(serve) => {
-            let batch = serve.transform_shard.as_ref().map(|share| &share.batch);
+            let batch = serve.transform_shard.as_ref().map(|shard| &shard.batch);
             (serve.model.multi_model_uris().map(str::to_owned).collect(), batch)
         }
         Assignment::Command(command) => {
@@ -133,7 +134,7 @@ pub fn task_data_uris(assignment: &Assignment) -> Vec<(String, bool)> {
     input_uris.into_iter().map(|uri| (uri, false)).chain(batch).collect()
 }
 
-/// Limits the manifests that this process reads from now on to URIs within `scope`.
+/// From now on, rejects any URI outside `scope` that this process finds in a data manifest.
 pub fn restrict_process(scope: AccessScope) {
     PROCESS_SCOPE.get_or_init(|| scope);
 }

@@ -64,7 +64,7 @@ pub fn for_each_entry(
 
     for entry in tar::Archive::new(file).entries()? {
         let entry = entry?;
-        // The size of a sparse file includes its holes.
+        // For a sparse file, `size()` includes the holes, so take the stored size from the header.
         let is_sparse = entry.header().entry_type().is_gnu_sparse();
         let stored_bytes = if is_sparse { entry.header().entry_size()? } else { entry.size() };
         remaining_bytes.set(stored_bytes.saturating_add(MAX_HEADER_BYTES));

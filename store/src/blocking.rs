@@ -7,16 +7,16 @@ use tokio::sync::oneshot;
 
 use crate::confined::{self, Confinement};
 
-/// Runs a future that may block on a dedicated thread. If the caller is cancelled, the future stops
-/// at its next `await`.
+/// Runs a future on a dedicated thread, where it is allowed to block. If the caller is cancelled,
+/// the future stops at its next `await`.
 pub async fn run_off_runtime<T: Send + 'static, Work: Future<Output = T>>(
     work: impl FnOnce() -> Work + Send + 'static,
 ) -> T {
     run_off_runtime_confined(confined::current_confinement(), work).await
 }
 
-/// Runs a future on a dedicated thread under `confinement`, for a task that executes on the leader.
-/// Nested calls to [`run_off_runtime`] inherit the confinement.
+/// Runs a future on a dedicated thread. `confinement` limits a task on the leader to the data of
+/// its project. Nested calls to [`run_off_runtime`] inherit the confinement.
 pub async fn run_off_runtime_confined<T: Send + 'static, Work: Future<Output = T>>(
     confinement: Option<Arc<Confinement>>,
     work: impl FnOnce() -> Work + Send + 'static,

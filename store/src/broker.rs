@@ -52,7 +52,7 @@ pub enum BrokerRequest {
     Discard(u64),
     /// Returns the content type of the bucket object with this key.
     ContentType(String),
-    /// Reads a file that the settings refer to, such as a certificate.
+    /// Reads a file that the cluster configuration refers to, such as a certificate.
     #[serde(rename = "Setting")]
     ReadConfigFile(PathBuf),
     /// Returns the store's encryption keys.
@@ -116,7 +116,7 @@ pub(crate) fn request_value<T: DeserializeOwned>(request: &BrokerRequest) -> io:
     Ok(serde_json::from_value(send_request(request, &[])?.value)?)
 }
 
-/// Reads a file that the settings refer to. This call blocks.
+/// Reads a file that the cluster configuration refers to. This call blocks.
 ///
 /// # Errors
 /// Fails if the file cannot be read.

@@ -245,8 +245,8 @@ pub fn buckets_root_for(uri: &str, store: &StoreSection) -> Option<PathBuf> {
     };
     let name = uri.strip_prefix("s3://")?.split('/').next()?;
 
-    // The cluster's own bucket must never resolve to a stranger's bucket on AWS. If creating it
-    // fails, the first access reports the error.
+    // Create the default bucket's folder, so that its name never resolves to someone else's bucket
+    // on AWS. If creating the folder fails, the first access reports the error.
     if name == DEFAULT_BUCKET {
         let _ = fs::create_dir_all(buckets_root.join(name));
         return Some(buckets_root);
@@ -271,8 +271,8 @@ pub fn local_path(uri: &str, store: &StoreSection) -> Result<Option<PathBuf>, St
     Ok(Some(buckets_root.join(bucket).join(key).components().collect()))
 }
 
-/// Fills in the selection's buckets folder, so that a local bucket is found even if it was created
-/// after the request.
+/// Sets `selection.buckets` to the folder that holds the local buckets. Looking it up now also
+/// finds a bucket that was created after the request.
 pub(crate) fn resolve_selection(
     selection: &ObjectSelection,
     uri: &str,

@@ -2,8 +2,8 @@
 //!
 //! Endpoints with the same name in two clusters share a capture folder. As in SageMaker, each file
 //! name ends in a UUID. Cohort uses version 8 UUIDs, whose content is application-defined (RFC
-//! 9562), and sets the first group to the start of the cluster's marker, the ID that identifies the
-//! cluster in the store.
+//! 9562). The UUID's first eight digits are those of the *cluster marker*, the ID of the cluster in
+//! the store.
 
 /// Embeds a cluster marker in a random UUID. `cluster_marker` may also be the marker's store key.
 pub fn tag_uuid(uuid: &str, cluster_marker: &str) -> String {
@@ -19,6 +19,7 @@ pub fn tag_uuid(uuid: &str, cluster_marker: &str) -> String {
 pub fn is_from_other_cluster(file: &str, cluster_marker: &str) -> bool {
     let Some(stem) = file.strip_suffix(".jsonl") else { return false };
     let groups: Vec<&str> = stem.rsplit('-').take(5).collect();
+    // The groups are in reverse order.
     let is_uuid = groups.iter().map(|group| group.len()).eq([12, 4, 4, 4, 8]);
 
     match groups[..] {

@@ -11,7 +11,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use api::config::{AzureSection, GcsSection, StoreSection};
-use api::protocol::tenant::is_plain_bucket;
+use api::protocol::tenant::is_unambiguous_bucket_name;
 use api::spec::buckets::{StorageService, bucket_and_key, is_outside_s3, object_path};
 use object_store::ObjectStore;
 use object_store::list::PaginatedListStore;
@@ -68,7 +68,8 @@ pub(crate) fn connect_bucket(
 impl CloudBucket {
     /// Opens a bucket. Returns `None` if it is on an S3 server.
     pub(crate) fn open(config: &StoreSection, bucket: &str) -> Result<Option<Self>, StoreError> {
-        // A coordinator serves the cluster's own bucket over the S3 API.
+        // If a coordinator serves the default bucket over the S3 API, do not map that bucket to a
+        // cloud folder. An empty store URI disables the mapping.
         let store_uri = if config.s3.coordinator.is_none() { config.uri.as_str() } else { "" };
         let Some(uri) = cloud_uri_for(store_uri, bucket) else { return Ok(None) };
 
@@ -76,11 +77,13 @@ impl CloudBucket {
             |problem: &str| StoreError::InvalidAddress(format!("cannot use `{uri}`: {problem}"));
         let (bucket, root) = bucket_and_key(&uri).unwrap_or_default();
         let root = Path::parse(root).map_err(|error| invalid_uri_error(&error.to_string()))?;
-        let name = object_path(bucket).filter(|name| is_plain_bucket(name)).ok_or_else(|| {
-            invalid_uri_error(
-                "expected the name of a bucket, with small letters, digits, `.`, `-` and `_`",
-            )
-        })?;
+        let name = object_path(bucket).filter(|name| is_unambiguous_bucket_name(name)).ok_or_else(
+            || {
+                invalid_uri_error(
+                    "expected the name of a bucket, with small letters, digits, `.`, `-` and `_`",
+                )
+            },
+        )?;
 
         install_crypto();
         let service = StorageService::from_uri(bucket).unwrap_or(StorageService::Google);
@@ -113,8 +116,8 @@ pub fn cloud_secret_variables(config: &StoreSection) -> Vec<&'static str> {
     azure_variables.chain(has_google.then_some(google::CREDENTIALS_FILE_VARIABLE)).collect()
 }
 
-/// Copies the credentials in those environment variables into `config`, for processes that do not
-/// inherit them.
+/// Copies the credentials from the variables that `cloud_secret_variables` lists into `config`.
+/// This is for processes that do not inherit those variables.
 pub fn add_cloud_secrets(config: &mut StoreSection) {
     let (has_google, has_azure) = configured_clouds(config);
     if has_google && config.gcs.credentials_file.as_os_str().is_empty() {
@@ -126,10 +129,11 @@ pub fn add_cloud_secrets(config: &mut StoreSection) {
     }
 }
 
-/// Rejects the use of a default metadata service in offline mode. Setting `variable_name` selects a
-/// service explicitly.
-fn check_offline(host: &str, table: &str, variable_name: &str) -> Result<(), StoreError> {
-    let remedy = format!("set credentials under [store.{table}], or name it with {variable_name}");
+/// In offline mode, rejects fetching credentials from the cloud's default metadata service. The
+/// error suggests `variable_name`, the environment variable that selects a service explicitly.
+fn check_offline(host: &str, config_section: &str, variable_name: &str) -> Result<(), StoreError> {
+    let remedy =
+        format!("set credentials under [store.{config_section}], or name it with {variable_name}");
     api::offline::check_host_allowed(host, &remedy)
         .map_err(|error| StoreError::Settings(error.to_string()))
 }

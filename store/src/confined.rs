@@ -6,10 +6,11 @@
 //! only on a thread that Landlock restricts to the checked locations. Without Landlock, a symlink
 //! created between the two steps is followed.
 //!
-//! This applies only with strict roles. Otherwise, only paths that lead into the cluster's own
-//! files are rejected.
+//! These steps apply only in strict mode (`AccessScope::is_strict`). Otherwise, only paths that
+//! lead into the cluster's own files are rejected.
 //!
-//! Only the cluster writes to the store folder, so access there depends on the URI alone, as on S3.
+//! Members cannot create symlinks in the store folder, because only the cluster writes to it.
+//! Access there depends on the URI alone, as on S3.
 
 mod landlock;
 
@@ -214,8 +215,8 @@ impl Confinement {
     }
 }
 
-/// Resolves all symlinks, including dangling ones. Otherwise, a rejection would reveal whether the
-/// target exists.
+/// Resolves all symlinks, including dangling ones. If only links to existing files were rejected, a
+/// member could use links to find out which files exist outside the project.
 fn resolve_symlinks(path: &Path) -> PathBuf {
     let mut resolved_path = PathBuf::new();
     let mut pending_parts = Vec::from_iter(path.iter().rev().map(PathBuf::from));
@@ -251,8 +252,8 @@ fn real_path(handle: &File) -> io::Result<PathBuf> {
     proc_fd_path(handle).read_link()
 }
 
-/// Runs work on a thread that can open only selected files. Unless the current task has strict
-/// roles, the work runs unrestricted.
+/// Runs work on a thread that can open only selected files. Unless the current task is confined in
+/// strict mode, the work runs unrestricted.
 pub struct Sandbox(Option<LandlockRules>);
 
 impl Sandbox {
@@ -277,10 +278,10 @@ impl Sandbox {
         let to_store_error = |error| StoreError::from_local_io(path, &error);
         let ruleset = LandlockRules::new().map_err(to_store_error)?;
 
-        let mut links = vec![path.to_owned()];
+        let mut pending_paths = vec![path.to_owned()];
         let mut visited_folders = BTreeSet::new();
-        while let Some(link) = links.pop() {
-            let Some((handle, resolved_path)) = confinement.open_authorized(&link)? else {
+        while let Some(pending_path) = pending_paths.pop() {
+            let Some((handle, resolved_path)) = confinement.open_authorized(&pending_path)? else {
                 continue;
             };
             ruleset.iter().try_for_each(|it| it.allow_reading(&handle)).map_err(to_store_error)?;
@@ -291,7 +292,7 @@ impl Sandbox {
                     fs::read_dir(&folder).ok().filter(|_| visited_folders.insert(folder.clone()));
                 for entry in entries.into_iter().flatten().flatten() {
                     match entry.file_type() {
-                        Ok(kind) if kind.is_symlink() => links.push(entry.path()),
+                        Ok(kind) if kind.is_symlink() => pending_paths.push(entry.path()),
                         Ok(kind) if kind.is_dir() => folders.push(entry.path()),
                         _ => {}
                     }
@@ -353,8 +354,8 @@ impl Sandbox {
 
         let (mut sender, receiver) = oneshot::channel();
         thread::Builder::new().spawn(move || {
-            // Use a separate runtime. The caller's could spawn shared threads from here, which
-            // would stay restricted.
+            // Use a separate runtime. The caller's runtime could spawn shared threads from this
+            // one, and they would inherit its Landlock restrictions for good.
             let runtime = tokio::runtime::Builder::new_current_thread().build();
             let result = ruleset.restrict_current_thread().and(runtime).and_then(|runtime| {
                 runtime.block_on(async {

@@ -3,8 +3,8 @@
 /// The built-in bucket of every store that is not on S3.
 pub const DEFAULT_BUCKET: &str = "cohort";
 
-/// Returns the default URI for a `folder` of user files. On S3 this is inside the store, because
-/// the bucket `cohort` may belong to a stranger.
+/// Returns the default URI for a `folder` of user files. On S3, the folder is inside the store,
+/// because the bucket name `cohort` may belong to someone else.
 pub fn default_uri(store_uri: &str, folder: &str) -> String {
     match store_uri.starts_with("s3://") {
         true => format!("{}/files/{folder}", store_uri.trim_end_matches('/')),

@@ -33,8 +33,9 @@ const BLOCK_POOL_SIZE: usize = 2 * WRITER_THREADS + 1;
 /// Number of names to try for the staging file.
 const MAX_STAGING_NAMES: u32 = 1000;
 
-/// Called with the name of each system call before it runs. An error is treated as that call
-/// failing. This cancels writes that are no longer needed, and lets tests inject failures.
+/// A hook that is called with the name of each system call before it runs. An error from the hook
+/// counts as a failure of that call. Callers use the hook to cancel a write, and tests use it to
+/// inject failures.
 pub(crate) type SyscallHook<'a> = &'a (dyn Fn(&'static str) -> io::Result<()> + Sync);
 
 /// Writes `chunks`, then the result of `trailer`, to `path`, and returns the hex BLAKE3 hash of all
@@ -46,12 +47,14 @@ pub(crate) fn write_file(
     trailer: impl FnOnce() -> io::Result<Bytes>,
     before_syscall: SyscallHook<'_>,
 ) -> io::Result<String> {
+    // A sandboxed task writes through its broker, the process that opens store files for it.
     if let Some(key) = broker::brokered_key(path) {
         let staged_object = StagedObject::create(key)?;
         // Some file systems have no direct I/O.
         let _ = set_direct(&staged_object.file, true);
         let hash = write_blocks(&staged_object.file, chunks, trailer, before_syscall)?;
         before_syscall("rename")?;
+        // Store no content type, and replace any existing object.
         return staged_object.commit(None, true).map(|()| hash);
     }
 
@@ -74,8 +77,8 @@ pub(crate) fn write_file(
     before_syscall("rename")?;
     staging.persist(path).map_err(|error| error.error)?;
 
-    // The rename is durable once the folders are synced. Sync all of them, because an earlier
-    // failed attempt may have created any.
+    // The rename is durable once the folders are synced. Sync every folder up to `root`, because an
+    // earlier failed attempt may have created one without syncing it.
     for folder in folder.ancestors().take_while(|folder| folder.starts_with(root)) {
         before_syscall("sync of a folder")?;
         File::open(folder)?.sync_all()?;
@@ -178,6 +181,7 @@ fn write_blocks(
 
     // Check the results of the last writes.
     pool_receiver.into_iter().try_for_each(|block| block.map(drop))?;
+    // Remove the last block's padding.
     before_syscall("truncate")?;
     file.set_len(total_bytes)?;
     Ok(hasher.finalize().to_hex().to_string())
@@ -232,7 +236,7 @@ fn run_writer(
     before_syscall: SyscallHook<'_>,
 ) {
     loop {
-        // A panic elsewhere does not affect the receiver.
+        // Ignoring lock poisoning is safe: a panic in another thread leaves the receiver intact.
         let next = lock(write_receiver).recv();
         let Ok(mut block) = next else { return };
 
@@ -320,7 +324,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_an_error() {
-        // Writing to it fails with "no space left on device".
+        // Writing to `/dev/full` fails with "no space left on device".
         let Ok(dev_full) = OpenOptions::new().write(true).open("/dev/full") else {
             eprintln!("SKIPPED: this system has no /dev/full");
             return;

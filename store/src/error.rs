@@ -29,7 +29,7 @@ pub enum StoreLocation {
     },
     /// The store or a bucket, accessed through a coordinator with an API key.
     Cluster,
-    /// A store that the caller passed in.
+    /// A custom `ObjectStore` that the caller supplied, with its display name.
     Other(String),
 }
 
@@ -499,6 +499,8 @@ impl ErrorContext<'_> {
         }
     }
 
+    /// Builds a retryable error. `may_have_happened` says whether the request may still have taken
+    /// effect.
     pub(crate) fn unavailable_error(self, problem: String, may_have_happened: bool) -> StoreError {
         let operation = self.operation;
         let key = self.key.to_owned();
@@ -529,6 +531,7 @@ pub(crate) fn is_identifier(value: &str) -> bool {
 /// tests against real servers catch changes in the wording.
 fn parse_status(message: &str) -> Option<u16> {
     if message.contains("Server returned error response:") {
+        // The server reported an error inside a successful response. Treat it as an outage.
         return Some(503);
     }
     let (_, rest) = message.split_once("status code: ")?;

@@ -41,7 +41,7 @@ async fn run_git(folder: &Path, arguments: &[&str]) -> Option<String> {
     let mut git = Command::new("git");
     // Taking a lock could break the user's concurrent git commands.
     git.arg("--no-optional-locks").args(arguments).current_dir(folder);
-    // If a git hook started the cluster, these point to the hook's repository.
+    // If a git hook started the cluster, these variables point to the hook's repository.
     git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
     git.stdin(Stdio::null()).kill_on_drop(true);
 

@@ -1,10 +1,10 @@
 //! The key layout of the store. Keys are relative to the store's root, with no leading or trailing
 //! `/`.
 //!
-//! A *generation* is one launch of a job's gang of ranks. Every key that a gang writes includes its
-//! generation, so a replaced gang cannot overwrite its successor's objects. A *command* is a
-//! workload that runs user code, and a *tree* is a JSON listing of a saved folder, whose file
-//! contents are stored separately.
+//! - A *generation* is one launch of a job's processes. Every key that they write includes their
+//!   generation, so processes from before a restart cannot overwrite newer objects.
+//! - A *command* is a workload that runs user code.
+//! - A *tree* is a JSON listing of a saved folder. The file contents are stored separately.
 
 use api::{Generation, Name, Rank, Step};
 
@@ -152,8 +152,9 @@ pub fn imported_model(digest: &str) -> String {
     format!("imported/{digest}")
 }
 
-/// Returns the content-addressed folder of an imported model. The cluster's tag replaces the first
-/// digits of `hash`, so that no cluster deletes a folder that another one uses.
+/// Returns the content-addressed folder of an imported model. `cluster_tag`, a short ID of the
+/// cluster, replaces the first digits of `hash`. Clusters that share a store therefore use
+/// different folders, and cannot delete each other's models.
 pub fn imported_content(project_prefix: &str, cluster_tag: &str, hash: &str) -> String {
     let rest = hash.get(cluster_tag.len()..).unwrap_or_default();
     imported_model(&format!("{project_prefix}{cluster_tag}{rest}"))
@@ -245,7 +246,8 @@ pub fn images(cluster_marker: &str) -> String {
     format!("images/{cluster_marker}")
 }
 
-/// Returns the folder of a job's flight recorder logs.
+/// Returns the folder of a job's flight logs, which record each rank's latest collective
+/// operations.
 pub fn flight_logs(job: &Name) -> String {
     format!("jobs/{job}/flight")
 }

@@ -71,9 +71,10 @@ pub(crate) fn remove_old_staging_files(folder: &Path) {
     });
 }
 
-/// Removes staging files of generations before `generation` from a job's checkpoint folders. Writers of
-/// these generations are not needed any more.
+/// Removes the staging files of generations (launches of the job) before `generation` from the
+/// job's checkpoint folders. Any process that is still writing them has been replaced.
 pub fn remove_superseded_staging_files(checkpoints: &Path, generation: Generation) {
+    // Search two levels: `checkpoints`, and its subfolders `STEP-gGENERATION`.
     remove_staging_files(checkpoints, 2, &|path| {
         let folder = path.parent().and_then(Path::file_name).and_then(OsStr::to_str);
         let step_and_generation = folder.and_then(|folder| folder.split_once("-g"));
@@ -87,7 +88,7 @@ pub fn remove_superseded_staging_files(checkpoints: &Path, generation: Generatio
 /// other files is kept.
 pub(crate) fn remove_leftovers(folder: &Path) {
     remove_staging_files(folder, 1, &|_| true);
-    // Fails if another process has removed it.
+    // Ignore errors: the folder may hold other files, or another process may have removed it.
     let _ = std::fs::remove_dir(folder);
 }
 
@@ -98,7 +99,7 @@ pub(crate) fn prune_empty_folders(folder: &Path) {
             prune_empty_folders(&entry.path());
         }
     }
-    // Fails if it is not empty.
+    // This fails, as intended, if the folder is not empty.
     let _ = std::fs::remove_dir(folder);
 }
 
@@ -114,7 +115,7 @@ pub fn subfolders(folder: &Path) -> Result<Vec<String>, StoreError> {
     let mut names = Vec::new();
     for entry in entries {
         let entry = entry.map_err(to_store_error)?;
-        // Fails if it was removed after it was listed.
+        // `file_type` fails if the entry was removed after it was listed.
         let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
         // All names in the store are UTF-8.
         names.extend(entry.file_name().into_string().ok().filter(|_| is_folder));
@@ -125,13 +126,13 @@ pub fn subfolders(folder: &Path) -> Result<Vec<String>, StoreError> {
 }
 
 /// Removes stale staging files. Failures are harmless, because staging files are never listed.
-fn remove_staging_files(folder: &Path, depth: usize, is_stale: &dyn Fn(&Path) -> bool) {
+fn remove_staging_files(folder: &Path, max_depth: usize, is_stale: &dyn Fn(&Path) -> bool) {
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     for entry in entries.flatten() {
         let Ok(kind) = entry.file_type() else { continue };
         let path = entry.path();
-        if kind.is_dir() && depth > 1 {
-            remove_staging_files(&path, depth - 1, is_stale);
+        if kind.is_dir() && max_depth > 1 {
+            remove_staging_files(&path, max_depth - 1, is_stale);
         } else if kind.is_file() && is_staging(&entry.file_name()) && is_stale(&path) {
             match std::fs::remove_file(&path) {
                 Ok(()) => tracing::info!(path = %path.display(), "removed a killed writer's file"),

@@ -53,11 +53,12 @@ pub struct ObjectClient {
 enum ObjectLocation {
     /// The object's path and the folder that holds all buckets.
     File(PathBuf, PathBuf),
+    /// The remote bucket and the object's key.
     Server(Store, String),
 }
 
 /// Returns the name of the file in [`ATTRIBUTES_FOLDER`] for this version of an object. Each
-/// version gets its own name, so attributes never describe other content.
+/// version gets its own name, so a replaced object never shows its predecessor's attributes.
 pub fn version_id(buckets_root: &Path, path: &Path, metadata: &Metadata) -> String {
     let path = path.strip_prefix(buckets_root).unwrap_or(path).display();
     let fingerprint =
@@ -271,6 +272,7 @@ async fn check_absent(bucket: Store, key: String, uri: String) -> Result<Bytes, 
     }
 }
 
+/// Records the content type, and durably renames a finished staging file to `path`.
 pub(crate) fn commit_staging_file(
     staging_file: NamedTempFile,
     buckets_root: &Path,
@@ -278,7 +280,8 @@ pub(crate) fn commit_staging_file(
     content_type: Option<String>,
     may_replace: bool,
 ) -> io::Result<()> {
-    // File system timestamps are too coarse to distinguish two versions.
+    // Set a precise modification time, on which `version_id` depends. The file system's own
+    // timestamps are too coarse to distinguish two versions.
     staging_file.as_file().set_modified(SystemTime::now())?;
     if let Some(content_type) = content_type {
         let version = version_id(buckets_root, path, &staging_file.as_file().metadata()?);
@@ -295,6 +298,7 @@ pub(crate) fn commit_staging_file(
         path.ancestors().skip(1).take_while(|folder| !folder.is_dir()).count();
     prepare_object_path(path)?;
     if may_replace { staging_file.persist(path) } else { staging_file.persist_noclobber(path) }?;
+    // Sync the object's folder, and the parent of each folder that was just created.
     path.ancestors()
         .skip(1)
         .take(created_folder_count + 1)

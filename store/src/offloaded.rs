@@ -1,5 +1,5 @@
-//! An `ObjectStore` wrapper that runs every operation on another runtime, so the calling threads
-//! need no permission to access the store.
+//! An `ObjectStore` wrapper that runs every operation on another Tokio runtime. Only that runtime's
+//! threads need permission to access the store, so the calling threads can be restricted.
 
 use std::sync::Arc;
 use std::{fmt, mem};
@@ -85,8 +85,8 @@ impl ObjectStore for OffloadedStore {
         Ok(Box::new(OffloadedUpload { inner, runtime: self.runtime.clone() }))
     }
 
-    /// Opens an object. Any thread can read a file payload, but a stream payload is polled on the
-    /// other runtime, because it may have to load a rotated key.
+    /// Opens an object. A file payload is already open, so any thread can read it. A stream payload
+    /// is polled on the other runtime, because decrypting it may require loading a rotated key.
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         let inner = self.inner.clone();
         let location = location.clone();

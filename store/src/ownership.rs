@@ -10,7 +10,8 @@
 //! owners/heartbeats/MARK    rewritten periodically by the cluster's leader
 //! ```
 //!
-//! Claims are conditional writes. They are never deleted, because a cluster that seemed dead may come back.
+//! A *claim* is a conditional write by which a cluster takes an ID. Claims are never deleted,
+//! because a cluster that seemed dead may come back.
 
 use std::time::Duration;
 
@@ -33,10 +34,10 @@ const MAX_OBJECT_BYTES: u64 = 64 << 10;
 
 /// The heartbeat interval while a cluster has unfinished runs.
 pub const BUSY_INTERVAL: Duration = Duration::from_secs(5);
-/// The heartbeat interval otherwise. This is long because every bucket request costs money.
+/// The heartbeat interval of an idle cluster. It is long because every bucket request costs money.
 pub const IDLE_INTERVAL: Duration = Duration::from_secs(300);
-/// A busy cluster is considered dead if its heartbeat is unchanged for this long. Leader elections
-/// are much faster.
+/// A busy cluster is considered dead if its heartbeat is unchanged for this long. A leader election
+/// takes much less time, so it does not make a cluster look dead.
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

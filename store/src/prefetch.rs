@@ -1,8 +1,8 @@
 //! Reads an object sequentially, prefetching a few chunks ahead of the caller.
 //!
 //! Chunks from a server are large, because each request costs a round trip. Chunks from a local
-//! folder are small enough to stay in the CPU cache while they are read, hashed and copied. Their
-//! buffers are reused, because allocating one would take as long as reading into it.
+//! folder are small enough to stay in the CPU cache while they are read, hashed and copied. The
+//! buffers of local chunks are reused, because allocating a buffer takes as long as filling it.
 
 use std::ops::Range;
 use std::os::unix::fs::FileExt;

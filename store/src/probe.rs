@@ -16,13 +16,13 @@ use crate::local;
 use crate::nonce::nonce;
 use crate::store::{Store, retry_for, with_retries};
 
-/// Races per probe. More races catch more of the stores that only occasionally let two writers
-/// succeed.
+/// Races per probe. In a race, several writers try to create the same key. Repeating it helps to
+/// catch stores that only occasionally let two writers succeed.
 const RACE_COUNT: usize = 3;
 /// Writers per race.
 const WRITERS_PER_RACE: usize = 12;
 /// The next race starts after this long even if writers are still waiting, because SeaweedFS
-/// responds to only one per second.
+/// responds to only one of these writers per second.
 const RACE_INTERVAL: Duration = Duration::from_secs(1);
 /// A probe that takes longer than this logs what it is waiting for.
 const SLOW_WARNING_DELAY: Duration = Duration::from_secs(5);
@@ -59,8 +59,8 @@ impl Store {
 
     /// Checks the key once per process, retrying for as long as the following write would.
     ///
-    /// An unreachable store is not an error here, because this process may hold the only copy of a
-    /// job's state. The write succeeds or fails on its own, and the next write checks again.
+    /// An unreachable store is not an error here. This process may hold the only copy of a job's
+    /// state, so it must still attempt the write. The next write checks the key again.
     pub async fn check_encryption_key_once(&self) -> Result<(), StoreError> {
         let check = || retry_for(self.retry_window, || self.check_encryption_key());
         match self.key_checked.get_or_try_init(check).await {
@@ -152,8 +152,8 @@ impl Store {
         self.check_encryption_key().await
     }
 
-    /// Runs the races one after another, because writers that reuse connections arrive closer
-    /// together. Every race that starts is awaited.
+    /// Runs the races one after another. Later races reuse connections, so their writes arrive
+    /// closer together and are more likely to collide. Every race that starts is awaited.
     async fn run_races(&self) -> Result<(), StoreError> {
         let mut running_races = FuturesUnordered::new();
         let mut outcome = Ok(());
@@ -185,7 +185,8 @@ impl Store {
         let bodies: Vec<Bytes> =
             (0..WRITERS_PER_RACE).map(|i| Bytes::from(format!("{key} contender {i}"))).collect();
 
-        // Skip fsync for the race. The late write below tests that the disk can sync.
+        // Skip fsync for the race. The last write in this function uses fsync, and so tests that
+        // the disk supports it.
         let unsynced_store = self.without_fsync();
         let writes = bodies.iter().map(|body| unsynced_store.put_if_absent(key, body.clone()));
         let outcomes: Result<Vec<bool>, StoreError> = join_all(writes).await.into_iter().collect();

@@ -1,11 +1,13 @@
 //! Publishes a job's model, or the files saved by a command (a workload that runs user code), to
 //! user buckets.
 //!
-//! A previous leader's publishing task may still be running. Each task therefore fences off all
-//! others before it reads the saved files, so whichever task may write also has the newest files.
-//! Local buckets are changed only by renames to and from the task's work folder, which its
-//! successor removes. On S3, the task checks before each change that the store still holds its
-//! fencing token.
+//! A previous leader's publishing task may still be running. Each task therefore revokes the
+//! others' right to write before it reads the saved files. The task that may write then always has
+//! the newest files.
+//!
+//! A task changes local buckets only by renaming files to and from its work folder. A new task
+//! removes that folder, which makes the old task's renames fail. On S3, a task writes a unique
+//! *fencing token* to the store, and checks before each change that no other task has replaced it.
 
 mod claim;
 
@@ -72,7 +74,7 @@ struct Publisher {
     /// The token's key in the store, and this task's value for it.
     fencing_token: (String, String),
     saved_tree: FileTree,
-    /// Copied from the [`Publication`].
+    /// Whether files published to a local folder are made readable by all users.
     is_shared: bool,
 }
 
@@ -105,8 +107,8 @@ impl Publisher {
         })
     }
 
-    /// Fails if another task has taken over. If that task belongs to a previous leader, this one is
-    /// retried.
+    /// Fails if another task has taken over. If a previous leader's task was the one that took
+    /// over, the current leader retries this task.
     async fn check_still_owner(&self) -> Result<(), StoreError> {
         let (key, token) = &self.fencing_token;
         let holds_token = match self.buckets {
@@ -149,7 +151,8 @@ impl Publisher {
         // The worker has already copied the targets of symlinks that leave the folder, and reported
         // the links that are skipped here.
         let (current_tree, skipped_links) = tree.dereference_links();
-        // Later pipeline steps would mistake an incomplete output for a complete one.
+        // Reject dangling links in an output that later pipeline steps read. Skipping the links
+        // would make an incomplete output look complete.
         let feeds_later_steps =
             output.folder == SAVED_OUTPUT && output.when == PublishTime::UnlessFailed;
         let is_dangling = |link: &&String| {
@@ -185,8 +188,9 @@ impl Publisher {
             return Ok(());
         }
 
-        // Record the pending files first. After an interruption, the next task must know that they
-        // may exist without trusting their content.
+        // First record the changed files as placeholders without a content key. After an
+        // interruption, the next task then knows that these files may exist, but does not treat
+        // them as up to date.
         let changed_files = current_tree.changes_since(&previous_tree);
         let mut in_progress_tree = previous_tree.clone();
         for (path, file) in changed_files.files() {
@@ -213,9 +217,9 @@ impl Publisher {
         self.move_archive(&archive, uri).await
     }
 
-    /// Publishes the model whose folder has the key `model`.
-    async fn write_model(&self, model: &str, output: &OutputSpec) -> Result<(), StoreError> {
-        let key = format!("{model}/{}", keys::MODEL_ARCHIVE);
+    /// Publishes the model that is stored under the key `model_folder`.
+    async fn write_model(&self, model_folder: &str, output: &OutputSpec) -> Result<(), StoreError> {
+        let key = format!("{model_folder}/{}", keys::MODEL_ARCHIVE);
         let staging_folder = self.create_temp_folder()?;
         let files = staging_folder.path().join("files");
         let archive = staging_folder.path().join("archive");
@@ -264,8 +268,8 @@ impl Publisher {
             return Ok(());
         }
 
-        // Make shared files world-readable: objects have no owner, but a project's processes create
-        // private files.
+        // A project's processes create private files. Make them world-readable if the output is
+        // shared or goes to a bucket, because objects have no owner.
         let mut readable_tree = tree.clone();
         let is_shared = self.is_shared || is_object_uri(uri);
         for entry in readable_tree.entries.values_mut().filter(|_| is_shared) {

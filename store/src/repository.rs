@@ -194,30 +194,32 @@ impl BackupRepository {
         let mut results =
             stream::iter(self.backup_numbers().await?).map(read).buffered(IO_CONCURRENCY);
 
-        let mut heads = BackupList::default();
+        let mut backups = BackupList::default();
         while let Some((number, head)) = results.next().await {
             match head {
-                Ok(head) => heads.readable.push(head),
+                Ok(head) => backups.readable.push(head),
                 Err(error @ (StoreError::Corrupt { .. } | StoreError::TooLarge { .. })) => {
-                    heads.damaged.insert(number, error);
+                    backups.damaged.insert(number, error);
                 }
-                // An outage must not make an older backup the newest.
+                // Any other error may be an outage. Fail instead of skipping this backup, which
+                // would make an older one look like the newest.
                 Err(error) => return Err(error),
             }
         }
 
         // A backup that looks damaged may simply have been deleted since the listing.
-        if !heads.damaged.is_empty() {
+        if !backups.damaged.is_empty() {
             let numbers = self.backup_numbers().await?;
-            heads.damaged.retain(|number, _| numbers.contains(number));
+            backups.damaged.retain(|number, _| numbers.contains(number));
         }
-        Ok(heads)
+        Ok(backups)
     }
 
     /// Lists the backup numbers, oldest first.
     async fn backup_numbers(&self) -> Result<Vec<u64>, StoreError> {
         let objects = with_retries(|| self.store.list(HEADS_FOLDER)).await?;
-        // A stray `backups/9` must not count as a second backup 9.
+        // Accept only zero-padded keys, so that a stray `backups/9` does not count as a second
+        // backup 9.
         let parse_number = |key: &str| {
             key.rsplit('/').next()?.parse().ok().filter(|number| head_key(*number) == key)
         };
@@ -251,32 +253,33 @@ impl BackupRepository {
         new_number: u64,
         select_expired: impl Fn(&BackupList) -> Vec<u64>,
     ) -> Result<BackupList, StoreError> {
-        let mut heads = self.list_backups().await?;
-        // A later backup has superseded this one, and does its own pruning.
-        if heads.readable.iter().all(|head| head.number != new_number) {
-            return Ok(heads);
+        let mut backups = self.list_backups().await?;
+        // If the new backup is gone, a later backup has superseded it and does its own pruning.
+        if backups.readable.iter().all(|head| head.number != new_number) {
+            return Ok(backups);
         }
 
         let (expired_numbers, needed_chunks) = loop {
-            let mut expired_numbers = select_expired(&heads);
+            let mut expired_numbers = select_expired(&backups);
             expired_numbers
-                .retain(|number| *number < new_number && !heads.damaged.contains_key(number));
+                .retain(|number| *number < new_number && !backups.damaged.contains_key(number));
             let retained_heads =
-                heads.readable.iter().filter(|head| !expired_numbers.contains(&head.number));
+                backups.readable.iter().filter(|head| !expired_numbers.contains(&head.number));
             let (needed_chunks, damaged) = self.referenced_chunks(retained_heads.collect()).await?;
             if damaged.is_empty() {
                 break (expired_numbers, needed_chunks);
             }
-            heads.readable.retain(|head| !damaged.contains_key(&head.number));
-            heads.damaged.extend(damaged);
+            backups.readable.retain(|head| !damaged.contains_key(&head.number));
+            backups.damaged.extend(damaged);
         };
 
         self.store
             .delete_all(expired_numbers.iter().map(|number| head_key(*number)).collect())
             .await?;
-        heads.readable.retain(|head| !expired_numbers.contains(&head.number));
+        backups.readable.retain(|head| !expired_numbers.contains(&head.number));
 
-        let newest_damaged = heads.damaged.keys().last().copied().unwrap_or(0);
+        let newest_damaged = backups.damaged.keys().last().copied().unwrap_or(0);
+        // `chunk.0` is the number of the backup that wrote the chunk.
         let is_needed = |chunk: ChunkRef| {
             chunk.0 > new_number || chunk.0 <= newest_damaged || needed_chunks.contains(&chunk)
         };
@@ -285,7 +288,7 @@ impl BackupRepository {
 
         self.store.folder().into_iter().for_each(crate::local::remove_old_staging_files);
         self.store.remove_empty_folders(DATA_FOLDER);
-        Ok(heads)
+        Ok(backups)
     }
 
     /// Returns the chunks that these backups use, and the errors of those whose index is damaged.

@@ -33,7 +33,7 @@ use credentials::{ACCESS_KEY_ID_SETTING, CredentialSource, S3CredentialProvider}
 use profile::{AwsProfile, ProfileFiles};
 use signing_client::{FixedConnector, SigningClient};
 
-/// How often `object_store` retries a throttled or interrupted request.
+/// How many times `object_store` retries a throttled or interrupted request.
 const MAX_RETRIES: usize = 8;
 /// No retry starts after this long, so that a dead server is reported within about a minute.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
@@ -105,7 +105,8 @@ pub(crate) fn open(
         .with_skip_signature(true)
         .with_conditional_put(S3ConditionalPut::ETagMatch);
 
-    // Batch deletes are off for a coordinator, which authorizes each object by its URL.
+    // Do not batch deletes if the server is a coordinator. It authorizes each object by its URL,
+    // but a batch names its objects in the body.
     let store = BatchDeleteStore::build(store, config.s3.coordinator.is_none());
     let store = store.map_err(|error| settings_error(&location, &error))?;
     Ok((Arc::new(store), location))
@@ -220,7 +221,8 @@ fn load_ca_bundle(config: &S3Section, settings: &S3Settings) -> Result<CaBundle,
             "{message}; correct `ca_bundle` under [store.s3]"
         )));
     }
-    // This bundle was configured for other tools, and the system's CAs may be enough.
+    // The bundle comes from the environment or the AWS profile, so it may be meant for other tools.
+    // Only warn, because the system's CAs may be enough.
     tracing::warn!("{message}; check AWS_CA_BUNDLE, and `ca_bundle` in the AWS profile");
     Ok(CaBundle::default())
 }
@@ -261,9 +263,9 @@ pub(crate) fn is_true(value: Option<String>) -> bool {
 }
 
 fn load_profile(config: &S3Section, env_var: &dyn Fn(&str) -> Option<String>) -> AwsProfile {
-    // Credentials from cluster.toml must not be sent to a profile's endpoint. A key equal to the
-    // environment's is exempt, because a worker passes that key to its ranks through the same
-    // setting.
+    // Ignore the profile if cluster.toml has its own access key, which must not be sent to the
+    // profile's endpoint. A key that equals `AWS_ACCESS_KEY_ID` does not count, because a worker
+    // passes the environment's key to its training processes through the same setting.
     let has_configured_key = non_empty(&config.access_key_id)
         .is_some_and(|key| Some(key) != env_var("AWS_ACCESS_KEY_ID"));
     if has_configured_key { AwsProfile::default() } else { ProfileFiles::new(env_var).read() }
@@ -344,9 +346,10 @@ fn resolve_settings(
     Ok(settings)
 }
 
-/// Validates an endpoint URL. `table` is the service's table under `[store]`, for error messages.
+/// Validates an endpoint URL. `config_section` names the service's section under `[store]`, for
+/// error messages.
 pub(crate) fn check_endpoint(
-    (service, table): (&str, &str),
+    (service, config_section): (&str, &str),
     endpoint: &str,
     allow_http: bool,
 ) -> Result<(), StoreError> {
@@ -363,7 +366,7 @@ pub(crate) fn check_endpoint(
         (None, Some(_)) if !allow_http && !is_loopback_endpoint(endpoint) => {
             return invalid_endpoint(&format!(
                 "it is not encrypted: use https://, or set `allow_http = true` under \
-                 [store.{table}] on a network you trust"
+                 [store.{config_section}] on a network you trust"
             ));
         }
         (None, Some(rest)) => rest,
@@ -389,8 +392,8 @@ fn static_credentials(
     config: &S3Section,
     env_var: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Option<CredentialConfig>, StoreError> {
-    let from_file = !config.access_key_id.is_empty();
-    let key_id = match from_file {
+    let is_from_config = !config.access_key_id.is_empty();
+    let key_id = match is_from_config {
         true => Some(config.access_key_id.clone()),
         false => env_var("AWS_ACCESS_KEY_ID"),
     };
@@ -400,10 +403,10 @@ fn static_credentials(
     let secret = non_empty_secret(&config.secret_access_key)
         .or_else(|| env_var("AWS_SECRET_ACCESS_KEY").map(Secret::new));
 
-    // A token belongs to its key, so one from the environment must not be used with a key from the
-    // file.
+    // A session token is valid only with its own access key. Ignore the environment's token if the
+    // key comes from cluster.toml.
     let token = non_empty_secret(&config.session_token).or_else(|| {
-        let token = env_var("AWS_SESSION_TOKEN").filter(|_| !from_file);
+        let token = env_var("AWS_SESSION_TOKEN").filter(|_| !is_from_config);
         token.map(Secret::new)
     });
 
@@ -498,11 +501,11 @@ fn credential_provider(
         CredentialConfig::Instance => Vec::new(),
     };
 
-    let hosts = [
+    let endpoint_overrides = [
         (AmazonS3ConfigKey::MetadataEndpoint, METADATA_VARIABLE),
         (AmazonS3ConfigKey::StsEndpoint, STS_VARIABLE),
     ];
-    let hosts = hosts.into_iter().filter_map(|(key, name)| {
+    let endpoint_overrides = endpoint_overrides.into_iter().filter_map(|(key, name)| {
         Some((key, read_env_var(name)?.trim_end_matches('/').to_owned()))
     });
 
@@ -510,7 +513,7 @@ fn credential_provider(
         base_builder(bucket).with_region(&settings.region).with_http_connector(ca_bundle);
     let store = role
         .into_iter()
-        .chain(hosts)
+        .chain(endpoint_overrides)
         .fold(initial_builder, |builder, (key, value)| builder.with_config(key, value));
     Ok(S3CredentialProvider::Role(store.build()?.credentials().clone()))
 }
@@ -642,8 +645,9 @@ mod tests {
             CredentialConfig::Profile(CredentialSource::Process { .. })
         ));
 
-        // Environment credentials take precedence, even in a rank, but the profile still sets the
-        // endpoint.
+        // Credentials from the environment take precedence, but the profile still sets the
+        // endpoint. This also holds if a worker has copied them into the configuration (`env`), but
+        // not for a different configured key (`own`).
         let env = [
             home,
             ("AWS_PROFILE", "sso"),

@@ -1,8 +1,10 @@
 //! The object store: a folder or a bucket, with the few operations that Cohort needs.
 //!
-//! [`Store`] wraps the `object_store` library. Keys are relative to the store's root, reads into memory
-//! have a size limit, and a repeated put-if-absent recognises the caller's own earlier write. Clones
-//! are cheap and share everything. Large futures are boxed, or every crate that awaits them would compile them again.
+//! [`Store`] wraps the `object_store` library. Keys are relative to the store's root, and reads
+//! into memory have a size limit. A retried put-if-absent recognizes the caller's own earlier
+//! write. Clones are cheap and share all state.
+//!
+//! Large futures are boxed. Otherwise, every crate that awaits them would compile them again.
 
 mod mount;
 mod retries;
@@ -111,6 +113,8 @@ impl Store {
         if let Some(path) = uri.strip_prefix("file://").map(FsPath::new) {
             let (inner, folder): (Arc<dyn ObjectStore>, _) =
                 match broker::brokered_key(path).as_deref() {
+                    // An empty key means the store's root, which this sandboxed process can reach
+                    // only through its broker.
                     Some("") => (Arc::new(broker::BrokeredStore), path.to_owned()),
                     _ => local::open(uri, path)?,
                 };
@@ -167,9 +171,9 @@ impl Store {
         }
     }
 
-    /// Makes every operation in this process that has a nonzero retry window wait out store outages
-    /// indefinitely, calling `report` every second. This is for processes that hold the only copy
-    /// of their results.
+    /// Makes this process retry indefinitely during a store outage, calling `report` every second.
+    /// Operations with a zero retry window are not affected. This is for processes that hold the
+    /// only copy of their results.
     pub fn wait_out_outages(report: impl Fn() + Send + Sync + 'static) {
         OUTAGE_REPORTER.get_or_init(|| OutageReporter(Box::new(report)));
     }
@@ -199,7 +203,8 @@ impl Store {
         Self { project_prefix: prefix.to_owned(), ..self }
     }
 
-    /// Returns a store whose newly imported models get a cluster's tag.
+    /// Returns a store that puts `tag`, a short ID of the cluster, into the keys of newly imported
+    /// models.
     #[must_use]
     pub fn for_cluster(self, tag: &str) -> Self {
         Self { cluster_tag: tag.to_owned(), ..self }
@@ -267,7 +272,7 @@ impl Store {
     }
 
     /// Returns the root of an unencrypted, folder-backed store, whose files can be used directly. A
-    /// rank or replica must open them with [`broker::open_object`].
+    /// rank or replica may be sandboxed, so it must open them with [`broker::open`].
     pub fn unencrypted_folder(&self) -> Option<&FsPath> {
         self.folder().filter(|_| self.keyring.is_none())
     }
@@ -360,11 +365,11 @@ impl Store {
         self.get_bounded(key, MAX_GET_BYTES).await
     }
 
-    /// Reads a whole object of at most `max` bytes. A larger one is an error and is not read.
+    /// Reads a whole object of at most `max_bytes`. A larger object is an error and is not read.
     pub fn get_bounded<'a>(
         &'a self,
         key: &'a str,
-        max: u64,
+        max_bytes: u64,
     ) -> BoxFuture<'a, Result<Bytes, StoreError>> {
         Box::pin(async move {
             let context = self.error_context("read", key);
@@ -372,8 +377,8 @@ impl Store {
             let result = result.map_err(|error| context.convert_error(error))?;
 
             let bytes = result.meta.size;
-            if bytes > max {
-                return Err(StoreError::TooLarge { key: key.to_owned(), bytes, max });
+            if bytes > max_bytes {
+                return Err(StoreError::TooLarge { key: key.to_owned(), bytes, max: max_bytes });
             }
 
             let content = result.bytes().await.map_err(|error| context.convert_error(error))?;

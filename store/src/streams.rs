@@ -65,7 +65,8 @@ impl Store {
     /// Copies an object and verifies its BLAKE3 `hash`. `on_progress` receives the size of each
     /// chunk.
     ///
-    /// The content passes through this process, because an object's encryption depends on its name.
+    /// A server-side copy would not work, because an object's encryption key depends on its name.
+    /// The content therefore passes through this process.
     pub async fn copy_verified(
         &self,
         source_key: &str,

@@ -23,8 +23,8 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Upload progress is tracked in steps of this size.
 const PROGRESS_STEP_BYTES: usize = 64 << 10;
-/// Network buffers can hide the progress of this many bytes, so the timeout grows by one second per
-/// buffered step.
+/// Network buffers can hold up to this many bytes, whose progress this process cannot see. The
+/// stall timeout therefore grows by one second for each `PROGRESS_STEP_BYTES` that may be buffered.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
 
 /// PEM certificates of the CAs to trust in addition to the system's.
@@ -71,8 +71,8 @@ impl HttpService for HttpTransport {
             self.client.execute(request).await
         };
 
-        // Make certificate errors final. Otherwise, `object_store` would retry for 45 seconds and
-        // get the same certificate.
+        // Make certificate errors non-retryable. Otherwise, `object_store` would retry for 45
+        // seconds and get the same certificate.
         response.map_err(|error| match root_cause(&error).contains("invalid peer certificate") {
             true => unknown_http_error(error),
             false => error,

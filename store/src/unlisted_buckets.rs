@@ -36,8 +36,8 @@ pub(crate) fn check_bucket(config: &StoreSection, bucket: &str) -> Result<(), St
     Ok(())
 }
 
-/// Returns the notice for an unlisted bucket. `may_read` keeps other projects' bucket names out of
-/// the suggestion.
+/// Returns the notice for a bucket, or `None` if the configuration lists it. The notice suggests
+/// only buckets that `may_read` accepts, so that it does not reveal other projects' bucket names.
 fn bucket_notice(
     config: &StoreSection,
     uri: &str,
@@ -77,6 +77,7 @@ pub fn notices_for_request(
 ) -> Vec<String> {
     let mut buckets = BTreeSet::new();
     find_buckets(&serde_json::from_slice(json).unwrap_or_default(), &mut buckets);
+    // Keep only buckets that would be requested from a public cloud, rather than a custom endpoint.
     buckets.retain(|uri| match uri.starts_with("s3://") {
         true => s3::targets_aws(&config.s3),
         false => {

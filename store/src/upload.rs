@@ -28,9 +28,9 @@ pub(crate) const PART_BYTES: u64 = 16 << 20;
 const MAX_PARTS: u64 = 10_000;
 /// Largest object that is uploaded in one request.
 const MAX_SINGLE_PUT_BYTES: u64 = 2 * PART_BYTES;
-/// Parts uploaded at once. Compressed parts take memory.
+/// The number of parts uploaded at once. This bounds the memory that compressed parts take.
 const PARTS_IN_FLIGHT: usize = 4;
-/// Compressed parts that wait for their upload.
+/// The maximum number of compressed parts that wait to be uploaded.
 const PARTS_QUEUED: usize = 1;
 /// zstd's fastest level, because compression must keep up with training on the same CPU.
 const ZSTD_LEVEL: i32 = 1;
@@ -94,15 +94,15 @@ pub async fn write_object(
     retry_for(store.retry_window, attempt).await
 }
 
-/// Writes an object of size `bytes`, which need not fit in memory. `chunks` is called once per
-/// attempt.
+/// Writes an object of size `total_bytes`, which need not fit in memory. `chunks` is called once
+/// per attempt.
 pub async fn write_chunks<I: Iterator<Item = Result<Bytes, StoreError>>>(
     store: &Store,
     key: &str,
-    bytes: u64,
+    total_bytes: u64,
     chunks: impl Fn() -> I,
 ) -> Result<(), StoreError> {
-    if bytes <= MAX_SINGLE_PUT_BYTES {
+    if total_bytes <= MAX_SINGLE_PUT_BYTES {
         let content = UploadContent::from_chunks(chunks().collect::<Result<_, _>>()?);
         return write_object(store, key, &content, Compression::None).await.map(drop);
     }
@@ -113,10 +113,14 @@ pub async fn write_chunks<I: Iterator<Item = Result<Bytes, StoreError>>>(
         let parts = stream::iter(chunks()).map_ok(move |chunk| {
             bytes_seen += chunk.len() as u64;
             remainder.push(chunk);
-            let mut parts =
-                split_into_parts(std::mem::take(&mut remainder), part_size_for(bytes) as usize);
-            remainder =
-                parts.pop_if(|last| bytes_seen < bytes || last.is_empty()).unwrap_or_default();
+            let mut parts = split_into_parts(
+                std::mem::take(&mut remainder),
+                part_size_for(total_bytes) as usize,
+            );
+            // Carry the incomplete last part over to the next chunk, unless the object ends here.
+            remainder = parts
+                .pop_if(|last| bytes_seen < total_bytes || last.is_empty())
+                .unwrap_or_default();
             stream::iter(parts).map(|part| Ok(PutPayload::from_iter(part)))
         });
         upload_parts(store, key, parts.try_flatten())
@@ -134,8 +138,8 @@ fn total_len(chunks: &[Bytes]) -> u64 {
 }
 
 pub(crate) fn part_size_for(total_bytes: u64) -> u64 {
-    // Leave headroom for encryption, which adds 1/4096 and must not push the upload over the part
-    // limit.
+    // Leave headroom of 1/1024. Encryption grows the object by 1/4096, which must not push the
+    // upload over the part limit.
     let total_bytes = total_bytes.saturating_add(total_bytes >> 10);
     total_bytes.div_ceil(MAX_PARTS).next_multiple_of(1 << 20).max(PART_BYTES)
 }
@@ -145,11 +149,11 @@ async fn write_uncompressed(
     key: &str,
     content: &UploadContent,
 ) -> Result<StoredObject, StoreError> {
-    let bytes = content.bytes();
+    let total_bytes = content.bytes();
     let context = store.error_context("write", key);
 
     if let Some(folder) = store.unencrypted_folder()
-        && bytes >= MIN_DIRECT_IO_BYTES
+        && total_bytes >= MIN_DIRECT_IO_BYTES
     {
         store.check_mounted(key).await?;
         let root = folder.to_owned();
@@ -170,7 +174,7 @@ async fn write_uncompressed(
         let result = context.join_task(write_task).await?;
         store.check_mounted(key).await?;
         let blake3 = result.map_err(|error| context.convert_io_error(&error))?;
-        return Ok(StoredObject { bytes, blake3 });
+        return Ok(StoredObject { bytes: total_bytes, blake3 });
     }
 
     let chunks_to_hash = content.chunks.clone();
@@ -182,7 +186,7 @@ async fn write_uncompressed(
         hasher
     });
 
-    if bytes <= MAX_SINGLE_PUT_BYTES {
+    if total_bytes <= MAX_SINGLE_PUT_BYTES {
         let trailer = content.await_trailer().await?;
         store.put_payload(key, content.chunks.iter().cloned().chain([trailer]).collect()).await?;
     } else {
@@ -191,7 +195,7 @@ async fn write_uncompressed(
 
     let mut hasher = context.join_task(hash_task).await?;
     hasher.update(&content.await_trailer().await?);
-    Ok(StoredObject { bytes, blake3: hasher.finalize().to_hex().to_string() })
+    Ok(StoredObject { bytes: total_bytes, blake3: hasher.finalize().to_hex().to_string() })
 }
 
 /// Uploads bytes in parts, without a checksum and without retries. For comparison in benchmarks.
@@ -228,10 +232,10 @@ pub(crate) async fn copy_file_checked<Check: Future<Output = Result<(), StoreErr
     let to_store_error = |error| StoreError::from_local_io(path, &error);
     retry_for(store.retry_window, || async {
         let file = File::open(path).map_err(to_store_error)?;
-        let bytes = file.metadata().map_err(to_store_error)?.len();
-        let part_bytes = part_size_for(bytes);
+        let file_bytes = file.metadata().map_err(to_store_error)?.len();
+        let part_bytes = part_size_for(file_bytes);
 
-        let parts = stream::try_unfold(file.take(bytes), move |file| {
+        let parts = stream::try_unfold(file.take(file_bytes), move |file| {
             let path = path.to_owned();
             async move {
                 let result = read_part(file, part_bytes).await;
@@ -255,11 +259,11 @@ pub(crate) async fn copy_file_checked<Check: Future<Output = Result<(), StoreErr
 /// Reads the next part of a file.
 pub(crate) async fn read_part(
     mut file: Take<File>,
-    bytes: u64,
+    max_bytes: u64,
 ) -> io::Result<(Vec<u8>, Take<File>)> {
     let read_task = tokio::task::spawn_blocking(move || {
         let mut part = Vec::new();
-        (&mut file).take(bytes).read_to_end(&mut part)?;
+        (&mut file).take(max_bytes).read_to_end(&mut part)?;
         Ok((part, file))
     });
     read_task.await.unwrap_or_else(|error| Err(io::Error::other(error)))
@@ -352,6 +356,7 @@ async fn write_zstd(
     let part_bytes = part_size_for(max_compressed_bytes(content.bytes())) as usize;
     let compressor = tokio::task::spawn_blocking(move || compress(&input, part_bytes, sender));
 
+    // Output that fits in one part needs no multipart upload.
     let first: Bytes = receiver.recv().await.unwrap_or_default();
     let upload_result = match receiver.recv().await {
         None => store.put(key, first).await,

@@ -1,4 +1,5 @@
-//! Tests web apps, using a small Python server that a coordinator proxies on its apps port.
+//! Tests web apps, using a small Python server. The coordinator proxies apps on a separate port
+//! (the apps port), so that they do not share the console's origin.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -86,6 +87,7 @@ fn json_body(response: &str) -> Value {
 #[test]
 fn an_app_has_its_own_origin_and_session() {
     let folder = &*new_scratch_dir();
+    // Occupy the configured apps port, so that the coordinator must choose another.
     let port_blocker = TcpListener::bind("127.0.0.1:0").expect("bound");
     let occupied_port = port_blocker.local_addr().expect("bound").port();
     let port = free_ports(1)[0];
@@ -228,8 +230,8 @@ fn an_app_has_its_own_origin_and_session() {
     );
     assert!(cluster_info["workers"].as_str().is_some_and(|it| it.contains("w1")), "{cluster_info}");
 
-    // A new command with the same name gets the same URL, and a signed link works without a console
-    // session.
+    // An app that is resubmitted under the same name gets the same URL. A signed link opens the app
+    // without a console session.
     get(&format!("{app_url}end"), &[app_cookie]);
     assert_eq!(client.wait_for_status(|status| status.phase == Phase::Succeeded).app, None);
     client.submit();
@@ -240,6 +242,7 @@ fn an_app_has_its_own_origin_and_session() {
         &token,
         "echo",
         &api::caller::Caller::with_cluster_token("guest"),
+        // The link's expiry time.
         u64::MAX,
     );
     let guest_cookie =

@@ -27,6 +27,7 @@ fn list_segments(store: &Path) -> Vec<PathBuf> {
 
 /// Submits and stops a job that never runs, then waits until a newer segment is written.
 fn archive_new_job(cluster_path: &Path, store: &Path, job: &Path, name: &str) {
+    // A segment's file name starts with its 12-digit batch number.
     let latest_batch = || Some(list_segments(store).pop()?.file_name()?.to_str()?[..12].to_owned());
     let previous_batch = latest_batch();
     let job = job.to_str().expect("UTF-8");
@@ -138,6 +139,7 @@ fn segments_are_merged_and_purged_and_a_damaged_one_is_reported() {
     let resubmit_args = ["--set", "name=k", "--set", "resources.ranks=8"];
     let pending_submit =
         spawn_cli(dir, &[&["submit", job.to_str().expect("UTF-8")][..], &resubmit_args].concat());
+    // A `.lost` marker tells the cluster to give up on the segment, which unblocks the submission.
     for segment in damaged_segments {
         std::fs::write(format!("{}.lost", segment.display()), "").expect("written");
     }
@@ -168,6 +170,7 @@ fn a_missing_segment_is_reported_although_the_index_has_its_records() {
     [abandoned_segment, missing_segment]
         .into_iter()
         .for_each(|segment| std::fs::remove_file(segment).expect("removed"));
+    // A `.lost` marker tells the cluster to give up on the segment.
     std::fs::write(format!("{}.lost", abandoned_segment.display()), "").expect("written");
 
     let (cluster, _) = cluster_up_with_config(folder, FAST_ARCHIVE_CONFIG, 1);

@@ -57,15 +57,15 @@ fn tampering_is_detected_and_a_restored_cluster_continues_the_hash_chain() {
     cluster.stop();
 
     // Let the audit log in the store advance past a copy of the Raft state, then restore that copy.
-    let raft = dir.join("raft/n1/raft.redb");
+    let raft_db_path = dir.join("raft/n1/raft.redb");
     let backup = folder.join("backup");
-    fs::copy(&raft, &backup).expect("copied");
+    fs::copy(&raft_db_path, &backup).expect("copied");
     let cluster = cluster_up(dir, &[]);
     create_group("lost");
     verify().expect_code(0);
     cluster.stop();
 
-    fs::copy(&backup, &raft).expect("restored");
+    fs::copy(&backup, &raft_db_path).expect("restored");
     let cluster = cluster_up(dir, &[]);
     create_group("late");
     let chain_head = verify().expect_code(0).last_json();
@@ -201,6 +201,7 @@ fn store_encrypts_logs_and_buckets_and_rotates_its_key_online() {
         ["jobs", "audit", "buckets/data"].map(|it| list_files_under(&dir.join("store").join(it)));
     assert!(stored_files[0].iter().any(|path| path.to_string_lossy().contains("/logs/")));
     for path in stored_files.concat().iter().filter(|path| !path.ends_with("old.txt")) {
+        // Encrypted objects start with these magic bytes.
         assert!(fs::read(path).expect("read").starts_with(b"COHORT\xe5"), "{}", path.display());
     }
 }

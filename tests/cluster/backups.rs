@@ -91,6 +91,7 @@ fn backups_are_incremental_and_retain_files_until_they_expire() {
     let mut changed_files = read_files_under(&backup_dir);
     changed_files.retain(|path, content| first_backup_files.get(path) != Some(&*content));
     let bytes_written = changed_files.values().map(Vec::len).sum::<usize>();
+    // The second backup writes at most 1% of the 9 MiB file's size.
     assert!(
         bytes_written * 100 <= 9 << 20 && second_backup["written"] == bytes_written,
         "{bytes_written}: {second_backup}"
@@ -190,6 +191,7 @@ fn a_restore_equals_the_original_in_every_kind_of_record() {
     wait_for_workers(cluster_path, 1);
 
     let (runtime, client) = connect_client(cluster_path);
+    // Each line is a JSON API request, a CLI command, or `---`, which stops the worker.
     for step in include_str!("every_kind.txt").lines().filter(|it| !it.starts_with('#')) {
         if step == "---" {
             worker.take().expect("one such line").stop();
@@ -207,8 +209,8 @@ fn a_restore_equals_the_original_in_every_kind_of_record() {
         let mut kind_records: Vec<Value> =
             runtime.block_on(client.records(kind, Vec::new())).expect(kind);
         for record in &mut kind_records {
-            // Ignore what a restore changes: it advances this timestamp, and stops the schedule in
-            // the middle of its backup.
+            // Ignore two effects of a restore: it advances `accounted_ms`, and it stops the backup
+            // schedule.
             record.pointer_mut("/status/accounted_ms").map(Value::take);
             if kind == "backup-schedule" {
                 *record = record["spec"].take();
@@ -270,7 +272,7 @@ fn changing_a_schedule_keeps_other_options_and_announces_deletions() {
     let folder = &*new_scratch_dir();
     let (_cluster, dir, restore_command) = start_with_backup(folder, 9);
     let run_ok = |args: &str| run_cli(&dir, &format!("backup-schedule {args}")).expect_code(0);
-    let mut spec = run_ok("show nightly").last_json()["spec"].take();
+    let mut expected_spec = run_ok("show nightly").last_json()["spec"].take();
     assert_eq!(run_ok("set --every 24h").last_json()["next_deletes"], json!([]));
     let change_output = run_ok("set --keep-last 3");
     assert_eq!(change_output.last_json()["next_deletes"], json!([1]));
@@ -278,11 +280,12 @@ fn changing_a_schedule_keeps_other_options_and_announces_deletions() {
 
     let updated_spec = run_ok("show nightly").last_json()["spec"].take();
     assert!(updated_spec["every"].is_string(), "{updated_spec}");
-    (spec["cron"], spec["every"]) = (Value::Null, updated_spec["every"].clone());
-    spec["keep"]["last"] = 3.into();
-    assert_eq!(updated_spec, spec);
+    (expected_spec["cron"], expected_spec["every"]) = (Value::Null, updated_spec["every"].clone());
+    expected_spec["keep"]["last"] = 3.into();
+    assert_eq!(updated_spec, expected_spec);
 
-    // A new schedule does not immediately delete existing backups at its destination either.
+    // Like a changed schedule, a recreated schedule announces deletions and defers them to its next
+    // backup.
     run_ok("delete nightly");
     assert_output(run_cli(&dir, "backup-schedule set --keep-last 1"), 2, "give its place");
     let recreate_output =
@@ -433,15 +436,16 @@ fn scheduled_backups_cover_a_running_job_and_report_failures() {
     assert!(step["step"].as_u64() > Some(500), "{step}");
 }
 
-/// Starts three coordinators that use `store` and reach S3 through the pausable proxy `gate`.
+/// Starts three coordinators that reach S3 through `proxy`. `store` replaces the default local
+/// store URI.
 fn start_coordinators(
     folder: &Path,
-    gate: &PausableProxy,
+    proxy: &PausableProxy,
     store: Option<&str>,
 ) -> ([PathBuf; 3], [RunningProcess; 3]) {
     roles::create_certificates(folder);
     let ports = free_ports(3);
-    let endpoint = &gate.address;
+    let endpoint = &proxy.address;
     let extra_config = format!(
         "[http]\nlisten = \"127.0.0.1:0\"\n[store.s3]\nendpoint = \"http://{endpoint}\"\n\
          access_key_id = \"test\"\nsecret_access_key = \"test-secret\"\nallow_http = true\n"
@@ -477,13 +481,13 @@ fn a_new_leader_finishes_a_backup_to_s3() {
     let Some(server) = MockS3Server::start() else { return };
     server.create_bucket("backups");
     let folder = &*new_scratch_dir();
-    let gate = PausableProxy::start(&server.address);
+    let proxy = PausableProxy::start(&server.address);
     let key = write_key(folder, 'a');
-    let ([cluster_path, ..], mut nodes) = start_coordinators(folder, &gate, None);
+    let ([cluster_path, ..], mut nodes) = start_coordinators(folder, &proxy, None);
     fs::create_dir_all(folder.join("store/buckets/data")).expect("a bucket");
     fs::write(folder.join("store/buckets/data/rows"), random_bytes(5 << 20)).expect("written");
 
-    gate.set_paused(true);
+    proxy.set_paused(true);
     let set_command = format!("backup-schedule set s3://backups/nightly --key-file {key}");
     let pending_backup = spawn_cli(&cluster_path, &Vec::from_iter(set_command.split(' ')));
     let backup_in_progress = || {
@@ -495,7 +499,7 @@ fn a_new_leader_finishes_a_backup_to_s3() {
     eventually("the backup", backup_in_progress);
 
     kill_leader(&cluster_path, &mut nodes);
-    gate.set_paused(false);
+    proxy.set_paused(false);
     assert_eq!(pending_backup.finish().expect_code(0).last_json()["number"], 1);
 
     let second_backup = run_cli(&cluster_path, "backup-schedule run").expect_code(0).last_json();
@@ -510,9 +514,9 @@ fn a_new_leader_finishes_a_deletion() {
     let Some(server) = MockS3Server::start() else { return };
     server.create_bucket("store");
     let folder = &*new_scratch_dir();
-    let gate = PausableProxy::start(&server.address);
+    let proxy = PausableProxy::start(&server.address);
     let ([cluster_path, ..], mut nodes) =
-        start_coordinators(folder, &gate, Some("s3://store/prefix"));
+        start_coordinators(folder, &proxy, Some("s3://store/prefix"));
     for name in ["gone", "kept"] {
         run_cli(&cluster_path, &format!("run --detach --name {name} true")).expect_code(0);
         run_cli(&cluster_path, &format!("stop {name}")).expect_code(0);
@@ -522,12 +526,12 @@ fn a_new_leader_finishes_a_deletion() {
         send_http_request(&server.address, "GET /store?list-type=2", AUTHORIZATION_HEADER, b"").1
     };
 
-    gate.set_paused(true);
+    proxy.set_paused(true);
     run_cli(&cluster_path, "delete gone").expect_code(0);
     kill_leader(&cluster_path, &mut nodes);
     assert!(list_objects().contains("jobs/gone/"));
 
-    gate.set_paused(false);
+    proxy.set_paused(false);
     eventually("the deletion", || (!list_objects().contains("jobs/gone/")).then_some(()));
     assert!(list_objects().contains("jobs/kept/"));
     wait_for_deletions(&cluster_path);
@@ -546,14 +550,15 @@ fn an_import_survives_a_concurrent_deletion_of_the_same_files() {
     let Some(server) = MockS3Server::start() else { return };
     server.create_bucket("store");
     let folder = &*new_scratch_dir();
-    let gate = PausableProxy::start(&server.address);
-    let ([cluster_path, ..], _nodes) = start_coordinators(folder, &gate, Some("s3://store/prefix"));
+    let proxy = PausableProxy::start(&server.address);
+    let ([cluster_path, ..], _nodes) =
+        start_coordinators(folder, &proxy, Some("s3://store/prefix"));
 
     // The importing client bypasses the proxy, so only the coordinators are paused.
     let direct_config = folder.join("direct.toml");
     let model = folder.join("model");
     let settings = fs::read_to_string(&cluster_path).expect("written");
-    fs::write(&direct_config, settings.replace(&gate.address, &server.address)).expect("written");
+    fs::write(&direct_config, settings.replace(&proxy.address, &server.address)).expect("written");
     fs::create_dir(&model).expect("created");
     fs::write(model.join("inference.py"), "def model_fn(folder): ...\n").expect("written");
 
@@ -572,9 +577,10 @@ fn an_import_survives_a_concurrent_deletion_of_the_same_files() {
     run_cli(&cluster_path, "delete g:1 --kind model").expect_code(0);
     wait_for_deletions(&cluster_path);
 
-    gate.set_paused(true);
+    proxy.set_paused(true);
     run_cli(&cluster_path, "delete model:1 --kind model").expect_code(0);
-    // The import writes this object last, so its reappearance shows that the copy is complete.
+    // Delete the object that an import writes last. Its reappearance then shows that the second
+    // import has copied all files.
     s3_request(&format!(
         "DELETE /store/{}",
         imported_objects.last().expect("the list of its files")
@@ -582,7 +588,7 @@ fn an_import_survives_a_concurrent_deletion_of_the_same_files() {
     let pending_import = import();
     eventually("the second copy", || (list_objects() == imported_objects).then_some(()));
 
-    gate.set_paused(false);
+    proxy.set_paused(false);
     pending_import.finish().expect_code(0);
     wait_for_deletions(&cluster_path);
     assert_eq!(list_objects(), imported_objects);

@@ -121,8 +121,8 @@ impl TestHosts {
 fn commands_leave_a_host_without_the_mount_and_it_is_cordoned() {
     let Some(hosts) = TestHosts::start(HIDE_SHARED_FOLDER) else { return };
 
-    // A user process that exits with 127 is not rescheduled, although `cluster exec` uses the same
-    // exit code.
+    // A user process that exits with 127 is not rescheduled, although Cohort's launcher
+    // (`cluster exec`) uses that code for a missing program. `generation` counts the job's starts.
     hosts.run("own", &["--", "sh", "-c", "exit 127"]).expect_code(127);
     assert_eq!(common::fetch_job_status(&hosts.config, "own")["generation"], 1);
 
@@ -161,7 +161,7 @@ fn commands_leave_a_host_without_the_mount_and_it_is_cordoned() {
 #[test]
 fn only_a_script_waits_for_a_busy_host() {
     let Some(hosts) = TestHosts::start(HIDE_SHARED_FOLDER) else { return };
-    let wait_for = |job: &str, phase: &str, generation: u64| {
+    let wait_for_phase = |job: &str, phase: &str, generation: u64| {
         eventually(phase, || {
             let status = common::fetch_job_status(&hosts.config, job);
             (status["phase"] == phase && status["generation"] == generation).then_some(())
@@ -169,12 +169,12 @@ fn only_a_script_waits_for_a_busy_host() {
     };
 
     hosts.run_in_shared_folder("--name long --detach -- tail rows.csv -f").expect_code(0);
-    wait_for("long", "running", 2);
+    wait_for_phase("long", "running", 2);
     hosts.run_in_shared_folder("--name script --detach -- sh sleep.sh 0").expect_code(0);
-    wait_for("script", "queued", 1);
+    wait_for_phase("script", "queued", 1);
     hosts.run_in_shared_folder("--name output -- touch out.txt").expect_code(0);
     common::invoke_cli_ok(&hosts.config, "stop long");
-    wait_for("script", "succeeded", 2);
+    wait_for_phase("script", "succeeded", 2);
 }
 
 #[test]

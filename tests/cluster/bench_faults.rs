@@ -8,6 +8,7 @@ use crate::common::{
 };
 use serde_json::Value;
 
+/// Runs `cluster bench` on a small job. The first of `arguments` names the benchmark.
 fn run_bench(folder: &Path, arguments: &[&str]) -> CommandOutput {
     let job = write_small_job(folder, "[resources]\nranks = 2\n");
     let mut command = cluster_binary();

@@ -175,6 +175,8 @@ fn each_project_builds_with_its_own_user_and_cache() {
 
     let steps = "RUN cat /proc/self/uid_map >/users && chown 5:5 /users && cat /proc/sys/kernel/random/uuid >>/users\n";
     write_files(folder, &[("own/Dockerfile", &format!("FROM base\n{steps}"))]);
+    // The fields are the uid in the build, the host uid, the number of mapped uids, and a UUID that
+    // identifies the cached layer.
     let [fields_a, fields_b] = ["a", "b"].map(|project| {
         for name in ["base", "own"] {
             run_in_folder(folder, &format!("--project {project} build {name} -t {name}"))

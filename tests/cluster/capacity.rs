@@ -1,4 +1,5 @@
-//! Tests `cluster capacity` with the hooks in `examples/capacity`.
+//! Tests `cluster capacity`, which starts and stops workers on demand, with the provisioning
+//! scripts in `examples/capacity`.
 
 use std::fs;
 
@@ -18,16 +19,16 @@ fn workers_are_provisioned_for_a_multi_rank_job_and_released() {
     let hook = repo_path("examples/capacity/local.sh");
     let flags = "capacity --max 5 --slots 1 --price 3600 --idle 500ms --every 200ms --";
     let paths = [&hook, &machines].map(|path| path.to_str().expect("UTF-8"));
-    let mut pool = spawn_cli(&dir, &flags.split(' ').chain(paths).collect::<Vec<_>>());
-    pool.wait_for("its start", |event| event["event"] == "pool");
+    let mut autoscaler = spawn_cli(&dir, &flags.split(' ').chain(paths).collect::<Vec<_>>());
+    autoscaler.wait_for("its start", |event| event["event"] == "pool");
 
     invoke_cli(&dir, &["run", "--ranks", "3", "--", "sleep", "1"]).expect_code(0);
     for _ in 0..2 {
-        pool.wait_for("a stop", |event| event["event"] == "stopped");
+        autoscaler.wait_for("a stop", |event| event["event"] == "stopped");
     }
 
-    pool.signal(nix::sys::signal::Signal::SIGTERM);
-    let stdout = pool.finish().expect_code(0).stdout;
+    autoscaler.signal(nix::sys::signal::Signal::SIGTERM);
+    let stdout = autoscaler.finish().expect_code(0).stdout;
     let counts =
         ["started", "drained", "stopped"].map(|it| stdout.matches(&format!("\"{it}\"")).count());
     assert_eq!(counts, [2, 2, 2], "{stdout}");
@@ -79,8 +80,8 @@ fn a_worker_runs_as_a_slurm_job_while_needed() {
 #[test]
 fn a_kubernetes_pod_exists_while_work_is_queued() {
     let folder = &*new_scratch_dir();
-    // Only the API server runs, so no controller creates the service account and no node runs the
-    // pod.
+    // Only the Kubernetes API server runs. The script must therefore create the service account
+    // itself, and the pod never starts.
     let script = format!(
         "cluster launch k8s --apply --store s3://bucket/cohort --image cohort --workers 0
         kubectl create serviceaccount default

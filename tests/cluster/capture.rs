@@ -42,8 +42,8 @@ fn requests_are_captured_or_counted_as_lost_and_replayed_by_recommend() {
     assert!(run_cli("recommend sum").stderr.contains("there is no request for `sum:1`"));
     assert!(run_cli("deploy sum --capture 5 --capture-to /tmp").stderr.contains("expected s3://"));
 
-    // A replica flushes its captured requests when it stops. The next replica's self-check request
-    // is not captured.
+    // The second `deploy` replaces the replica, which flushes its captured requests as it stops.
+    // The request with which the new replica tests itself is not captured.
     run_cli("deploy sum --capture 100").expect_code(0);
     assert_ne!(run_cli("predict sum --input bad.csv").stderr, "");
     assert_eq!(run_cli("predict sum --input good.csv").stdout.trim(), "3");
@@ -63,9 +63,10 @@ fn requests_are_captured_or_counted_as_lost_and_replayed_by_recommend() {
     );
     assert!(grep_output.expect_code(0).stdout.contains(".jsonl:1"));
 
-    let grid = "--replicas 1 --threads 1 --batch-max 1 --duration 200ms";
-    let recommendation =
-        run_cli(&format!("--json recommend sum --rate 0.1 --p99 30s {grid} --plot a.svg"));
+    let benchmark_flags = "--replicas 1 --threads 1 --batch-max 1 --duration 200ms";
+    let recommendation = run_cli(&format!(
+        "--json recommend sum --rate 0.1 --p99 30s {benchmark_flags} --plot a.svg"
+    ));
     let recommendation = recommendation.expect_code(0).last_json();
     assert_eq!(
         recommendation["command"],
@@ -74,7 +75,8 @@ fn requests_are_captured_or_counted_as_lost_and_replayed_by_recommend() {
     assert_eq!(recommendation["tests"][0]["measured"]["requests"], 1);
     assert!(fs::read_to_string(folder.join("a.svg")).expect("a chart").contains("processor cores"));
 
-    let rejection = run_cli(&format!("recommend sum --input bad.csv {grid}")).expect_code(7).stderr;
+    let rejection =
+        run_cli(&format!("recommend sum --input bad.csv {benchmark_flags}")).expect_code(7).stderr;
     assert!(rejection.contains("the model answers a request with"), "{rejection}");
     assert_eq!(captured_records().len(), 1);
 

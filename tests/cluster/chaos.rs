@@ -1,4 +1,7 @@
 //! Tests `cluster chaos`: the effects of faults, their cleanup, and invalid arguments.
+//!
+//! In its JSON events, a `strike` is a planned fault, `struck` means injected, and `missed` means
+//! skipped.
 
 use std::path::Path;
 
@@ -58,7 +61,7 @@ fn a_job_succeeds_despite_repeated_faults() {
     assert!(summary["restarts"].as_u64() >= Some(1), "{output:?}");
     assert!(summary["goodput"].as_f64() > Some(0.0), "{output:?}");
 
-    // The same seed gives the same faults in the same order.
+    // The faults follow the announced plan, in order.
     let planned_faults = events[0]["strikes"].as_array().expect("a plan");
     for (fault, planned_fault) in faults.iter().zip(planned_faults) {
         assert_eq!(&fault["strike"], planned_fault, "{output:?}");

@@ -25,7 +25,7 @@ pub fn run_chat(command: &mut Command, input: &str) -> Output {
     child.wait_with_output().expect("it ends")
 }
 
-/// Adds a chat template that concatenates the messages to an exported model.
+/// Gives an exported model a chat template that concatenates the messages.
 pub fn add_chat_template(model: &Path) {
     let template = "{% for message in messages %}{{ message['content'] }}{% endfor %}";
     fs::write(model.join("chat_template.jinja"), template).expect("written");
@@ -62,7 +62,8 @@ fn chat_history_is_retained_in_the_terminal_and_the_browser() {
     };
 
     let responses = collect_responses("tiny");
-    // The tokens are bytes.
+    // Each token is one byte. The second prompt holds the system message `s`, the inputs `fn` and
+    // `x`, and the first response.
     let second_prompt_tokens = "sfnx".len() + responses[0]["text"].as_str().expect("text").len();
     assert_eq!(
         responses.iter().map(|it| &it["prompt_tokens"]).collect::<Vec<_>>(),

@@ -1,5 +1,5 @@
-//! Tests `cluster checkpoint`: damaged checkpoints, missing checkpoints and usage errors have
-//! distinct exit codes, and unused files are deleted.
+//! Tests `cluster checkpoint`, including the deletion of unused files. The exit code is 9 for a
+//! damaged checkpoint, 3 for a missing checkpoint and 2 for a usage error.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,8 @@ fn checkpoint_dir(dir: &Path, step: u64) -> PathBuf {
     dir.join(format!("store/jobs/small/checkpoints/{step:012}-g1"))
 }
 
-/// Trains the small job for three checkpoints in the folder `run`, then starts a cluster there.
+/// Trains the small job in the folder `run` until it has saved three checkpoints, then starts a
+/// cluster there.
 fn start_with_checkpoints(folder: &Path) -> (PathBuf, RunningProcess) {
     let dir = folder.join("run");
     let overrides = ["stop.max_steps=15", "resources.ranks=2"];

@@ -43,8 +43,8 @@ fn packed_examples_give_the_same_weights_on_any_mesh_and_after_a_rank_failure() 
         "hyperparameters.layers=3",
         "hyperparameters.validation_fraction=0.1",
     ];
-    let train = |name: &str, mesh: &[&str], kill_a_rank: bool| {
-        let overrides = [&model_overrides, mesh].concat();
+    let train = |name: &str, parallelism_overrides: &[&str], kill_a_rank: bool| {
+        let overrides = [&model_overrides, parallelism_overrides].concat();
         let mut training =
             RunningProcess::start(&mut submit_local(&job, &folder.join(name), &overrides));
         if kill_a_rank {
@@ -59,7 +59,8 @@ fn packed_examples_give_the_same_weights_on_any_mesh_and_after_a_rank_failure() 
     };
 
     let single_rank_result = train("alone", &[], false);
-    // The middle pipeline stage has neither the tokens nor the targets.
+    // Use three pipeline stages, so that the middle stage has neither the tokens nor the targets.
+    // Also kill a rank.
     assert_eq!(
         train("stages", &["resources.ranks=3", "parallel.pipeline=3"], true),
         single_rank_result

@@ -115,7 +115,7 @@ fn labelling_in_label_studio_survives_a_stop_and_a_kill() {
         .arg(common::cluster_binary().get_program());
     let mut browser_test = RunningProcess::start(browser_test.args(["--only", "images"]));
 
-    // The editor starts three times, so wait for each output line with its own timeout.
+    // Label Studio starts three times, which is slow. Give each output line its own timeout.
     for milestone in ["the start of the editor", "the stop of the job"] {
         browser_test.wait_for(milestone, |_| true);
     }

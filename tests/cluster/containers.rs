@@ -100,6 +100,7 @@ pub fn write_image_layout(folder: &Path) -> PathBuf {
         [("bin/program", &*binary), ("data/old", &*empty_file), ("data/kept", &*empty_file)];
     let layers = [
         write_layer("lower", &lower_files),
+        // `.wh.old` is an OCI whiteout, which deletes `old`.
         write_layer("upper", &[("data/.wh.old", &empty_file)]),
     ];
 
@@ -285,6 +286,7 @@ fn projects_store_images_and_workers_pull_them() {
     first_cluster.stop();
 
     let stored_files = || common::list_files_under(&dir.join("store/images"));
+    // Backdate the files, so that garbage collection may delete those that are unused.
     for path in stored_files() {
         fs::File::open(path).and_then(|it| it.set_modified(std::time::UNIX_EPOCH)).expect("aged");
     }

@@ -24,7 +24,7 @@ fn start_worker(folder: &Path, name: &str, ports: &[u16]) -> RunningProcess {
 /// interruption.
 const INTERRUPTION_OVERRIDES: [&str; 2] = ["stop.max_steps=300", "checkpoint.every_steps=1000"];
 
-/// Writes a job that allows no failures, because an interruption must not count as one.
+/// Writes a job that allows no failures, because an interruption must not count as a failure.
 fn write_interruptible_job(folder: &Path) -> std::path::PathBuf {
     write_small_job(folder, "[resources]\nranks = 2\n[recovery]\nmax_failures = 0\n")
 }
@@ -46,6 +46,7 @@ fn the_cluster_avoids_huge_pages_but_user_processes_may_use_them() {
     let folder = &*new_scratch_dir();
     let cluster = cluster_up(folder, &[]);
     let maps = std::fs::read_to_string(format!("/proc/{}/smaps", cluster.pid())).expect("it runs");
+    // `hg` marks a mapping for which the process has requested huge pages.
     let requests_huge_pages = |line: &str| line.starts_with("VmFlags:") && line.contains(" hg");
     assert!(!maps.lines().any(requests_huge_pages), "{maps}");
 
@@ -182,7 +183,8 @@ fn leader_failure_does_not_interrupt_training() {
     assert_eq!(result["generation"], 1, "no restart: {result}");
     assert_eq!(result["restarts"], 0, "{result}");
 
-    // There is one generation, with each step once and in order.
+    // Rank 0 logs every 30th step. Without a restart, each of these steps appears once and in
+    // order.
     let logs = invoke_cli_json(&client_config, &["logs", "small", "--rank", "0"]).expect_code(0);
     assert_eq!(steps_in_logs(&logs, 1), (1..=20).map(|n| n * 30).collect::<Vec<_>>(), "{logs:?}");
 }
@@ -241,6 +243,7 @@ fn drain_migrates_the_job_and_undrain_restores_the_worker() {
 
     let mut job_follower = submit(&write_interruptible_job(folder), &dir, &INTERRUPTION_OVERRIDES);
     job_follower.wait_for_step(30);
+    // `gang` lists the worker of each rank.
     let placements = &fetch_job_status(&dir, "small")["gang"];
     let host = placements[0]["worker"].as_str().expect("a worker").to_owned();
 

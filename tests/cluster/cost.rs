@@ -58,6 +58,7 @@ fn an_exhausted_budget_blocks_new_work_and_deleted_runs_keep_their_cost() {
         is_close(&line["paid"], first_run_cost) && is_close(&line["slot_seconds"], first_run_cost),
         "{first_run_cost}: {report}"
     );
+    // The on-demand price is four times the spot price.
     assert!(is_close(&line["saved"], 3.0 * first_run_cost), "{first_run_cost}: {report}");
 
     invoke_cli_line(&dir, "project set lab --budget-stops false --delete-runs-after none")

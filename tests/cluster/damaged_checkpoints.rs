@@ -1,7 +1,7 @@
-//! Tests that a job on any mesh falls back to the previous checkpoint, and produces the same
-//! weights, if any file of the newest checkpoint is damaged or missing.
+//! Tests recovery when a file of the newest checkpoint is damaged or missing. The job must fall
+//! back to the previous checkpoint and produce the same weights, on any mesh (parallelism layout).
 //!
-//! The suffix `_in_more_rounds` puts a test in the slower second tier.
+//! The suffix `_in_more_rounds` marks a slow test, which belongs to the test suite's second tier.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,11 +39,13 @@ fn assert_falls_back(ranks: usize, mesh: &[&str], file_prefix: &str) {
     };
     let expected = train_reference_digest(&job, folder, &overrides(EXTENDED_STEPS));
 
-    let intact_dir = folder.join("whole");
-    let dir = folder.join("copy");
-    run(&mut submit_local(&job, &intact_dir, &overrides("stop.max_steps=4"))).expect_code(0);
-    let newest_checkpoint =
-        list_sorted(&intact_dir.join("store/jobs/small/checkpoints")).pop().expect("a checkpoint");
+    let intact_cluster_dir = folder.join("whole");
+    let damaged_cluster_dir = folder.join("copy");
+    run(&mut submit_local(&job, &intact_cluster_dir, &overrides("stop.max_steps=4")))
+        .expect_code(0);
+    let newest_checkpoint = list_sorted(&intact_cluster_dir.join("store/jobs/small/checkpoints"))
+        .pop()
+        .expect("a checkpoint");
     let mut checkpoint_files = list_sorted(&newest_checkpoint);
     assert_eq!(
         checkpoint_files.len(),
@@ -57,16 +59,20 @@ fn assert_falls_back(ranks: usize, mesh: &[&str], file_prefix: &str) {
 
     for (file, is_missing) in checkpoint_files.iter().flat_map(|file| [(file, false), (file, true)])
     {
-        run(Command::new("cp").arg("-a").arg(&intact_dir).arg(&dir)).expect_code(0);
-        let path = dir.join(file.strip_prefix(&intact_dir).expect("below it"));
+        run(Command::new("cp").arg("-a").arg(&intact_cluster_dir).arg(&damaged_cluster_dir))
+            .expect_code(0);
+        let path =
+            damaged_cluster_dir.join(file.strip_prefix(&intact_cluster_dir).expect("below it"));
         match is_missing {
             true => fs::remove_file(&path).expect("removed"),
             false => flip_a_byte(&path),
         }
 
         let case = format!("{ranks} ranks, {mesh:?}, `{}`, missing: {is_missing}", path.display());
-        let output =
-            invoke_cli_json(&dir, &["resume", "small", "--local", "--set", EXTENDED_STEPS]);
+        let output = invoke_cli_json(
+            &damaged_cluster_dir,
+            &["resume", "small", "--local", "--set", EXTENDED_STEPS],
+        );
         assert_eq!(output.code, 0, "{case}: {output:?}");
         assert_eq!(weights_digest(&output), expected, "{case}");
 
@@ -76,7 +82,7 @@ fn assert_falls_back(ranks: usize, mesh: &[&str], file_prefix: &str) {
         // needed to resume.
         let is_empty = fs::metadata(file).expect("it is there").len() == 16;
         assert!(fallback_count == 1 || (fallback_count == 0 && is_empty), "{case}: {history}");
-        fs::remove_dir_all(&dir).expect("removed");
+        fs::remove_dir_all(&damaged_cluster_dir).expect("removed");
     }
 }
 

@@ -139,9 +139,9 @@ fn mismatched_connection_settings_are_reported() {
 fn an_invalid_configuration_produces_a_single_error() {
     let folder = &*scratch_with_certificates();
     let path_to = |name: &str| folder.join(name).display().to_string();
-    let certificate = |certificate: &str, key: &str| {
+    let tls_section = |tls_section: &str, key: &str| {
         let ca = path_to("tls/ca.pem");
-        let certificate = path_to(certificate);
+        let certificate = path_to(tls_section);
         let key = path_to(key);
         format!("[tls]\nca = \"{ca}\"\ncertificate = \"{certificate}\"\nkey = \"{key}\"")
     };
@@ -149,8 +149,8 @@ fn an_invalid_configuration_produces_a_single_error() {
     let cases: [(String, &[&str]); 5] = [
         ("data_streams = 0".into(), &["worker.data_streams = 0: expected 1 to 8"]),
         ("data_address = \"10.0.0.1\"".into(), &["10.0.0.1 is not a loopback address", "[tls]"]),
-        (certificate("none.pem", "tls/host.key"), &["tls.certificate", "none.pem`: No such file"]),
-        (certificate("tls/host.pem", "tls/ca.key"), &["[tls]", "do not form an identity"]),
+        (tls_section("none.pem", "tls/host.key"), &["tls.certificate", "none.pem`: No such file"]),
+        (tls_section("tls/host.pem", "tls/ca.key"), &["[tls]", "do not form an identity"]),
         ("[tls]\nca = \"ca.pem\"".into(), &["tls.ca is set, but tls.certificate is not"]),
     ];
 
@@ -158,6 +158,7 @@ fn an_invalid_configuration_produces_a_single_error() {
         let config = write_config(
             folder,
             "w",
+            // The coordinator's port.
             1,
             HostSettings { use_tls: false, worker_toml: &worker_toml },
         );

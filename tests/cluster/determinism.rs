@@ -89,6 +89,7 @@ fn digest_after_killing_everything() -> String {
 /// batch), three ranks use `all_reduce` and two ranks use `reduce_lanes`.
 #[test]
 fn large_matrices_give_the_same_weights_on_any_number_of_ranks_in_both_precisions() {
+    // Returns (weights digest, final loss).
     let train = |precision: &str, ranks: u32, threads: u32| {
         let folder = &*new_scratch_dir();
         let mut overrides = overrides_for_ranks(ranks);

@@ -158,12 +158,12 @@ fn a_support_bundle_contains_no_secrets() {
     let key = fs::read_to_string(folder.join("tls/host.key")).expect("a key");
     let key_line = key.lines().nth(1).expect("a line").to_owned();
 
-    let create_and_check_bundle = |code: i32| {
+    let create_and_check_bundle = |exit_code: i32| {
         let mut doctor = build_cli_command(&config, &["doctor", "--host-only", "--bundle"]);
         for name in ["HF_TOKEN", "AWS_SECRET_ACCESS_KEY", "UV_INDEX_URL", "COHORT_OTHER"] {
             doctor.env(name, format!("planted-{name}"));
         }
-        run(doctor.current_dir(folder)).expect_code(code);
+        run(doctor.current_dir(folder)).expect_code(exit_code);
 
         let text = fs::read_to_string(folder.join("cohort-doctor.json")).expect("a bundle");
         assert!(!text.contains("planted") && !text.contains(&key_line), "{text}");
@@ -177,8 +177,8 @@ fn a_support_bundle_contains_no_secrets() {
     assert!(report["facts"]["own"]["store_error"].is_string(), "{report}");
     assert!(report["variables"].as_array().expect("names").contains(&"HF_TOKEN".into()));
 
-    // Typing `--bundle FILE` instead of `--bundle --config FILE` must not overwrite the
-    // configuration.
+    // A user may pass the config file to `--bundle` by mistake. The bundle must not overwrite that
+    // file.
     let settings = fs::read(&config).expect("settings");
     run(build_cli_command(&config, &["doctor", "--host-only", "--bundle"]).arg(&config))
         .expect_code(2);

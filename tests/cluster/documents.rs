@@ -88,9 +88,9 @@ pub fn read_repo_file(path: impl AsRef<Path>) -> String {
 fn prose_lines(page: &str) -> impl Iterator<Item = &str> {
     let mut in_code_block = false;
     page.lines().filter(move |line| {
-        let is_fence = line.trim_start().starts_with("```");
-        in_code_block ^= is_fence;
-        !in_code_block && !is_fence
+        let is_code_fence = line.trim_start().starts_with("```");
+        in_code_block ^= is_code_fence;
+        !in_code_block && !is_code_fence
     })
 }
 
@@ -227,7 +227,8 @@ fn only_the_upgrade_guide_mentions_release_commits() {
 
 #[test]
 fn the_job_file_reference_lists_every_key() {
-    // Take the guide's example job, and set the keys that are not serialized when unset.
+    // Start from the guide's example job. Set the optional keys too, because serialization omits
+    // unset keys.
     let guide = read_repo_file("docs/guides/training.md");
     let text = guide.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
     let optional_keys = [

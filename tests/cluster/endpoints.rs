@@ -119,6 +119,7 @@ fn no_request_fails_when_a_host_and_the_leader_die() {
         let listing = run_cli(&["endpoints"]);
         let status = (listing.code == 0).then(|| listing.last_json()["status"].clone())?;
         let ready_count = status["replicas"].as_object()?.len();
+        // `gang` lists the worker of each replica.
         let hosts = status["gang"].as_array()?.iter().map(|placement| placement["worker"].clone());
         Some(hosts.collect::<Vec<Value>>()).filter(|hosts| hosts.len() == 2 && ready_count == 2)
     };

@@ -23,18 +23,18 @@ fn concurrent_requests_with_cancellations_get_correct_tokens_and_leak_no_cache_p
     let endpoint = run_cli(&["deploy", "small"]);
     let address = endpoint["status"]["replicas"]["0"].as_str().expect("an address");
 
-    let request_body = |variant: usize, max_tokens: usize, stream: bool| {
+    let request_body = |request_index: usize, max_tokens: usize, stream: bool| {
         let text = "fn step_7(rank: usize) -> usize { rank + 7 } ".repeat(2);
-        let prompt = &text[variant % 3..][..1 + variant * 7 % 60];
-        json!({"prompt": prompt, "max_tokens": max_tokens, "seed": variant, "stream": stream})
+        let prompt = &text[request_index % 3..][..1 + request_index * 7 % 60];
+        json!({"prompt": prompt, "max_tokens": max_tokens, "seed": request_index, "stream": stream})
             .to_string()
     };
-    let invoke = |variant: usize| {
+    let invoke = |request_index: usize| {
         send_http_request(
             address,
             "POST /invocations",
             "",
-            request_body(variant, 1 + variant % 23, false).as_bytes(),
+            request_body(request_index, 1 + request_index % 23, false).as_bytes(),
         )
     };
     let sequential_responses = Vec::from_iter((0..50).map(invoke));
@@ -43,15 +43,16 @@ fn concurrent_requests_with_cancellations_get_correct_tokens_and_leak_no_cache_p
         "{sequential_responses:?}"
     );
 
-    let invoke_and_disconnect = |variant: usize, stream: bool| {
-        let body = request_body(variant, 8192, stream);
+    let invoke_and_disconnect = |request_index: usize, stream: bool| {
+        let body = request_body(request_index, 8192, stream);
         let mut socket = TcpStream::connect(address).expect("connected");
         let head =
             format!("POST /invocations HTTP/1.1\r\nhost: x\r\ncontent-length: {}", body.len());
         socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).expect("sent");
         match stream {
             true => socket.read_exact(&mut [0; 12]).expect("the stream begins"),
-            false => assert_eq!(invoke(variant), sequential_responses[variant]),
+            // Keep the connection open for as long as a normal request takes.
+            false => assert_eq!(invoke(request_index), sequential_responses[request_index]),
         }
     };
 
@@ -64,12 +65,12 @@ fn concurrent_requests_with_cancellations_get_correct_tokens_and_leak_no_cache_p
                 for iteration in 0..50 {
                     let random_bits =
                         (client * 50 + iteration).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
-                    let variant = random_bits as usize % sequential_responses.len();
+                    let request_index = random_bits as usize % sequential_responses.len();
                     match random_bits / 50 % 10 {
                         disconnect_mode @ (0 | 1) => {
-                            invoke_and_disconnect(variant, disconnect_mode == 0)
+                            invoke_and_disconnect(request_index, disconnect_mode == 0)
                         }
-                        _ => assert_eq!(invoke(variant), sequential_responses[variant]),
+                        _ => assert_eq!(invoke(request_index), sequential_responses[request_index]),
                     }
                 }
             });
@@ -82,6 +83,7 @@ fn concurrent_requests_with_cancellations_get_correct_tokens_and_leak_no_cache_p
         let value = metrics_text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok());
         value.unwrap_or_else(|| panic!("no {name}in {metrics_text}"))
     };
+    // The metrics call a sequence a "text".
     let sequence_count = |state| read_metric(&format!("texts{{state=\"{state}\"}}"));
     eventually("all texts end", || {
         (sequence_count("running") + sequence_count("waiting") == 0).then_some(())
@@ -93,8 +95,8 @@ fn concurrent_requests_with_cancellations_get_correct_tokens_and_leak_no_cache_p
     );
 
     let generated_tokens = read_metric("tokens_total{kind=\"generated\"}");
-    // About 100 streaming and 100 non-streaming clients disconnect, each after requesting 8,192
-    // tokens.
+    // About 200 clients disconnect, each after requesting 8,192 tokens. Generation must stop early
+    // for them, so the total stays below that of 20 such requests.
     assert!(
         generated_tokens < 20 * 8192,
         "texts were completed for clients who had left: {generated_tokens}"

@@ -66,6 +66,7 @@ fn the_churn_example_trains_deploys_and_retrains_on_drift() {
     run_cli("example churn").expect_code(0);
     let file = folder.join("churn/pipeline.toml");
     let text = fs::read_to_string(&file).expect("there").replace("trials = 12", "trials = 2");
+    // Lower the quality threshold and shorten the interval, to keep the test fast.
     fs::write(file, text.replace("= 0.95", "= 0.9").replace("10s", "1s")).expect("written");
 
     let pipeline_command = "pipeline run churn/pipeline.toml";

@@ -79,6 +79,7 @@ impl FeatureStoreCluster {
     }
 
     /// Waits until there is a leader and returns its index in `coordinators`.
+    // Node ids start at 1.
     fn wait_for_leader(&self) -> usize {
         eventually("a leader", || self.runtime.block_on(self.client.status()).ok()?.leader).0
             as usize
@@ -128,6 +129,7 @@ fn every_coordinator_serves_requests_and_writes_survive_failover() {
     let second_follower = (leader + 2) % 3;
 
     let put_request = json!({ "put": [record_for_day(i64::MAX, 2), record_for_day(i64::MAX, 1), record_for_day(7, 1)], "key": "a" });
+    // One record is `historic`: a newer record has the same id.
     let expected_response = (200, json!({ "records": 3, "historic": 1 }));
     assert_eq!(
         cluster.request(first_follower, "PUT records", put_request.clone()),
@@ -177,6 +179,7 @@ fn every_coordinator_serves_requests_and_writes_survive_failover() {
     let list_dir = |path: &Path| Vec::from_iter(fs::read_dir(path).into_iter().flatten().flatten());
     assert!(list_dir(&folder.join("store/features")).is_empty());
     let offline_dir = list_dir(&folder.join("store/buckets/cohort/f"))[0].path();
+    // There is one folder for each of the three event days.
     assert_eq!(list_dir(&offline_dir.join("data/year=2024/month=01")).len(), 3);
 }
 
@@ -258,6 +261,7 @@ fn valkey_is_repopulated_after_losing_its_data() {
             Command::new(&valkey_binary).args(options.split(' ')).current_dir(folder),
         )
     };
+    // Returns the raw reply to `DBSIZE`, such as `:1`.
     let count_keys = || {
         let mut connection = eventually("Valkey", || TcpStream::connect(("127.0.0.1", port)).ok());
         connection.write_all(b"AUTH p@ss\r\nSELECT 2\r\nDBSIZE\r\nQUIT\r\n").expect("sent");

@@ -60,8 +60,8 @@ fn a_flow_prepares_the_training_data_and_the_requests() {
     run_cli("combine customers leaving --name both").expect_code(0);
     run_cli("deploy both").expect_code(0);
 
-    // The first customer must get the same score from the raw row as from the row that the flow
-    // prepared.
+    // The first customer must get the same score from its raw row as from its prepared row. The
+    // split may put that row first in either table, so both are scored.
     let table_paths = ["train", "test"].map(|it| example_dir.join(format!("tables/{it}.csv")));
     let tables = table_paths.map(|path| fs::read_to_string(path).expect("a table"));
     let predict_score = |model: &str, file: &str| {

@@ -108,7 +108,8 @@ fn series_are_forecast_by_an_endpoint_and_a_transform() {
         "{first_prediction}"
     );
 
-    // For other kinds of model, the transform would split this file into several requests.
+    // A batch transform sends the whole file to a forecast model in one request. For other models,
+    // it would split the file.
     run_cli("transform sales --data sales.csv --output next.csv").expect_code(0);
     let forecast_csv = fs::read_to_string(folder.join("next.csv")).expect("an output");
     assert!(

@@ -190,6 +190,7 @@ fn a_job_survives_a_temporarily_full_disk() {
     let disk_path = [disk.0.to_str().expect("UTF-8")];
     let output =
         invoke_cli_json(&dir, &[&chaos_args[..], &limits, &disk_path].concat()).expect_code(0);
+    // `struck` counts the injected faults.
     assert!(output.last_json()["struck"].as_u64() >= Some(1), "{output:?}");
 
     let entries = std::fs::read_dir(&disk.0).expect("it is there").flatten();

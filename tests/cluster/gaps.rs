@@ -1,5 +1,5 @@
-//! Regression tests for isolation gaps: one for each route from a project to another project, or to
-//! the host, that SECURITY.md says is closed.
+//! Regression tests for isolation gaps. A gap is a way for one project to access another project or
+//! the host. There is a test for each gap that SECURITY.md lists as closed.
 //!
 //! Release a4043d3 has the eight gaps below. Against that release, each test fails at the assertion
 //! that exposes the leak:

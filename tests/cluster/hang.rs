@@ -1,7 +1,9 @@
-//! Tests hang and straggler detection. When a job stops making progress, the flight logs (each
-//! rank's recent collectives) identify the rank that the others are waiting for. That rank is
-//! reported with its thread stacks and replaced, which starts a new generation of the job. A slow
-//! rank is reported, and replaced only if the job asks for that.
+//! Tests hang and straggler detection.
+//!
+//! When a job stops making progress, the flight logs (each rank's recent collectives) identify the
+//! rank that the others are waiting for. That rank is reported with its thread stacks, and
+//! replaced. Each replacement increments the job's `generation`. A slow rank is also reported, but
+//! is replaced only if the job enables that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -75,6 +77,7 @@ fn a_hung_rank_is_detected_reported_and_replaced() {
     let dump = &dumps[0];
     assert_eq!((&dump["rank"], &dump["generation"]), (&1.into(), &1.into()), "{dump}");
     assert_eq!(dump["pid"], victim.as_raw(), "not {survivor}: {dump}");
+    // `absent` says why the dump has no stack frames.
     assert!(dump["absent"].as_str().is_some_and(|why| why.contains("is stopped")), "{dump}");
     let threads = dump["threads"].as_array().expect("a list");
     assert_eq!(threads[0]["id"], victim.as_raw(), "{dump}");
@@ -163,7 +166,8 @@ fn stack_frames(dump: &Value) -> Vec<String> {
 }
 
 /// Slows a process down until dropped, by letting it run only 1/15 of the time in short slices. A
-/// share of 1/5 would not stand out on a busy machine, where the other rank gets little more.
+/// share of 1/5 would not be detected on a busy machine, where an unthrottled rank gets little more
+/// CPU time than that.
 struct ProcessThrottle {
     stop: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -200,8 +204,8 @@ fn a_straggler_is_reported_and_replaced_only_if_configured() {
     let job = write_small_job(folder, extra_toml);
     let overrides = ["stop.max_steps=1000000", "checkpoint.every_steps=0", "batch.global=64"];
 
-    // Workers also detect suspended processes. A long timeout stops them from mistaking the
-    // throttled rank for one, even on a busy machine.
+    // Workers kill ranks that stay suspended. A long timeout keeps them from killing the throttled
+    // rank, even on a busy machine.
     let config = "[worker]\nstopped_rank_timeout = \"60s\"\n";
     let (cluster, dir) = cluster_up_with_config(folder, config, 3);
 

@@ -52,9 +52,9 @@ impl TestHost {
     }
 
     fn run(&self, arguments: &[&str]) -> CommandOutput {
-        let mut cluster =
+        let mut command =
             build_cli_command(&self.folder.join("c"), &[&["run"], arguments].concat());
-        run(cluster.current_dir(self.folder.join("work")))
+        run(command.current_dir(self.folder.join("work")))
     }
 
     /// Runs a command that imports the package. Returns whether the host had to install it.
@@ -79,8 +79,8 @@ impl TestHost {
         shell(&self.folder, "du -sk cache/cohort | cut -f1").parse().expect("a number")
     }
 
-    /// Empties the cached files with these names. An empty `complete` marker matches the format of
-    /// earlier releases.
+    /// Empties the cached files with these names. Emptying the `complete` marker simulates a cache
+    /// entry from an earlier release, which wrote empty markers.
     fn truncate_cached_files(&self, names: &[&str]) {
         for name in names {
             shell(

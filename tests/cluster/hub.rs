@@ -112,20 +112,22 @@ fn handle_request(state: &mut HubState, cdn_url: &str, mut stream: TcpStream) {
     }
 
     let path = head.split(' ').nth(1).unwrap_or_default();
-    let is_large = path.starts_with("/large");
-    let parts = Vec::from_iter(
+    let is_cdn_request = path.starts_with("/large");
+    // The segments are: "", organisation, model, `revision` or `resolve`, the revision, the file
+    // name.
+    let path_segments = Vec::from_iter(
         path.trim_start_matches("/api/models").trim_start_matches("/large").split('/'),
     );
-    let Some(files) = state.models.get(&parts[1..3].join("/")) else {
+    let Some(files) = state.models.get(&path_segments[1..3].join("/")) else {
         return send(401, "x-error-code: RepoNotFound\r\n", b"", 0);
     };
 
     let sha1 = |bytes: &[u8]| api::hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref());
     let commit = sha1(&files["config.json"]);
-    if parts[4] != commit && (parts[3], parts[4]) != ("revision", "main") {
+    if path_segments[4] != commit && (path_segments[3], path_segments[4]) != ("revision", "main") {
         return send(404, "x-error-code: RevisionNotFound\r\n", b"", 0);
     }
-    if parts[3] == "revision" {
+    if path_segments[3] == "revision" {
         let names = Vec::from_iter(files.keys().map(|name| json!({ "rfilename": name })));
         return send(
             200,
@@ -135,8 +137,8 @@ fn handle_request(state: &mut HubState, cdn_url: &str, mut stream: TcpStream) {
         );
     }
 
-    let body = &files[parts[5]];
-    if is_large {
+    let body = &files[path_segments[5]];
+    if is_cdn_request {
         assert!(!head.contains(TOKEN), "another host got the token");
         let range_start =
             head.split_once("bytes=").and_then(|(_, rest)| rest.split('-').next()?.parse().ok());
@@ -151,9 +153,9 @@ fn handle_request(state: &mut HubState, cdn_url: &str, mut stream: TcpStream) {
             &body[range_start.unwrap_or(0)..],
             bytes_to_send,
         );
-    } else if parts[1] == "gated" && !head.contains(&format!("Bearer {TOKEN}")) {
+    } else if path_segments[1] == "gated" && !head.contains(&format!("Bearer {TOKEN}")) {
         send(401, "x-error-code: GatedRepo\r\n", b"", 0);
-    } else if parts[5].ends_with(".safetensors") {
+    } else if path_segments[5].ends_with(".safetensors") {
         let hash = api::hex(digest(&SHA256, body).as_ref());
         send(
             302,
@@ -167,8 +169,8 @@ fn handle_request(state: &mut HubState, cdn_url: &str, mut stream: TcpStream) {
     }
 }
 
-/// Trains a small model. Returns its path, and its files as `transformers` would save them in two
-/// shards.
+/// Trains a small model. Returns the model's path and its files in `transformers` format, with the
+/// weights in two shards.
 fn train_and_export(folder: &Path) -> (String, RepoFiles) {
     let overrides = ["hyperparameters.family=llama", "stop.max_steps=10"];
     let output =
@@ -216,7 +218,7 @@ fn train_and_export(folder: &Path) -> (String, RepoFiles) {
 
 #[test]
 fn a_hub_model_is_imported_served_and_fine_tuned() {
-    import_from_the_hub(false);
+    check_hub_import(false);
 }
 
 #[test]
@@ -390,8 +392,9 @@ fn the_sdk_finds_serves_and_fine_tunes_catalogue_entries_with_roles() {
 fn an_import_waits_out_a_short_rate_limit_and_reports_a_long_one() {
     let folder = &*new_scratch_dir();
     let hub = MockHub::start(folder, BTreeMap::new());
-    let import = |limit: Duration| {
-        hub.state.lock().expect("no panic").rate_limited_until = Some(Instant::now() + limit);
+    let import = |rate_limit_duration: Duration| {
+        hub.state.lock().expect("no panic").rate_limited_until =
+            Some(Instant::now() + rate_limit_duration);
         run(&mut hub.configure(build_cli_command(folder, &["import", "hf://org/none"]))).stderr
     };
 
@@ -406,7 +409,7 @@ fn an_import_waits_out_a_short_rate_limit_and_reports_a_long_one() {
 
 #[test]
 fn the_sdk_serves_a_model_with_tgi_and_djl_images() {
-    import_from_the_hub(true);
+    check_hub_import(true);
 }
 
 #[test]
@@ -420,7 +423,7 @@ fn python_serves_models_that_the_engine_does_not_support() {
         .expect_code(0);
 }
 
-fn import_from_the_hub(with_sdk: bool) {
+fn check_hub_import(with_sdk: bool) {
     let folder = &*new_scratch_dir();
     let (native_model, files) = train_and_export(folder);
     let mut unsupported_files = files.clone();

@@ -59,7 +59,8 @@ fn an_idle_queue_accepts_requests_at_any_coordinator_and_keeps_reporting_metrics
     .expect_code(0);
     invoke_cli_json(&client_config, &["deploy", "web", "--async"]).expect_code(0);
 
-    // By the sixth point, the worker has stopped uploading the idle replica's metrics.
+    // Wait for six points. By then, the worker has stopped uploading the idle replica's metrics to
+    // the store.
     eventually("the points of an idle replica", || {
         (count_points(&client_config, "requests") > 5).then_some(())
     });
@@ -92,6 +93,7 @@ fn an_idle_queue_accepts_requests_at_any_coordinator_and_keeps_reporting_metrics
         count_points(&client_config, "backlog:size") >= expected_points,
         "the new leader lacks points"
     );
+    // `leader` is one-based, so these are the two surviving coordinators.
     assert_request_served(http_ports[leader % 3]);
     assert_request_served(http_ports[(leader + 1) % 3]);
 }

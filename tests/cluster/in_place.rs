@@ -119,8 +119,8 @@ fn a_run_on_s3_survives_kills_a_hang_and_a_stop() {
     kill(initial_pids[0], Signal::SIGKILL).expect("it runs");
     let pids_after_kill = training.wait_for_steps(2, &initial_pids[..1]);
     assert!(pids_after_kill.contains(&initial_pids[1]), "the survivor keeps its process");
-    let flight = invoke_cli(&dir, &["flight", "t", "--stacks"]).expect_code(0).stdout;
-    assert!(flight.contains("train.py:"), "{flight}");
+    let stack_report = invoke_cli(&dir, &["flight", "t", "--stacks"]).expect_code(0).stdout;
+    assert!(stack_report.contains("train.py:"), "{stack_report}");
 
     // Hang the survivor. Once it is replaced, none of the original processes remain.
     training.touch(&format!("hang-{}", initial_pids[1]));
@@ -181,9 +181,9 @@ fn ranks_leave_and_join_without_changing_the_global_batch() {
     assert!(!log.contains("from the checkpoint"), "{log}");
 }
 
-/// Creates a Python that a project's user can run, since `python` may be unreadable to them. This
-/// is a venv of the system Python in `folder`, with the packages of `python` hard-linked into it.
-/// Returns `None` if the versions differ or linking fails.
+/// Creates a Python interpreter that a project's Unix user can run, because that user may be unable
+/// to read `python`. The result is a venv of the system Python in `folder`, with the packages of
+/// `python` hard-linked into it. Returns `None` if the versions differ or linking fails.
 fn world_readable_python(python: &str, folder: &Path) -> Option<String> {
     const SYSTEM_PYTHON: &str = "/usr/bin/python3";
     let query_sysconfig = |python: &str, expression: &str| {

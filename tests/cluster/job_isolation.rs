@@ -13,8 +13,8 @@ use crate::common::{
     invoke_cli_ok, new_scratch_dir, run, write_small_job,
 };
 
-/// Runs each argument as a shell command and reports whether it succeeds. Results are numbered,
-/// because the worker expands variables in the arguments.
+/// Runs each argument as a shell command and reports whether it succeeds. Results are identified by
+/// number, because a command's text changes when the worker expands its variables.
 const PROBE_SCRIPT: &str = r#"
 s3() {
     curl -fsS --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \

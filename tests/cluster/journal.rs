@@ -1,5 +1,5 @@
-//! Tests the journal of metric points logged through the tracking API: no acknowledged point is
-//! lost, and the resulting curves are correct.
+//! Tests the journal: the store objects to which the leader writes metric points before it
+//! acknowledges them. No acknowledged point may be lost, and the resulting curves must be correct.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,8 +36,9 @@ fn point(metric: &str, step: i64, time_ms: i64, value: f64) -> LoggedPoint {
 }
 
 async fn create_run(client: &ClusterClient, title: &str) -> String {
-    let log = RunEdit { create_run: true, title: Some(title.into()), ..RunEdit::default() };
-    client.log_run(log).await.expect("created").id
+    let create_request =
+        RunEdit { create_run: true, title: Some(title.into()), ..RunEdit::default() };
+    client.log_run(create_request).await.expect("created").id
 }
 
 /// Counts the objects under `folder`, recursively. Ignores the temporary `NAME#1` files that a
@@ -104,8 +105,8 @@ fn every_acknowledged_point_survives_kills_of_the_coordinators() {
     });
 
     runtime.block_on(client.delete(KIND_RUN, &runs[2])).expect("deleted");
-    // A new leader does not repeat the deletion, so it must not restore the run's points from the
-    // journal.
+    // The next leader must not restore the deleted run's points from the journal. Nothing would
+    // delete them a second time.
     let deleted_run_objects = || count_objects(&folder.join("store/jobs").join(&runs[2]));
     eventually("the deleted run's objects are gone", || (deleted_run_objects() == 0).then_some(()));
 
@@ -167,6 +168,7 @@ fn a_killed_cluster_still_shows_curves_from_the_api_and_from_metrics_files() {
             client.log_points(&run, points.clone()).await.expect("logged");
         }
 
+        // Points 0 and 3 are the latest points of their metrics.
         let latest = BTreeMap::from(
             [0, 3].map(|index| (points[index].metric.clone(), points[index].measurement)),
         );

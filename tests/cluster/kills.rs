@@ -73,6 +73,7 @@ fn assert_same_weights_after_kills(job: &Path, folder: &Path, extra_overrides: &
 
     let result = output.last_json();
     let expected = baseline.last_json();
+    // A regroup is a restart in which the surviving ranks keep their state.
     assert_eq!(result["restarts"], result["regroups"], "never from the beginning: {result}");
     // The job fails if an epoch does not use each sample exactly once.
     assert!(expected["samples"]["epochs_verified"].as_u64() >= Some(3), "{expected}");
@@ -84,6 +85,7 @@ fn assert_same_weights_after_kills(job: &Path, folder: &Path, extra_overrides: &
 struct ObservedJobState {
     /// The generation in the latest status event. Each change of ranks starts a new generation.
     generation: u64,
+    /// The job's processes, identified by the generation and rank with which they were started.
     gang: Vec<GenerationAndRank>,
     is_running: bool,
     step: u64,
@@ -128,8 +130,8 @@ struct ChaosJob {
 impl ChaosJob {
     /// Waits for some steps and kills `count` ranks at the same time.
     ///
-    /// Ranks that are still joining are spared. Their replacements would start only ten seconds
-    /// later, when the job has already finished.
+    /// Ranks that are still joining are never killed. Their replacements would be delayed by ten
+    /// seconds, and the job would finish first.
     fn kill_ranks(&mut self, count: usize) {
         let Self { process, rng, state } = self;
         let previous_generation = state.generation;

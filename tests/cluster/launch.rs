@@ -12,7 +12,7 @@ use crate::common::{self, RunningProcess, free_ports, new_scratch_dir, repo_path
 
 /// A script that checkpoints on SIGTERM and then exits with 0, as if it had finished. On its third
 /// start it exits with 3.
-const PROGRAM: &str = r#"
+const CHECKPOINTING_SCRIPT: &str = r#"
 n=$(cat "$CLUSTER_CHECKPOINT_DIR/$RANK" 2>/dev/null || echo 0)
 trap 'trap "" TERM; sleep 1; echo $((n + 1)) > "$CLUSTER_CHECKPOINT_DIR/$RANK"; exit 0' TERM
 echo "task $SLURM_PROCID begins at $n with $OMP_NUM_THREADS threads and GPUs $CUDA_VISIBLE_DEVICES."
@@ -78,7 +78,7 @@ fn under_slurm_a_script_gets_its_allocation_checkpoints_and_resumes() {
         return;
     };
 
-    let output = run(scenario.env("PROGRAM", PROGRAM)).expect_code(0).stdout;
+    let output = run(scenario.env("PROGRAM", CHECKPOINTING_SCRIPT)).expect_code(0).stdout;
     for (rank, start) in [(0, 0), (1, 0), (0, 1), (1, 1), (0, 2), (1, 2)] {
         let line = format!("r{rank}: task {rank} begins at {start} with 3 threads and GPUs 0,1.");
         assert!(output.contains(&line), "{line}\n{output}");
@@ -333,7 +333,8 @@ fn hosts_get_the_s3_settings_and_invalid_input_is_rejected() {
     // Temporary AWS credentials do not replace the stored ones.
     launch(&["me@::1"], &[("AWS_ACCESS_KEY_ID", "other"), ("AWS_SESSION_TOKEN", "t")])
         .expect_code(0);
-    // Credentials from `cluster env` do not replace them either.
+    // The cluster's own S3 credentials, from `cluster env`, do not replace the stored credentials
+    // either.
     launch(&["me@::1"], &[("AWS_ACCESS_KEY_ID", "COHORT61"), (endpoint.0, "http://127.0.0.1:8")])
         .expect_code(0);
 
@@ -373,6 +374,7 @@ fn hosts_get_the_s3_settings_and_invalid_input_is_rejected() {
         assert!(launch(&hosts, &[]).expect_code(2).stderr.contains(text));
     }
 
+    // An unmodified script from an earlier release is accepted, but an edited script is rejected.
     let released_script = include_str!("../releases/settings/2e51e9c/ssh.sh");
     fs::write(folder.join("ssh.sh"), released_script).expect("written");
     assert!(launch(&["a", "a"], &[]).expect_code(2).stderr.contains("named twice"));

@@ -74,8 +74,8 @@ impl ImportCluster {
             .env("NO_PROXY", "127.0.0.1")
             .env_remove("HF_HUB_OFFLINE");
         if args[0] == "worker" {
-            // Tasks must ignore this. They use the leader's environment, even for variables that
-            // are unset there.
+            // Leader tasks must ignore the worker's value. They use the leader's environment, in
+            // which this variable is unset.
             process_command.env("HF_HUB_OFFLINE", "1");
         }
         RunningProcess::start(&mut process_command)

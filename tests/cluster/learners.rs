@@ -110,6 +110,7 @@ fn every_learner_is_bit_identical_across_world_sizes_and_serves_predictions() {
 
         let overrides = [&format!("name={resumed_name}"), "resources.ranks=2", "stop.max_steps=1"];
         let first_step_run = submit(&job, dir, &overrides).finish().expect_code(0);
+        // A learner that finishes in one step has nothing to resume.
         if first_step_run.last_json()["steps"] == single_rank_run.last_json()["steps"] {
             assert_eq!(
                 weights_digest(&first_step_run),
@@ -162,6 +163,7 @@ fn a_served_learner_shows_its_layout_and_counts_unknown_categories() {
 
     let layout = send_http_request(address, "GET /layout", "", b"").1;
     let layout: serde_json::Value = serde_json::from_str(&layout).expect("JSON");
+    // `needed` lists the indices of the columns that a prediction requires.
     assert_eq!(layout["needed"], serde_json::json!([1, 2, 3]), "{layout}");
     assert_eq!(layout["layout"]["columns"][3]["categories"], serde_json::json!(["s0", "s1", "s2"]));
     assert_eq!(layout["answers"]["classes"], serde_json::json!(["no", "yes"]));

@@ -110,11 +110,13 @@ async fn perform_operation(
     request: Operation,
     clock: &AtomicU64,
 ) -> Option<Call> {
-    let write = async |value: u64, expected| {
+    // Each key is stored as a `Flow` record. Returns whether the write succeeded, or `None` if that
+    // is unknown.
+    let write = async |value: u64, precondition| {
         let file = [("value".to_owned(), value.into())].into_iter().collect();
         let name = key.parse().expect("a name");
         let spec = FlowSpec { file, ..FlowSpec::default() };
-        match client.apply::<Flow>(name, &spec, BTreeMap::new(), expected).await {
+        match client.apply::<Flow>(name, &spec, BTreeMap::new(), precondition).await {
             // `NotFound` means that a retried write had succeeded, and its record has since been
             // deleted.
             Ok(_) | Err(ClientError::NotFound(_)) => Some(true),
@@ -206,8 +208,8 @@ async fn run_with_seed(seed: u64, fault_count: u64) -> String {
 
     let mut client_tasks = Vec::new();
     for client_index in 0..CLIENTS {
-        // The first three clients are read-only. Each stays with one coordinator, even while that
-        // one is partitioned.
+        // The first three clients are read-only. Each uses a single coordinator, even while that
+        // coordinator is partitioned.
         let pinned_node = addresses[..3].get(client_index as usize).map(std::slice::from_ref);
         let client = connect(pinned_node.unwrap_or(&addresses));
         let clock = Arc::clone(&clock);
@@ -221,6 +223,7 @@ async fn run_with_seed(seed: u64, fault_count: u64) -> String {
     }
 
     // Replace one of the original coordinators with node 4 at a random time.
+    // All coordinators share this proxy to node 4. Its link uses 0 as the connecting node.
     let address = start_proxy(addresses[3].clone(), partitions.clone(), (0, 4))
         .await
         .parse()
@@ -297,6 +300,7 @@ async fn run_with_seed(seed: u64, fault_count: u64) -> String {
             history.iter().filter(|it| it.0 == key).map(|it| it.1).chain([final_read]).collect();
         calls.sort_by_key(|call| call.started_at);
         if let Err(violation) = check_linearizable(&calls) {
+            // Print only the calls near the violation.
             calls.retain(|call| {
                 call.started_at < violation.finished_at
                     && call.finished_at.saturating_add(150) > violation.started_at

@@ -138,8 +138,8 @@ fn without_roles_a_sagemaker_job_outlives_the_coordinator_it_was_submitted_to() 
     invoke_cli_ok(admin_config, "follow reads");
     assert!(invoke_cli_ok(admin_config, "logs reads").stdout.contains("kept"));
 
-    // These keys cannot be revoked, so callers without a cluster host certificate may use them only
-    // on the HTTP port.
+    // The keys from `cluster env` cannot be revoked. The gRPC port therefore accepts them only
+    // together with a cluster host certificate.
     let use_grpc_port = format!("AWS_ENDPOINT_URL=https://127.0.0.1:{}; ", ports[(leader + 1) % 3]);
     let host_certificate_args =
         "--cacert tls/ca.pem --http1.1 --cert tls/host.pem --key tls/host.key";
@@ -148,12 +148,13 @@ fn without_roles_a_sagemaker_job_outlives_the_coordinator_it_was_submitted_to() 
     assert_eq!(request_grpc_port(&format!("s3 {host_certificate_args}")).trim(), "kept");
     assert_eq!(request_grpc_port("s3 --cacert tls/ca.pem -w '%{http_code}'").trim(), "403");
 
-    // Jobs can use that certificate through their worker's tunnel, so it must grant nothing beyond
-    // S3 here.
+    // A job's requests also carry the host certificate, because its worker forwards them. The
+    // certificate must therefore unlock only S3 on this port, not MLflow.
     let mlflow_request = r#"-H "authorization: Bearer $MLFLOW_TRACKING_TOKEN" $AWS_ENDPOINT_URL/api/2.0/mlflow/experiments/get?experiment_id=0"#;
     let response = request_grpc_port(&format!(
         "curl -sS -i --noproxy '*' {host_certificate_args} {mlflow_request}"
     ));
+    // gRPC status 16 is UNAUTHENTICATED.
     assert!(response.contains("grpc-status: 16"), "{response}");
 }
 
@@ -167,8 +168,8 @@ fn a_login_and_a_running_job_outlive_the_leader() {
     let key = enable_roles(admin_config);
     let (leader, leader_url) = find_leader(admin_config);
 
-    // Ann logs in with only the coordinator that will be killed. Her login stores its HTTP URL, as
-    // logins from earlier releases do.
+    // Ann logs in with only the address of the leader, which will be killed. Her login file stores
+    // that coordinator's HTTP URL, as in earlier releases.
     let mut login =
         build_cli_command(&ann_dir, &["login", &format!("127.0.0.1:{}", ports[leader]), "--ca"]);
     run(login.arg(folder.join("tls/ca.pem")).env("COHORT_KEY", &key)).expect_code(0);

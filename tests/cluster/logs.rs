@@ -8,7 +8,7 @@ use crate::sagemaker::{find_python, run_client_script};
 
 /// Prints enough lines to fill several log files in the store, then prints three more once the file
 /// `$0` exists.
-const PROGRAM: &str = r#"
+const LOGGING_SCRIPT: &str = r#"
 seq -f 'line %g' 0 9999
 until [ -e "$0" ]; do sleep 0.1; done
 echo late 1; echo other; echo late 2
@@ -22,7 +22,8 @@ fn a_log_is_read_by_range_and_searched() {
     let (cluster, dir) =
         cluster_up_with_config(&folder, "[coordinator]\nworker_lease = \"60s\"\n", 2);
     let trigger_file = folder.join("go");
-    let run_args = ["run", "--detach", "--name", "loud", "--ranks", "2", "--", "sh", "-c", PROGRAM];
+    let run_args =
+        ["run", "--detach", "--name", "loud", "--ranks", "2", "--", "sh", "-c", LOGGING_SCRIPT];
     invoke_cli(&dir, &[&run_args[..], &[trigger_file.to_str().expect("UTF-8")]].concat())
         .expect_code(0);
 

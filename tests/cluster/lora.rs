@@ -32,7 +32,8 @@ fn path_str(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-/// Returns the overrides for a LoRA job on a mesh such as `4 pipeline=2 zero=1`.
+/// Returns the overrides for a LoRA job. `mesh` holds the rank count and the parallelism settings,
+/// such as `4 pipeline=2 zero=1`.
 fn lora_overrides(base_override: &str, mesh: &str) -> Vec<String> {
     let lora_settings =
         [base_override, "hyperparameters.lora_rank=3", "hyperparameters.sequence_length=8"];
@@ -52,7 +53,7 @@ fn start_job(model: TinyModel, folder: &Path, base_override: &str, mesh: &str) -
 
 #[test]
 fn any_mesh_trains_the_same_adapter() {
-    // With four stages, the first and the last have nothing to train.
+    // With four pipeline stages, the first and last stages have no adapter weights to train.
     let bit_identical_meshes = ["3 zero=3 recompute=full", "4 pipeline=4 schedule=zero-bubble"];
     for (model, approximate_meshes) in [
         (Gpt, ["2 tensor=2", "4 tensor=2 pipeline=2 zero=3", "2 zero=2 resources.device=cuda"]),
@@ -102,6 +103,8 @@ fn any_mesh_trains_the_same_adapter() {
                 }
             }
         }
+        // Two layers, with two LoRA matrices for each of a layer's 4 (GPT) or 7 (Llama)
+        // projections.
         assert_eq!(
             tuned_tensors.len() - base_tensors.len(),
             2 * 2 * if model == Gpt { 4 } else { 7 }

@@ -1,6 +1,6 @@
-//! Golden loss curves of the examples. An optimization may change only their last digits, and must
-//! then bump the arithmetic version. `benches/losses.py` compares longer curves, including
-//! Fashion-MNIST.
+//! Golden loss curves of the examples. An optimization may change only the last digits of a loss,
+//! and must then bump `Device::numerics_version`. `benches/losses.py` compares longer curves,
+//! including Fashion-MNIST.
 
 use serde_json::Value;
 
@@ -30,7 +30,7 @@ fn assert_golden_losses(example: &str, digest: &str, golden_losses: [f64; 10]) {
 
     if ops::instruction_set() == "avx2+fma" {
         let actual = (ops::Device::Cpu.numerics_version(), weights_digest(&output));
-        assert_eq!(actual, (1, digest.into()), "other bits need a new `Device::arithmetic`");
+        assert_eq!(actual, (1, digest.into()), "other bits need a new `Device::numerics_version`");
     }
 }
 

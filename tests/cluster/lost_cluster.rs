@@ -21,7 +21,8 @@ const EXIT_USAGE: i32 = 2;
 const EXIT_CONFLICT: i32 = 4;
 const EXIT_DENIED: i32 = 6;
 
-/// A script that counts its starts in its checkpoint folder, and fails until the third.
+/// A script that counts its starts in its checkpoint folder, and fails until the third. It prints
+/// the count and the length of `API_TOKEN`.
 const COUNT_STARTS_SCRIPT: &str = r#"cd "$CLUSTER_CHECKPOINT_DIR"; echo x >> starts
 echo "start $(wc -l < starts) with ${#API_TOKEN}"; test "$(wc -l < starts)" = 3"#;
 
@@ -197,6 +198,7 @@ fn a_live_owner_keeps_its_job_and_takeover_after_a_crash_is_bit_identical() {
         &resumed_run,
         &format!("skipped the checkpoint at step {committed_step}"),
     );
+    // Training resumes after the previous checkpoint. Checkpoints are 5 steps apart.
     assert_eq!(first_step(&resumed_run), (committed_step - 1) / 5 * 5 + 1);
     assert_eq!(resumed_run.last_json()["sha256"], expected.as_str());
     invoke_cli_ok(
@@ -323,6 +325,7 @@ fn monitors_of_the_same_name_check_only_their_own_requests() {
         assert!(text.contains(&format!("in {count} rows")), "{text}");
     }
 
+    // Each cluster's monitor has its own `windows` folder.
     let subfolders = fs::read_dir(bucket_dir.join("monitors/web/web")).expect("a folder").flatten();
     let windows = subfolders.filter(|it| it.file_name().to_string_lossy().starts_with("windows"));
     assert_eq!(windows.count(), 2);

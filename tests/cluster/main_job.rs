@@ -131,6 +131,7 @@ fn check_gpt_survives_all_failures(device: Device) {
     wait_for_checkpoint(&original_cluster, "gpt", LAST_CHECKPOINT_STEP);
     environment.proxy.wait_for_stalled_upload();
     let status_before_loss = fetch_job_status(&original_cluster.config, "gpt");
+    // `gang` lists the worker of each rank.
     assert!(status_before_loss["gang"].to_string().contains("host5"), "{status_before_loss}");
     assert_eq!(status_before_loss["goodput"]["steps_redone"], 0, "{status_before_loss}");
 
@@ -184,6 +185,7 @@ fn an_upload_cut_off_by_a_spot_deadline_leaves_the_previous_checkpoint_usable() 
     job_process.wait_for_checkpoint(FIRST_CHECKPOINT_STEP);
     environment.proxy.wait_for_stalled_upload();
 
+    // Give host 1 a deadline of two seconds.
     cluster.send_spot_notice(1, 2);
     cluster.wait_for_worker_exit(1);
     assert_eq!(latest_checkpoint_step(&cluster, "gpt"), Some(FIRST_CHECKPOINT_STEP));

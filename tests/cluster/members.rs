@@ -306,6 +306,7 @@ fn a_backup_of_a_running_cluster_restores_to_new_hosts_unless_it_is_damaged() {
     }
     assert!(!restore_folder.join("c1").exists() && !restore_folder.join("store").exists());
 
+    // A restore turns off the project's retention rules, and says so.
     for config in &configs {
         let stderr = invoke_cli(config, &["restore", backup_path]).expect_code(0).stderr;
         assert!(
@@ -338,7 +339,8 @@ fn a_backup_of_a_running_cluster_restores_to_new_hosts_unless_it_is_damaged() {
         invoke_cli_json(&client_config, &["audit", "--action", "restore"]).expect_code(0).stdout;
     assert_eq!(audit_log.lines().count(), 1, "{audit_log}");
 
-    // The original cluster may have used this job name after the backup, and left files under it.
+    // The original cluster may have created a job with this name after the backup. The restored
+    // cluster must choose another id, so that it does not reuse that job's files.
     invoke_cli(&client_config, &["run", "--name", "new", "true"]).expect_code(0);
     assert!(!restore_folder.join("store/jobs/new").exists());
     assert_ne!(invoke_cli_json(&client_config, &["job", "new"]).last_json()["id"], "new");

@@ -3,6 +3,8 @@
 //!
 //! Tensor parallelism changes the summation order, so its weights differ slightly from a
 //! single-rank run. They are identical across meshes with the same tensor-parallel degree.
+//!
+//! The suffix `_in_more_rounds` marks a slow test that covers additional cases.
 
 use std::path::Path;
 
@@ -23,9 +25,9 @@ const SHORT_RUN_OVERRIDES: [&str; 6] = [
     "checkpoint.every_steps=0",
     "batch.global=16",
 ];
-const GPT: &[&str] = &[];
-/// Llama with tied weights, shared by the embedding and the head in different pipeline stages.
-const LLAMA: &[&str] = &["hyperparameters.family=llama", "hyperparameters.tied=true"];
+const GPT_OVERRIDES: &[&str] = &[];
+/// A Llama whose embedding and head share weights, even if they are in different pipeline stages.
+const LLAMA_OVERRIDES: &[&str] = &["hyperparameters.family=llama", "hyperparameters.tied=true"];
 
 /// Combines the overrides for the model, the rank count and the `[parallel]` settings.
 fn build_overrides<'a>(model: &[&'a str], ranks: &'a str, mesh: &[&'a str]) -> Vec<&'a str> {
@@ -70,12 +72,12 @@ fn assert_close(actual: &[f32], expected: &[f32], context: &str) {
 
 #[test]
 fn any_mesh_gives_the_same_weights() {
-    check_meshes([GPT, LLAMA]);
+    check_meshes([GPT_OVERRIDES, LLAMA_OVERRIDES]);
 }
 
 #[test]
 fn any_mesh_gives_the_same_weights_in_more_rounds() {
-    check_meshes([LLAMA, GPT]);
+    check_meshes([LLAMA_OVERRIDES, GPT_OVERRIDES]);
 }
 
 /// Compares each mesh with a single-rank run, alternating between the two models.
@@ -122,7 +124,7 @@ fn tensor_parallelism_gives_nearly_the_same_weights() {
 
 #[test]
 fn tensor_parallelism_gives_nearly_the_same_weights_in_more_rounds() {
-    check_tensor_parallel_meshes(&[GPT, LLAMA]);
+    check_tensor_parallel_meshes(&[GPT_OVERRIDES, LLAMA_OVERRIDES]);
 }
 
 fn check_tensor_parallel_meshes(models: &[&[&str]]) {
@@ -146,7 +148,11 @@ fn check_tensor_parallel_meshes(models: &[&[&str]]) {
 
 fn start_job(folder: &Path, ranks: &str, mesh: &[&str]) -> RunningProcess {
     let job = repo_path("examples/rust-lm/job.toml");
-    RunningProcess::start(&mut submit_local(&job, folder, &build_overrides(LLAMA, ranks, mesh)))
+    RunningProcess::start(&mut submit_local(
+        &job,
+        folder,
+        &build_overrides(LLAMA_OVERRIDES, ranks, mesh),
+    ))
 }
 
 /// Follows a job from `previous_step` to `final_step`, and asserts that it never rewinds by more
@@ -193,7 +199,8 @@ fn a_lost_rank_costs_at_most_one_step_in_more_rounds() {
 /// `reference`.
 fn check_rank_loss(reference: Mesh<'_>, meshes: &[Mesh<'_>]) {
     const STEP_OVERRIDES: &[&str] = &["stop.max_steps=150"];
-    let expected = &train_and_digest(LLAMA, reference.0, &[STEP_OVERRIDES, reference.1].concat());
+    let expected =
+        &train_and_digest(LLAMA_OVERRIDES, reference.0, &[STEP_OVERRIDES, reference.1].concat());
 
     for (ranks, mesh) in meshes {
         let folder = &*new_scratch_dir();
@@ -227,7 +234,7 @@ fn a_checkpoint_is_restored_on_another_mesh_in_more_rounds() {
 fn check_mesh_changes(changes: &[(Mesh<'_>, Mesh<'_>)]) {
     const STEP_OVERRIDES: &[&str] = &["stop.max_steps=80", "checkpoint.every_steps=5"];
     let (expected_digest, expected_weights) =
-        train_on_mesh(LLAMA, "resources.ranks=1", STEP_OVERRIDES);
+        train_on_mesh(LLAMA_OVERRIDES, "resources.ranks=1", STEP_OVERRIDES);
 
     for &((ranks, mesh), (new_ranks, new_mesh)) in changes {
         let folder = &*new_scratch_dir();

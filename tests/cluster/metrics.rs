@@ -116,7 +116,8 @@ fn coordinators_and_workers_serve_prometheus_metrics() {
         expected.iter().all(|line| page.contains(line)).then_some(())
     });
 
-    // Only one worker reports here, because the other listens on the next port.
+    // This page covers only the first worker. The second worker serves its metrics on the next
+    // port.
     let (_, page) = send_http_request(&worker_address, "GET /metrics", "", b"");
     assert_eq!(page.matches("cohort_worker_slots{").count(), 1, "{page}");
     cluster_process.stop();

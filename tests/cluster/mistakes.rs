@@ -60,6 +60,7 @@ fn unknown_keys_suggest_the_closest_match() {
     );
 }
 
+/// Lanes are fixed slices of the batch. Each rank needs at least one.
 #[test]
 fn more_ranks_than_batch_lanes_are_rejected() {
     assert_job_rejected(

@@ -76,7 +76,7 @@ impl CliUser {
         self.run_ok(&format!("predict {model} --input new.csv")).stdout.trim().to_owned()
     }
 
-    /// Runs a job that logs models, and returns their ids.
+    /// Runs a job that logs MLflow models, and returns their ids.
     fn log_models(&self, job: &str, arguments: &str) -> Vec<String> {
         let output = self.run_ok(&format!("run --name {job} -- python3 stand_in.py {arguments}"));
         output.stdout.lines().filter(|it| it.starts_with("m-")).map(str::to_owned).collect()
@@ -116,8 +116,8 @@ fn a_model_is_found_by_any_of_its_names() {
     );
     user.assert_fails_with("models runs:/fit/other", EXIT_NOT_FOUND, "has logged no such model");
 
-    // A registered version does not hide models that the job logs later, and its approval status
-    // applies to the logged model too.
+    // The approval status of a registered version also applies to the logged model that it came
+    // from. Models that are logged later can still be registered under the same name.
     user.run_ok("register fit --group fit --alias best --require-approval");
     user.assert_fails_with(&format!("deploy {first_model_id}"), 2, "has the same files as `fit:1`");
     let second_model_id = user.log_models("fit", "again model=two").remove(0);

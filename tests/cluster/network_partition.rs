@@ -118,6 +118,7 @@ fn a_partitioned_worker_rejoins_and_the_weights_are_bit_identical() {
     let chaos_args = ["chaos", "run", "--faults", "cut", "--seed", "2", "--every", "2s"];
     let mut chaos_run =
         spawn_cli(&client_config, &[&chaos_args[..], &["--duration", "6s"]].concat());
+    // In chaos events, `missed` marks a skipped fault, and `struck` counts the injected faults.
     chaos_run.wait_for("a cut", |event| event["event"] == "fault" && event["missed"].is_null());
     let output = chaos_run.finish().expect_code(0);
     let summary = output.last_json();

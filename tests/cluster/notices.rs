@@ -1,5 +1,5 @@
-//! Tests spot interruption notices. The work moves to another host, or is checkpointed if there is
-//! none. The notices come from a local mock of the AWS instance metadata service (IMDSv2).
+//! Tests spot interruption notices. A job moves to another host, or saves a checkpoint if no other
+//! host exists. The notices come from a local mock of the AWS instance metadata service (IMDSv2).
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -156,6 +156,7 @@ fn a_reclaimed_host_hands_over_its_rank_and_exits() {
     let status = cluster.job_status();
     assert_eq!(status["model"]["sha256"], expected_digest.as_str(), "{status}");
     assert_eq!((&status["failures"], &status["first_cause"]), (&0.into(), &Value::Null));
+    // A regroup is a restart in which the surviving ranks keep their processes.
     assert_eq!(status["regroups"], status["restarts"], "in place: {status}");
     assert_eq!(status["goodput"]["lost_ms"], 0, "{status}");
     assert_eq!(count_notice_entries(&status), 1, "{status}");

@@ -186,7 +186,8 @@ fn losing_a_rank_during_a_store_outage_does_not_restart_the_others() {
     let mut job_process = RunningProcess::start(&mut submit_local(&job, &dir, &overrides));
     job_process.wait_for_step(3);
 
-    // A symlink to itself makes every read fail, which simulates a store outage.
+    // Simulate a store outage: turn the store's encryption marker into a symlink loop, so that
+    // reading it fails.
     let encryption_marker = dir.join("store/encryption.json");
     std::os::unix::fs::symlink("encryption.json", &encryption_marker).expect("made");
 

@@ -1,5 +1,5 @@
-//! Tests scripts that assume a shared working directory. Although each run has a private one, they
-//! can still pass files to each other without any flag.
+//! Tests scripts that assume a shared working directory. Each run has a private working directory,
+//! but runs can still pass files to each other without any flag.
 
 use std::fs;
 use std::path::PathBuf;
@@ -137,7 +137,8 @@ fn trials_that_wait_for_a_marker_get_the_data_but_no_checkpoint() {
 
 #[test]
 fn a_trial_does_not_receive_files_that_it_does_not_poll_for() {
-    // Waiting for `first` ensures that the worker would also have had time to deliver `done`.
+    // Trial 2 polls for `first`, so the worker copies that file from trial 1. By then the worker
+    // could also have copied `done`, which must stay absent.
     let environment = TestEnvironment::new(
         "test ! -e done
          if [ $1 = 1 ]; then touch -d yesterday first; else await first; fi

@@ -20,7 +20,7 @@ fn read_repository_file(path: &str) -> String {
     fs::read_to_string(repo_path(path)).expect("readable")
 }
 
-/// Writes a coordinator config with a short grace period for the previous leader's workers.
+/// Writes a coordinator config in which a new leader waits only briefly for workers to reconnect.
 fn write_coordinator_config(folder: &Path, node: usize, ports: &[u16], http_port: u16) -> PathBuf {
     let http_settings = format!("[http]\nlisten = \"127.0.0.1:{http_port}\"\n");
     let config =
@@ -182,7 +182,8 @@ fn the_audit_log_is_followed_without_gaps_across_restarts() {
     let add_project =
         |name: &str| drop(invoke_cli(config, &["project", "add", name]).expect_code(0));
     let cursor = folder.join("audit.one");
-    // Block `audit.partial`: if it were used as the temporary file, two cursors would share it.
+    // The temporary file for the cursor `audit.one` must not be `audit.partial`, because
+    // `audit.two` would use the same name. Block that path with a folder.
     fs::create_dir(folder.join("audit.partial")).expect("created");
     let cursor_args = ["audit", "--cursor", cursor.to_str().expect("UTF-8")];
     let entry_numbers =
@@ -224,7 +225,7 @@ fn the_audit_log_is_followed_without_gaps_across_restarts() {
     add_project("e");
     assert_eq!(read_new_entries(), [6]);
 
-    // After a restore, a number can belong to another entry.
+    // Simulate a restore, after which the cursor's entry number refers to a different audit entry.
     fs::write(&cursor, saved_cursor.replace("project/d", "project/other")).expect("written");
     assert!(
         invoke_cli(config, &cursor_args).expect_code(4).stderr.contains("entry 5 of the audit log")
@@ -347,6 +348,7 @@ fn prometheus_fires_the_alerts_and_has_data_for_the_dashboard() {
     let Some(prometheus) = find_tool("prometheus") else { return };
     let folder = &*new_scratch_dir();
     let ports = free_ports(3);
+    // Three ports for the coordinators, one for the worker's metrics, and one for Prometheus.
     let http_ports = free_ports(5);
     create_certificates(folder);
     let configs =
@@ -420,6 +422,7 @@ fn prometheus_fires_the_alerts_and_has_data_for_the_dashboard() {
             .replace("$__rate_interval", "1m")
     });
 
+    // Queries about lost workers and backups have no data yet.
     let (failure_queries, healthy_queries): (Vec<_>, Vec<_>) =
         queries.partition(|it| it.contains("last_se") || it.contains("backup"));
     healthy_queries.iter().for_each(|query| eventually(query, || has_data(query)));

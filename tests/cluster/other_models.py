@@ -116,9 +116,10 @@ files = {
 }
 
 url, client = deploy(folder := save_model("bert", bert.half(), files))
-# On a CPU, the server computes in float32.
+# On a CPU, the server computes in float32, so convert the reference too.
 bert.float()
 texts = ["a", "b c d e f g", ""]
+# The same texts with the default prompt added, truncated to `max_seq_length`.
 effective_texts = ["q a", "q b c d", "q"]
 expected = torch.stack(
     [bert(**tokenizer(text, return_tensors="pt"))[0][0].amax(0) for text in effective_texts]

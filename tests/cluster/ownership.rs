@@ -280,6 +280,7 @@ fn a_cluster_that_moves_from_a_folder_through_two_buckets_uses_only_the_last() {
     });
 
     ["one", "two"].iter().for_each(|bucket| server.create_bucket(bucket));
+    // (The previous cluster's folder, the keys in bucket `one` before the latest restore.)
     let mut previous = ("first", Vec::new());
     for (number, bucket) in [(1, "one"), (2, "two")] {
         let backup = folder.join(format!("backup-{number}")).display().to_string();

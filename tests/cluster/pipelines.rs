@@ -108,8 +108,8 @@ fn files_and_values_pass_between_steps_and_the_cache_sees_their_content() {
     fs::write(folder.join("flow/unused.sh"), "").expect("written");
     assert_eq!(describe_cache_misses(&run_pipeline(&[]).expect_code(0)), "");
 
-    // Edit the input, keeping its size and mtime. The second part keeps its content but gets a new
-    // URI.
+    // Edit only the first line of the input, keeping its size and mtime. `part[1]` then gets the
+    // same content under a new URI, and must stay cached.
     let original_mtime = words_path.metadata().and_then(|it| it.modified()).expect("a time");
     fs::write(&words_path, "x\nb\n").expect("edited");
     File::open(&words_path).and_then(|it| it.set_modified(original_mtime)).expect("set");

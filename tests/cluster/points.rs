@@ -89,6 +89,8 @@ fn metrics_survive_a_killed_worker_and_the_gap_is_reported() {
             report["gaps"].as_array().into_iter().flatten().filter(|gap| gap["rank"] == rank);
         let gaps: Vec<_> = gaps.map(|gap| json!([gap["generation"], gap["points"]])).collect();
         assert_eq!(gaps.len(), 2, "{gaps:?}");
+        // The kill lost an unknown number of points. The second attempt exceeded the limit by 500
+        // names.
         assert!(gaps.contains(&json!([1, null])) && gaps.contains(&json!([2, 500])), "{gaps:?}");
     }
 

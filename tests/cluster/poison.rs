@@ -11,8 +11,8 @@ use crate::common::{
 /// The zero-based row of the bad image.
 const POISONED_ROW: usize = 37;
 
-/// Writes 2×2 images with pixels near `f32::MIN`, and one image filled with `poison_value`. A large
-/// positive value makes its distance from the mean overflow an `f32`.
+/// Writes 2×2 images with pixels near `f32::MIN`, and one image filled with `poison_value`. If
+/// `poison_value` is large and positive, subtracting the mean from it overflows an `f32`.
 fn write_data(folder: &Path, poison_value: &str) {
     let mut csv = String::new();
     for line in 0..64 {

@@ -38,6 +38,7 @@ fn a_program_resumes_on_another_host_and_saves_a_model() {
 
     let worker = eventually("it is saved", || {
         let job_status = fetch_job_status(&dir, "mine");
+        // `gang` lists the worker of each rank.
         let worker = job_status["gang"][0]["worker"].as_str()?.to_owned();
         let files_dir = dir.join("store/jobs/mine/files");
         let manifest_path = files_dir.join("trees/g1/hosts").join(format!("{worker}.json"));
@@ -174,7 +175,7 @@ fn data_streams_through_pipes_and_output_files_are_saved() {
     fs::write(folder.join("data/part/b"), "2\n").expect("written");
     fs::write(folder.join("data/a"), "1\n").expect("written");
 
-    // The script closes the first pipe early.
+    // Each pipe `train_N` streams one pass over the data. The script closes the first pipe early.
     let script = "cd $SM_INPUT_DIR/data && head -c 2 train_0 && cat train_1 train_2 > $SM_OUTPUT_DATA_DIR/all; exit 5";
     let options = ["run", "--name", "x", "--sagemaker", "--data", "train=data", "--pipe", "train"];
     let args = [&options[..], &["--", "sh", "-c", script]].concat();
@@ -298,7 +299,8 @@ fn a_program_gets_its_packages() {
     let _cluster_process = cluster_up_with_slots(&dir, 2, &[]);
     let requirements = folder.join("requirements.txt");
     let run_with_requirements = |packages: &str| {
-        // Cached environments outlive their cluster, so a unique comment forces a fresh one.
+        // Cached Python environments outlive their cluster. A unique comment in the requirements
+        // forces a new installation.
         let contents = format!("{packages}\n# {}\n", folder.display());
         fs::write(&requirements, contents).expect("written");
         let python = ["python", "-c", "import six; print(six.__version__)"];

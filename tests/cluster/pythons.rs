@@ -44,7 +44,8 @@ impl TestCluster {
         Self { folder: folder.to_owned(), _cluster_process: cluster_process }
     }
 
-    /// Adds a package to the folder. `package_spec` is `NAME VERSION TAG`.
+    /// Adds a package to the folder. `package_spec` is `NAME VERSION TAG`, where `TAG` is a wheel
+    /// tag or `source`.
     fn add_package(&self, package_spec: &str) {
         let mut python = Command::new("python3");
         python.arg(repo_path("tests/cluster/pythons.py")).arg(self.folder.join("packages"));
@@ -223,14 +224,16 @@ fn cluster_packages_downloads_uv_and_the_requirements() {
 
 #[test]
 fn every_package_list_has_wheels_for_its_supported_python_versions() {
-    // The checks run sequentially: resolving is CPU-bound, and the time limit is meant for one
-    // command.
-    let resolve = |minor: u32| {
+    // Resolve one Python version at a time. Resolving is CPU-bound, so parallel commands could
+    // exceed their timeout.
+    let resolve = |python_minor_version: u32| {
         let mut dry_run = cluster_binary();
         dry_run.args(["--json", "packages", "unused", "--dry-run"]).env("PATH", path_with_uv());
-        dry_run.arg(format!("--python=3.{minor}")).arg("--image=pytorch-training:2.1.0");
+        dry_run
+            .arg(format!("--python=3.{python_minor_version}"))
+            .arg("--image=pytorch-training:2.1.0");
         dry_run.arg("--image=huggingface-pytorch-training:2.1.0-transformers4.36.0");
-        dry_run.args((minor < 14).then_some("--image=tensorflow-training:2.14.1"));
+        dry_run.args((python_minor_version < 14).then_some("--image=tensorflow-training:2.14.1"));
         RunningProcess::start(&mut dry_run).finish().expect_code(0).stdout
     };
 
@@ -241,7 +244,7 @@ fn every_package_list_has_wheels_for_its_supported_python_versions() {
     for report in reports {
         let list = report["list"].as_str().expect("a name");
         let python = &report["python"];
-        let is_editor = ["labeling/editor", "labeling/learning"].contains(&list);
+        let is_label_studio_list = ["labeling/editor", "labeling/learning"].contains(&list);
         assert!(
             report["skipped"].is_null() || list.starts_with("labeling/") && python == "3.14",
             "{report}"
@@ -250,6 +253,6 @@ fn every_package_list_has_wheels_for_its_supported_python_versions() {
         // pure-Python dependencies of Label Studio.
         let mut sources = report["sources"].as_array().expect("a list").iter();
         let is_toolkit = |it: &Value| it.as_str().is_some_and(|it| it.starts_with("sagemaker-"));
-        assert!(is_editor || sources.all(is_toolkit), "{report}");
+        assert!(is_label_studio_list || sources.all(is_toolkit), "{report}");
     }
 }

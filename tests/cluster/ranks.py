@@ -35,7 +35,7 @@ def connect(hello: str) -> socket.socket:
 
 def train(done: Path) -> None:
     worker = connect('{"hello": "rank"}')
-    commands = worker.makefile("rb", buffering=0)
+    orders = worker.makefile("rb", buffering=0)
     generation = int(os.environ["COHORT_GENERATION"])
     rank = -1
     step = 0
@@ -57,29 +57,30 @@ def train(done: Path) -> None:
                 report("step", step=step, loss=0.5, **STEP_REPORT_FIELDS)
             continue
 
-        command = json.loads(commands.readline())
-        if command["order"] == "spare":
+        order = json.loads(orders.readline())
+        # A spare is a standby process. "regroup" assigns a rank in a new generation (process group).
+        if order["order"] == "spare":
             report("ready", fingerprint="program")
             print(f"{PID} waits with OMP_NUM_THREADS={os.environ['OMP_NUM_THREADS']}.")
-        elif command["order"] == "regroup":
-            generation = command["generation"]
-            rank = command["rank"]
+        elif order["order"] == "regroup":
+            generation = order["generation"]
+            rank = order["rank"]
             is_running = False
             report(
                 "listening", address=f"{os.environ['COHORT_RANK_HOST']}:1", fingerprint="program"
             )
-        elif command["order"] == "peers" and command["generation"] == generation:
+        elif order["order"] == "peers" and order["generation"] == generation:
             report("running", step=step)
             is_running = True
             print(f"{PID} is r{rank} of g{generation}")
-        elif command["order"] == "pause":
+        elif order["order"] == "pause":
             report("paused", step=step)
             is_running = False
-        elif command["order"] == "stop":
+        elif order["order"] == "stop":
             return report("stopped", step=step)
-        elif command["order"] == "flight":
-            report("flight", request=command["request"], log=None)
-        elif command["order"] == "stacks":
+        elif order["order"] == "flight":
+            report("flight", request=order["request"], log=None)
+        elif order["order"] == "stacks":
             report(
                 "stacks",
                 threads=[[PID, [{"function": "train", "file": "ranks.py", "line": 1}]]],

@@ -176,8 +176,9 @@ fn a_spare_takes_over_and_a_drained_rank_hands_over_with_roles_on() {
     assert!(rank_pids.contains(&survivor) && rank_pids.contains(&spare), "{rank_pids:?}");
 
     let rank = rank_pids.iter().position(|pid| *pid == survivor).expect("it is there");
-    let gang = &fetch_job_status(&environment.cluster_dir, "mine")["gang"];
-    environment.run_ok(&format!("drain {}", gang[rank]["worker"].as_str().expect("a worker")));
+    let rank_placements = &fetch_job_status(&environment.cluster_dir, "mine")["gang"];
+    environment
+        .run_ok(&format!("drain {}", rank_placements[rank]["worker"].as_str().expect("a worker")));
     let rank_pids = environment.wait_for_rank_pids("mine", 3);
     assert!(rank_pids.contains(&spare) && !rank_pids.contains(&survivor), "{rank_pids:?}");
     environment.finish_and_check_outputs("mine", rank_pids, survivor);
@@ -208,7 +209,7 @@ fn an_invalid_report_fails_the_job_with_a_reason() {
     };
     let checkpoint =
         r#""checkpoint","step":1,"generation":1,"manifest_key":"a","manifest_digest":"","bytes":1"#;
-    for (count, text, reason) in [
+    for (repeat_count, text, reason) in [
         ("1", "{".to_owned(), "not a report"),
         ("600000", "x".to_owned(), "more than 524288 bytes"),
         ("1", report_line(1, checkpoint), "only its worker may send"),
@@ -221,14 +222,15 @@ fn an_invalid_report_fails_the_job_with_a_reason() {
         ),
         ("65", report_line(1, r#""running","step":0"#), "more than 64 reports"),
     ] {
-        let output = send(&[], &["1", HELLO, count, &text]);
+        let output = send(&[], &["1", HELLO, repeat_count, &text]);
         assert!(output.code != 0 && output.stderr.contains(reason), "{reason}: {output:?}");
     }
 }
 
 #[test]
 fn repeated_crashes_do_not_fail_a_job_that_saves_checkpoints() {
-    // Each script kills itself 7 times. In the first script, rank 1 saves a checkpoint on SIGTERM.
+    // Each script kills itself 7 times. The first makes progress by saving a checkpoint on SIGTERM,
+    // and the second by reporting progress to its worker.
     const SAVES_CHECKPOINT_SCRIPT: &str = r#"[ $COHORT_GENERATION = 8 ] && exit; ready=$CLUSTER_MODEL_DIR/ready
         if [ $RANK = 0 ]; then until [ -e $ready ]; do sleep 0.01; done; kill -9 $$; fi
         trap 'sleep 0.02; echo $COHORT_GENERATION > $CLUSTER_CHECKPOINT_DIR/n; exit' TERM; touch $ready; while :; do sleep 0.01; done"#;

@@ -54,6 +54,7 @@ fn with_two_hosts_training_survives_kills_and_a_stop_and_continues_on_one() {
 
     let script = script_path("programs.py");
     let results_dir = folder.join("results").display().to_string();
+    // For each library, maps a forward pass to [rank, fault to inject].
     let faults = r#"{"trainer": {"forward 2": [0, "kill"]},
         "lightning": {"forward 3": [1, "kill"], "forward 8": [0, "stop"]}}"#;
     let run_args = ["run", "--name", "a", "--recover", "--ranks", "1..2", "--", &python];

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 /// The job files and overrides of two short jobs. Neither saves an intermediate checkpoint, so a
 /// new rank can only get its state from its peers.
-const TRANSFORMER: (&str, &[&str]) = (
+const TRANSFORMER_JOB: (&str, &[&str]) = (
     "examples/rust-lm/job.toml",
     &[
         "hyperparameters.width=32",
@@ -31,7 +31,7 @@ const TRANSFORMER: (&str, &[&str]) = (
         "recovery.max_failures=10",
     ],
 );
-const CLASSIFIER: (&str, &[&str]) = (
+const CLASSIFIER_JOB: (&str, &[&str]) = (
     "examples/digits/job.toml",
     &[
         "stop.max_steps=60",
@@ -50,8 +50,8 @@ fn start_job(
     RunningProcess::start(&mut submit_local(&repo_path(job), folder, &overrides))
 }
 
-/// Runs the job on one rank without failures. Returns the weights digest, and the metrics with the
-/// sample ledger.
+/// Runs the job on one rank without failures. Returns the weights digest, and a JSON pair of the
+/// metrics and the sample ledger (the record of which samples were used).
 fn run_baseline(job: (&str, &[&str])) -> (String, Value) {
     let folder = &*new_scratch_dir();
     let output = start_job(job, folder, &["resources.ranks=1"]).finish().expect_code(0);
@@ -76,14 +76,15 @@ fn wait_for_rank_pids(parent_process: &RunningProcess, count: usize) -> Vec<Pid>
 
 #[test]
 fn surviving_ranks_keep_running_and_the_weights_are_identical() {
-    for job in [TRANSFORMER, CLASSIFIER] {
+    for job in [TRANSFORMER_JOB, CLASSIFIER_JOB] {
         let (expected_digest, expected_metrics) = run_baseline(job);
         let folder = &*new_scratch_dir();
         let mut job_process = start_job(job, folder, &["resources.ranks=3"]);
 
         let mut generation = 1;
         let mut step = 3;
-        // The first rank is special, because it sends reports and writes checkpoints.
+        // Kill every rank in turn. Rank 0 is special, because it sends reports and writes
+        // checkpoints.
         for victim in [0, 2, 1] {
             job_process.wait_for_step(step);
             let pids_before = wait_for_rank_pids(&job_process, 3);
@@ -112,9 +113,9 @@ fn surviving_ranks_keep_running_and_the_weights_are_identical() {
 
 #[test]
 fn a_job_survives_two_simultaneous_crashes_and_a_third_during_recovery() {
-    let (expected_digest, _) = run_baseline(TRANSFORMER);
+    let (expected_digest, _) = run_baseline(TRANSFORMER_JOB);
     let folder = &*new_scratch_dir();
-    let mut job_process = start_job(TRANSFORMER, folder, &["resources.ranks=4"]);
+    let mut job_process = start_job(TRANSFORMER_JOB, folder, &["resources.ranks=4"]);
     job_process.wait_for_step(5);
 
     let pids_before = wait_for_rank_pids(&job_process, 4);
@@ -138,9 +139,9 @@ fn a_job_survives_two_simultaneous_crashes_and_a_third_during_recovery() {
 
 #[test]
 fn a_suspended_rank_is_detected_reported_and_replaced() {
-    let (expected_digest, _) = run_baseline(TRANSFORMER);
+    let (expected_digest, _) = run_baseline(TRANSFORMER_JOB);
     let folder = &*new_scratch_dir();
-    let mut job_process = start_job(TRANSFORMER, folder, &["resources.ranks=2"]);
+    let mut job_process = start_job(TRANSFORMER_JOB, folder, &["resources.ranks=2"]);
     job_process.wait_for_step(5);
 
     let pids_before = wait_for_rank_pids(&job_process, 2);
@@ -170,6 +171,7 @@ fn a_suspended_rank_is_detected_reported_and_replaced() {
     let dump: Value =
         serde_json::from_slice(&std::fs::read(&stacks_path).expect("kept")).expect("JSON");
     assert_eq!(dump["pid"], pids_before[1].as_raw(), "{dump}");
+    // `absent` says why the dump has no stack frames.
     assert!(
         dump["absent"].as_str().is_some_and(|reason| reason.contains(&expected_cause)),
         "{dump}"
@@ -229,9 +231,10 @@ fn a_drained_rank_hands_its_work_over_and_no_step_is_lost() {
 
 #[test]
 fn an_elastic_gang_shrinks_at_once_and_grows_again() {
-    // Two ranks continue while the third starts. It must start before they have finished.
-    let overrides = [TRANSFORMER.1, &["stop.max_steps=300"]].concat();
-    let job = (TRANSFORMER.0, &overrides[..]);
+    // Two ranks keep training while the third restarts. Use enough steps for it to rejoin before
+    // they finish.
+    let overrides = [TRANSFORMER_JOB.1, &["stop.max_steps=300"]].concat();
+    let job = (TRANSFORMER_JOB.0, &overrides[..]);
     let (expected_digest, _) = run_baseline(job);
     let folder = &*new_scratch_dir();
     let elastic_ranks = ["resources.ranks={ min = 1, max = 3 }"];
@@ -256,10 +259,10 @@ fn an_elastic_gang_shrinks_at_once_and_grows_again() {
 fn repeated_failures_without_progress_fail_the_job() {
     let folder = &*new_scratch_dir();
     let overrides = ["resources.ranks=2", "recovery.max_failures=2", "stop.max_steps=100000"];
-    let mut job_process = start_job(TRANSFORMER, folder, &overrides);
+    let mut job_process = start_job(TRANSFORMER_JOB, folder, &overrides);
     job_process.wait_for_step(5);
 
-    // The rank is killed before it can complete a step.
+    // Kill each replacement rank before it can complete a step.
     let mut generation = 1;
     let mut killed_pids = Vec::new();
     loop {
@@ -267,7 +270,7 @@ fn repeated_failures_without_progress_fail_the_job() {
             let ranks = job_process.ranks();
             ranks.iter().map(|(_, pid)| *pid).rfind(|pid| !killed_pids.contains(pid))
         });
-        // This must not be the rank that has run from the beginning.
+        // Choosing the last rank leaves rank 0 running, so that it keeps the training state.
         kill(victim, Signal::SIGKILL).expect("it runs");
         killed_pids.push(victim);
         generation += 1;
@@ -300,7 +303,8 @@ fn the_logs_include_the_output_of_a_promoted_spare() {
 
     let mut step = 5;
     let mut original_pids: Vec<Pid> = Vec::new();
-    // Kill the original ranks one by one, until the first spare is the rank that reports the steps.
+    // A spare is a standby process that replaces a lost rank. Kill the original ranks one by one,
+    // until the first spare is the rank that reports the steps.
     for generation in [2, 3] {
         job_process.wait_for_step(step);
         let ranks = wait_for_rank_pids(&cluster_process, 3);
@@ -331,7 +335,7 @@ fn invalid_rank_bounds_are_rejected() {
         ("resources.ranks=-1", "expected a number of ranks of at least 1"),
     ] {
         let folder = &*new_scratch_dir();
-        let job = repo_path(TRANSFORMER.0);
+        let job = repo_path(TRANSFORMER_JOB.0);
         let output = run(&mut submit_local(&job, folder, &[setting])).expect_code(2);
         assert!(output.stderr.contains(expected_error), "{setting}: {}", output.stderr);
     }

@@ -199,6 +199,7 @@ fn check_upgraded_cluster(folder: &Path) {
     assert_eq!(response["label"], expected_response["label"]);
     assert!((probability(&response) - probability(expected_response)).abs() < 1e-4, "{response}");
 
+    // `half` is a job that the earlier release left unfinished.
     invoke_cli(dir, &["checkpoint", "verify", "half"]).expect_code(0);
     let checkpoint_step =
         fetch_job_status(dir, "half")["checkpoint"]["step"].as_u64().expect("a checkpoint");
@@ -235,8 +236,9 @@ fn the_folder_of_2e51e9c_opens_its_job_resumes_and_its_model_is_served() {
     check_upgraded_cluster(unpack_and_relocate("2e51e9c").path());
 }
 
-/// Copies the training data to [`ORIGINAL_DIR`], and leaves it there for other test runs. The paths
-/// cannot be rewritten, because the checksums of archived jobs cover them.
+/// Copies the training data to [`ORIGINAL_DIR`], and leaves it there for other test runs.
+/// `unpack_and_relocate` does not work for these releases: rewriting the paths would break the
+/// checksums of archived jobs.
 fn copy_data_to_original_dir(folder: &Path) {
     let original_dir = Path::new(std::str::from_utf8(ORIGINAL_DIR).expect("UTF-8"));
     std::fs::create_dir_all(original_dir).expect("a folder");

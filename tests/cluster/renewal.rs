@@ -155,6 +155,7 @@ fn spawn_worker(config: &Path, name: &str) -> RunningProcess {
     spawn_cli(config, &["worker", "--slots", "2", "--name", name])
 }
 
+/// Returns what still needs the old secret. `secret_kind` is `token` or `signing-key`.
 fn remaining_dependents(admin_config: &Path, secret_kind: &str) -> Value {
     let stdout = invoke_cli_json(admin_config, &[secret_kind, "list"]).expect_code(0).stdout;
     let first_entry: Value =
@@ -304,6 +305,7 @@ fn credentials_rotate_without_disrupting_training_or_serving() {
 
     run_with_exit_code(&admin_config, &format!("{certs_command} --renew"), 0);
     hosts.install_credentials("w1", worker_credentials);
+    // The record mentions the `former` credentials until the renewal is complete.
     eventually("the new certificate", || {
         (!run_with_exit_code(&admin_config, "--json get worker-identity w1", 0)
             .stdout
@@ -320,7 +322,7 @@ fn credentials_rotate_without_disrupting_training_or_serving() {
     run_with_exit_code(&admin_config, "stop long", 0);
     long_job.finish();
 
-    // The initial token was also signing key 0, so anyone who has it can derive this key.
+    // The initial token was also signing key 0. An API key derived from it must now be rejected.
     let id = key.split_once('.').expect("a key").0;
     let forged_key =
         store::Credential::derive(&api::Secret::new(&old_token), id).expect("an id").to_token();
@@ -550,8 +552,8 @@ fn a_coordinator_that_has_missed_a_whole_renewal_does_not_run_with_the_retired_t
 fn a_coordinator_without_a_leader_stops_accepting_keys_until_it_has_one_again() {
     let folder = &*new_scratch_dir();
     let mut hosts = TestHosts::new(folder, 3, "cut_off_after = \"3s\"\n");
-    // The second coordinator is down by the time store credentials are requested, so its address
-    // acts as a server that must not be called.
+    // The credential server must never be called. Point it at the second coordinator's address,
+    // which is down by the time store credentials are requested.
     hosts.extra_sections = store_role_settings(&hosts.http_addresses[1]);
     let (admin_config, mut coordinators) = hosts.start();
     run_with_exit_code(

@@ -11,6 +11,7 @@ use crate::common::{RunningProcess, cluster_binary, eventually, run};
 /// Builds a command that replays a one-hour trace with two nodes.
 fn long_replay_command(folder: &Path) -> std::process::Command {
     let trace = folder.join("trace.json");
+    // `data` lists the node counts, each of which lasts `gap_seconds`.
     let text = "{\"metadata\": {\"gap_seconds\": 3600}, \"data\": [2]}";
     std::fs::write(&trace, text).expect("written");
 

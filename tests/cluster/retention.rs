@@ -1,5 +1,8 @@
-//! Tests checkpoint retention. After a job, the store holds only the latest and the permanent
-//! checkpoints. All must be intact, even if a rank was killed.
+//! Tests checkpoint retention. After a job, the store holds only the latest checkpoints and those
+//! kept permanently. All must be intact, even if a rank was killed.
+//!
+//! Checkpoints are identified by `(step, generation)`. The generation starts at 1 and increases
+//! each time the ranks restart.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -56,6 +59,7 @@ fn keep_best_works_with_encrypted_incremental_checkpoints() {
     let mut command = submit_local(&write_small_job(folder, ""), &dir, &overrides);
     let mut job_process = RunningProcess::start(command.arg("--config").arg(&config));
     job_process.wait_for_step(53);
+    // Each entry is `(rank, pid)`.
     let ranks = job_process.ranks();
     kill(ranks[1].1, Signal::SIGKILL).expect("killed");
 
@@ -65,7 +69,8 @@ fn keep_best_works_with_encrypted_incremental_checkpoints() {
         (&"succeeded".into(), &1.into()),
         "{final_event}"
     );
-    // The first checkpoint has the largest loss.
+    // `keep_best` with mode `max` retains step 5, because the first checkpoint has the largest
+    // loss.
     assert_retained_checkpoints_in(&store_config, &dir, &[(5, 1), (195, 2), (200, 2)]);
 }
 
@@ -76,15 +81,15 @@ fn referenced_shards_survive_garbage_collection_and_can_be_restored() {
     let (config, store_config) = write_encryption_config(folder);
 
     // Almost no weight changes at this learning rate, and SGD without momentum has no optimizer
-    // state.
-    let frozen_weights = [
+    // state. Incremental checkpoints therefore reference earlier shards for the unchanged tensors.
+    let frozen_weight_overrides = [
         "checkpoint.incremental=true",
         "hyperparameters.optimizer=\"sgd\"",
         "hyperparameters.momentum=0.0",
         "hyperparameters.learning_rate=0.00000001",
         "hyperparameters.warmup_steps=100000",
     ];
-    let overrides = [&JOB_OVERRIDES[..], &frozen_weights].concat();
+    let overrides = [&JOB_OVERRIDES[..], &frozen_weight_overrides].concat();
 
     let mut command = submit_local(&write_small_job(folder, ""), &dir, &overrides);
     let mut job_process = RunningProcess::start(command.arg("--config").arg(&config));
@@ -115,10 +120,10 @@ fn referenced_shards_survive_garbage_collection_and_can_be_restored() {
     for summary in &checkpoints {
         let report = runtime.block_on(checkpoint::verify(&store, &summary.manifest_key, None));
         assert!(report.as_ref().is_ok_and(|report| report.ok), "{report:?}");
-        let restore = CheckpointReader::with_store(store.clone(), summary).expect("opens");
-        let references = restore.manifest().referenced_keys();
+        let reader = CheckpointReader::with_store(store.clone(), summary).expect("opens");
+        let references = reader.manifest().referenced_keys();
         assert!(!references.is_empty(), "step {}: all was written again", summary.step.0);
-        referenced_keys.extend(restore.manifest().all_shards().into_iter().map(|shard| shard.key));
+        referenced_keys.extend(reader.manifest().all_shards().into_iter().map(|shard| shard.key));
         referenced_keys.insert(summary.manifest_key.clone());
     }
 

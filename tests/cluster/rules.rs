@@ -78,9 +78,9 @@ fn a_job_that_a_rule_has_stopped_continues_to_the_same_weights() {
 
     let stopped_status = fetch_job_status(cluster_dir, "small");
     let reason = stopped_status["reason"].as_str().expect("a text");
-    let evidence =
+    let expected_reason =
         "checkpoint saved; it broke the rule `vanishing-gradient`: `train:gradient_norm` at step 2";
-    assert!(reason.contains(evidence), "{reason}");
+    assert!(reason.contains(expected_reason), "{reason}");
     assert_eq!(
         rule_states(cluster_dir, "small"),
         json!({ "vanishing-gradient": "found", "not-finite": "passed" })

@@ -65,6 +65,7 @@ fn jobs_commands_and_external_runs_are_listed_together() {
         response
     };
 
+    // The run name contains a terminal escape sequence.
     post(
         "create",
         json!({ "experiment_id": experiment_id, "run_name": "my\u{1b}[2J laptop", "start_time": api::now_ms() }),
@@ -78,7 +79,7 @@ fn jobs_commands_and_external_runs_are_listed_together() {
     );
     run_ok(&["tag", id, "mlflow.runName=laptop", "team=a"]);
 
-    // The job was stopped before it had a model, and still has its last metrics.
+    // The job `small` was stopped before it produced a model, but still has its last metrics.
     let sort_by_loss_args = [
         "runs",
         "--experiment",
@@ -109,7 +110,8 @@ fn jobs_commands_and_external_runs_are_listed_together() {
         delete_output.stderr
     );
 
-    // Deleting a run by title requires `--kind`, because titles are not unique.
+    // `laptop` is the run's display name. Display names are not unique, so deleting by name
+    // requires `--kind`.
     assert!(invoke_cli(&dir, &["delete", "laptop"]).stderr.contains("--kind run"));
     run_ok(&["delete", "laptop", "--kind", "run"]);
 

@@ -44,7 +44,8 @@ fn a_bad_canary_gets_only_its_traffic_share_and_shadow_responses_never_reach_cli
     };
     let expected_response = |x: u32| (200, format!("{:?}", f64::from(x) / 2.0));
     let status = || run_cli("get endpoint web").expect_code(0).last_json()["status"].clone();
-    let has_share = |share: f64| (status()["change"]["rollout"]["share"] == share).then_some(());
+    let canary_has_share =
+        |share: f64| (status()["change"]["rollout"]["share"] == share).then_some(());
 
     let alarm_args = "--endpoint web --metric Invocation5XXErrors --statistic Sum --above 0";
     run_cli(&format!("alarm create errors {alarm_args} --period 2s --periods 60 --breaches 1"))
@@ -56,9 +57,10 @@ fn a_bad_canary_gets_only_its_traffic_share_and_shadow_responses_never_reach_cli
             .contains("ModelLatency")
     );
 
-    // No request is sent before the canary has its share, and the count is checked after each one.
+    // Wait until the canary has its 10% traffic share. The canary fails every request, so the
+    // failure count shows how many requests reached it.
     let canary = spawn_cli(cluster_dir, &["deploy", "web:2", "--canary", "10", "--bake", "10m"]);
-    eventually("the share of the canary", || has_share(0.1));
+    eventually("the share of the canary", || canary_has_share(0.1));
     let mut failure_count = 0_u32;
     for request_count in 1..=200 {
         let response = post(request_count);
@@ -80,15 +82,16 @@ fn a_bad_canary_gets_only_its_traffic_share_and_shadow_responses_never_reach_cli
     // Out of every four shadow responses, one is equal, one close, one different and one an error.
     run_cli("deploy web:3 --shadow").expect_code(0);
     assert!((0..40).all(|x| post(x) == expected_response(x)));
-    let counts = |comparison: &Value| {
+    let outcome_counts = |comparison: &Value| {
         json!(["equal", "close", "different", "failed"].map(|it| &comparison[it]))
     };
     let final_comparison = eventually("the comparison", || {
         let comparison = run_cli("shadow web").expect_code(0).last_json()["comparison"].clone();
-        let sum: u64 = counts(&comparison).as_array()?.iter().filter_map(Value::as_u64).sum();
+        let sum: u64 =
+            outcome_counts(&comparison).as_array()?.iter().filter_map(Value::as_u64).sum();
         (sum == 40).then_some(comparison)
     });
-    assert_eq!(counts(&final_comparison), json!([10, 10, 10, 10]));
+    assert_eq!(outcome_counts(&final_comparison), json!([10, 10, 10, 10]));
     assert!(final_comparison["shadow_latency"]["p99_ms"].as_f64() > Some(0.0));
 
     // The canary's errors raised the alarm, which triggered a command. The shadow's errors do not

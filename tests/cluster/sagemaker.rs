@@ -125,8 +125,9 @@ for stays in (True, False):
     print(sagemaker.describe_endpoint(EndpointName="Mine")["ProductionVariants"][0]["CurrentWeight"])
 "#;
 
-/// Returns the Python interpreter next to the binary in `env_var`, or logs that the test is
-/// skipped. `tests/run` creates the virtual environments and sets these variables.
+/// Returns the Python interpreter in the same folder as the binary that `env_var` points to. If the
+/// variable is unset, logs that the test is skipped. `tests/run` creates the virtual environments
+/// and sets these variables.
 pub fn find_python(env_var: &str) -> Option<PathBuf> {
     let interpreter =
         std::env::var(env_var).ok().map(|path| Path::new(&path).with_file_name("python"));
@@ -575,6 +576,7 @@ fn endpoint_keeps_serving_after_a_failed_update() {
         .stdout;
     let lines: Vec<&str> = stdout.lines().collect();
 
+    // The lines follow the order of the `deploy` and `ask` calls in `FAILED_UPDATE_SCRIPT`.
     assert_eq!(lines[0], "good None");
     assert!(
         lines[1].starts_with("good ") && lines[1].contains("OSError: no weights"),
@@ -749,6 +751,8 @@ fn built_in_image_classification_trains_and_serves() {
         lines[0].contains("expected images with the content type application/x-image"),
         "{lines:?}"
     );
+    // In order: validation accuracy, CloudWatch has data points, three lines of log paging checks,
+    // the dark and bright predictions, and the stopped job saved a model.
     let expected = ["1.0", "True", "True True", "[]", "True", "[1, 0]", "[0, 1]", "True"];
     assert_eq!(lines[1..], expected);
 }

@@ -26,8 +26,8 @@ END"#;
 fn a_request_to_any_coordinator_wakes_an_idle_endpoint() {
     let folder = &*new_scratch_dir();
     roles::create_certificates(folder);
-    let ports = free_ports(6);
-    let (ports, http_ports) = ports.split_at(3);
+    let all_ports = free_ports(6);
+    let (ports, http_ports) = all_ports.split_at(3);
     let start_node = |node: usize| {
         let http_config = format!("[http]\nlisten = \"127.0.0.1:{}\"\n", http_ports[node - 1]);
         let name = format!("c{node}");
@@ -54,6 +54,7 @@ fn a_request_to_any_coordinator_wakes_an_idle_endpoint() {
     run_line("deploy web --serverless --idle 1s --max-concurrency 1 --memory 256MiB")
         .expect_code(0);
 
+    // Node IDs start at 1, so this index selects the node after the leader.
     let follower_address = format!("127.0.0.1:{}", http_ports[leader % 3]);
     let post = |body: &str| {
         send_http_request(&follower_address, "POST /endpoints/web/invocations", "", body.as_bytes())
@@ -61,13 +62,14 @@ fn a_request_to_any_coordinator_wakes_an_idle_endpoint() {
     // Pings neither wake the endpoint nor count as activity.
     let ping = || send_http_request(&follower_address, "GET /endpoints/web/ping", "", b"");
     let is_idle = || ping() == (200, r#"{"replicas":0,"status":"ok"}"#.to_owned());
-    let idle_generation = || {
+    let generation_if_idle = || {
         // Ping first, because that is much cheaper than running the CLI.
         let status =
             is_idle().then(|| run_line("endpoints"))?.expect_code(0).last_json()["status"].clone();
+        // An empty `gang` means that no replica is assigned to a worker.
         (status["gang"] == serde_json::json!([])).then(|| status["generation"].clone())
     };
-    assert_eq!(eventually("no replica", idle_generation), 1);
+    assert_eq!(eventually("no replica", generation_if_idle), 1);
 
     let blocker_file = folder.join("gate");
     fs::write(&blocker_file, "").expect("written");
@@ -92,7 +94,7 @@ fn a_request_to_any_coordinator_wakes_an_idle_endpoint() {
     // This request arrives while the replica stops, and the next one while there is no leader.
     eventually("the replica stops", || is_idle().then_some(()));
     assert_eq!(post("2"), (200, "4".into()));
-    eventually("no replica", idle_generation);
+    eventually("no replica", generation_if_idle);
     let usage = run_line("scale web").last_json()["usage"].clone();
     assert_eq!(usage["requests"], 2, "{usage}");
     assert!(usage["replica_seconds_per_request"].as_f64() > Some(0.0), "{usage}");

@@ -100,6 +100,7 @@ fn stopped_job_saves_a_checkpoint_and_resumes_from_it() {
 
     let run_json = |args: &[&str]| invoke_cli_json(&dir, args);
     run_json(&["stop", "small"]).expect_code(0);
+    // Exit code 8 means that the job was stopped.
     let output = job_process.finish().expect_code(8);
     assert_eq!(output.last_json()["state"], "stopped", "{output:?}");
 

@@ -18,7 +18,8 @@ use crate::teams::login;
 
 const PLAIN_PYTHON_SCRIPT: &str = include_str!("staged/plain.py");
 
-/// Runs `argv` in the background as a job named `it`, the name that all helpers here use.
+/// Runs `argv` in the background. The job's name is the literal word `it`, which all helpers in
+/// this file assume.
 fn run_detached(cluster_path: &Path, options: &str, argv: &[&str]) {
     let line = format!("run -d --name it -e OMP_NUM_THREADS=1 {options} --");
     invoke_cli(cluster_path, &[&Vec::from_iter(line.split_whitespace()), argv].concat())
@@ -59,7 +60,7 @@ fn wait_for_checkpoints(cluster_path: &Path, steps: &[u64]) {
     let parse_step =
         |line: &str| serde_json::from_str::<Value>(line).ok()?["fact"]["step"].as_u64();
     eventually(&format!("the checkpoints {steps:?}"), || {
-        // Fail early if the job has failed.
+        // This call does not wait. It only panics early if the job has failed.
         wait_for_log(cluster_path, "", 0);
         let recorded_steps: Vec<u64> = invoke_cli_ok(cluster_path, "--json checkpoints it")
             .stdout

@@ -1,5 +1,5 @@
-//! Tests workers during store outages. They retain results until the store has them, accept no work
-//! without the store, and leave no processes behind.
+//! Tests workers during store outages. A worker must retain results until they are uploaded, accept
+//! no work while the store is unavailable, and leave no processes behind.
 
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::symlink;
@@ -112,7 +112,7 @@ fn wait_until_started(folder: &Path, job: &str, processes: usize) {
     eventually("the start", || (start_count(folder, job) == processes).then_some(()));
 }
 
-fn wait_until_blocked(config: &Path, job: &str) {
+fn wait_until_blocked_on_store(config: &Path, job: &str) {
     eventually("the wait for the store", || {
         let status = fetch_job_status(config, job);
         assert!(status["ended_ms"].is_null(), "{status}");
@@ -175,11 +175,11 @@ fn a_stop_during_an_outage_loses_nothing() {
 
     cluster.unmount();
     fs::write(folder.join("go"), "").expect("written");
-    wait_until_blocked(config, "finished");
+    wait_until_blocked_on_store(config, "finished");
     for job in ["finished", "interrupted", "small"] {
         invoke_cli_ok(config, &format!("stop {job}"));
     }
-    wait_until_blocked(config, "small");
+    wait_until_blocked_on_store(config, "small");
 
     // The outage outlasts `stop_timeout`.
     thread::sleep(Duration::from_secs(6));
@@ -222,8 +222,8 @@ exec sleep 600 > unfinished
 
     cluster.unmount();
     fs::write(folder.join("go"), "").expect("written");
-    wait_until_blocked(config, "pair");
-    wait_until_blocked(config, "instance");
+    wait_until_blocked_on_store(config, "pair");
+    wait_until_blocked_on_store(config, "instance");
     let pending_dir = folder.join("w1/worker-w1/pending");
     eventually("the record of the checkpoint", || {
         let record = fs::read_to_string(pending_dir.join("running/w1.json")).ok()?;
@@ -264,8 +264,8 @@ fn a_finished_program_that_runs_again_keeps_its_files() {
 
     cluster.unmount();
     fs::write(folder.join("go"), "").expect("written");
-    wait_until_blocked(config, "linked");
-    wait_until_blocked(config, "partial");
+    wait_until_blocked_on_store(config, "linked");
+    wait_until_blocked_on_store(config, "partial");
 
     cluster.worker.kill();
     cluster.worker = start_worker(folder);
@@ -295,7 +295,7 @@ fn a_worker_that_returns_too_late_keeps_the_finished_files() {
 
     cluster.unmount();
     fs::write(folder.join("go"), "").expect("written");
-    wait_until_blocked(config, "overtaken");
+    wait_until_blocked_on_store(config, "overtaken");
     cluster.worker.kill();
     let _other_worker = spawn_cli(config, &["worker", "--slots", "1", "--name", "w2"]);
     wait_for_final_phase(config, "overtaken", "succeeded");
@@ -315,7 +315,7 @@ fn a_worker_that_was_unreachable_stores_the_model_of_the_first_run() {
 
     cluster.unmount();
     fs::write(folder.join("go"), "").expect("written");
-    wait_until_blocked(config, "overtaken");
+    wait_until_blocked_on_store(config, "overtaken");
     cluster.worker.signal(Signal::SIGSTOP);
     let _other_worker = spawn_cli(config, &["worker", "--slots", "1", "--name", "w2"]);
     wait_for_final_phase(config, "overtaken", "succeeded");
@@ -335,8 +335,8 @@ fn a_job_preserves_a_model_that_another_cluster_wrote_to_its_folder() {
     let _cluster = cluster_up_with_slots(dir, 2, &[]);
     submit(&write_small_job(folder, "[resources]\nranks = 2\n"), dir, &[]).finish().expect_code(0);
 
-    // Simulate a job ID that two clusters used under an earlier release, so that it has no
-    // ownership record.
+    // Simulate two clusters that used the same job ID under an earlier release. Such a job has no
+    // ownership record in the store.
     let store = dir.join("store");
     let foreign_model = "jobs/small/model/g2/model.json";
     fs::remove_file(store.join("owners/jobs/small")).expect("removed");
@@ -357,6 +357,7 @@ fn a_job_preserves_a_model_that_another_cluster_wrote_to_its_folder() {
     assert_eq!(fs::read_to_string(store.join(foreign_model)).expect("kept"), "foreign");
 }
 
+/// Waits until worker `w1` has moved the job's model to its local `unclaimed` folder.
 fn wait_for_unclaimed_model(folder: &Path, job: &str) {
     let unclaimed_dir = folder.join("w1/worker-w1/unclaimed");
     eventually("the kept model", || {
@@ -468,7 +469,7 @@ def transform_fn(model, body, kind, accept):
     fs::write(folder.join("go"), "").expect("written");
     let jobs = ["script", "small", "answers"];
     for job in jobs {
-        wait_until_blocked(dir, job);
+        wait_until_blocked_on_store(dir, job);
     }
     thread::sleep(Duration::from_secs(outage_seconds));
     proxy.reconnect();
@@ -512,7 +513,8 @@ for name in ("patient", "abandoned"):
     let dir = &folder.join("cluster");
     let _cluster = cluster_up_with_slots(dir, 1, &["--config", config.to_str().expect("UTF-8")]);
 
-    // The SageMaker jobs stay queued behind this one, so they can be stopped during the outage.
+    // `blocker` takes the only slot, so the SageMaker jobs are still queued when they are stopped
+    // during the outage.
     run_detached(dir, folder, "--name blocker", WRITE_RESULTS_SCRIPT);
     wait_until_started(folder, "blocker", 1);
     let script = folder.join("submit.py");
@@ -520,6 +522,7 @@ for name in ("patient", "abandoned"):
     run_client_script(&python, dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
 
     proxy.disconnect();
+    // Stopping `abandoned` a second time makes it give up waiting for the store.
     for job in ["patient", "abandoned", "abandoned"] {
         invoke_cli_ok(dir, &format!("stop {job}"));
     }
@@ -576,6 +579,7 @@ until [ -e "$0/go-$COHORT_JOB" ]; do sleep 0.05; done
 
     let folder = &*new_scratch_dir();
     let dir = &folder.join("cluster");
+    // `run` has the form `JOB-GENERATION`. The generation increases with each restart.
     let count_live_children = |run: &str| {
         let pids = fs::read_to_string(folder.join(format!("pids-{run}"))).unwrap_or_default();
         pids.lines()

@@ -30,7 +30,7 @@ pub fn login(cluster_dir: &Path, login_dir: &Path, key: &Value) -> CommandOutput
     run(login_command.env("COHORT_KEY", format!("\u{feff}{}\r\n", key.as_str().expect("a key"))))
 }
 
-fn run_expecting(client_dir: &Path, line: &str, exit_code: i32) -> CommandOutput {
+fn run_expecting_code(client_dir: &Path, line: &str, exit_code: i32) -> CommandOutput {
     invoke_cli_json(client_dir, &Vec::from_iter(line.split(' '))).expect_code(exit_code)
 }
 
@@ -41,7 +41,7 @@ fn list_field(client_dir: &Path, line: &str, field: &str) -> Vec<String> {
             .expect("a text")
             .to_owned()
     };
-    run_expecting(client_dir, line, 0).stdout.lines().map(extract_field).collect()
+    run_expecting_code(client_dir, line, 0).stdout.lines().map(extract_field).collect()
 }
 
 /// Sends two commands with the same request ID, which Cohort's own clients never do.
@@ -81,9 +81,10 @@ fn execute_with_same_request_id(
 #[test]
 fn users_can_access_only_their_projects_through_any_coordinator() {
     let folder = new_scratch_dir();
-    let [root, ann, bob, eve] = ["cluster", "ann", "bob", "eve"].map(|name| folder.join(name));
-    let cluster = cluster_up(&root, &["--coordinators", "3"]);
-    run_expecting(&root, "roles on", EXIT_CONFLICT);
+    let [cluster_dir, ann, bob, eve] =
+        ["cluster", "ann", "bob", "eve"].map(|name| folder.join(name));
+    let cluster = cluster_up(&cluster_dir, &["--coordinators", "3"]);
+    run_expecting_code(&cluster_dir, "roles on", EXIT_CONFLICT);
     for line in [
         "project add vision",
         "project add speech",
@@ -92,25 +93,26 @@ fn users_can_access_only_their_projects_through_any_coordinator() {
         "user add bob --role speech=member --role vision=viewer",
         "user add eve --role speech=member",
     ] {
-        run_expecting(&root, line, 0);
+        run_expecting_code(&cluster_dir, line, 0);
     }
 
     let mut key_ids = Vec::new();
     for (name, dir) in [("ann", &ann), ("bob", &bob), ("eve", &eve)] {
-        let key = run_expecting(&root, &format!("key create --user {name}"), 0).last_json();
-        assert_eq!(login(&root, dir, &key["key"]).expect_code(0).last_json()["user"], name);
+        let key =
+            run_expecting_code(&cluster_dir, &format!("key create --user {name}"), 0).last_json();
+        assert_eq!(login(&cluster_dir, dir, &key["key"]).expect_code(0).last_json()["user"], name);
         key_ids.push(key["id"].as_str().expect("an id").to_owned());
     }
 
     // A key is limited to its roles even before `roles on` enables access control.
-    run_expecting(&root, "--project vision run --name hers -- echo of-vision", 0);
-    run_expecting(&root, "run --name old -- true", 0);
-    run_expecting(&eve, "logs hers", EXIT_DENIED);
-    run_expecting(&root, "roles on", 0);
-    run_expecting(&root, "user remove ada", EXIT_CONFLICT);
+    run_expecting_code(&cluster_dir, "--project vision run --name hers -- echo of-vision", 0);
+    run_expecting_code(&cluster_dir, "run --name old -- true", 0);
+    run_expecting_code(&eve, "logs hers", EXIT_DENIED);
+    run_expecting_code(&cluster_dir, "roles on", 0);
+    run_expecting_code(&cluster_dir, "user remove ada", EXIT_CONFLICT);
 
-    assert!(run_expecting(&bob, "logs hers", 0).stdout.contains("of-vision"));
-    run_expecting(&bob, "metrics hers", 0);
+    assert!(run_expecting_code(&bob, "logs hers", 0).stdout.contains("of-vision"));
+    run_expecting_code(&bob, "metrics hers", 0);
     for line in [
         "job hers",
         "logs hers",
@@ -120,10 +122,10 @@ fn users_can_access_only_their_projects_through_any_coordinator() {
         "job old",
         "job @hers",
     ] {
-        let output = run_expecting(&eve, line, EXIT_DENIED);
+        let output = run_expecting_code(&eve, line, EXIT_DENIED);
         assert!(output.stderr.contains("has no role"), "{line}: {}", output.stderr);
     }
-    assert!(!run_expecting(&eve, "job herz", EXIT_NOT_FOUND).stderr.contains("hers"));
+    assert!(!run_expecting_code(&eve, "job herz", EXIT_NOT_FOUND).stderr.contains("hers"));
 
     for line in [
         "tag hers a=b",
@@ -132,14 +134,14 @@ fn users_can_access_only_their_projects_through_any_coordinator() {
         "key create --user ann",
         "invite",
     ] {
-        run_expecting(&bob, line, EXIT_DENIED);
+        run_expecting_code(&bob, line, EXIT_DENIED);
     }
 
-    run_expecting(&ann, "tag hers a=b", 0);
+    run_expecting_code(&ann, "tag hers a=b", 0);
     assert_eq!(list_field(&ann, "get command", "id"), ["hers"]);
     assert!(list_field(&eve, "get command", "id").is_empty());
     assert!(list_field(&bob, "--project speech get command", "id").is_empty());
-    assert_eq!(list_field(&root, "get command", "id").len(), 2);
+    assert_eq!(list_field(&cluster_dir, "get command", "id").len(), 2);
     assert_eq!(list_field(&ann, "user list", "name"), ["ann"]);
     assert_eq!(list_field(&bob, "project list", "name"), ["speech", "vision"]);
     assert_eq!(list_field(&ann, "key list", "id"), key_ids[..1]);
@@ -151,10 +153,10 @@ fn users_can_access_only_their_projects_through_any_coordinator() {
         "trigger create hook --on job --webhook http://127.0.0.1:9/ --secret S={}",
         secret_file.display()
     );
-    assert_eq!(run_expecting(&ann, &create_trigger, 0).last_json()["project"], "vision");
+    assert_eq!(run_expecting_code(&ann, &create_trigger, 0).last_json()["project"], "vision");
 
-    // A user key cannot impersonate the cluster token, and naming a record after another user's key
-    // does not reveal that key's secret.
+    // A request with a user key must not be treated as having the cluster token. The first command
+    // also names a record after Bob's key, which must not make the second reveal that key's secret.
     let flow = json!({ "command": "apply", "kind": "flow", "name": key_ids[1], "spec": {} });
     let key =
         json!({ "command": "apply", "kind": "key", "name": "key", "spec": { "expires_ms": 1 } });
@@ -164,15 +166,16 @@ fn users_can_access_only_their_projects_through_any_coordinator() {
     assert_eq!(flow["record"]["owner"], "ann");
     assert_eq!(responses[1].as_ref().expect_err("no key").code(), tonic::Code::Aborted);
 
-    run_expecting(&ann, "key create --expires never", EXIT_DENIED);
-    let expired_key = run_expecting(&ann, "key create --expires 1ms", 0).last_json();
-    let output = login(&root, &folder.join("late"), &expired_key["key"]).expect_code(EXIT_DENIED);
+    run_expecting_code(&ann, "key create --expires never", EXIT_DENIED);
+    let expired_key = run_expecting_code(&ann, "key create --expires 1ms", 0).last_json();
+    let output =
+        login(&cluster_dir, &folder.join("late"), &expired_key["key"]).expect_code(EXIT_DENIED);
     assert!(output.stderr.contains("has expired"), "{}", output.stderr);
 
-    run_expecting(&eve, &format!("key revoke {}", key_ids[0]), EXIT_DENIED);
-    run_expecting(&ann, &format!("key revoke {}", key_ids[0]), 0);
-    run_expecting(&ann, "jobs", EXIT_DENIED);
-    run_expecting(&root, "user remove bob", 0);
-    run_expecting(&bob, "jobs", EXIT_DENIED);
+    run_expecting_code(&eve, &format!("key revoke {}", key_ids[0]), EXIT_DENIED);
+    run_expecting_code(&ann, &format!("key revoke {}", key_ids[0]), 0);
+    run_expecting_code(&ann, "jobs", EXIT_DENIED);
+    run_expecting_code(&cluster_dir, "user remove bob", 0);
+    run_expecting_code(&bob, "jobs", EXIT_DENIED);
     cluster.stop();
 }

@@ -57,8 +57,10 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
         run_line(&format!("--json get transform {name}")).last_json()["status"].clone()
     };
     eventually("the row that waits", || {
-        let is_saved = status("big")["records"].as_u64() > Some(2000);
-        read("seen").ok().filter(|logged_rows| is_saved && logged_rows.contains("2500,1"))
+        let has_partial_results = status("big")["records"].as_u64() > Some(2000);
+        read("seen")
+            .ok()
+            .filter(|logged_rows| has_partial_results && logged_rows.contains("2500,1"))
     });
     assert!(run_line("delete sum:1").stderr.contains("transform `big` uses model `sum:1`"));
 
@@ -69,8 +71,8 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
     assert!(read("in/out/a.csv.out").is_err(), "nobody sees a part of the output");
 
     write("go", "");
-    let message = run_line("resume big --follow").expect_code(0).stdout;
-    assert!(message.contains("answered 3001 records in 2 files"), "{message}");
+    let resume_output = run_line("resume big --follow").expect_code(0).stdout;
+    assert!(resume_output.contains("answered 3001 records in 2 files"), "{resume_output}");
     let sums: String = (0..3000).map(|index| format!("\"r\r\n{index}\",{}\n", index + 1)).collect();
     assert_eq!(read("in/out/a.csv.out").expect("written"), format!("id,prediction\n{sums}"));
     assert_eq!(read("in/out/more/b.csv.out").expect("written"), "id,prediction\nb,-5\n");
@@ -110,8 +112,8 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
     assert_eq!(read("in/out/a.csv.out").expect("written"), "2\n");
     assert_eq!(read("in/out/more/b.csv.out").expect("written"), "3\n");
 
-    // A built-in algorithm's response is joined as columns, even to a CSV file exported from a
-    // spreadsheet.
+    // `--join` appends a built-in algorithm's response to each row as extra columns. This also
+    // works for a spreadsheet export with a title row, semicolons and decimal commas.
     write("rows.csv", "x;y;kind\n0,5;1;a\n9,5;1;b\n");
     let job = "name = 'near'\nalgorithm = 'kmeans'\nchannels.train.uri = 'rows.csv'";
     write("near.toml", &format!("{job}\n[hyperparameters]\nk = 1\nlabel = 3"));
@@ -119,8 +121,8 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
     write("new.csv", "New rows\n\nY;X\n1;6,5\n");
     let output = run_line("transform near --data new.csv --output near.csv --join --name joined");
     assert!(!output.expect_code(0).stderr.contains("closest_cluster"));
-    let message = run_line("logs joined").expect_code(0).stdout;
-    assert!(message.contains("`prediction_0` is the answer's `closest_cluster`"), "{message}");
+    let logs = run_line("logs joined").expect_code(0).stdout;
+    assert!(logs.contains("`prediction_0` is the answer's `closest_cluster`"), "{logs}");
     assert_eq!(
         read("near.csv").expect("written"),
         "Y,X,prediction_0,prediction_1\n1,6.5,0.0,1.5\n"
@@ -134,9 +136,9 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
     run_line("submit like.toml --follow").expect_code(0);
     fs::create_dir_all(folder.join("parts/cap=bell")).expect("a folder");
     write("parts/cap=bell/a.csv", "ODOR;name\nNA;a,b\nsweet;c\n");
-    let message =
+    let stderr =
         run_line("transform like --data parts --output liked --join").expect_code(0).stderr;
-    assert!(message.contains("the model does not know: `odor` (1)"), "{message}");
+    assert!(stderr.contains("the model does not know: `odor` (1)"), "{stderr}");
     let expected = "ODOR,name,cap,prediction\nNA,\"a,b\",bell,5.0\nsweet,c,bell,5.0\n";
     assert_eq!(read("liked/cap=bell/a.csv.out").expect("written"), expected);
 

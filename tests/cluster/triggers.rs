@@ -92,6 +92,7 @@ fn new_objects_start_a_pipeline_that_calls_a_webhook_on_completion() {
 
     let (first_headers, redirected_body) =
         receive_webhook(&listener, "307 Temporary Redirect\r\nlocation: /elsewhere");
+    // Each delivery is `(headers, body)`.
     let deliveries = [(); 2].map(|()| receive_webhook(&listener, "204 No Content"));
     let retry =
         deliveries.iter().find(|(_, body)| *body == redirected_body).expect("it is repeated");
@@ -117,6 +118,7 @@ fn new_objects_start_a_pipeline_that_calls_a_webhook_on_completion() {
         let output = invoke_cli_json(&folder.join("c"), &["trigger", "show", "tell"]);
         (output.last_json()["status"]["runs"] == 2).then_some(output.stdout)
     });
+    // The slice skips the `whsec_` prefix.
     assert!(!trigger_json.contains(&WEBHOOK_SECRET[6..]), "{trigger_json}");
     assert!(run_cli(folder, "trigger|show|load").stdout.contains("in/d.csv"));
 

@@ -17,6 +17,7 @@ fn tune(dir: &Path, options: &str, script: &str) -> CommandOutput {
     run(build_cli_command(dir, &Vec::from_iter(args)).current_dir(dir))
 }
 
+/// Returns an array with each trial's value at the JSON pointer `pointer`.
 fn trial_values(result: &Value, pointer: &str) -> Value {
     let trials = result["trials"].as_array().expect("trials");
     trials.iter().map(|trial| trial.pointer(pointer).cloned().unwrap_or_default()).collect()
@@ -86,7 +87,7 @@ fn a_job_file_is_checked_and_tuned() {
                  [tune.param]\nlearning_rate = [1e-7, 0.01]\n";
     let job = write_small_job(folder, "");
     fs::write(&job, fs::read_to_string(&job).expect("readable") + tune_section).expect("written");
-    let tune = |options: &str| {
+    let tune_job_file = |options: &str| {
         let args = ["tune", "--local", job.to_str().expect("UTF-8"), "--set", "stop.max_steps=4"];
         invoke_cli_json(
             &folder.join("c"),
@@ -107,7 +108,7 @@ fn a_job_file_is_checked_and_tuned() {
         ("--minimize train:los", "did you mean `train:loss`?"),
         ("--gpus 1", "a job file takes only"),
     ] {
-        let response = tune(options).expect_code(2).last_json();
+        let response = tune_job_file(options).expect_code(2).last_json();
         assert!(
             response["error"].as_str().expect("a text").contains(expected_error),
             "{options}: {response}"
@@ -115,7 +116,7 @@ fn a_job_file_is_checked_and_tuned() {
     }
     assert!(!folder.join("c").exists());
 
-    let result = tune("--name lr").expect_code(0).last_json();
+    let result = tune_job_file("--name lr").expect_code(0).last_json();
     assert_eq!(result["best"]["parameters"], json!({ "learning_rate": "0.01" }), "{result}");
     let best_job = invoke_cli_json(
         &folder.join("c"),

@@ -43,8 +43,8 @@ impl WarmRestartFixture {
         .expect_code(0);
     }
 
-    /// Starts a case from `cases.py` as a job of the same name. Prefers the system Python, which a
-    /// project's Unix user can access.
+    /// Starts a case from `cases.py` as a job of the same name. Prefers the system Python, because
+    /// the job may run as its project's Unix user, who must be able to execute the interpreter.
     fn start_case(&self, name: &str, flags: &str) {
         let python_path_flag = format!("-e PYTHONPATH={}/site-packages", self.code_dir.display());
         let python_prefix = if Path::new("/usr/bin/python3").exists() { "/usr/bin/" } else { "" };
@@ -139,6 +139,7 @@ fn a_warm_process_is_limited_signalled_and_cleaned_up_like_a_cold_one() {
     fixture.start_case("orphan", "");
 
     let server_pid = fixture.wait_for_fork_server("plain");
+    // Here and below, the two numbers are the generation to kill and its process count.
     let second_report = fixture.restart("plain", 1, 1);
     assert_eq!(second_report["is_warm"], true, "{}", fixture.log("plain"));
     fixture
@@ -196,7 +197,8 @@ fn script_starts_cold_and_logs_why_when_forking_is_unsafe() {
         fixture.assert_log_contains(name, line);
     };
 
-    // A computed environment variable is trusted once a second start produces the same value.
+    // These scripts compute an environment variable. A warm start is allowed only after a second
+    // start has computed the same value.
     for name in ["changing", "steady"] {
         fixture.wait_for_fork_server(name);
         assert_cold_restart(name, 1, 1, "cold start, because the script computes LIBRARY_MODE");

@@ -56,11 +56,11 @@ def resolve_module(module: Module, path: Module, files: dict[Module, Path]) -> M
     return module
 
 
-def find_cycles(source: Path) -> set[frozenset[Path]]:
+def find_cycles(source_dir: Path) -> set[frozenset[Path]]:
     """Returns the strongly connected components of a crate's import graph."""
     files = {}
-    for file in source.rglob("*.rs"):
-        module = file.relative_to(source).with_suffix("").parts
+    for file in source_dir.rglob("*.rs"):
+        module = file.relative_to(source_dir).with_suffix("").parts
         if not any(re.fullmatch(r"(\w+_)?tests|testing", name) for name in module):
             files[module[:-1] if module[-1] in ("mod", "lib", "main") else module] = file
 
@@ -69,6 +69,7 @@ def find_cycles(source: Path) -> set[frozenset[Path]]:
         imports = {
             resolve_module(module, path, files) for path in referenced_paths(file.read_text())
         }
+        # Ignore imports of the module itself and of its ancestors.
         reachable[module] = {it for it in imports if it != module[: len(it)]}
 
     # Compute the transitive closure (Warshall's algorithm).
@@ -88,7 +89,7 @@ def main() -> None:
     sources = [it for crate in members[1].split('"')[1::2] for it in root.glob(f"{crate}/src")]
 
     large_cycles = [
-        it for source in sources for it in find_cycles(source) if len(it) > MAX_CYCLE_FILES
+        it for source_dir in sources for it in find_cycles(source_dir) if len(it) > MAX_CYCLE_FILES
     ]
     for cycle in large_cycles:
         names = " ".join(sorted(str(file.relative_to(root)) for file in cycle))

@@ -14,6 +14,7 @@ from xml.etree import ElementTree
 [low_priority_rule] = tomllib.loads(Path(".config/nextest.toml").read_text())["profile"]["default"][
     "scripts"
 ]
+# The filter contains a regular expression between slashes.
 pattern = low_priority_rule["filter"].split("/")[1]
 
 normal_priority_ms: Counter[str] = Counter()

@@ -9,7 +9,7 @@ use api::protocol::connect::read_token;
 use api::protocol::tls::{Certificates, is_worker_certificate};
 use store::WorkerKey;
 
-/// This worker's cluster token, or its own key.
+/// The secret that this worker presents: either the shared cluster token or a per-worker key.
 pub(crate) struct WorkerCredentials {
     pub(crate) secret: Secret,
     token_file: PathBuf,
@@ -43,15 +43,16 @@ impl WorkerCredentials {
         else {
             return false;
         };
-        let has_identity = WorkerKey::parse(secret.reveal()).is_some();
+        let is_worker_key = WorkerKey::parse(secret.reveal()).is_some();
 
-        // The files are replaced one at a time, so they may not match yet.
+        // A per-worker key must come with a worker certificate, and the cluster token with any
+        // other certificate. The files are replaced one at a time, so they may not match yet.
         let matches_secret = |certificates: Certificates| {
             certificates.check_valid().is_ok()
                 && certificates
                     .certificate()
                     .is_some_and(|certificate| is_worker_certificate(&certificate))
-                    == has_identity
+                    == is_worker_key
         };
         if self.tls.is_enabled() && !Certificates::load(&self.tls).is_ok_and(matches_secret) {
             return false;
@@ -63,6 +64,6 @@ impl WorkerCredentials {
             self.secret = secret;
         }
         self.loaded_contents = contents;
-        secret_changed || has_identity
+        secret_changed || is_worker_key
     }
 }

@@ -1,5 +1,5 @@
-//! Implements `cluster exec`, the setup step of a command's process. It prepares the data,
-//! packages, image and isolation, and then replaces itself with the user's program.
+//! Implements `cluster exec`, which a worker runs in order to start a user's program. It prepares
+//! the data, packages, image and isolation, and then replaces itself with that program.
 //!
 //! The worker passes an [`ExecPlan`] on standard input, so that no secret appears in a command
 //! line.
@@ -259,8 +259,9 @@ impl Executor {
     /// this process waits for it to end and then exits.
     pub fn exec(&self, channels: &BTreeMap<String, PathBuf>) -> ExecError {
         let Err(error) = self.plan.start(channels);
-        // A bad secret would fail on any host, and `mpirun` may already have run the user's
-        // program, so neither counts as a setup failure.
+        // A setup failure means that this host could not start the program. Two errors do not
+        // qualify: a bad secret would fail on any host, and `mpirun` may already have run the
+        // program.
         if !matches!(error, ExecError::Secret(_) | ExecError::Mpi(_)) {
             self.report_setup_failure();
         }
@@ -274,7 +275,8 @@ impl Executor {
     }
 }
 
-/// The steps of an [`Executor`]. They form a trait because the plan's type belongs to `api`.
+/// The steps of an [`Executor`]. This is an extension trait, because the plan's type is defined in
+/// the `api` crate.
 trait ExecSteps {
     fn write_marker(&self, marker: SetupMarker);
     fn start(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Infallible, ExecError>;
@@ -321,13 +323,13 @@ impl ExecSteps for ExecPlan {
         }
 
         let isolated_replica = self.replica.as_ref().filter(|_| self.network.is_some());
-        let door = isolated_replica
+        let host_listener = isolated_replica
             .and_then(ReplicaSettings::bind_host_listener)
             .transpose()
             .map_err(ExecError::Network)?;
         let (program, mut command) = self.prepare_command(&channels, original_packages)?;
         let error = match &self.replica {
-            Some(replica) => replica.run(command, door),
+            Some(replica) => replica.run(command, host_listener),
             None => {
                 self.write_marker(SetupMarker::Prepared);
                 command.exec()
@@ -404,8 +406,9 @@ impl ExecSteps for ExecPlan {
             };
         let module = builtin_module.map(BuiltinModule::unpack).transpose()?;
 
-        // With a model, the module's packages are added to the model's instead of forming their own
-        // environment.
+        // A built-in Python module normally gets its own environment. If the plan has
+        // `extra_packages`, as when serving a model, the module's packages are added to the
+        // existing environment instead.
         let standalone_module = module.as_ref().filter(|_| extra_packages.is_none());
         let python = self.python.as_ref().or(standalone_module.and_then(|it| it.python.as_ref()));
         let python = python.map(|python| python.resolve_paths(channels)).transpose()?;
@@ -425,7 +428,8 @@ impl ExecSteps for ExecPlan {
         if let Some(container) = &self.container {
             let mounted_paths = channels.values().chain(&self.models).chain(&package);
             let container_state = container.enter(&argv, mounted_paths)?;
-            // Protect the package, because programs outside the image run the same files.
+            // Make Cohort's Python package read-only, because programs outside the image run the
+            // same files.
             let _ = package.as_deref().map(namespace::make_read_only);
             argv = container_state.argv;
             environment = container_state.environment;
@@ -461,11 +465,12 @@ impl ExecSteps for ExecPlan {
             if extra_packages.is_none() {
                 // The user's modules must not shadow pinned ones.
                 environment.insert(module::PYTHONPATH.into(), Default::default());
-                // Otherwise each run would compile NumPy and SciPy again.
+                // Allow bytecode caching. Otherwise each run would compile NumPy and SciPy again.
                 environment.insert("PYTHONDONTWRITEBYTECODE".into(), Default::default());
             }
             module::prepend_python_path(&module.folder, &mut environment);
-            // Files in the working folder must not shadow them either.
+            // Keep the working folder off `sys.path`, so that its files cannot shadow the pinned
+            // packages.
             environment.insert("PYTHONSAFEPATH".into(), "1".into());
         }
 
@@ -473,7 +478,8 @@ impl ExecSteps for ExecPlan {
             self.site_dir.as_ref().filter(|site| module::write_site(site, package.as_deref()))
         {
             if self.container.is_some() {
-                // The worker's folders are not in the image.
+                // Do not inherit the worker's `PYTHONPATH`, whose folders do not exist in the
+                // image.
                 environment.entry(module::PYTHONPATH.into()).or_default();
             }
             module::prepend_python_path(site, &mut environment);
@@ -520,7 +526,7 @@ impl ExecSteps for ExecPlan {
 
         if let Some(container) = &self.container {
             if let Some(python) = &python {
-                // Requirements can name files in `/opt/ml`.
+                // Install only now, because requirements can name files in `/opt/ml`.
                 python.install_in_image(
                     &argv,
                     &environment,
@@ -610,7 +616,7 @@ pub(crate) fn no_proxy(read_variable: impl Fn(&str) -> Option<OsString>) -> Opti
     read_any_case("http_proxy").or_else(|| read_any_case("all_proxy"))?;
 
     let Some(mut hosts) = read_any_case("no_proxy") else { return Some("127.0.0.1".into()) };
-    // `*` only counts if it stands alone.
+    // `*` already covers loopback, and would lose its meaning as part of a list.
     if hosts != "*" {
         hosts.push(",127.0.0.1");
     }

@@ -7,8 +7,8 @@
 //!
 //! The worker retains important reports until the leader has committed them. It exchanges JSON
 //! lines with each rank over a socket that is the rank's standard input, and the rank exits when
-//! that socket closes. A process's metric points form one numbered stream, like its log. Readers
-//! report a gap if numbers or the end marker are missing.
+//! that socket closes. Each process's log lines and metric points carry sequence numbers and finish
+//! with an end marker, so readers can detect missing data.
 
 #![deny(unsafe_code)]
 

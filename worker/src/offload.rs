@@ -1,5 +1,6 @@
-//! Runs one of the leader's heavy tasks in a separate, memory-limited process,
-//! `cluster leader-task`. Workers do this, as does a coordinator without workers.
+//! Runs one of the leader's heavy background tasks in a separate, memory-limited process,
+//! `cluster leader-task`. A worker starts the process, or the coordinator does if the cluster has
+//! no workers.
 //!
 //! The process reads one line of JSON and prints its [`OffloadOutcome`] as its last line. It exits when
 //! its standard input closes, so it never outlives its parent.
@@ -45,7 +46,8 @@ pub struct OffloadHost {
     pub token: Secret,
     /// The store.
     pub store: StoreSection,
-    /// A folder for files in transit. If the store is a folder, this is on the same disk.
+    /// A folder for files on their way to the store. If the store is a local folder, both are on
+    /// the same disk.
     #[serde(rename = "staging")]
     pub staging_dir: PathBuf,
 }
@@ -158,7 +160,7 @@ impl OffloadRequest {
     }
 }
 
-/// Runs the child process's side. `handle` executes the task.
+/// Runs the child process: reads the request, executes it with `handle` and prints the outcome.
 pub fn serve(
     handle: impl AsyncFnOnce(OffloadRequest) -> Result<Value, TaskError>,
 ) -> io::Result<()> {
@@ -166,14 +168,15 @@ pub fn serve(
     io::stdin().read_line(&mut line)?;
     let request: OffloadRequest = serde_json::from_str(&line)?;
 
-    // At the memory limit no thread can start, and Tokio would wait forever, so start the blocking
-    // threads now and keep them alive. A single thread would deadlock: the task occupies it and
-    // then waits for file I/O.
+    // Start the blocking threads now and keep them alive. At the memory limit no new thread can
+    // start, and Tokio would wait for one forever. Several are needed, because the task can occupy
+    // one thread while it waits for file I/O on another.
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(THREADS).thread_keep_alive(Duration::from_secs(u32::MAX.into()));
-    // Dropping the runtime, as a panic would, waits for blocking work.
+    // Never drop the runtime, even on a panic, because dropping waits for blocking work.
     let runtime = ManuallyDrop::new(runtime.enable_all().build()?);
 
+    // The barrier forces each closure onto a separate thread.
     let barrier = Arc::new(Barrier::new(THREADS));
     let start_blocking_thread = |_| {
         let barrier = barrier.clone();

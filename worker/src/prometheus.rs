@@ -14,7 +14,7 @@ use crate::tasks::ledger::Ledger;
 
 /// Keeps the metrics exported until it is dropped.
 pub(crate) struct MetricsGuard {
-    _expose: Arc<WriteMetricsFn>,
+    _write_metrics: Arc<WriteMetricsFn>,
     _shutdown: DropGuard,
 }
 
@@ -34,16 +34,16 @@ impl WorkerMetrics {
         token: &Secret,
     ) -> Result<MetricsGuard, WorkerError> {
         let worker = self.name.clone();
-        let expose: Arc<WriteMetricsFn> = Arc::new(move |page| self.add_to(page));
-        gateway::register_worker(&expose);
+        let write_metrics: Arc<WriteMetricsFn> = Arc::new(move |page| self.add_to(page));
+        gateway::register_worker(&write_metrics);
 
         let shutdown = CancellationToken::new();
         if let Some(listen) = config.worker.metrics_listen {
             let token = token.clone();
-            let expose = expose.clone();
+            let write_metrics = write_metrics.clone();
             let shutdown = shutdown.clone();
             let serve_result =
-                gateway::serve_metrics(listen, &config.tls, token, expose, shutdown).await;
+                gateway::serve_metrics(listen, &config.tls, token, write_metrics, shutdown).await;
             let address = serve_result.map_err(|error| {
                 WorkerError::Options(format!(
                     "cannot listen on {listen}: {error}; choose another address with worker.metrics_listen"
@@ -52,7 +52,7 @@ impl WorkerMetrics {
             info!(%worker, %address, "listening for Prometheus");
         }
 
-        Ok(MetricsGuard { _expose: expose, _shutdown: shutdown.drop_guard() })
+        Ok(MetricsGuard { _write_metrics: write_metrics, _shutdown: shutdown.drop_guard() })
     }
 
     fn add_to(&self, page: &mut MetricsPage) {

@@ -1,5 +1,5 @@
-//! Records the provenance of a job or command: the data, source code and packages that its first
-//! process runs with.
+//! Records provenance: the data, source code and packages that a workload's first process runs
+//! with. The workload is a job (built-in training) or a command (the user's own program).
 //!
 //! Collection runs alongside the process, so it never delays the start. Anything that cannot be
 //! determined is omitted without affecting the process.
@@ -44,6 +44,7 @@ const MAX_SETUP_FILE_BYTES: u64 = 1 << 20;
 /// The inputs whose provenance is collected.
 #[derive(Debug, Default)]
 pub(crate) struct ProvenanceCollector {
+    /// The URI of each input dataset, by channel name.
     channels: BTreeMap<String, String>,
     selections: BTreeMap<String, ObjectSelection>,
     source: Option<CodeSource>,
@@ -58,7 +59,8 @@ pub(crate) struct ProvenanceCollector {
 #[derive(Debug)]
 enum CodeSource {
     Uploaded(SourceId),
-    /// The command's folder, and the files that its arguments refer to.
+    /// Code that runs from its original folder without being uploaded, as (folder, files that the
+    /// arguments refer to).
     InPlace(PathBuf, Vec<PathBuf>),
 }
 
@@ -141,7 +143,7 @@ impl ProvenanceCollector {
         for (name, uri) in channels {
             let selection = selections.get(&name).cloned();
             let digest = digest_channel(uri.clone(), selection, data_store.clone());
-            // A channel without a digest is recorded, too.
+            // If digesting fails or is cancelled, the channel is still recorded, without a digest.
             let digest = cancel.clone().run_until_cancelled_owned(digest);
             let dataset =
                 digest.map(move |it| Dataset::from_channel(&name, &uri, it.and_then(ok_or_warn)));

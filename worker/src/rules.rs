@@ -1,6 +1,6 @@
 //! Evaluates a workload's rules on one process's metric points as they arrive. A *rule* detects a
-//! problem such as overfitting. A *mark* is a summary of one metric, taken after a given number of
-//! values.
+//! problem such as overfitting, and a *finding* is a detected problem. A *milestone* (or mark) is a
+//! summary of one metric, taken after a given number of values.
 //!
 //! No coordinator is involved, so a leader change loses nothing. There is no I/O: the caller
 //! supplies the points and the time.
@@ -29,10 +29,10 @@ const MAX_TICK_MS: u64 = 5_000;
 pub(crate) struct RuleWatcher {
     evaluators: Vec<RuleEvaluator>,
     names: MetricNames,
-    mark_tracker: Option<MarkTracker>,
+    milestone_tracker: Option<MarkTracker>,
     /// The last step of each metric. Tracked only for ranks, whose steps are known to increase.
     last_steps: Option<BTreeMap<String, u64>>,
-    /// Other processes are checked only for resource usage and non-finite values.
+    /// Processes other than rank 0 are checked only for resource usage and non-finite values.
     is_rank_zero: bool,
     /// The uninterrupted running time. `None` during setup or while waiting for the group.
     running_ms: Option<u64>,
@@ -50,7 +50,7 @@ impl RuleWatcher {
         Self {
             evaluators: rules.into_iter().filter_map(new_evaluator).collect(),
             names: MetricNames::default(),
-            mark_tracker: marks.map(MarkTracker::new),
+            milestone_tracker: marks.map(MarkTracker::new),
             last_steps: is_rank.then(BTreeMap::new),
             is_rank_zero,
             running_ms: None,
@@ -62,7 +62,8 @@ impl RuleWatcher {
     /// Processes a metric value. `step` is set if the program specified one.
     pub(crate) fn observe_point(&mut self, name: &str, step: Option<u64>, value: f64) {
         if let Some((last_steps, step)) = self.last_steps.as_mut().zip(step) {
-            // Only rank 0 reports steps, and any rank may become it.
+            // Only rank 0 reports steps, so this process is now rank 0 even if it started with
+            // another rank.
             self.is_rank_zero = true;
             match last_steps.get_mut(name) {
                 // The group rolled back to a checkpoint. Repeated steps count as progress but are
@@ -85,8 +86,10 @@ impl RuleWatcher {
         {
             evaluator.observe_point(name, step, value, &self.names, self.running_ms);
         }
-        if let Some(mark_tracker) = self.mark_tracker.as_mut().filter(|_| self.is_rank_zero) {
-            mark_tracker.observe_point(name, value);
+        if let Some(milestone_tracker) =
+            self.milestone_tracker.as_mut().filter(|_| self.is_rank_zero)
+        {
+            milestone_tracker.observe_point(name, value);
         }
     }
 
@@ -110,8 +113,8 @@ impl RuleWatcher {
         }
     }
 
-    /// Returns any new verdicts and marks for the leader. With `is_final`, includes all verdicts
-    /// with their latest evidence.
+    /// Returns any new verdicts and milestones for the leader. With `is_final`, includes all
+    /// verdicts with their latest evidence.
     pub(crate) fn take_report(&mut self, now_ms: u64, is_final: bool) -> Option<RankReport> {
         let is_due = is_final
             || self
@@ -123,19 +126,19 @@ impl RuleWatcher {
         };
         let verdicts: Vec<_> = self.evaluators.iter_mut().filter_map(take_verdict).collect();
 
-        let mark_tracker = self.mark_tracker.as_mut().filter(|_| is_due);
-        let marks = mark_tracker
-            .map(|mark_tracker| std::mem::take(&mut mark_tracker.unreported))
+        let milestone_tracker = self.milestone_tracker.as_mut().filter(|_| is_due);
+        let milestones = milestone_tracker
+            .map(|milestone_tracker| std::mem::take(&mut milestone_tracker.unreported))
             .unwrap_or_default();
 
-        (!verdicts.is_empty() || !marks.is_empty()).then(|| {
+        (!verdicts.is_empty() || !milestones.is_empty()).then(|| {
             self.last_report_ms = Some(now_ms);
-            RankReport::RulesEvaluated { verdicts, milestones: marks }
+            RankReport::RulesEvaluated { verdicts, milestones }
         })
     }
 }
 
-/// Summarizes one metric and emits a mark at each requested count.
+/// Summarizes one metric and emits a milestone at each requested count.
 struct MarkTracker {
     spec: MilestoneSchedule,
     current: Milestone,
@@ -153,20 +156,20 @@ impl MarkTracker {
             return;
         }
 
-        let mark = &mut self.current;
-        mark.count += 1;
-        mark.value = value.is_finite().then_some(value);
+        let milestone = &mut self.current;
+        milestone.count += 1;
+        milestone.value = value.is_finite().then_some(value);
         if value.is_finite() {
             self.finite_count += 1.0;
             // Divide first, because the difference of large values can overflow.
             let mean = |mean: f64| mean + (value / self.finite_count - mean / self.finite_count);
-            mark.mean = Some(mark.mean.map_or(value, mean));
-            mark.min = Some(mark.min.map_or(value, |min| min.min(value)));
-            mark.max = Some(mark.max.map_or(value, |max| max.max(value)));
+            milestone.mean = Some(milestone.mean.map_or(value, mean));
+            milestone.min = Some(milestone.min.map_or(value, |min| min.min(value)));
+            milestone.max = Some(milestone.max.map_or(value, |max| max.max(value)));
         }
 
-        if self.spec.positions.binary_search(&mark.count).is_ok() {
-            self.unreported.push(*mark);
+        if self.spec.positions.binary_search(&milestone.count).is_ok() {
+            self.unreported.push(*milestone);
         }
     }
 }

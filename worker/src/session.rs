@@ -47,8 +47,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// A warning is logged once no coordinator has responded for this long.
 const DISCONNECT_WARNING_DELAY: Duration = Duration::from_secs(5);
-/// A leader that acknowledges nothing for this long hangs or has lost its majority. The worker
-/// looks for another one.
+/// If a leader acknowledges nothing for this long, it is hung or has lost its quorum, and the
+/// worker looks for another leader.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The keepalive settings must be short, so that the worker finds a new leader while that leader is
 /// still waiting for its workers.
@@ -61,7 +61,7 @@ const MAX_LEADER_HINTS: u32 = 3;
 const FRAME_QUEUE_CAPACITY: usize = 64;
 /// Shortest heartbeat interval that is accepted from a coordinator.
 const MIN_HEARTBEAT: Duration = Duration::from_millis(10);
-/// Largest difference between the size of a frame and that of its message.
+/// The maximum overhead that a frame adds to its message.
 const ENVELOPE_BYTES: usize = 64 << 10;
 
 /// How often to check whether the host has passed its health checks.
@@ -113,8 +113,8 @@ pub(crate) struct Session {
     store_check: StoreCheck,
     ledger: Arc<Ledger>,
     folders: Arc<RunFolders>,
-    warm_servers: Arc<ForkServers>,
-    relay: MlflowProxy,
+    fork_servers: Arc<ForkServers>,
+    mlflow_proxy: MlflowProxy,
     commands: mpsc::Sender<CoordinatorMessage>,
     /// Whether a coordinator has ever accepted this worker.
     ever_connected: bool,
@@ -128,8 +128,8 @@ impl Session {
         inspector: HostInspector,
         ledger: Arc<Ledger>,
         folders: Arc<RunFolders>,
-        warm_servers: Arc<ForkServers>,
-        relay: MlflowProxy,
+        fork_servers: Arc<ForkServers>,
+        mlflow_proxy: MlflowProxy,
         commands: mpsc::Sender<CoordinatorMessage>,
     ) -> Self {
         Self {
@@ -138,8 +138,8 @@ impl Session {
             store_check: StoreCheck::new(folders.stores.clone()),
             ledger,
             folders,
-            warm_servers,
-            relay,
+            fork_servers,
+            mlflow_proxy,
             commands,
             ever_connected: false,
             disconnected_since: None,
@@ -196,8 +196,8 @@ impl Session {
                     });
                 }
                 DisconnectReason::Denied(reason) => {
-                    // Only this one coordinator may be misconfigured, which must not stop the
-                    // tasks.
+                    // Keep trying: this coordinator may be the only misconfigured one, and giving
+                    // up would stop the tasks.
                     error!(%address, reason, "refused by a coordinator; tasks continue");
                 }
                 DisconnectReason::Redirected(leader) if hint_count < MAX_LEADER_HINTS => {
@@ -260,7 +260,7 @@ impl Session {
             || DisconnectReason::Lost(format!("no answer within {} s", WELCOME_TIMEOUT.as_secs()));
         self.ledger.set_connected(matches!(connect_result, Ok(Ok(_))));
         if !matches!(connect_result, Ok(Ok(_))) {
-            self.relay.leader.send_replace(None);
+            self.mlflow_proxy.leader.send_replace(None);
         }
 
         let LeaderConnection { leader, channel, inbound, heartbeat } = match connect_result {
@@ -278,9 +278,9 @@ impl Session {
             upload_queued(folders.clone(), self.ledger.clone(), channel.clone(), token.clone());
         let _upload_task = AbortOnDropHandle::new(tokio::spawn(upload_loop));
 
-        let warm_servers = Arc::clone(&self.warm_servers);
+        let fork_servers = Arc::clone(&self.fork_servers);
         let cleanup_loop = clean_up_deleted(folders, channel, token, move |command| {
-            warm_servers.stop_server(command)
+            fork_servers.stop_server(command)
         });
         let _cleanup_task = AbortOnDropHandle::new(tokio::spawn(cleanup_loop));
         let _announce_task = self.announce_ready(leader, address.clone());
@@ -294,7 +294,7 @@ impl Session {
             }
         };
 
-        self.relay.leader.send_replace(None);
+        self.mlflow_proxy.leader.send_replace(None);
         self.ledger.set_connected(false);
         disconnect
     }
@@ -349,8 +349,9 @@ impl Session {
             .await
             .map_err(classify_status)?;
 
-        // Short-lived keys for the store come through the relay.
-        self.relay.leader.send_replace(LazyConnection::new(address, &self.options.tls).ok());
+        // Connect the proxy before verifying the store, because short-lived store credentials are
+        // fetched through it.
+        self.mlflow_proxy.leader.send_replace(LazyConnection::new(address, &self.options.tls).ok());
         let marker =
             response.metadata().get(STORE_MARK_KEY).and_then(|marker| marker.to_str().ok());
         let marker = marker.map(str::to_owned);
@@ -359,11 +360,11 @@ impl Session {
 
         let (sequence, tasks) = self.ledger.begin_session();
         let unhealthy = self.ledger.unhealthy_reason();
-        let saving = self.ledger.saving_tasks();
+        let uploading_tasks = self.ledger.saving_tasks();
         let hello = WorkerHello {
             tasks,
             unhealthy_reason: unhealthy,
-            uploading_tasks: saving,
+            uploading_tasks,
             ..self.options.hello.clone()
         };
         let hello_frame = encode_frame(sequence, &WorkerMessage::Hello(Box::new(hello)));
@@ -381,7 +382,7 @@ impl Session {
             return match decode(&frame)? {
                 CoordinatorMessage::Welcome { node, heartbeat } => {
                     info!(%node, %address, "connected to the leader");
-                    self.ledger.set_leader_is_current(frame.reads_merged_logs);
+                    self.ledger.set_leader_reads_merged_logs(frame.reads_merged_logs);
                     let heartbeat = heartbeat.0.max(MIN_HEARTBEAT);
                     Ok(LeaderConnection { leader: node, channel, inbound, heartbeat })
                 }
@@ -397,8 +398,8 @@ impl Session {
         }
     }
 
-    /// Derives the task's secrets locally if an older leader sent none. Such a leader accepts only
-    /// workers that have the cluster token.
+    /// Derives the task's secrets from the cluster token if an older leader sent none. The worker
+    /// is sure to have that token, because older leaders accept no other credential.
     fn with_secrets(&self, mut message: CoordinatorMessage) -> CoordinatorMessage {
         if let CoordinatorMessage::Start { task, assignment, tenant, secrets, .. } = &mut message
             && secrets.is_none()
@@ -494,7 +495,8 @@ impl Session {
                         let seconds = ACKNOWLEDGE_TIMEOUT.as_secs();
                         return DisconnectReason::Lost(format!("it has acknowledged nothing for {seconds} s"));
                     }
-                    // If the queue is full, its messages replace the heartbeat.
+                    // If the queue is full, skip the heartbeat. The queued messages already show
+                    // that the worker is alive.
                     if let Ok(permit) = frames.try_reserve() {
                         permit.send(self.ledger.heartbeat());
                     }

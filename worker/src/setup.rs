@@ -1,10 +1,11 @@
 //! Distinguishes a failed setup from a failure of the user's program, so that the leader can try
 //! another host.
 //!
-//! `cluster exec` replaces itself with the user's program, so its exit code is ambiguous. Instead
-//! it writes a marker to stderr, which the worker removes from the log. That pipe works on a full
-//! disk, in a container and through a replica's broker. The marker contains a random token from the
-//! exec plan, which the user's program never sees.
+//! The launcher, `cluster exec`, replaces itself with the user's program, so an exit code could
+//! come from either. The launcher therefore writes a marker line to stderr, which the worker
+//! removes from the log. Stderr works even on a full disk, in a container and for a sandboxed
+//! replica. The user's program cannot forge a marker, because it contains a random token that only
+//! the launcher receives.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -70,7 +71,8 @@ pub(crate) struct TaskSetup {
     process: ProcessKind,
     pub(crate) pid: Option<u32>,
     pub(crate) failure: Option<SetupFailure>,
-    /// The task starts despite a [`reason_to_decline`], so its success is no evidence against other hosts.
+    /// Whether the task starts despite a [`reason_to_decline`]. Its setup is then not reported as
+    /// successful, so that the leader does not blame other hosts where it failed.
     pub(crate) is_degraded: bool,
 }
 
@@ -109,7 +111,8 @@ impl TaskSetup {
                     .iter()
                     .any(|class| i32::from(class.code()) == *code)
             }
-            // Without a process, this is a failed upload of the results of a program that had already finished.
+            // A retryable exit without a process is not a setup failure: the program had already
+            // finished, and only the upload of its results failed.
             (ExitCause::Code { retryable: true, .. }, ProcessKind::Command) => return self.failure,
             (ExitCause::Code { .. } | ExitCause::NotStarted { .. }, _) => false,
             _ => return None,
@@ -121,7 +124,7 @@ impl TaskSetup {
 
 /// Returns whether a command line refers to a file in its working folder. Other commands can run on
 /// hosts without that folder.
-fn names_file_in(argv: &[String], folder: &Path) -> bool {
+fn refers_to_file_in(argv: &[String], folder: &Path) -> bool {
     let is_file_in_folder = |argument: &String| {
         let path = Path::new(argument);
         let has_only_path_chars =
@@ -132,7 +135,8 @@ fn names_file_in(argv: &[String], folder: &Path) -> bool {
         path.starts_with(folder) || (path.is_relative() && has_only_path_chars && looks_like_file)
     };
 
-    // The value of an option may be a module, a host name or an output.
+    // Skip option values unless they end in `.py`, since they may be modules, host names or output
+    // paths.
     let positional =
         argv.windows(2).filter(|pair| !pair[0].starts_with('-') || pair[1].ends_with(".py"));
     argv.first().into_iter().chain(positional.map(|pair| &pair[1])).any(is_file_in_folder)
@@ -145,13 +149,14 @@ pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> 
         && command.spec.source.is_none()
         && command.spec.module().is_none()
         && let Some(folder) = command.spec.folder.as_ref()
-        && names_file_in(&command.spec.argv, folder)
+        && refers_to_file_in(&command.spec.argv, folder)
         && !folder.is_dir()
     {
         return Some(missing_folder_reason(folder));
     }
 
-    // The folder is created with the first command. Some file systems report no size at all.
+    // The folder does not exist until the first command runs, so fall back to its ancestors. A file
+    // system that reports zero blocks does not count as full.
     let disk = run_folders.ancestors().find_map(|folder| statvfs(folder).ok())?;
     let free_bytes = disk.blocks_available().saturating_mul(disk.fragment_size());
     (disk.blocks() > 0 && free_bytes < MIN_FREE_BYTES)
@@ -173,7 +178,7 @@ mod tests {
             ("sleep 0.5", false),
         ] {
             let argv: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            assert_eq!(names_file_in(&argv, Path::new("/project")), expected, "{line}");
+            assert_eq!(refers_to_file_in(&argv, Path::new("/project")), expected, "{line}");
         }
     }
 }

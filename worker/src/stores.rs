@@ -14,10 +14,11 @@ use tracing::warn;
 
 use crate::host::folder::log_folder;
 
-/// Stored next to the task's output, which the next worker in this folder may have to upload.
+/// The grant is stored next to the task's output, because a restarted worker needs it to upload
+/// that output.
 const GRANT_FILE: &str = "grant";
-/// Persists the store marker for the next worker in this folder, which uploads output before it
-/// contacts a leader.
+/// Holds the key of the marker object that identifies the cluster's store. A restarted worker needs
+/// it, because it uploads output before contacting a leader.
 const MARKER_FILE: &str = "store-mark";
 /// When the cache of clients reaches this size, it is cleared.
 const MAX_OPEN_STORES: usize = 256;

@@ -90,8 +90,8 @@ const KEY_ID_VARIABLE: &str = "AWS_ACCESS_KEY_ID";
 const SECRET_KEY_VARIABLE: &str = "AWS_SECRET_ACCESS_KEY";
 const ENDPOINT_VARIABLE: &str = "AWS_ENDPOINT_URL";
 const REGION_VARIABLES: [&str; 2] = ["AWS_DEFAULT_REGION", "AWS_REGION"];
-/// The variables that the SageMaker API and analyses set for jobs while roles are disabled. They
-/// hold the user's or the store's keys.
+/// The variables that the SageMaker API and data analyses set for jobs while roles are disabled.
+/// They hold the user's or the store's keys.
 const CLUSTER_ISSUED_SECRETS: [&str; 5] = [
     KEY_ID_VARIABLE,
     SECRET_KEY_VARIABLE,
@@ -104,7 +104,8 @@ const CLUSTER_ISSUED_SECRETS: [&str; 5] = [
 pub(crate) struct TaskTenancy {
     pub(crate) tenant: Tenant,
     pub(crate) access_scope: AccessScope,
-    /// The jail for the task's user programs. `None` if it has none, or if the worker is not root.
+    /// The sandbox for the task's user programs. `None` if the task runs no user program, or if the
+    /// worker is not root.
     pub(crate) jail: Option<Jail>,
     /// The jail for the built-in rank or replica, if that is confined.
     pub(crate) built_in_jail: Option<Jail>,
@@ -114,7 +115,7 @@ pub(crate) struct TaskTenancy {
     /// The local paths that built-in code reads and writes for this task.
     local_paths: Vec<PathBuf>,
     credential: Credential,
-    url: String,
+    api_url: String,
 }
 
 impl TaskTenancy {
@@ -126,7 +127,7 @@ impl TaskTenancy {
         context: &WorkerContext,
     ) -> Self {
         let store_dir = context.store.uri.strip_prefix("file://").map(Path::new);
-        let mut secret_paths = context.app_access.secret_paths.clone();
+        let mut secret_paths = context.cluster_access.secret_paths.clone();
         secret_paths.extend(store_dir.map(Path::to_owned));
 
         let has_program = match assignment {
@@ -151,8 +152,9 @@ impl TaskTenancy {
             jail.secret_paths.extend(files.flat_map(std::path::absolute));
         }
 
-        // Use the tunnel, because the leader's own address stops working after a failover.
-        let tunnel = context.app_access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
+        // Use the worker's local tunnel to the coordinators, because the leader's own address stops
+        // working after a failover.
+        let tunnel = context.cluster_access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
         Self {
             access_scope: store::access_scope::for_project(
                 &tenant,
@@ -169,7 +171,7 @@ impl TaskTenancy {
                 id: task_secrets.credential_id.clone(),
                 secret: task_secrets.credential.clone(),
             },
-            url: tunnel.map(|tunnel| tunnel.url.clone()).unwrap_or_default(),
+            api_url: tunnel.map(|tunnel| tunnel.url.clone()).unwrap_or_default(),
         }
     }
 
@@ -182,7 +184,7 @@ impl TaskTenancy {
         let mut store = context.store.clone();
         let tenancy_and_tunnel = tenancy
             .filter(|it| !it.tenant.grant.is_empty())
-            .zip(context.app_access.tunnel.as_ref());
+            .zip(context.cluster_access.tunnel.as_ref());
         if let Some((task_tenancy, tunnel)) = tenancy_and_tunnel {
             let url = tunnel.url.clone();
             let key = Some(task_tenancy.credential.to_token());
@@ -244,12 +246,12 @@ impl TaskTenancy {
     /// Returns the configuration, stored in `folder`, that lets the program use the `cluster` CLI
     /// as this task.
     pub(crate) fn client_config(&self, folder: PathBuf, context: &WorkerContext) -> ClientConfig {
-        let ca = std::fs::read_to_string(&context.app_access.tls.ca).ok();
+        let ca = std::fs::read_to_string(&context.cluster_access.tls.ca).ok();
         ClientConfig {
             folder,
             cluster_binary: context.binary_path.clone(),
-            coordinators: context.app_access.coordinators(),
-            url: self.url.clone(),
+            coordinators: context.cluster_access.coordinators(),
+            url: self.api_url.clone(),
             key: self.credential.to_token().reveal().to_owned(),
             ca,
             default_files_uri: default_uri(
@@ -274,7 +276,7 @@ impl TaskTenancy {
 
         let is_set =
             |name: &&str| secrets.contains_key(*name) || spec.environment.contains_key(*name);
-        if self.url.is_empty()
+        if self.api_url.is_empty()
             || [KEY_ID_VARIABLE, ENDPOINT_VARIABLE, "AWS_PROFILE"].iter().any(is_set)
         {
             return;
@@ -289,7 +291,7 @@ impl TaskTenancy {
         let credentials = [
             (KEY_ID_VARIABLE, self.credential.id.clone()),
             (SECRET_KEY_VARIABLE, self.credential.secret.reveal().to_owned()),
-            (ENDPOINT_VARIABLE, self.url.clone()),
+            (ENDPOINT_VARIABLE, self.api_url.clone()),
         ];
         let variables = credentials.into_iter().chain(region).chain(settings);
         secrets.extend(variables.map(|(name, value)| (name.to_owned(), value)));
@@ -314,7 +316,7 @@ pub(crate) fn redirect_endpoint_to_tunnel(
     let is_analysis = spec.module().is_some_and(|it| it.starts_with("monitor."));
     if (is_from_sagemaker_api(spec) || (is_analysis && has_cluster_issued_keys(secrets, context)))
         && let (Some(url), Some(tunnel)) =
-            (secrets.get_mut(ENDPOINT_VARIABLE), &context.app_access.tunnel)
+            (secrets.get_mut(ENDPOINT_VARIABLE), &context.cluster_access.tunnel)
     {
         url.clone_from(&tunnel.url);
     }

@@ -78,8 +78,8 @@ struct ProxyState {
 }
 
 impl ProxyState {
-    /// Exchanges a program's credentials for the cluster's. On `None`, the leader validates the
-    /// original header.
+    /// Exchanges a program's credentials for the cluster's. Returns `None` if this proxy did not
+    /// issue them. The header is then forwarded unchanged for the leader to validate.
     fn exchange_credentials(&self, request: &Request) -> Option<(HeaderValue, TrackingIdentity)> {
         let authorization = request.headers().get(header::AUTHORIZATION)?.to_str().ok()?;
         let (program_token, sealed_credentials) =
@@ -101,8 +101,8 @@ pub(crate) fn build_program_credentials(
 }
 
 async fn forward_request(State(mut state): State<ProxyState>, mut request: Request) -> Response {
-    // Forward nothing else, because the other services on the leader's port trust this worker's
-    // certificate.
+    // Forward only MLflow's API. The other services on the leader's port would treat the program's
+    // requests as this worker's own.
     if !request.uri().path().starts_with("/api/") {
         let message =
             "this port has only MLflow's API, below /api/; `cluster console` shows the runs";
@@ -115,13 +115,14 @@ async fn forward_request(State(mut state): State<ProxyState>, mut request: Reque
     let leader = tokio::time::timeout(LEADER_TIMEOUT, async {
         state.leader_receiver.wait_for(Option::is_some).await.ok().and_then(|leader| leader.clone())
     });
-    let Ok(Some(link)) = leader.await else {
+    let Ok(Some(connection)) = leader.await else {
         return unavailable("the worker of this job has no connection to a coordinator");
     };
 
     // An artifact that is waiting for the store would block all other requests on its connection.
     let is_artifact = request.uri().path().contains("/mlflow-artifacts/artifacts/");
-    let mut channel = if is_artifact { link.separate_channel() } else { link.channel() };
+    let mut channel =
+        if is_artifact { connection.separate_channel() } else { connection.channel() };
 
     let mut logged_metrics = None;
     if let Some((credentials, identity)) = state.exchange_credentials(&request) {
@@ -140,8 +141,8 @@ async fn forward_request(State(mut state): State<ProxyState>, mut request: Reque
     };
 
     match response.await {
-        // A coordinator that cannot take part, or runs an older release, sends a gRPC error with
-        // HTTP status 200.
+        // A coordinator that cannot serve MLflow, for example an older release, sends a gRPC error
+        // with HTTP status 200.
         Ok(response) if response.headers().contains_key("grpc-status") => {
             unavailable("the leading coordinator does not offer MLflow's API")
         }

@@ -1,7 +1,7 @@
 //! The worker's options, startup, main loop and shutdown.
 //!
-//! The *agent* runs tasks on the leader's orders, and the *ledger* queues their reports for the
-//! leader. A *notice* is a warning that the host may be reclaimed.
+//! The task manager runs tasks on the leader's orders, and the *ledger* queues their reports for
+//! the leader. A *notice* is a warning that the host may be reclaimed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -45,13 +45,13 @@ use crate::tasks::app::ClusterAccess;
 use crate::tasks::context::WorkerContext;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::process::Spawner;
-use crate::tasks::run_folder::{RunFolders, queue_inherited};
+use crate::tasks::run_folder::{RunFolders, queue_leftover_uploads};
 use crate::tasks::strays;
 use crate::tasks::task::{STOP_TIMEOUT_REASON, store_config_for_ranks};
 use crate::tenant::fences::ProjectFences;
 use crate::tracking::MlflowProxy;
 
-/// How many orders can be queued for the agent, which handles each without blocking.
+/// How many orders can be queued for the task manager, which handles each without blocking.
 const ORDER_QUEUE_CAPACITY: usize = 256;
 /// How long shutdown waits for the leader to acknowledge the final reports. If they are lost, the
 /// leader learns that the tasks have exited when the worker's lease expires.
@@ -60,9 +60,9 @@ const FINAL_REPORTS_TIMEOUT: Duration = Duration::from_secs(5);
 const FINAL_LOGS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to repeat the kill for tasks that have not exited.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many kills the worker exits even if a task is still running, because its process is
-/// stuck in the kernel or the store is down. The task's record remains, and the worker will not
-/// start again while the process exists.
+/// After this many kills, the worker exits even if a task has not finished. That happens if its
+/// process is stuck in the kernel or the store is down. The task's record stays on disk, and the
+/// worker refuses to start again while the process exists.
 const MAX_KILL_ATTEMPTS: u32 = 10;
 /// The stop reason given to tasks at shutdown.
 const STOP_REASON: &str = "the worker is shutting down";
@@ -112,15 +112,16 @@ impl Worker {
         if options.slots == 0 {
             return Err(WorkerError::Options("a worker needs at least 1 slot, found 0".into()));
         }
-        let notices = options.config.worker.notices.check_offline();
-        notices.map_err(|error| WorkerError::Options(error.to_string()))?;
+        let offline_check = options.config.worker.notices.check_offline();
+        offline_check.map_err(|error| WorkerError::Options(error.to_string()))?;
 
         // Check the certificates now, because a later error would look like an unreachable cluster.
         for address in &options.coordinators {
             api::protocol::connect::endpoint(address, &options.config.tls)?;
         }
 
-        // Programs receive paths inside this folder but have a different working directory.
+        // Make the path absolute, because programs receive paths inside it and have a different
+        // working directory.
         options.dir = std::path::absolute(&options.dir)
             .map_err(|source| WorkerError::io("find", &options.dir, source))?;
         let mlflow_proxy = MlflowProxy::open().await.map_err(|error| {
@@ -146,8 +147,8 @@ impl Worker {
             Spooler::start(folder.logs_dir(), config.worker.log_bytes.0).map_err(thread_error)?;
         let store_config = store_config_for_ranks(config.store.clone(), uri);
         let stores = TaskStores::new(store.clone(), store_config.clone(), folder.logs_dir());
-        let flight_logs = DiagnosticsWriter::new(stores.clone());
-        let archive =
+        let diagnostics_writer = DiagnosticsWriter::new(stores.clone());
+        let archiver =
             OutputArchiver::start(stores.clone(), folder.logs_dir(), spooler.upload_ready.clone());
         let folders =
             Arc::new(RunFolders::new(options.dir.join("runs"), stores, options.name.clone()));
@@ -156,9 +157,9 @@ impl Worker {
                 .map_err(thread_error)?;
 
         let fences = ProjectFences::new(&config.worker, Arc::clone(&folders));
-        let examiner = HostInspector::new(&options, store, fences.isolation.clone());
+        let inspector = HostInspector::new(&options, store, fences.isolation.clone());
         let ledger = Arc::new(Ledger::new());
-        queue_inherited(&folders, &ledger);
+        queue_leftover_uploads(&folders, &ledger);
 
         let detected_resources =
             resources::detect(&ResourceSources::from_host(), config.worker.gpus.as_ref()).await;
@@ -198,7 +199,7 @@ impl Worker {
         let context = Arc::new(WorkerContext {
             version: options.version.clone(),
             resources,
-            first_use_check: LazyGpuTest::new(options.binary_path.clone(), tested_on_first_use),
+            lazy_gpu_test: LazyGpuTest::new(options.binary_path.clone(), tested_on_first_use),
             control_groups,
             fences,
             stop_timeout: config.worker.stop_timeout.0,
@@ -208,7 +209,7 @@ impl Worker {
             data_plane: DataPlane::from_config(config),
             store: store_config,
             serve: config.serve.clone(),
-            app_access: access,
+            cluster_access: access,
             tracking_url: mlflow_proxy.url.clone(),
             tracking_secret: mlflow_proxy.secret.clone(),
             watched_tasks: mlflow_proxy.watched_tasks.clone(),
@@ -217,16 +218,17 @@ impl Worker {
             ledger: ledger.clone(),
             spooler,
             gpu_meter: GpuMeter::new(ResourceSources::from_host().nvidia_smi),
-            archive: archive.clone(),
-            flight_logs: flight_logs.clone(),
+            archive: archiver.clone(),
+            diagnostics_writer: diagnostics_writer.clone(),
             folders: Arc::clone(&folders),
         });
 
-        let agent = TaskManager::new(folder, options.slots + options.endpoint_slots, context);
+        let task_manager =
+            TaskManager::new(folder, options.slots + options.endpoint_slots, context);
         let (orders, inbox) = mpsc::channel(ORDER_QUEUE_CAPACITY);
         let session = Session::new(
             session_config,
-            examiner,
+            inspector,
             ledger.clone(),
             folders,
             fork_servers,
@@ -238,7 +240,7 @@ impl Worker {
         let notices = NoticeWatcher::start(&config.worker.notices);
 
         info!(worker = %options.name, slots = options.slots, "worker starts");
-        let departures = LeaveReasons::default();
+        let leave_reasons = LeaveReasons::default();
         let address = config.worker.data_ip();
         let check = HostCheck::new(
             options.dir.clone(),
@@ -247,18 +249,18 @@ impl Worker {
             gpu_test,
             store_check,
         );
-        let checks = HealthCheckRunner::new(check, ledger.clone());
-        shutdown.run_until_cancelled(checks.check_gpus_at_startup()).await;
+        let health_checks = HealthCheckRunner::new(check, ledger.clone());
+        shutdown.run_until_cancelled(health_checks.check_gpus_at_startup()).await;
 
         let worker = RunningWorker {
-            agent,
+            task_manager,
             inbox,
             ledger,
-            archive,
-            flight_logs,
+            archive: archiver,
+            diagnostics_writer,
             notices,
-            departures,
-            checks,
+            leave_reasons,
+            checks: health_checks,
             stop_timeout,
         };
         worker.run(session, shutdown).await
@@ -326,13 +328,13 @@ fn session_options(
 
 /// The state of the worker's main loop.
 struct RunningWorker {
-    agent: TaskManager,
+    task_manager: TaskManager,
     inbox: mpsc::Receiver<CoordinatorMessage>,
     ledger: Arc<Ledger>,
     archive: OutputArchiver,
-    flight_logs: DiagnosticsWriter,
+    diagnostics_writer: DiagnosticsWriter,
     notices: NoticeWatcher,
-    departures: LeaveReasons,
+    leave_reasons: LeaveReasons,
     checks: HealthCheckRunner,
     stop_timeout: Duration,
 }
@@ -352,7 +354,7 @@ impl RunningWorker {
         let mut kill_attempts = 0;
         let mut result = Ok(());
         loop {
-            if deadline.is_some() && self.agent.is_idle() {
+            if deadline.is_some() && self.task_manager.is_idle() {
                 break;
             }
             if kill_attempts > MAX_KILL_ATTEMPTS {
@@ -366,7 +368,7 @@ impl RunningWorker {
             let kill_at = deadline.unwrap_or_else(Instant::now);
             tokio::select! {
                 Some(order) = self.inbox.recv() => self.handle_order(order),
-                () = self.agent.wait_for_task_exit() => {}
+                () = self.task_manager.wait_for_task_exit() => {}
                 () = shutdown.cancelled(), if deadline.is_none() => {
                     info!("worker stops");
                     deadline = Some(self.start_shutdown(SIGNAL_LEAVE_CAUSE, STOP_REASON, None));
@@ -375,7 +377,7 @@ impl RunningWorker {
                     deadline = self.handle_notice(notice);
                 }
                 () = sleep_until(kill_at), if deadline.is_some() => {
-                    self.agent.kill_all(STOP_TIMEOUT_REASON);
+                    self.task_manager.kill_all(STOP_TIMEOUT_REASON);
                     kill_attempts += 1;
                     deadline = Some(Instant::now() + KILL_INTERVAL);
                 }
@@ -387,17 +389,17 @@ impl RunningWorker {
                         Ok(Ok(())) => Err(WorkerError::Bug("its session ended".into())),
                         Err(panic) => Err(WorkerError::Bug(panic.to_string())),
                     };
-                    self.agent.kill_all("its worker was refused by the cluster");
-                    self.agent.stop(STOP_REASON, self.stop_timeout);
+                    self.task_manager.kill_all("its worker was refused by the cluster");
+                    self.task_manager.stop(STOP_REASON, self.stop_timeout);
                     deadline = Some(Instant::now() + self.stop_timeout);
                 }
             }
         }
 
-        let archive = self.archive.clone();
-        let flight_logs = self.flight_logs.clone();
+        let archiver = self.archive.clone();
+        let diagnostics_writer = self.diagnostics_writer.clone();
         let flush_logs = async move {
-            let uploads = async { tokio::join!(archive.flush(true), flight_logs.finish()) };
+            let uploads = async { tokio::join!(archiver.flush(true), diagnostics_writer.finish()) };
             if timeout(FINAL_LOGS_TIMEOUT, uploads).await.is_err() {
                 warn!("the last log lines are not uploaded yet: the next start will do it");
             }
@@ -421,18 +423,18 @@ impl RunningWorker {
     /// host's remaining lifetime, if known.
     fn start_shutdown(
         &mut self,
-        cause: &str,
-        reason: &str,
+        leave_cause: &str,
+        stop_reason: &str,
         time_left: Option<Duration>,
     ) -> Instant {
         let grace_period = task_grace_period(self.stop_timeout, time_left);
         let deadline = time_left.map(|time_left| Instant::now() + time_left);
-        self.departures.shutdown =
-            Some(LeaveReason { scope: LeaveScope::Exit, cause: cause.to_owned(), deadline });
+        self.leave_reasons.shutdown =
+            Some(LeaveReason { scope: LeaveScope::Exit, cause: leave_cause.to_owned(), deadline });
 
         // Notify the leader first, so that the task exits do not count as failures.
-        self.ledger.set_leave_reason(self.departures.most_severe());
-        self.agent.stop(reason, grace_period);
+        self.ledger.set_leave_reason(self.leave_reasons.most_severe());
+        self.task_manager.stop(stop_reason, grace_period);
         Instant::now() + grace_period
     }
 
@@ -446,12 +448,12 @@ impl RunningWorker {
                 return Some(self.start_shutdown(&notice.cause, &reason, notice.time_left()));
             }
             notice => {
-                self.departures.avoid = notice.map(|notice| LeaveReason {
+                self.leave_reasons.avoid = notice.map(|notice| LeaveReason {
                     scope: LeaveScope::Cordon,
                     deadline: notice.time_left().map(|time_left| Instant::now() + time_left),
                     cause: notice.cause,
                 });
-                self.ledger.set_leave_reason(self.departures.most_severe());
+                self.ledger.set_leave_reason(self.leave_reasons.most_severe());
             }
         }
         None
@@ -461,7 +463,7 @@ impl RunningWorker {
         match order {
             // The worker is already shutting down, which takes precedence over draining.
             CoordinatorMessage::Drain { .. } | CoordinatorMessage::Undrain
-                if self.departures.shutdown.is_some() =>
+                if self.leave_reasons.shutdown.is_some() =>
             {
                 self.ledger.resend_leave_status();
             }
@@ -471,23 +473,23 @@ impl RunningWorker {
                     task_grace_period(self.stop_timeout, deadline.map(|span| span.0));
                 let deadline = deadline.map(|span| Instant::now() + span.0);
                 let cause = reason.clone();
-                self.departures.drain =
+                self.leave_reasons.drain =
                     Some(LeaveReason { scope: LeaveScope::Drain, cause, deadline });
-                self.ledger.set_leave_reason(self.departures.most_severe());
+                self.ledger.set_leave_reason(self.leave_reasons.most_severe());
                 self.ledger.resend_leave_status();
-                self.agent.stop(&reason, grace_period);
+                self.task_manager.stop(&reason, grace_period);
             }
             CoordinatorMessage::Undrain => {
                 info!("worker takes tasks again");
-                self.departures.drain = None;
-                self.ledger.set_leave_reason(self.departures.most_severe());
+                self.leave_reasons.drain = None;
+                self.ledger.set_leave_reason(self.leave_reasons.most_severe());
                 self.ledger.resend_leave_status();
-                self.agent.reopen();
+                self.task_manager.reopen();
             }
             CoordinatorMessage::Check { request, reason } => {
                 self.checks.start_check(request, &reason)
             }
-            order => self.agent.handle_message(order),
+            order => self.task_manager.handle_message(order),
         }
     }
 

@@ -1,4 +1,5 @@
-//! Isolates runs that work in the same user folder concurrently: trials, and the runs of schedules and triggers.
+//! Isolates runs that work in the same user folder concurrently: the trials of a hyperparameter
+//! search, and the runs started by schedules and triggers.
 //!
 //! Each run writes to a private folder (`tree.rs`), and its changes are merged into the user's folder when it finishes
 //! (`merge.rs`). A file is shared earlier if a run waits for it (`signals.rs`) or starts a job that may read it
@@ -62,8 +63,8 @@ use crate::tasks::run_folder::notes::LogNotes;
 /// How long replaced versions of files are kept.
 const VERSION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 const START_FILE: &str = "start.json";
-/// Created before the first copy that emulates a rename. Files that arrived later may be missing
-/// from that copy.
+/// A file created just before the run first emulates a rename by copying (`moves.rs`). Files that
+/// arrive after its timestamp may be missing from the copy, so the merge must not delete them.
 const MOVED_MARKER: &str = "moved";
 
 /// The working folder of one run.
@@ -78,10 +79,11 @@ pub(crate) struct WorkingFolder {
     #[serde(rename = "own")]
     run_dir: PathBuf,
     run: RunIdentity,
-    /// The process's generation and rank, such as `g1-r0`.
+    /// The process's generation (restart number) and rank, such as `g1-r0`.
     #[serde(rename = "process")]
     process_label: String,
-    /// Processes that are started separately cannot share an overlay.
+    /// Only a single-process run can use an overlay, because separately started processes cannot
+    /// share the mount.
     #[serde(rename = "is_one_process")]
     is_single_process: bool,
     /// The cluster's own folders, which are never isolated, even if they are inside the user's
@@ -199,8 +201,8 @@ impl WorkingFolder {
         }
     }
 
-    /// Adapts the folder for a process that joins a run in progress. The process uses the run's
-    /// copy if there is one, or else a new one.
+    /// Adapts the folder for a process that joins a run in progress. If the run works in a copy of
+    /// the user's folder, the process shares that copy. Otherwise it gets its own run directory.
     pub(crate) fn for_joining_process(self) -> Self {
         let is_shared = |run_dir: &PathBuf| {
             run_dir.file_stem().is_some_and(|id| *id == *self.run.id)

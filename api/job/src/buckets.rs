@@ -1,5 +1,5 @@
-//! Object URIs, the rules that select a command's input objects, and the outputs that it publishes
-//! to buckets.
+//! Object URIs, the rules that select a command's input objects, and the outputs that the command
+//! publishes to buckets. A *command* is a workload that runs a user's own program on the cluster.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,8 +15,10 @@ pub const SAVED_OUTPUT: &str = "output";
 /// The model folder of a SageMaker job, which may be stopped before it finishes.
 pub const SAVED_MODEL: &str = "model";
 
-/// An object storage service. S3 buckets have bare names (`data`), while other buckets include
-/// their scheme (`gs://data`).
+/// An object storage service.
+///
+/// In Cohort, the name of an S3 bucket has no scheme (`data`). The name of any other bucket
+/// includes its scheme (`gs://data`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StorageService {
     /// AWS S3, an S3-compatible server, or the cluster itself.
@@ -62,8 +64,8 @@ pub fn object_path(uri: &str) -> Option<&str> {
 pub fn bucket_and_key(uri: &str) -> Option<(&str, &str)> {
     let path = object_path(uri)?;
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
-    let with_scheme = &uri[..uri.len() - path.len() + bucket.len()];
-    Some((if is_outside_s3(uri) { with_scheme } else { bucket }, key))
+    let bucket_with_scheme = &uri[..uri.len() - path.len() + bucket.len()];
+    Some((if is_outside_s3(uri) { bucket_with_scheme } else { bucket }, key))
 }
 
 /// Returns a bucket's URI, without a trailing slash.
@@ -72,8 +74,8 @@ pub fn bucket_uri(bucket: &str) -> String {
     format!("{scheme}{bucket}")
 }
 
-/// Defines which objects a channel's URI selects. Without a selection, the URI refers to the object
-/// or folder with exactly that name.
+/// Defines which objects the URI of a channel (a named data input) selects. If a channel has no
+/// selection, its URI refers to the object or folder with exactly that name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ObjectSelection {
@@ -113,7 +115,8 @@ pub fn manifest_attributes(content_type: &str) -> Vec<&str> {
     attribute_list.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect()
 }
 
-/// The index of a folder with an augmented manifest and its files. `python/cohort/gathered.py` reads it, too.
+/// The index of a folder that holds an augmented manifest (SageMaker's JSON Lines format) and the
+/// files that the manifest references. `python/cohort/gathered.py` also reads this index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestIndex {
     /// The name of the manifest in the folder.
@@ -192,7 +195,7 @@ pub struct Publication {
     pub command: Name,
     /// The outputs that are due to be published.
     pub outputs: Vec<OutputSpec>,
-    /// Whether the command has ended.
+    /// Whether this is the final publication, made after the command has ended.
     pub is_last: bool,
     /// The initial contents of the command's mirrored checkpoint folder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -200,7 +203,8 @@ pub struct Publication {
     /// The object key of a job's model, which the ranks have already archived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
-    /// Whether roles are enabled, in which case users other than the leader's read the files.
+    /// Whether access roles are enabled. If so, the files must be readable by OS users other than
+    /// the one that runs the lead coordinator.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_shared: bool,
 }

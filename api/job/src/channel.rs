@@ -1,4 +1,4 @@
-//! Data channels, and how their URIs in a job file are resolved.
+//! Data channels (a job's named inputs, such as `train`), and how their URIs are resolved.
 //!
 //! A resolved URI is either `file://` with an absolute path, or an object URI. It is never
 //! percent-encoded.
@@ -43,10 +43,10 @@ pub(crate) fn resolve_uri(uri: &str, folder: &Path) -> Result<String, String> {
     }
 
     let path = match uri.strip_prefix("file://") {
-        Some(rest) => file_path(rest, folder)?,
+        Some(after_scheme) => path_from_file_uri(after_scheme, folder)?,
         None => uri.to_owned(),
     };
-    check_path(&path)?;
+    reject_unsupported_path(&path)?;
 
     let joined_path = folder.join(path);
     let absolute =
@@ -57,8 +57,8 @@ pub(crate) fn resolve_uri(uri: &str, folder: &Path) -> Result<String, String> {
     }
 }
 
-/// Resolves the `..` components of an absolute path, because a cluster with roles enabled rejects
-/// them.
+/// Resolves the `..` components of an absolute path. A cluster with access roles enabled rejects
+/// paths that contain `..`.
 fn resolve_parent_components(path: &Path) -> PathBuf {
     let mut normalized = PathBuf::new();
     for part in path.components() {
@@ -73,6 +73,7 @@ fn resolve_parent_components(path: &Path) -> PathBuf {
         }
     }
 
+    // `components` drops a trailing slash. Pushing an empty component restores it.
     if path.as_os_str().as_encoded_bytes().ends_with(b"/") {
         normalized.push("");
     }
@@ -87,16 +88,18 @@ pub(crate) fn validate_uri(uri: &str) -> Result<(), String> {
             Some("") | None => Err("the bucket is missing: expected `s3://bucket/key`".into()),
             Some(_) => Ok(()),
         },
-        _ => check_path(uri)
+        // Anything else is invalid. Prefer an error with specific advice to the generic error.
+        _ => reject_unsupported_path(uri)
             .and_then(|()| Err("expected `file:///path` or `s3://bucket/key`".into())),
     }
 }
 
 /// Returns the path of a `file://` URI. Escapes such as `%20` are decoded only if the literal path
 /// does not exist.
-fn file_path(rest: &str, folder: &Path) -> Result<String, String> {
-    let localhost_path = rest.strip_prefix("localhost").filter(|path| path.starts_with('/'));
-    let path = localhost_path.unwrap_or(rest);
+fn path_from_file_uri(after_scheme: &str, folder: &Path) -> Result<String, String> {
+    let localhost_path =
+        after_scheme.strip_prefix("localhost").filter(|path| path.starts_with('/'));
+    let path = localhost_path.unwrap_or(after_scheme);
     let decoded = percent_decode_str(path).decode_utf8();
     let path = match decoded {
         Ok(decoded) if !folder.join(path).exists() => decoded.into_owned(),
@@ -106,7 +109,7 @@ fn file_path(rest: &str, folder: &Path) -> Result<String, String> {
     // `file://data/train.csv` is a relative path here, although the standard says that `data` is a host.
     if let Some((host, subpath)) = path.split_once('/').filter(|(host, _)| !host.is_empty())
         && !matches!(host, "~" | "." | "..")
-        && !is_drive(host)
+        && !is_windows_drive(host)
         && !folder.join(host).exists()
     {
         return Err(format!(
@@ -117,7 +120,7 @@ fn file_path(rest: &str, folder: &Path) -> Result<String, String> {
     Ok(path)
 }
 
-fn check_path(path: &str) -> Result<(), String> {
+fn reject_unsupported_path(path: &str) -> Result<(), String> {
     if let Some((_, advice)) =
         UNSUPPORTED_SCHEMES.iter().find(|(scheme, _)| path.starts_with(scheme))
     {
@@ -127,8 +130,9 @@ fn check_path(path: &str) -> Result<(), String> {
         return Err("`~` is not supported: write the full path, such as `/home/you/data`".into());
     }
 
-    let drive = path.trim_start_matches('/').split(['/', '\\']).next().unwrap_or_default();
-    if is_drive(drive) || path.starts_with("\\\\") {
+    let first_component =
+        path.trim_start_matches('/').split(['/', '\\']).next().unwrap_or_default();
+    if is_windows_drive(first_component) || path.starts_with("\\\\") {
         return Err(
             "this is a Windows path, but training runs on Linux: copy the data to a Linux host, and \
              write the path there"
@@ -144,7 +148,7 @@ fn check_path(path: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn is_drive(part: &str) -> bool {
+fn is_windows_drive(part: &str) -> bool {
     matches!(part.as_bytes(), [letter, b':'] if letter.is_ascii_alphabetic())
 }
 

@@ -22,14 +22,15 @@ pub struct ModelChart {
 pub enum Figure {
     /// A confusion matrix.
     Confusion {
-        /// The classes; at most 50, of which the last may stand for all others.
+        /// At most 50 class labels. The last label may represent all remaining classes.
         labels: Vec<String>,
         /// For each true class, how often each class was predicted.
         counts: Vec<Vec<u64>>,
     },
     /// ROC curves of a classifier.
     Roc {
-        /// A single curve for the second of two classes, or a one-vs-rest curve per class.
+        /// For binary classification, a single curve with the second class as the positive class.
+        /// Otherwise, a one-vs-rest curve per class.
         curves: Vec<RocCurve>,
     },
     /// The errors of a regression.
@@ -60,9 +61,11 @@ pub enum Figure {
     Forecast {
         /// The true values, with `None` for missing ones.
         values: Vec<Option<f32>>,
-        /// The index in `values` of the first forecast value. The forecast may reach beyond them.
+        /// The index in `values` at which the forecast starts. The forecast may extend past the end
+        /// of `values`.
         start: usize,
-        /// Levels such as 0.1, 0.5 and 0.9 in rising order, each with its values.
+        /// Pairs of a quantile level (such as 0.1, 0.5 or 0.9) and its forecast, in ascending order
+        /// of level.
         quantiles: Vec<(f32, Vec<f32>)>,
     },
     /// Rows in their order, with their anomaly scores.
@@ -90,7 +93,7 @@ pub enum Figure {
 pub struct RocCurve {
     /// The class.
     pub label: String,
-    /// The area under the whole curve, of which `points` may be a part.
+    /// The area under the full curve. `points` may hold only a subset of that curve's points.
     pub area: f32,
     /// Pairs of false positive rate and true positive rate, from 0 to 1.
     pub points: Vec<[f32; 2]>,

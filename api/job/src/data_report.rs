@@ -1,4 +1,5 @@
-//! Summarizes a data channel: which data is used, which is skipped, and why.
+//! Summarizes a data channel (a job's named input, such as `train`): which data is used, which is
+//! skipped, and why.
 //!
 //! The report is printed before training and stored in the job's record. All lists are capped to
 //! keep the record small.
@@ -108,7 +109,7 @@ impl fmt::Display for ChannelReport {
 
         if !self.class_samples.is_empty() {
             let shown_classes = self.class_samples.iter().take(MAX_CLASSES_SHOWN);
-            // A label may hold a terminal's escape sequences.
+            // Replace control characters, because a label may contain terminal escape sequences.
             let label = |class: &ClassSamples| class.label.replace(char::is_control, "\u{fffd}");
             let shown_classes: Vec<String> = shown_classes
                 .map(|class| format!("{} ({})", label(class), class.samples))

@@ -23,14 +23,14 @@ pub fn format_metric(value: f64) -> String {
 /// Escapes a CSV cell so that spreadsheets do not treat it as a formula. Negative numbers stay
 /// numbers.
 pub fn escape_csv_cell(text: &str) -> String {
-    let is_number = text.starts_with('-') && text.parse().is_ok_and(f64::is_finite);
+    let is_negative_number = text.starts_with('-') && text.parse().is_ok_and(f64::is_finite);
     let is_formula = text.starts_with(['\t', '\r'])
         || text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);
-    let quote = if is_formula && !is_number { "'" } else { "" };
+    let formula_escape = if is_formula && !is_negative_number { "'" } else { "" };
 
     match text.contains([',', '"', ';', '\t', '\r', '\n']) {
-        true => format!("\"{quote}{}\"", text.replace('"', "\"\"")),
-        false => format!("{quote}{text}"),
+        true => format!("\"{formula_escape}{}\"", text.replace('"', "\"\"")),
+        false => format!("{formula_escape}{text}"),
     }
 }
 
@@ -59,13 +59,13 @@ pub fn format_money(value: f64) -> String {
 pub fn format_bytes(count: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < units.len() {
+    let mut unit_index = 0;
+    while value >= 1024.0 && unit_index + 1 < units.len() {
         value /= 1024.0;
-        unit += 1;
+        unit_index += 1;
     }
 
-    if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", units[unit]) }
+    if unit_index == 0 { format!("{count} B") } else { format!("{value:.1} {}", units[unit_index]) }
 }
 
 #[cfg(test)]

@@ -70,6 +70,7 @@ fn parse_error(error: &toml::de::Error, text: &str, origin: &str) -> DocumentErr
         Some(span) if !text.is_empty() => {
             let preceding_bytes = &text.as_bytes()[..span.start.min(text.len())];
             let line = 1 + preceding_bytes.iter().filter(|b| **b == b'\n').count();
+            // The error's `Display` adds the outer pair of backticks.
             format!("{origin}` line `{line}")
         }
         _ => origin.to_owned(),
@@ -106,13 +107,15 @@ pub fn with_suggestion(message: &str) -> String {
         return message.to_owned();
     }
 
+    // Every second piece is a name that was enclosed in backticks.
     let mut quoted_names = message.split('`').skip(1).step_by(2);
     let Some(unknown_name) = quoted_names.next() else { return message.to_owned() };
     let is_retired =
         |name: &str| crate::retired::SETTINGS.iter().any(|setting| setting.key == name);
-    // Users do not write the `origin` and the `marks` of a job.
-    let is_key = |name: &&str| !is_retired(name) && !["origin", "marks"].contains(name);
-    let valid_names: Vec<&str> = quoted_names.filter(|name| is_variant || is_key(name)).collect();
+    // Never suggest the job fields `origin` and `marks`, because users do not write them.
+    let is_suggestible_key = |name: &&str| !is_retired(name) && !["origin", "marks"].contains(name);
+    let valid_names: Vec<&str> =
+        quoted_names.filter(|name| is_variant || is_suggestible_key(name)).collect();
 
     let kind = if is_variant { "value" } else { "key" };
     unknown_name_message(kind, unknown_name, &valid_names)
@@ -131,11 +134,11 @@ pub fn unknown_name_message(kind: &str, unknown_name: &str, valid_names: &[&str]
 
 /// Returns the most similar valid name, if one is similar enough.
 pub fn closest_name<'a>(unknown_name: &str, valid_names: &[&'a str]) -> Option<&'a str> {
-    // By edit distance, the closest name to `gpu` would be `cpu`.
+    // Suggest `cuda` for `gpu`. Edit distance alone would suggest `cpu`.
     let unknown_name =
         if unknown_name == "gpu" && valid_names.contains(&"cuda") { "cuda" } else { unknown_name };
 
-    // The work grows with the product of the lengths.
+    // Skip long names: the cost of the edit distance is the product of the two lengths.
     let is_short = |name: &&str| name.len().max(unknown_name.len()) <= MAX_COMPARED_NAME_BYTES;
     let distance = |name: &&str| edit_distance(unknown_name, name);
     let best = valid_names.iter().copied().filter(is_short).min_by_key(distance)?;

@@ -1,4 +1,5 @@
-//! The flight log of a rank: its last collective operations in all groups, and what it was doing.
+//! The flight log of a rank. Like a flight recorder, it holds the rank's most recent collective
+//! operations in all process groups, and the rank's current activity.
 //!
 //! The `collective` crate records the log in memory. It can be read while the rank runs, and is
 //! saved to the object store when the rank fails or is killed. Every part of it is bounded in size.
@@ -12,7 +13,7 @@ use crate::ids::{Generation, Rank};
 
 /// Maximum number of operations in a log, enough for a few training steps.
 pub const MAX_FLIGHT_ENTRIES: usize = 512;
-/// Maximum tag length in bytes. Longer tags are truncated.
+/// Maximum length in bytes of a tag, which describes a rank's activity. Longer tags are truncated.
 pub const MAX_FLIGHT_TAG_BYTES: usize = 48;
 /// Maximum length of an entry's error message in bytes. Longer messages are truncated.
 pub const MAX_FLIGHT_ERROR_BYTES: usize = 512;
@@ -125,7 +126,7 @@ pub struct FlightCall {
     pub count: u64,
     /// Number of bytes of the buffer.
     pub bytes: u64,
-    /// The root rank, the peer of a message, or the lane count.
+    /// The argument that is specific to this operation, such as the root rank of a broadcast.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<FlightDetail>,
 }
@@ -140,7 +141,7 @@ pub enum FlightDetail {
     To(u32),
     /// A message from this rank.
     From(u32),
-    /// The number of lanes that are summed.
+    /// The number of lanes that are summed. A lane is a fixed slice of the global batch.
     Lanes(u32),
 }
 
@@ -156,7 +157,7 @@ pub enum FlightState {
     Moving,
     /// Completed.
     Completed,
-    /// Failed, together with its group.
+    /// The operation failed, and so did its process group.
     Failed,
 }
 
@@ -185,21 +186,21 @@ impl FlightLog {
         Duration::from_nanos(self.snapshot_ns.saturating_sub(time_ns))
     }
 
-    /// Removes all but the last operations.
-    pub fn keep_last(&mut self, entries: usize) {
-        let surplus = self.entries.len().saturating_sub(entries);
+    /// Drops the oldest operations, so that at most `max_entries` remain.
+    pub fn keep_last(&mut self, max_entries: usize) {
+        let surplus = self.entries.len().saturating_sub(max_entries);
         self.entries.drain(..surplus);
     }
 }
 
 impl FlightEntry {
     /// Returns whether this is a message from one rank to another.
-    pub fn is_message(&self) -> bool {
+    pub fn is_point_to_point(&self) -> bool {
         matches!(self.call.detail, Some(FlightDetail::To(_) | FlightDetail::From(_)))
     }
 
     /// Returns when the operation started, or when it was queued if it has not started.
-    pub fn since_ns(&self) -> u64 {
+    pub fn started_or_queued_ns(&self) -> u64 {
         self.started_ns.unwrap_or(self.queued_ns)
     }
 }
@@ -280,6 +281,6 @@ mod tests {
             log.current_operation().map(ToString::to_string).as_deref(),
             Some("#5 send to rank 2")
         );
-        assert!(log.entries[0].is_message());
+        assert!(log.entries[0].is_point_to_point());
     }
 }

@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+// Defines an integer newtype that is displayed with `$letter` as a prefix, such as `g3`.
 macro_rules! counter {
     ($(#[$doc:meta])* $name:ident($inner:ty), $letter:literal) => {
         $(#[$doc])*
@@ -65,9 +66,9 @@ macro_rules! impl_display_via_serde {
 }
 
 counter!(
-    /// Identifies one set of a workload's processes. It increases whenever that set changes, as on
-    /// a restart. All messages and files from the processes carry it, so that stale ones can be
-    /// rejected.
+    /// Identifies one set of a workload's processes. The generation increases whenever that set
+    /// changes, as on a restart. All messages and files from the processes carry their generation,
+    /// so that those from an older generation can be rejected.
     Generation(u64), "g"
 );
 counter!(
@@ -79,7 +80,8 @@ counter!(
     Step(u64), "s"
 );
 counter!(
-    /// A coordinator. Never 0, and never reused after its data is lost.
+    /// The id of a coordinator. The id is never 0, and is not reused if the coordinator loses its
+    /// data.
     NodeId(u64), "n"
 );
 
@@ -175,6 +177,7 @@ impl FromStr for ModelId {
 
         let version = version.map(|version| version.parse().ok().filter(|version| *version > 0));
         match version {
+            // A version was given, but it is not a positive integer.
             Some(None) => Err(ModelIdError::Version(text.chars().take(80).collect())),
             version => Ok(Self { name: name.parse()?, version: version.flatten() }),
         }
@@ -210,7 +213,7 @@ pub struct TaskId {
     pub workload: Name,
     /// The generation in which the process was started.
     pub generation: Generation,
-    /// The rank (train) or replica (serve).
+    /// The rank of a training process, or the replica index of a serving process.
     pub rank: Rank,
 }
 

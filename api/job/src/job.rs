@@ -1,7 +1,7 @@
 //! job.toml: what to train, on which data, with which resources, and when to stop.
 //!
-//! [`JobSpec`] contains the file with all defaults, the values of `--set` and absolute paths. It is
-//! stored in the job's record and never changes.
+//! [`JobSpec`] is the parsed file, with defaults filled in, `--set` overrides applied and paths
+//! made absolute. It is stored in the job's record and never changes.
 
 mod checks;
 mod overrides;
@@ -30,9 +30,9 @@ use crate::rules::{MetricWatch, MilestoneSchedule, Rules};
 use crate::schema::{HyperparameterValue, SchemaError};
 use crate::units::{ByteSize, TimeSpan};
 
-/// The record kind of jobs, which are keyed by workload id.
+/// The kind (record type) under which jobs are stored. A job's record is keyed by its workload id.
 pub const KIND_JOB: &str = "job";
-/// Default of `batch.lanes`.
+/// Default of `batch.lanes`. Lanes are the equal parts into which each batch is split.
 pub const DEFAULT_LANES: u32 = 8;
 /// Largest `batch.lanes`.
 pub const MAX_LANES: u32 = 1024;
@@ -57,8 +57,8 @@ pub struct JobSpec {
     /// The data: `train`, and any other channels that the algorithm accepts.
     #[serde(default)]
     pub channels: BTreeMap<String, Channel>,
-    /// Whether to train even if unreadable data, a whole class or more than 1 % of the samples are
-    /// skipped.
+    /// Whether to train even if loading skips unreadable data, a whole class, or more than 1 % of
+    /// the samples.
     #[serde(default)]
     pub allow_skipped: bool,
     /// Settings of the algorithm and the optimiser; `cluster algorithms` describes them.
@@ -91,16 +91,19 @@ pub struct JobSpec {
     /// Rules that monitor training, keyed by name, such as `loss-not-decreasing = { stop = true }`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rules: Rules,
-    /// Set by a hyperparameter search. Not allowed in the job file.
+    /// The metric values by which a tuning job compares its trials. Set by the tuning job, and not
+    /// allowed in the job file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub marks: Option<MilestoneSchedule>,
     /// Any key = value pairs.
     #[serde(default)]
     pub tags: BTreeMap<String, String>,
-    /// Set by the client. Not allowed in the job file.
+    /// The job's provenance, such as its git commit. Set by the client, and not allowed in the job
+    /// file.
     #[serde(default, skip_serializing_if = "Origin::is_empty")]
     pub origin: Origin,
-    /// Set by the SageMaker API. Not allowed in the job file.
+    /// The SageMaker request that created the job. Set by the SageMaker API, and not allowed in the
+    /// job file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested: Option<Box<SageMakerRequest>>,
 }
@@ -120,8 +123,9 @@ pub struct ModelSection {
 pub struct BatchConfig {
     /// Samples per step over all ranks.
     pub global: NonZeroU32,
-    /// Number of equal parts of the batch. They are always summed in the same order, so that the
-    /// result does not depend on the number of ranks. A rank computes one or more whole lanes.
+    /// Number of equal parts (lanes) of the batch. A rank computes one or more whole lanes. The
+    /// lanes' gradients are always summed in the same order, so the result does not depend on the
+    /// number of ranks.
     pub lanes: NonZeroU32,
     /// Samples that are computed at once. Defaults to global / lanes.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -362,8 +366,9 @@ pub struct EvaluationConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RecoveryPolicy {
-    /// Largest number of failures without progress. With one more, the job fails. Progress is a new
-    /// checkpoint, or a step whose result a remaining rank still has.
+    /// Number of failures without progress that are tolerated. The next failure fails the job.
+    /// Progress means a new checkpoint, or a new step whose result is still held by a surviving
+    /// rank.
     pub max_failures: u32,
     /// How long an elastic job waits for a lost rank to be replaced before it continues with fewer
     /// ranks. With 0, it does not wait.
@@ -371,8 +376,9 @@ pub struct RecoveryPolicy {
     /// Number of spare processes. They have read the data and built the model, and replace a lost
     /// rank at once.
     pub spares: u32,
-    /// Training counts as hung once it has reported nothing for this long, and for ten times the
-    /// longest interval between steps so far. The rank at fault is then replaced. 0 disables this.
+    /// Minimum time without a report before training counts as hung. The silence must also last ten
+    /// times the longest interval between steps so far. The rank at fault is then replaced. 0
+    /// disables this.
     pub hang_min: TimeSpan,
     /// How to handle a rank that is persistently slower than the others.
     pub stragglers: StragglerPolicy,
@@ -468,19 +474,20 @@ impl JobSpec {
         self.requested.as_ref().map_or(&[], |it| &it.outputs)
     }
 
-    /// Reads and checks the text of a job file. Relative paths start at `folder`.
+    /// Parses and validates the text of a job file. Relative paths start at `folder`, and
+    /// `source_name` identifies the text in errors.
     pub fn parse(
         text: &str,
-        origin: &str,
+        source_name: &str,
         folder: &Path,
         overrides: &[String],
     ) -> Result<Self, JobError> {
         // Parsed without the overrides first, so that an error in the file names its line.
-        let mut spec: Self = document::parse(text, origin)?;
+        let mut spec: Self = document::parse(text, source_name)?;
         if !overrides.is_empty() {
-            let mut table = document::parse(text, origin)?;
+            let mut table = document::parse(text, source_name)?;
             apply_overrides(&mut table, overrides)?;
-            spec = document::from_table(table, &format!("{origin} with --set"))?;
+            spec = document::from_table(table, &format!("{source_name} with --set"))?;
         }
 
         let reserved_keys = [
@@ -489,7 +496,7 @@ impl JobSpec {
             ("requested", spec.requested.is_some()),
         ];
         if let Some((key, _)) = reserved_keys.into_iter().find(|(_, is_set)| *is_set) {
-            let message = format!("`{origin}`: remove `{key}`, which only the cluster sets");
+            let message = format!("`{source_name}`: remove `{key}`, which only the cluster sets");
             return Err(JobError::InvalidValue(message));
         }
 
@@ -563,16 +570,18 @@ mod tests {
 
     #[test]
     fn conflict_errors_name_both_values() {
-        let ranks = parse_error(MINIMAL_JOB, &["resources.ranks=9"]);
-        assert!(ranks.contains("resources.ranks = 9") && ranks.contains("batch.lanes = 8"));
+        let ranks_error = parse_error(MINIMAL_JOB, &["resources.ranks=9"]);
+        assert!(
+            ranks_error.contains("resources.ranks = 9") && ranks_error.contains("batch.lanes = 8")
+        );
 
-        let mesh = parse_error(
+        let mesh_error = parse_error(
             MINIMAL_JOB,
             &["resources.ranks=6", "parallel.pipeline=4", "parallel.data=2"],
         );
         assert!(
-            mesh.contains("ranks = 6 is not parallel.data = 2 × parallel.pipeline = 4"),
-            "{mesh}"
+            mesh_error.contains("ranks = 6 is not parallel.data = 2 × parallel.pipeline = 4"),
+            "{mesh_error}"
         );
 
         assert!(parse_error(MINIMAL_JOB, &["batch.global=20"]).contains("not a multiple"));
@@ -583,15 +592,19 @@ mod tests {
         );
         assert!(parse_error(MINIMAL_JOB, &["nonsense"]).contains("KEY=VALUE"));
 
-        let channel = parse_error(MINIMAL_JOB, &["channels.train=x.csv"]);
-        assert!(channel.contains("expected a table such as { uri = \"train.csv\" }"), "{channel}");
+        let channel_error = parse_error(MINIMAL_JOB, &["channels.train=x.csv"]);
+        assert!(
+            channel_error.contains("expected a table such as { uri = \"train.csv\" }"),
+            "{channel_error}"
+        );
 
-        let wait = parse_error(MINIMAL_JOB, &["stop.max_wait=0s"]);
-        assert!(wait.starts_with("stop.max_wait = 0s: expected at least 1s"), "{wait}");
+        let wait_error = parse_error(MINIMAL_JOB, &["stop.max_wait=0s"]);
+        assert!(wait_error.starts_with("stop.max_wait = 0s: expected at least 1s"), "{wait_error}");
         assert!(parse_error(MINIMAL_JOB, &["stop.max_wait=8hours"]).contains("\"2h\""));
         assert!(parse(MINIMAL_JOB, &["stop.max_wait=2h"]).is_ok());
 
-        // The ranks may become stages of a pipeline.
+        // 16 ranks exceed the default of 8 lanes, but automatic planning may use the extra ranks as
+        // pipeline stages.
         assert!(parse(MINIMAL_JOB, &["resources.ranks=16", "parallel.plan=auto"]).is_ok());
     }
 }

@@ -1,7 +1,8 @@
 //! The part of the API that the numeric crates need: ids, the job file, and the schemas and reports of algorithms.
 //!
-//! This crate has no records or messages, so changing those does not rebuild the optimised crates.
-//! The `api` crate re-exports it.
+//! Cluster records and protocol messages live in the `api` crate, which re-exports this crate.
+//! Changing them therefore does not rebuild the numeric crates, which are compiled with
+//! optimisations.
 
 #![forbid(unsafe_code)]
 

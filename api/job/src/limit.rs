@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The duration that a time limit applies to. All of them are reset when a user resumes a workload.
+/// The duration that a time limit applies to. Each duration restarts from zero when a user resumes
+/// the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TimeLimit {
@@ -18,7 +19,8 @@ pub enum TimeLimit {
     UntilStart,
 }
 
-/// When a command's time limits were reset, in milliseconds since the Unix epoch.
+/// When the time limits of a command (a workload that runs a user's own program) were reset, in
+/// milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResumeTimes {
     /// When a user resumed the command.

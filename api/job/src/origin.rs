@@ -1,4 +1,5 @@
-//! The provenance of a job or command, as recorded by the client that submits it.
+//! The provenance of a job or command (a workload that runs a user's own program), as recorded by
+//! the submitting client.
 
 use std::collections::BTreeMap;
 
@@ -37,13 +38,14 @@ pub struct GitState {
     pub has_changes: Option<bool>,
 }
 
-/// The run that a rerun repeats. Its digests are copied here, because it may be deleted.
+/// The run that a rerun repeats. Its digests are copied here, because the original run may be
+/// deleted later.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OriginalRun {
     /// The original run's id.
     pub run: String,
-    /// The digests of the channels whose URIs are unchanged.
+    /// The data digest of each input channel that has the same URI in the rerun.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub data: BTreeMap<String, String>,
     /// The digest of the run's packages.

@@ -31,7 +31,8 @@ pub struct QueueOptions {
     /// The workload starts before those with a lower priority, and preempts them if capacity is
     /// short.
     pub priority: i32,
-    /// Whether the workload may be preempted. If not, it cannot borrow beyond its project's quota.
+    /// Whether the workload may be preempted. Only preemptible workloads can use idle capacity
+    /// beyond their project's quota.
     pub preemptible: bool,
     /// The labels that the workload's hosts must have.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -193,7 +194,7 @@ impl Quota {
         self.borrow.unwrap_or(true)
     }
 
-    /// Checks the priority cap, and that a project that cannot borrow has a quota.
+    /// Validates the priority cap. Also rejects a project that has no quota and may not borrow.
     pub fn check(&self) -> Result<(), QueueError> {
         if !self.may_borrow() && self.cpus.or(self.gpus).is_none() {
             return Err(QueueError::MissingQuota);
@@ -230,7 +231,7 @@ impl QueueView {
     /// Removes the projects that a caller may not see, and their workloads.
     pub fn retain(&mut self, is_visible: impl Fn(&str) -> bool) {
         self.waiting.retain(|waiting| is_visible(&waiting.project));
-        self.projects.retain(|share| is_visible(&share.project));
+        self.projects.retain(|usage| is_visible(&usage.project));
     }
 }
 
@@ -243,7 +244,7 @@ pub struct QueueEntry {
     pub id: Name,
     /// The workload's name.
     pub name: Name,
-    /// The workload's record kind.
+    /// The type of workload, such as `job`.
     pub kind: String,
     /// The project that the workload belongs to.
     pub project: String,
@@ -255,7 +256,7 @@ pub struct QueueEntry {
     pub waited_ms: u64,
     /// The minimum number of tasks needed to start.
     pub tasks: u32,
-    /// The resources that each task needs in addition to a slot.
+    /// The resources that each task (process) needs, in addition to one of a worker's task slots.
     #[serde(rename = "each")]
     pub task_resources: TaskResources,
     /// The hosts on which the tasks may run.

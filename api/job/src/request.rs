@@ -1,6 +1,8 @@
-//! Extracts the tags, time limits and outputs of a job or command from a SageMaker API request.
-//! This is not in `frontends/sagemaker`, because commands from earlier releases store only the
-//! request, and are upgraded from it.
+//! Extracts tags, time limits and outputs from a SageMaker API request.
+//!
+//! Earlier releases stored only the raw request in the record of a command (a workload that runs a
+//! user's own program). Upgrading such a record needs these functions, which is why they are not in
+//! `frontends/sagemaker`.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +24,8 @@ const STOPPING_CONDITION_FIELDS: [(&str, TimeLimit); 3] = [
     ("MaxPendingTimeInSeconds", TimeLimit::UntilStart),
 ];
 
-/// The extra settings of a job created by `CreateTrainingJob`. The fields mean the same as a
-/// command's.
+/// The extra settings of a job created by `CreateTrainingJob`. The fields mean the same as in a
+/// command's spec.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SageMakerRequest {

@@ -28,8 +28,8 @@ pub struct HostResources {
     /// The labels by which workloads can select this host.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
-    /// Extra slots reserved for replicas and apps that request no CPUs, memory or GPUs. With 0,
-    /// those use the worker's regular slots.
+    /// Extra task slots, reserved for those endpoint replicas and apps (such as notebooks) that
+    /// request no CPUs, memory or GPUs. If this is 0, such tasks use the worker's regular slots.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub endpoint_slots: u32,
 }
@@ -157,15 +157,15 @@ pub struct InstanceSize {
 }
 
 impl InstanceSize {
-    /// Returns the least memory that a host must report to count as large enough. Hosts report less
-    /// than they have, because the kernel reserves some.
+    /// Returns the memory that a host must report to count as large enough: 90 % of the instance's
+    /// memory. Hosts report less than they have, because the kernel reserves some.
     pub fn memory_needed(&self) -> ByteSize {
         ByteSize(self.memory.0 / 10 * 9)
     }
 }
 
-/// The instance type that a task prefers. Unlike [`TaskResources`], it is not a limit, and a task
-/// does not wait for it.
+/// The instance type that a task prefers. Unlike [`TaskResources`], the type sets no limit, and the
+/// task does not wait for a matching host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceType {

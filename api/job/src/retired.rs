@@ -22,7 +22,7 @@ pub struct RetiredSetting {
     pub explanation: &'static str,
 }
 
-/// All retired keys. Each has a field of type [`RetiredValue`].
+/// All retired keys. Each key still has a field of type [`RetiredValue`] in its section's struct.
 pub const SETTINGS: [RetiredSetting; 3] = [
     RetiredSetting { section: "worker", key: "algorithms", explanation: AUTOMATIC_ALGORITHM },
     RetiredSetting { section: "parallel", key: "reduction", explanation: FIXED_REDUCTION_ORDER },
@@ -47,15 +47,16 @@ impl<'de> Deserialize<'de> for RetiredValue {
 /// Serializes a job, endpoint or command, adding the fields that earlier releases had.
 pub fn workload_with_legacy_fields(record: &impl Serialize) -> Value {
     let mut document = serde_json::to_value(record).unwrap_or_default();
-    let mut add_field = |object: &str, key: &str, value: Value| {
-        if let Some(Value::Object(fields)) = document.pointer_mut(object) {
+    let mut add_field = |json_pointer: &str, key: &str, value: Value| {
+        if let Some(Value::Object(fields)) = document.pointer_mut(json_pointer) {
             fields.insert(key.to_owned(), value);
         }
     };
     add_field("/spec/parallel", "reduction", "deterministic".into());
     add_field("/spec/recovery", "join_behind_above", Value::Null);
 
-    // Older scripts expect one `address` per endpoint, so report the first replica's.
+    // Older scripts expect one `address` per endpoint, so report the address of the first replica.
+    // An endpoint is recognized by its `listen` field.
     if document.pointer("/spec/listen").is_some() && document["status"].is_object() {
         let replicas = document["status"]["replicas"].as_object();
         let first_replica = replicas.and_then(|replicas| replicas.values().next().cloned());

@@ -1,5 +1,5 @@
-//! Rules that monitor a job or command for training problems: their settings and verdicts. Workers
-//! evaluate the metric points (`worker/src/rules`), and the leader records the results.
+//! Settings and verdicts of the rules that monitor a workload for training problems. Workers
+//! evaluate the metric points (`worker/src/rules`), and the lead coordinator records the results.
 
 mod error;
 mod milestones;
@@ -54,7 +54,8 @@ pub enum RuleCheck {
 }
 
 impl RuleCheck {
-    /// Every check, with its name and the settings it accepts besides `check` and `stop`.
+    /// Every check in declaration order, with its name and the space-separated settings it accepts
+    /// besides `check` and `stop`.
     const ALL: [(Self, &str, &str); 10] = [
         (Self::LossNotDecreasing, "loss-not-decreasing", "metric after window percent"),
         (Self::Overfitting, "overfitting", "metric train_metric after patience percent"),
@@ -123,6 +124,7 @@ impl Rule {
             let (key, value) = text.split_once('=').unwrap_or((text, "true"));
             let key = key.trim();
             let value = value.trim();
+            // A metric name stays a string even if it looks like a number.
             let typed_value =
                 value.parse::<toml::Value>().ok().filter(|_| !key.ends_with("metric"));
             (key.to_owned(), typed_value.unwrap_or_else(|| value.into()))
@@ -174,6 +176,7 @@ impl Rule {
         }
 
         let allowed_keys: Vec<&str> = check.setting_names().chain(["stop"]).collect();
+        // Serializing skips unset fields, which leaves the keys that the user has set.
         let settings = serde_json::json!(Self { check: None, ..self.clone() });
         let mut keys = settings.as_object().into_iter().flat_map(|object| object.keys());
         match keys.find(|key| !allowed_keys.contains(&key.as_str())) {
@@ -195,7 +198,8 @@ fn is_valid_name(name: &str) -> bool {
 pub struct MetricWatch {
     /// The rules of the workload.
     pub rules: Rules,
-    /// The metric values that the workload's owner needs immediately.
+    /// The milestones: metric values that are recorded immediately, so that a tuning job can
+    /// compare its trials.
     pub marks: Option<MilestoneSchedule>,
 }
 

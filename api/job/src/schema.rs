@@ -155,9 +155,10 @@ pub enum Engine {
     /// Ranks train a neural network. The job file sets the batch size and stop conditions.
     #[default]
     Network,
-    /// Ranks run a learner, whose hyperparameters set the batch size and stop conditions.
+    /// Ranks run a built-in algorithm that has its own loss and update rule. Its hyperparameters
+    /// set the batch size and stop conditions.
     Learner,
-    /// A command runs a library.
+    /// An external library such as XGBoost does the training, run like a user's own program.
     Library,
 }
 
@@ -226,7 +227,8 @@ impl HyperparameterKind {
         match (self, value) {
             (Self::Bool, HyperparameterValue::Bool(_))
             | (Self::Text, HyperparameterValue::Text(_)) => Some(value.clone()),
-            // For example, a column given by its index.
+            // A string hyperparameter may be written as an integer, such as a column's index
+            // instead of its name.
             (Self::Text, HyperparameterValue::Integer(v)) => {
                 Some(HyperparameterValue::Text(v.to_string()))
             }
@@ -280,7 +282,8 @@ impl AlgorithmSchema {
                 None => &parameter.default,
             };
 
-            // `auto` means the default, except where any string is a valid value.
+            // `auto` selects the default. This does not apply to free-form strings, neural networks
+            // or required hyperparameters.
             let is_auto = matches!(value, HyperparameterValue::Text(text) if text == AUTO)
                 && parameter.kind != HyperparameterKind::Text
                 && self.engine != Engine::Network
@@ -288,7 +291,8 @@ impl AlgorithmSchema {
             let coerced = match parameter.kind.coerce(value) {
                 None if parameter.ignored => Some(value.clone()),
                 None if is_auto => Some(parameter.default.clone()),
-                // A tunable string is either a number or a word such as `balanced`.
+                // A tunable string holds either a number or a word such as `balanced`, so convert
+                // numbers to strings.
                 None if parameter.kind == HyperparameterKind::Text && parameter.tunable => {
                     Some(HyperparameterValue::Text(value.to_string()))
                 }

@@ -24,8 +24,8 @@ pub struct ServeSection {
     pub queue_bytes: ByteSize,
     /// Maximum time that a request to a language model stays queued before it gets a 503 response.
     pub queue_wait: TimeSpan,
-    /// Size of a language model's KV cache. 0 means 1 GiB or a share of a GPU, and more if a
-    /// sequence needs it.
+    /// Size of a language model's KV cache. With 0, the size is 1 GiB, or a share of the memory on
+    /// a GPU. That automatic size is raised if a sequence needs more.
     pub cache_size: ByteSize,
     /// Time that running requests have to finish when the server stops.
     pub drain_timeout: TimeSpan,

@@ -22,7 +22,8 @@ pub use search::{Proposal, SampledTrial, SamplingMethod, SearchState, TrialOutco
 pub const MAX_PARAMETERS: usize = 100;
 /// Maximum number of values of a categorical parameter.
 pub const MAX_CATEGORIES: usize = 1000;
-/// Larger integers would lose digits in the sampler.
+/// The largest bound of an integer range. The sampler uses floats, in which larger integers would
+/// lose digits.
 const MAX_INTEGER: f64 = 1e14;
 /// `auto` is logarithmic if the maximum is at least this many times the minimum.
 const LOGARITHMIC_RATIO: f64 = 100.0;
@@ -83,7 +84,8 @@ pub struct Interval {
 }
 
 impl Interval {
-    /// Returns the bounds after scaling. Each integer covers all the numbers that round to it.
+    /// Returns the bounds after scaling. Integer bounds are widened by 0.5, so that each integer
+    /// covers all the numbers that round to it.
     fn scaled_bounds(&self) -> (f64, f64) {
         let margin = if self.is_integer { 0.5 } else { 0.0 };
         (self.scale.apply(self.min - margin), self.scale.apply(self.max + margin))
@@ -92,6 +94,7 @@ impl Interval {
     /// Returns a number's position on the scale, which is from 0 to 1 inside the interval.
     pub fn position(&self, number: f64) -> f64 {
         let (low, high) = self.scaled_bounds();
+        // The interval is a single point. Avoid dividing 0 by 0.
         if low == high && number == self.min {
             return 0.5;
         }
@@ -115,7 +118,7 @@ impl Interval {
         if self.is_integer { format!("{number}") } else { format!("{number:?}") }
     }
 
-    /// Formats the number at a position, with no more digits than the search can use.
+    /// Formats the number at a position, with the fewest digits that keep the position within 1e-7.
     fn value_at(&self, position: f64) -> String {
         let exact = self.number_at(position);
         let is_close = |number: &f64| {
@@ -123,9 +126,10 @@ impl Interval {
                 && (self.position(*number) - self.position(exact)).abs() < 1e-7
         };
 
-        let digits = if self.is_integer { 0..0 } else { 0..16 };
+        // Integers are already rounded, so there are no precisions to try.
+        let precisions = if self.is_integer { 0..0 } else { 0..16 };
         let mut rounded_candidates =
-            digits.filter_map(|digits| format!("{exact:.digits$e}").parse().ok());
+            precisions.filter_map(|digits| format!("{exact:.digits$e}").parse().ok());
         self.format_number(rounded_candidates.find(is_close).unwrap_or(exact))
     }
 }
@@ -158,6 +162,7 @@ impl ParameterRange {
             Ok(number) if is_integer && (number.fract() != 0.0 || number.abs() > MAX_INTEGER) => {
                 Err(SpaceError::InvalidInteger { bound: truncate(text, 40) })
             }
+            // Adding 0 turns -0 into 0.
             Ok(number) if number.abs() <= 1e300 => Ok(number + 0.0),
             _ => Err(SpaceError::InvalidNumber { bound: truncate(text, 40) }),
         };
@@ -165,6 +170,7 @@ impl ParameterRange {
         let max = parse_bound(max)?;
 
         let scale = match scale {
+            // The 1e-9 allows for rounding in the division.
             RangeScale::Auto if min > 0.0 && max / min >= LOGARITHMIC_RATIO - 1e-9 => {
                 RangeScale::Log
             }
@@ -234,9 +240,9 @@ impl ParameterRange {
         }
     }
 
-    /// Returns a value's position from 0 to 1, or beyond for a number outside the range. Each
-    /// category sits in the middle of an equal share. Returns `None` if the value cannot be placed
-    /// on this scale.
+    /// Returns a value's position from 0 to 1, or beyond for a number outside the range. Categories
+    /// split 0 to 1 into equal bins, and a category's position is the centre of its bin. Returns
+    /// `None` if the value has no position on this scale.
     pub fn position(&self, value: &str) -> Option<f64> {
         match self {
             Self::Numbers(interval) => {
@@ -277,7 +283,7 @@ impl FromStr for ParameterRange {
             return Self::categories(values);
         }
 
-        // `0...5` could end at 5 or at .5.
+        // Reject three dots as ambiguous: `0...5` could end at 5 or at .5.
         match rest.split_once("..").filter(|_| !rest.contains(':') && !rest.contains("...")) {
             Some((min, max)) => {
                 Self::numbers(min, max, scale.unwrap_or(RangeScale::Auto), is_integer)
@@ -291,12 +297,12 @@ impl fmt::Display for ParameterRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Numbers(interval) => {
-                let kind = if interval.is_integer { "int:" } else { "" };
+                let integer_prefix = if interval.is_integer { "int:" } else { "" };
                 let scale = RangeScale::NAMES.iter().find(|(_, scale)| *scale == interval.scale);
                 let scale = scale.map_or("", |(word, _)| word);
                 write!(
                     f,
-                    "{kind}{scale}:{}..{}",
+                    "{integer_prefix}{scale}:{}..{}",
                     interval.format_number(interval.min),
                     interval.format_number(interval.max)
                 )

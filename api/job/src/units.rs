@@ -57,8 +57,8 @@ const SPAN_UNITS: [(&str, u64); 5] =
 /// Parses a number followed by one of `units`, and converts it to the smallest unit.
 fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let text = text.trim();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
+    let digit_count = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at(digit_count);
     let (_, scale) = units.iter().find(|(name, _)| *name == unit.trim())?;
     number.parse::<u64>().ok()?.checked_mul(*scale)
 }
@@ -84,6 +84,7 @@ impl fmt::Display for TimeSpan {
             .iter()
             .rev()
             .find(|(_, scale)| millis.is_multiple_of(*scale) && millis >= *scale)
+            // No unit matches a zero duration, which is shown in seconds.
             .unwrap_or(&SPAN_UNITS[1]);
         write!(f, "{}{unit}", millis / scale)
     }
@@ -121,7 +122,7 @@ impl_string_conversions!(ByteSize);
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Only the binary units are used for output.
+        // Only the binary units, which start at index 5, are used for output.
         for (unit, scale) in SIZE_UNITS[5..].iter().rev() {
             if self.0 >= *scale && self.0.is_multiple_of(*scale) {
                 return write!(f, "{}{unit}", self.0 / scale);

@@ -1,6 +1,7 @@
-//! Buffers one coordinator's audit events until they are sent to the leader. Memory use is bounded,
-//! and so is the log growth from a flood of refusals: events that get no entry of their own are
-//! aggregated into counts.
+//! Buffers one coordinator's audit events until they are sent to the leader.
+//!
+//! When the buffer is full, or refused requests exceed a rate limit, further events are only
+//! counted. This bounds both memory use and the growth of the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -16,10 +17,11 @@ const MAX_PENDING_EVENTS: usize = 100_000;
 const DEDUP_LOOKBACK: usize = 16;
 /// How long events are aggregated before their counts are flushed.
 const AGGREGATION_WINDOW_MS: u64 = 60_000;
-/// Maximum number of distinct counts for changes per window. Further callers share one count.
-const MAX_CHANGE_COUNTS: usize = 2_000;
-/// The lower cap for refusals, which anybody can cause.
-const MAX_REFUSAL_COUNTS: usize = 100;
+/// Maximum number of separate counters per window. Changes that would need a further counter are
+/// added to one shared counter.
+const MAX_CHANGE_COUNTERS: usize = 2_000;
+/// The same limit for refusals. It is lower, because anybody can cause a refusal.
+const MAX_REFUSAL_COUNTERS: usize = 100;
 /// The action of a count that aggregates different actions.
 const AGGREGATE_ACTION: &str = "many";
 
@@ -41,7 +43,7 @@ impl AuditSink {
         lock(&self.0).add(event);
     }
 
-    /// Records a change that did not go through a leader command.
+    /// Records a change that a frontend made directly, rather than by a request to the leader.
     pub fn record_change(&self, actor: impl Into<AuditActor>, action: &str, target: &str) {
         let event = AuditEvent::new(actor.into(), AuditOutcome::Changed, action, target, "");
         lock(&self.0).add(event);
@@ -61,7 +63,7 @@ impl AuditSink {
     /// Removes and returns the oldest events, up to about `max_bytes` bytes of JSON.
     pub fn take_events(&self, now_ms: u64, max_bytes: usize) -> Vec<AuditEvent> {
         let mut buffer = lock(&self.0);
-        // The clock may have been set back.
+        // Use the absolute difference, because the clock may have been set back.
         if now_ms.abs_diff(buffer.counting_since_ms) >= AGGREGATION_WINDOW_MS {
             buffer.flush_counts();
         }
@@ -85,9 +87,12 @@ struct EventBuffer {
     /// zeroed.
     counts: BTreeMap<AuditEvent, (u64, u64)>,
     counting_since_ms: u64,
-    /// Rate limiter clocks in Unix seconds, each advanced by one for every refusal that gets its
-    /// own entry. Unauthenticated callers use the second clock, so that they cannot crowd out the
-    /// refusals of users.
+    /// Virtual clocks in Unix seconds that rate-limit refusals. Each refusal that gets its own
+    /// entry advances a clock by one second, until the clock is `REFUSAL_BURST` seconds ahead of
+    /// real time.
+    ///
+    /// Index 0 is for known users. Index 1 is for unauthenticated callers, so that they cannot use
+    /// up the users' allowance.
     rate_limit_clocks: [u64; 2],
 }
 
@@ -106,10 +111,10 @@ impl EventBuffer {
                 return;
             }
 
-            let now = event.time_ms / 1_000;
+            let now_seconds = event.time_ms / 1_000;
             let clock = &mut self.rate_limit_clocks[usize::from(event.actor.user.is_empty())];
-            *clock = (*clock).clamp(now, now + REFUSAL_BURST);
-            gets_own_entry &= *clock < now + REFUSAL_BURST;
+            *clock = (*clock).clamp(now_seconds, now_seconds + REFUSAL_BURST);
+            gets_own_entry &= *clock < now_seconds + REFUSAL_BURST;
             *clock += u64::from(gets_own_entry);
         }
 
@@ -125,13 +130,13 @@ impl EventBuffer {
             self.counting_since_ms = time_ms;
         }
 
-        let max_counts = if event.outcome == AuditOutcome::Refused {
-            MAX_REFUSAL_COUNTS
+        let max_counters = if event.outcome == AuditOutcome::Refused {
+            MAX_REFUSAL_COUNTERS
         } else {
-            MAX_CHANGE_COUNTS
+            MAX_CHANGE_COUNTERS
         };
         let mut key = AuditEvent { time_ms: 0, ..event };
-        if self.counts.len() >= max_counts && !self.counts.contains_key(&key) {
+        if self.counts.len() >= max_counters && !self.counts.contains_key(&key) {
             key = AuditEvent { actor: AuditActor::default(), ..without_details(key) };
         }
         let (_, count) = self.counts.entry(key).or_insert((time_ms, 0));
@@ -175,6 +180,7 @@ mod tests {
         let template =
             AuditEvent::new(AuditActor::default(), AuditOutcome::Refused, "get", "", "no key");
         for number in 0..requests {
+            // Every two requests come from a new client address.
             let actor = AuditActor::unauthenticated("s3", number / 2);
             lock(&sink.0).add(AuditEvent { actor, target: number.to_string(), ..template.clone() });
         }
@@ -194,7 +200,8 @@ mod tests {
 
         let aggregated_events =
             sink.take_events(template.time_ms + AGGREGATION_WINDOW_MS, usize::MAX);
-        assert_eq!(aggregated_events.len(), MAX_REFUSAL_COUNTS + 2);
+        // The two extra counters are the shared overflow counter and the frequent change.
+        assert_eq!(aggregated_events.len(), MAX_REFUSAL_COUNTERS + 2);
         assert_eq!(aggregated_events.iter().map(|it| it.count).sum::<u64>(), 5_000 + 3);
 
         // A second later, the rate limit admits one more refusal and its duplicates.

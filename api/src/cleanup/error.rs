@@ -11,7 +11,7 @@ pub enum CleanupRuleError {
         /// The rejected time.
         time: TimeSpan,
     },
-    /// Only one of the time and the storage class of a move is set.
+    /// Only one of `move_after` and `storage_class` is set.
     #[error("--move-after and --storage-class need each other")]
     IncompleteMove,
     /// The storage class's name is malformed.

@@ -11,13 +11,15 @@ use crate::units::{ByteSize, TimeSpan};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CoordinatorSection {
-    /// Id of this coordinator in `members`. If its folder was lost, never use the id again.
+    /// Id of this coordinator in `members`. If the coordinator's data folder is lost, never reuse
+    /// its id.
     pub node: NodeId,
     /// The id and address of every coordinator: one, three or five. An address is an IP address or
     /// a DNS name, with a port. After `cluster coordinator add` or `remove`, the list only needs
     /// this coordinator.
     pub members: Vec<CoordinatorMember>,
-    /// With an empty folder, wait for `cluster coordinator add` instead of beginning a new cluster with `members`.
+    /// If the data folder is empty, wait for `cluster coordinator add` instead of starting a new
+    /// cluster with `members`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub join: bool,
     /// Time without a heartbeat from the leader after which the others elect a new one.
@@ -33,15 +35,16 @@ pub struct CoordinatorSection {
     /// Time after which jobs and endpoints that have ended are deleted with their checkpoints and
     /// logs, such as "90d". Models are kept. "0s": never; delete them with `cluster delete`.
     pub retention: TimeSpan,
-    /// Time after which finished records move from the coordinators' log to the store. They move
-    /// sooner if there are thousands. Commands still find them there.
+    /// Time after which the records of finished work move from the Raft log to the object store.
+    /// They move sooner if there are thousands. CLI commands still find archived records.
     pub archive_after: TimeSpan,
     /// Memory for each model import, result publication and load test, such as "8GiB". Each runs in
     /// its own process, on a worker if there is one. "0B" means half of that host's memory.
     pub task_memory: ByteSize,
-    /// With roles enabled, a coordinator that has had no leader for this long refuses users' keys
-    /// and sessions, even for endpoints, because it cannot know whether they were revoked. "0s"
-    /// disables this. Defaults to "5m" with strict roles, and otherwise to "0s".
+    /// With access roles enabled, a coordinator that has had no leader for this long rejects users'
+    /// keys and sessions, even in requests to endpoints. Without a leader, it cannot learn whether
+    /// they were revoked. "0s" disables this. Defaults to "5m" with `cluster roles on --strict`,
+    /// and otherwise to "0s".
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut_off_after: Option<TimeSpan>,
 }

@@ -20,7 +20,7 @@ pub struct HttpSection {
     /// Extra host names under which browsers may open the console, such as a proxy's. IP addresses,
     /// `localhost` and the coordinators' hosts are always accepted.
     pub hosts: Vec<String>,
-    /// The port for notebooks and labeling jobs, on the IP address of `listen`. 0 means the
+    /// The port for apps (notebooks and labeling jobs), on the IP address of `listen`. 0 means the
     /// `listen` port plus 5. If the port is taken, a free one is used.
     pub apps_port: u16,
     /// The URL at which browsers reach `apps_port`. Defaults to the console's host. With `*`, as in

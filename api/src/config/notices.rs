@@ -15,11 +15,11 @@ pub struct NoticesSection {
     /// Where to look for notices: any of "aws", "gcp", "azure" and "file". SIGTERM always counts as
     /// a notice.
     pub sources: Vec<NoticeSource>,
-    /// For the source "file": the worker leaves when this file appears. The file may be empty or
-    /// contain JSON, such as {"deadline_seconds": 120, "reason": "maintenance"}.
+    /// For the source "file": the worker leaves the cluster when this file appears. The file may be
+    /// empty or contain JSON, such as {"deadline_seconds": 120, "reason": "maintenance"}.
     pub file: PathBuf,
-    /// The second location to watch if `file` is relative. Not a user setting: it is filled in when
-    /// cluster.toml is loaded.
+    /// A relative `file` resolved against the folder of cluster.toml. The worker watches both
+    /// paths. Not a user setting: it is filled in when cluster.toml is loaded.
     #[serde(skip)]
     pub file_next_to_config: Option<PathBuf>,
     /// The metadata server to poll, such as "http://127.0.0.1:8099". Defaults to the provider's

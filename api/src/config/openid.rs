@@ -33,7 +33,8 @@ pub struct OpenIdSection {
     pub groups_claim: String,
     /// How long a session lasts.
     pub session: TimeSpan,
-    /// The roles of each group: `PROJECT=ROLE` or `administrator`. If there are any, each sign-in replaces the user's roles.
+    /// The roles of each group: `PROJECT=ROLE` or `administrator`. If this table is not empty, each
+    /// sign-in replaces the user's roles with those of the user's groups.
     pub roles: BTreeMap<String, Vec<String>>,
 }
 
@@ -88,6 +89,7 @@ impl OpenIdSection {
     /// Returns an error message if this section is invalid.
     pub(super) fn validation_error(&self) -> Option<String> {
         let Self { issuer, console_url, .. } = self;
+        // The first two slashes belong to `://`.
         let has_path = console_url.trim_end_matches('/').matches('/').count() > 2;
         if self.is_unused() {
             return None;

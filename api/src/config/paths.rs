@@ -13,10 +13,10 @@ impl ClusterConfig {
             return;
         }
 
-        // A default `.cohort` next to the file may belong to another cluster, so use it only if the
-        // token was found there too.
-        let has_token_moved = fall_back_to_folder(&mut self.cluster.token_file, folder);
-        if has_token_moved || self.cluster.dir != ClusterSection::default().dir {
+        // The default data folder (`.cohort`) next to the config file may belong to another
+        // cluster. Use it only if the token was also found next to the config file.
+        let found_token_next_to_config = fall_back_to_folder(&mut self.cluster.token_file, folder);
+        if found_token_next_to_config || self.cluster.dir != ClusterSection::default().dir {
             fall_back_to_folder(&mut self.cluster.dir, folder);
         }
 
@@ -43,23 +43,24 @@ impl ClusterConfig {
             *program = path.to_string_lossy().into_owned();
         }
 
-        // The notice file does not exist yet, so the worker watches both locations.
+        // The file that announces a host's shutdown appears only later, so its location cannot be
+        // decided now. The worker watches both locations.
         let notices = &mut self.worker.notices;
-        if is_relative(&notices.file) {
+        if is_set_and_relative(&notices.file) {
             notices.file_next_to_config = Some(folder.join(&notices.file));
         }
     }
 }
 
 /// Returns whether a path is relative and not empty. An empty path means that the setting is off.
-fn is_relative(path: &Path) -> bool {
+fn is_set_and_relative(path: &Path) -> bool {
     path.is_relative() && !path.as_os_str().is_empty()
 }
 
 /// Points `path` into `folder` if it exists only there. Returns whether it did.
 fn fall_back_to_folder(path: &mut PathBuf, folder: &Path) -> bool {
     let candidate = folder.join(&*path);
-    let exists_only_there = is_relative(path) && !path.exists() && candidate.exists();
+    let exists_only_there = is_set_and_relative(path) && !path.exists() && candidate.exists();
     if exists_only_there {
         *path = candidate;
     }

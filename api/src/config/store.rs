@@ -14,11 +14,11 @@ pub struct StoreSection {
     /// A `file://` folder or `s3://bucket/prefix` (also `gs://`, `az://`). Defaults to the `store`
     /// folder in cluster.dir.
     pub uri: String,
-    /// How long a rank retries a checkpoint write to a full store before it fails. An unresponsive
-    /// store is waited for indefinitely, unless this is "0s".
+    /// How long a rank retries a checkpoint write while the store is full, before the rank fails.
+    /// If the store does not respond at all, the rank waits indefinitely, unless this is "0s".
     pub patience: TimeSpan,
-    /// Other cloud buckets that you use, such as ["s3://datasets"]. Commands print a notice before
-    /// they use an unlisted bucket, and refuse it with cluster.offline.
+    /// Other cloud buckets that you use, such as ["s3://datasets"]. CLI commands print a notice
+    /// before they use an unlisted bucket. With cluster.offline, they reject an unlisted bucket.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cloud_buckets: Vec<String>,
     /// Access to S3, also for training data.
@@ -29,8 +29,8 @@ pub struct StoreSection {
     pub azure: AzureSection,
     /// Encryption at rest. See [`EncryptionSection`].
     pub encryption: EncryptionSection,
-    /// The marker object without which a store folder counts as not mounted. Set by the worker, not
-    /// by users.
+    /// A marker object that must exist in the store folder. If it is missing, the folder counts as
+    /// not mounted. Set by the worker, not by users.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mark: Option<String>,
 }
@@ -88,9 +88,9 @@ pub struct S3Section {
     /// PEM file with extra certificate authorities for the server. Defaults to AWS_CA_BUNDLE, or
     /// the AWS profile.
     pub ca_bundle: PathBuf,
-    /// The ARN of a role that the coordinators may assume. With Cohort's roles enabled, each task
-    /// then gets short-lived keys scoped to its own locations, and joining workers get no other
-    /// keys. MinIO accepts any string.
+    /// The ARN of an IAM role that the coordinators may assume. If Cohort's own access roles are
+    /// enabled, each task then gets short-lived keys scoped to its own locations. Workers that join
+    /// the cluster get only short-lived keys. MinIO accepts any string as the ARN.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub role: String,
     /// URL of the service that issues the short-lived keys. Defaults to AWS_ENDPOINT_URL_STS, then
@@ -125,8 +125,8 @@ pub struct CredentialIssuer {
     /// The file with the worker's key, used if `key` is `None`. It can be replaced while the worker
     /// runs.
     pub key_file: PathBuf,
-    /// The access that the leader has granted to a task. A worker prefixes it with the workload id
-    /// and a space, or leaves it empty.
+    /// The storage access that the leader has granted to a task. When a worker requests the keys,
+    /// the value is either `WORKLOAD_ID GRANT` or empty.
     pub grant: String,
 }
 

@@ -29,7 +29,7 @@ pub struct WorkerSection {
     /// Labels by which workloads can select this host, such as { zone = "a" }.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
-    /// Address of this host at which ranks on other hosts reach its ranks. Default: the address from
+    /// The address that ranks on other hosts use to connect to this host. Default: the address from
     /// which this host connects to the first coordinator.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_address: Option<IpAddr>,
@@ -52,7 +52,8 @@ pub struct WorkerSection {
     /// Time after which a task that was stopped by SIGSTOP is killed and replaced. "0s" disables
     /// this.
     pub stopped_rank_timeout: TimeSpan,
-    /// How this host is paid for: "on-demand" or "spot". `cluster job` shows the time on each.
+    /// How this host is paid for: "on-demand" or "spot". `cluster job` shows how long a job ran on
+    /// each type.
     pub market: Market,
     /// Hourly price of this host, in any currency as long as all workers use the same. 0 means
     /// unknown.
@@ -73,12 +74,13 @@ pub struct WorkerSection {
     /// deleted to stay below it. Default: a quarter of their disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cache_size: Option<ByteSize>,
-    /// Hosts from which Hugging Face models may fetch the URLs in requests: names, "*.domain", networks,
-    /// or "public" for all public addresses. Link-local addresses are always refused. Default: all others.
+    /// Hosts that Hugging Face models may contact to fetch a URL in a request: names, "*.domain",
+    /// networks, or "public" for all public addresses. Link-local addresses are always rejected. By
+    /// default, every other address is allowed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub media_hosts: Option<Vec<MediaHost>>,
-    /// With `cluster roles on --strict`: the only project that this worker serves. Required if it cannot
-    /// confine tasks, for example because it is not root. Default: all.
+    /// With `cluster roles on --strict`: the only project that this worker serves. Required if the
+    /// worker cannot sandbox tasks, for example because it is not root. Default: all projects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub project: Option<Name>,
     /// With `--strict`: how much of the worker's disk each project may use. Default: half.
@@ -111,19 +113,19 @@ impl TryFrom<String> for MediaHost {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let is_label = |label: &str| {
+        let is_dns_label = |label: &str| {
             !label.is_empty()
                 && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
         };
-        let is_name = text.strip_prefix("*.").unwrap_or(&text).split('.').all(is_label);
+        let is_host_name = text.strip_prefix("*.").unwrap_or(&text).split('.').all(is_dns_label);
 
-        let (address, prefix) = text.split_once('/').unwrap_or((&text, "0"));
+        let (address, prefix_length) = text.split_once('/').unwrap_or((&text, "0"));
         let is_network = address.parse::<IpAddr>().is_ok_and(|address| {
             let bits = if address.is_ipv4() { 32 } else { 128 };
-            prefix.parse::<u8>().is_ok_and(|prefix| prefix <= bits)
+            prefix_length.parse::<u8>().is_ok_and(|prefix_length| prefix_length <= bits)
         });
 
-        if is_name || is_network {
+        if is_host_name || is_network {
             return Ok(Self(text));
         }
         Err(format!(

@@ -22,7 +22,8 @@ pub struct FlightReport {
     pub job: Name,
     /// The phase of the job.
     pub phase: Phase,
-    /// The generation of the logs.
+    /// The generation of the logs. A job's generation increases each time its ranks form a new
+    /// process group.
     pub generation: Generation,
     /// Every rank, in order.
     pub ranks: Vec<RankFlight>,
@@ -32,8 +33,8 @@ pub struct FlightReport {
     pub findings: Vec<Finding>,
     /// The diagnosis as text.
     pub verdict: Vec<String>,
-    /// Thread stacks: the current ones if requested, otherwise those of ranks that were replaced
-    /// because training hung.
+    /// Thread stacks. If the user requested stacks, these are current. Otherwise they were saved
+    /// from ranks that were replaced because training hung.
     #[serde(default)]
     pub stacks: Vec<StackDump>,
 }
@@ -72,7 +73,7 @@ pub enum FlightSource {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "finding", rename_all = "kebab-case")]
 pub enum Finding {
-    /// A rank has no log, so it is the most likely cause.
+    /// A rank has no log, which makes that rank the most likely cause of the problem.
     Silent {
         /// The rank.
         rank: Rank,
@@ -108,7 +109,8 @@ pub enum Finding {
         call: FlightCall,
         /// The ranks in the call.
         ranks: Vec<Rank>,
-        /// The state of the call on the rank that is furthest, or failed if it failed on any.
+        /// `Failed` if the call failed on any rank. Otherwise, the most advanced state among the
+        /// ranks.
         state: FlightState,
         /// The longest time that any rank has spent in the call.
         nanoseconds: u64,

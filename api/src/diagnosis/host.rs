@@ -27,11 +27,13 @@ pub struct HostFacts {
     pub version: String,
     /// Whether the process runs as root.
     pub is_root: bool,
-    /// Whether the host is a coordinator whose kernel cannot confine the leader's tasks.
+    /// Whether the host is a coordinator whose kernel lacks Landlock, and therefore cannot sandbox
+    /// the leader's background tasks.
     pub lacks_landlock: bool,
-    /// Which projects that worker can serve with `--strict`.
+    /// Which projects the worker can serve under strict isolation (`cluster roles on --strict`).
     pub isolation: crate::protocol::tenant::IsolationSupport,
-    /// How far the host's clock is ahead of the receiver's. Filled in by the receiver.
+    /// How far the host's clock is ahead of the clock of the process that receives these facts.
+    /// That process fills in this field.
     #[serde(rename = "ahead_ms")]
     pub clock_offset_ms: i64,
     /// The disks of the cluster's folder and of the store.
@@ -143,7 +145,7 @@ fn inspect_disk(folder: &Path) -> Option<(u64, Disk)> {
 fn certificate_state(tls: &TlsSection) -> CertificateState {
     // A user who signs in with a key has only the CA certificate.
     let has_certificate = !tls.certificate.as_os_str().is_empty();
-    let check = |days: u64| {
+    let check_valid_in_days = |days: u64| {
         let certificates = Certificates::load(tls)?;
         if has_certificate {
             certificates.check_valid_after(Duration::from_secs(days * 86_400))
@@ -152,7 +154,7 @@ fn certificate_state(tls: &TlsSection) -> CertificateState {
         }
     };
 
-    match (check(0), check(EXPIRY_WARNING_DAYS)) {
+    match (check_valid_in_days(0), check_valid_in_days(EXPIRY_WARNING_DAYS)) {
         (Err(error), _) => CertificateState::Invalid(error.to_string()),
         (Ok(()), Err(_)) => CertificateState::Expiring,
         (Ok(()), Ok(())) => CertificateState::Valid,
@@ -163,6 +165,7 @@ fn certificate_state(tls: &TlsSection) -> CertificateState {
 fn is_world_readable(file: &Path) -> bool {
     let allows = |path: &Path, bit: u32| path.metadata().is_ok_and(|it| it.mode() & bit != 0);
     file.canonicalize().is_ok_and(|file| {
+        // 0o004 lets other users read the file, and 0o001 lets them enter a folder.
         allows(&file, 0o004) && file.ancestors().skip(1).all(|folder| allows(folder, 0o001))
     })
 }
@@ -182,7 +185,7 @@ mod tests {
         config.cluster.dir = folder.path().join("not/yet");
         fs::write(&config.cluster.token_file, "a").expect("written");
 
-        for (folder_mode, file_mode, count) in
+        for (folder_mode, file_mode, expected_count) in
             [(0o755, 0o644, 1), (0o700, 0o644, 0), (0o755, 0o640, 0)]
         {
             for (path, mode) in
@@ -192,19 +195,20 @@ mod tests {
             }
 
             let mut facts = HostFacts::gather(&config, &config.store_uri(), None);
-            // When checked as cluster.toml, the same file counts only if the config has a secret.
+            // Reuse the token file as cluster.toml. It is reported a second time only if the config
+            // contains a secret.
             let mut other_config = config.clone();
             let file = Some(config.cluster.token_file.as_path());
             facts.check_config_file(&other_config, file);
             assert_eq!(
                 (facts.world_readable_files.len(), facts.disks.len()),
-                (count, 1),
+                (expected_count, 1),
                 "{facts:?}"
             );
 
             other_config.openid.client_secret = Some(crate::Secret::new("a"));
             facts.check_config_file(&other_config, file);
-            assert_eq!(facts.world_readable_files.len(), 2 * count, "{facts:?}");
+            assert_eq!(facts.world_readable_files.len(), 2 * expected_count, "{facts:?}");
         }
     }
 }

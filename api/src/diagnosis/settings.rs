@@ -9,7 +9,8 @@ use crate::config::ClusterConfig;
 pub const REDACTED: &str = "(hidden)";
 /// Shorter secrets are not searched for in text, because they would match ordinary words.
 const MIN_SECRET_BYTES: usize = 6;
-/// The keys whose values are shown, in addition to those with a non-empty default string.
+/// The keys whose values are shown. A key whose default is a non-empty string is also shown,
+/// without being listed here.
 const NON_SECRET_KEYS: [&str; 33] = [
     "account",
     "address",
@@ -63,7 +64,8 @@ impl RedactedSettings {
         let mut secrets = Vec::new();
         take_secrets(&mut visible, &json(&ClusterConfig::default()), &mut secrets);
 
-        // `tls.key` is only a path, but other settings named `key` may be secrets.
+        // Restore `tls.key`, which is only a path. It cannot be in `NON_SECRET_KEYS`, because other
+        // settings named `key` may be secrets.
         visible["tls"]["key"] = config.tls.key.to_string_lossy().into();
         secrets.retain(|it| visible["tls"]["key"] != it.as_str());
         Self { visible, secrets }

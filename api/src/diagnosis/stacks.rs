@@ -1,7 +1,8 @@
 //! The stacks of a rank's threads, and the state of each thread as the kernel reports it.
 //!
-//! A worker reads them before it replaces a rank that makes training hang, and for `cluster flight
-//! --stacks`. They are saved next to the flight logs.
+//! A worker captures the stacks before it replaces a rank that makes training hang, and for
+//! `cluster flight --stacks`. They are saved next to the flight logs, which list each rank's recent
+//! collective operations.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -49,7 +50,8 @@ const LIBRARY_PREFIXES: [&str; 16] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StackDump {
-    /// The generation that the process was in.
+    /// The job's generation at the time. The generation increases each time the ranks form a new
+    /// process group.
     pub generation: Generation,
     /// The process's rank in that generation.
     pub rank: Rank,
@@ -103,8 +105,7 @@ pub struct StackFrame {
 }
 
 impl StackFrame {
-    /// Returns whether the frame is in application code rather than a library. Library files are in
-    /// a folder with a version number, or ship with the compiler.
+    /// Returns whether the frame is in application code rather than a library.
     pub fn is_application_code(&self) -> bool {
         let name = self.function.as_str();
         if let Some(file) = self.file.as_ref().filter(|file| file.ends_with(".py")) {
@@ -112,6 +113,7 @@ impl StackFrame {
             return !libraries.iter().any(|folder| file.contains(folder));
         }
 
+        // Rust dependencies are in folders with a version number, such as `rayon-core-1.13.0`.
         if let Some(file) = &self.file {
             let folder = file.split('/').next().unwrap_or_default();
             let is_versioned =

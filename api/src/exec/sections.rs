@@ -1,4 +1,5 @@
-//! The sections of a plan that describe the host: mounts, users, caches and networks.
+//! The sections of a `cluster exec` plan that describe the host: mounts, users, caches and
+//! networks.
 //!
 //! The worker defines their full types, next to the code that acts on them. A replica sees only the fields that it needs,
 //! and passes the others on unchanged. `worker/src/exec/tests.rs` checks that both sides agree.
@@ -22,7 +23,7 @@ pub trait PlanSections {
     type PythonEnvironment: PlanSection;
     /// A module of the embedded Python package.
     type Module: PlanSection;
-    /// The caches for packages that are added to a model's own.
+    /// The caches for packages that are installed in addition to a model's own packages.
     type ExtraPackages: PlanSection;
     /// The runner of a notebook.
     type Notebook: PlanSection;
@@ -50,7 +51,8 @@ pub trait PlanSections {
     type StoredData: PlanSection;
 }
 
-/// The sections as a replica and its broker see them.
+/// The section types used by a replica (a model server) and by its broker, the process that opens
+/// store objects for a sandboxed replica.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaSections;
 

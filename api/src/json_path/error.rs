@@ -36,7 +36,7 @@ pub enum JsonPathError {
     MissingMember {
         /// The requested name.
         name: String,
-        /// The first names that exist.
+        /// The names that do exist, at most 1,000.
         known: Vec<String>,
     },
     /// A list has no element at the index.

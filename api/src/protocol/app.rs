@@ -1,5 +1,6 @@
-//! The contract between frontends, workers and an app (a command that serves web pages, such as a
-//! notebook). `python/cohort/app.py` implements the app's side.
+//! The contract between frontends (such as the web console), workers and apps. An app is a program
+//! on the cluster that serves web pages, such as a notebook. `python/cohort/app.py` implements the
+//! app's side.
 
 /// The header whose secret proves to the app that a frontend sent the request.
 pub const SECRET_HEADER: &str = "x-cohort-secret";
@@ -10,8 +11,8 @@ pub const USER_HEADER: &str = "x-cohort-user";
 pub const SECRET_VARIABLE: &str = "COHORT_APP_SECRET";
 /// The environment variable with the [`path_prefix`].
 pub const PREFIX_VARIABLE: &str = "COHORT_APP_PREFIX";
-/// The environment variable that names the file to which the app writes its loopback port once it
-/// is ready.
+/// The environment variable with the path of the port file. Once the app is ready, it writes its
+/// loopback port to that file.
 pub const PORT_FILE_VARIABLE: &str = "COHORT_APP_PORT_FILE";
 
 /// Returns the URL path prefix of the app with this name.

@@ -1,5 +1,8 @@
 //! Client requests. A client can send them to any coordinator, and the leader executes them.
 //!
+//! A *record* is a JSON document in the cluster's state, and its *kind* is its type, such as `job`.
+//! A *command workload* runs a user's own program, and is unrelated to the `Command` enum.
+//!
 //! A coordinator rejects unknown fields. They come from a newer client, and ignoring them would do
 //! something other than what the user asked for.
 
@@ -17,7 +20,7 @@ use crate::spec::serving::RequestLoad;
 use crate::tracking::{ExperimentEdit, Measurement, RunEdit};
 use crate::units::TimeSpan;
 
-/// Largest command: a job file can have 1 MiB, and the rest is small.
+/// Maximum size of a request: 1 MiB for a job file, plus 64 KiB for the other fields.
 pub const MAX_COMMAND_BYTES: usize = (1 << 20) + (64 << 10);
 /// Maximum size of a response, enough for all records of a large cluster.
 pub const MAX_REPLY_BYTES: usize = 64 << 20;
@@ -40,8 +43,8 @@ pub enum Command {
     /// Creates a run that executes outside the cluster, or logs more data to any run. Returns its
     /// record.
     Log(RunEdit),
-    /// Records the latest values of logged metrics, unless newer ones are already recorded. Returns
-    /// one of the records.
+    /// Records the latest values of logged metrics, unless newer values are already recorded.
+    /// Returns the record of one of the runs.
     Measure {
         /// The values, keyed by run id and metric name. Deleted runs are skipped.
         runs: BTreeMap<String, BTreeMap<String, Measurement>>,
@@ -66,8 +69,8 @@ pub enum Command {
         /// The record's name or id.
         name: String,
     },
-    /// Requeues a job or command that has ended, to continue from its last checkpoint. Returns its
-    /// record.
+    /// Requeues a job or command workload that has ended, to continue from its last checkpoint.
+    /// Returns its record.
     Resume {
         /// The workload's name or id.
         name: String,
@@ -75,7 +78,8 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         spec: Option<WorkloadSpec>,
     },
-    /// Lists runs of other clusters. Returns [`StoredRuns`](super::stored::StoredRuns).
+    /// Lists the runs that other clusters have left in the object store. Returns
+    /// [`StoredRuns`](super::stored::StoredRuns).
     StoredRuns {
         /// Which runs.
         filter: RunFilter,
@@ -86,18 +90,19 @@ pub enum Command {
     /// Queues an adopted run once its files are copied. Only the leader itself sends this. Returns
     /// the record.
     QueueAdopted {
-        /// The run, with the id and the checkpoints of the copy.
+        /// The run. Its id and checkpoints refer to this cluster's copy of the files.
         run: Box<StoredRun>,
     },
-    /// Deletes an ended workload with its checkpoints and logs, or another record with its
-    /// children, which are stopped first. Returns the record's id.
+    /// Deletes a record, and returns its id. A workload must have ended, and is deleted with its
+    /// checkpoints and logs. Any other record is deleted with its children, which are stopped
+    /// first.
     Delete {
         /// The kind of the record.
         kind: String,
         /// The record's name or id.
         name: String,
-        /// Whether to allow deleting a model that an endpoint uses. The model loses its name at
-        /// once, and its files when the endpoint has ended.
+        /// Whether to allow deleting a model that an endpoint uses. The model's name is released at
+        /// once. Its files are deleted when the endpoint has ended.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         when_unused: bool,
     },
@@ -140,7 +145,7 @@ pub enum Command {
     Queued {
         /// The coordinator.
         node: NodeId,
-        /// The folders of the queues in the store; an empty one stands for all.
+        /// The folders of the queues in the store. An empty string means all queues.
         folders: BTreeSet<String>,
     },
     /// Reads one record. Returns a [`ListedRecord`](crate::protocol::query::ListedRecord).
@@ -161,10 +166,10 @@ pub enum Command {
     Query(Query),
     /// Returns the caller's permissions, as defined in `coordinator/core`.
     Whoami,
-    /// Encrypts a secret of a command or webhook, for a caller without the cluster token. Returns a
-    /// string.
+    /// Encrypts a secret of a command workload or webhook, for a caller without the cluster token.
+    /// Returns the ciphertext as a string.
     Seal {
-        /// The name for which the secret can be decrypted.
+        /// The name that the ciphertext is bound to. Decryption requires the same name.
         name: String,
         /// The secret.
         value: crate::ids::Secret,
@@ -185,7 +190,7 @@ pub enum Command {
     /// Appends the events that a coordinator has seen to the audit log. Returns `null`.
     #[serde(rename = "witness")]
     RecordAudit {
-        /// Refusals, and changes that were not made through commands.
+        /// Refused requests, and changes that were not made through a `Command`.
         events: Vec<crate::audit::AuditEvent>,
     },
     /// Queries spending. Returns a [`SpendingReport`](crate::spending::SpendingReport).
@@ -213,11 +218,12 @@ pub enum Command {
     /// Lists the waiting workloads and their reasons. Returns a
     /// [`QueueView`](crate::queue::QueueView).
     Queue,
-    /// Reads the last collective operations of a job's ranks.
+    /// Reads the flight logs of a job's ranks, which list their most recent collective operations.
     Flight {
         /// The name or id of the job.
         job: String,
-        /// Defaults to the current generation, or the newest one with saved flight logs.
+        /// The generation (the job's restart counter). Defaults to the current generation, or the
+        /// newest one with saved flight logs.
         generation: Option<Generation>,
         /// Whether to capture the ranks' thread stacks now. Otherwise only the stacks saved when a
         /// rank was replaced are returned.

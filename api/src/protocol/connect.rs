@@ -28,13 +28,14 @@ pub const LEADER_KEY: &str = "cohort-leader";
 pub const NO_MAJORITY_KEY: &str = "cohort-no-majority";
 /// The gRPC metadata key that is set if the leader does not know the identity of a worker.
 pub const REVOKED_KEY: &str = "cohort-revoked";
-/// The gRPC metadata key with which the leader tells a worker which object marks the cluster's store.
+/// The gRPC metadata key with the name of the marker object that identifies the cluster's store.
+/// The leader sends it to workers.
 pub const STORE_MARK_KEY: &str = "cohort-store-mark";
 /// The header with the request id, present in every HTTP and gRPC response.
 pub const REQUEST_ID_KEY: &str = "x-cohort-request-id";
 
-/// A coordinator's main port responds with 204 at this path if it also accepts HTTP requests made
-/// with keys or job credentials.
+/// A path for probing a coordinator's main port. The response is 204 if that port also accepts HTTP
+/// requests with access keys or job credentials.
 pub const HTTP_PROBE_PATH: &str = "/cohort/http";
 
 /// Longest time to connect.
@@ -110,7 +111,7 @@ pub fn endpoint(address: &Address, tls: &TlsSection) -> Result<Endpoint, Connect
 
     let ca = Certificate::from_pem(read_file("tls.ca", &tls.ca)?);
     let mut config = ClientTlsConfig::new().ca_certificate(ca).domain_name(CERTIFICATE_NAME);
-    // A user with a key has no certificate.
+    // A user who authenticates with an access key has no client certificate.
     if !tls.certificate.as_os_str().is_empty() {
         let certificate = read_file("tls.certificate", &tls.certificate)?;
         config = config.identity(Identity::from_pem(certificate, read_file("tls.key", &tls.key)?));

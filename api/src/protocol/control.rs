@@ -4,6 +4,9 @@
 //! The worker sends *orders*, and the rank sends *reports*. A separate thread reads the orders, so
 //! that an order to leave the group interrupts a blocked collective operation at once. End of file
 //! means that the worker is gone, and the rank exits.
+//!
+//! The *generation* increases each time the ranks form a new process group. A *flight log* lists a
+//! rank's most recent collective operations.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
@@ -109,17 +112,17 @@ impl ControlSocket {
     /// Sends a report to the worker, with the current generation.
     pub fn report(&self, report: &RankReport) -> Result<(), ControlError> {
         let generation = Generation(self.shared.generation.load(Ordering::Relaxed));
-        let line = RankMessage { generation, report: report.clone() };
-        let mut line = serde_json::to_vec(&line).map_err(|e| ControlError(e.to_string()))?;
+        let message = RankMessage { generation, report: report.clone() };
+        let mut line = serde_json::to_vec(&message).map_err(|e| ControlError(e.to_string()))?;
         line.push(b'\n');
         lock(&self.writer).write_all(&line).map_err(|e| ControlError(e.to_string()))
     }
 
-    /// Starts a new generation: reports are sent with it from now on. The first generation is that of
-    /// the assignment.
+    /// Tags all later reports with `generation`. Until the first call, reports use the generation
+    /// in the rank's assignment.
     pub fn enter_generation(&self, generation: Generation) {
         self.shared.generation.store(generation.0, Ordering::Relaxed);
-        // These orders were for the previous group.
+        // Any earlier pause or interruption applied to the previous process group.
         self.shared.pause_requested.store(false, Ordering::Relaxed);
         self.shared.is_interrupted.store(false, Ordering::Relaxed);
     }
@@ -179,11 +182,11 @@ impl ControlSocket {
         }
     }
 
-    fn send_flight_log(&self, request: u64, entries: u32) {
+    fn send_flight_log(&self, request_id: u64, max_entries: u32) {
         let hook = lock(&self.shared.flight_hook);
-        let log = hook.as_ref().map(|hook| Box::new(hook(entries as usize)));
+        let log = hook.as_ref().map(|hook| Box::new(hook(max_entries as usize)));
         drop(hook);
-        self.send_response(&RankReport::Flight { request, log });
+        self.send_response(&RankReport::Flight { request: request_id, log });
     }
 
     fn send_response(&self, report: &RankReport) {
@@ -244,17 +247,19 @@ fn handle_order(order: RankOrder, control: &ControlSocket, sender: &Sender<RankO
             tracing::info!(%reason, "asked to pause");
             shared.pause_requested.store(true, Ordering::Relaxed);
         }
-        RankOrder::Flight { request, entries } => control.send_flight_log(request, entries),
+        RankOrder::Flight { request: request_id, entries: max_entries } => {
+            control.send_flight_log(request_id, max_entries)
+        }
         RankOrder::Stacks => control.send_stacks(),
         RankOrder::Regroup(regroup) => {
             let reason = regroup.reason.clone();
-            // The order is queued before the group is interrupted, because the interrupted thread
-            // looks for it. The lock prevents that thread from setting the hook of the next group
-            // before the old hook is called.
+            // Queue the order before interrupting the group, because the interrupted training
+            // thread looks for the order. Hold the lock throughout. Otherwise that thread could
+            // install the next group's hook first, and the next group would be aborted by mistake.
             let hook = lock(&shared.abort_hook);
             shared.is_interrupted.store(true, Ordering::Relaxed);
-            // Cancels earlier orders to stop. This must not wait until the rank enters the next
-            // generation, which would also cancel later ones.
+            // A regroup cancels earlier stop orders. Clearing the flag later, in
+            // `enter_generation`, would also cancel stop orders that arrive after this one.
             shared.stop_requested.store(false, Ordering::Relaxed);
             let _ = sender.send(RankOrder::Regroup(regroup));
             if let Some(hook) = &*hook {
@@ -299,25 +304,27 @@ mod tests {
                 reason: "r1 died".into(),
             }))
         };
-        // When this order arrives, the orders before it have been handled.
-        let fence = || RankOrder::Peers { generation: Generation(0), addresses: Vec::new() };
+        // Orders are handled in sequence, so receiving this marker proves that the earlier orders
+        // were handled.
+        let marker_order = || RankOrder::Peers { generation: Generation(0), addresses: Vec::new() };
         let receive_order = || orders.next(Duration::from_secs(60)).expect("an order");
 
         send_order(stop_order());
-        send_order(fence());
+        send_order(marker_order());
         receive_order();
         assert!(control.stop_requested());
 
         send_order(regroup(2));
-        send_order(fence());
+        send_order(marker_order());
         receive_order();
         receive_order();
         assert!(!control.stop_requested(), "it was for the previous group");
 
-        // Sent before the rank enters the next generation, but meant for it.
+        // This stop order follows the regroup, so it must still apply after the rank enters
+        // generation 3.
         send_order(regroup(3));
         send_order(stop_order());
-        send_order(fence());
+        send_order(marker_order());
         receive_order();
         receive_order();
         control.enter_generation(Generation(3));

@@ -1,5 +1,5 @@
-//! How the ranks of a job connect to each other. A worker sends this to its ranks, from its cluster.toml.
-//! It contains only the paths of the certificates, never a key.
+//! Settings for the connections between a job's ranks. A worker reads them from its cluster.toml
+//! and sends them to its ranks. They contain the paths of the TLS files, but never a key itself.
 
 use std::net::IpAddr;
 
@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{ClusterConfig, TlsSection};
 
-/// How a rank connects to the others. Except for the address and the paths, it must be the same on all
-/// workers of a job. The ranks compare it when they connect.
+/// How a rank connects to the other ranks. Except for the address and the paths, these settings
+/// must be the same on all workers of a job. The ranks compare their settings when they connect.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DataPlane {
     /// Address to listen on.

@@ -21,23 +21,24 @@ pub const PRIVATE_WRITES_DIR: &str = "upper";
 /// A symlink to the location for copies that outlive the program.
 pub const PRIVATE_COPIES_LINK: &str = "copies";
 /// A folder for requests to the worker. A client creates an empty file with the extension
-/// [`SYNC_PUBLISH`] or [`SYNC_REFRESH`]. The worker writes the response into that file, and deletes
-/// it. The response is the JSON of a `Result<Vec<String>, String>`, with the relative paths that
-/// could not be published.
+/// [`SYNC_PUBLISH`] or [`SYNC_REFRESH`]. The worker writes the response into that file, and then
+/// unlinks the file. The response is the JSON of a `Result<Vec<String>, String>`, with the relative
+/// paths that could not be published (copied to the user's folder).
 pub const PRIVATE_REQUESTS_DIR: &str = "requests";
 /// A marker file that exists once changes have been published while the program was still running.
 pub const PRIVATE_PUBLISHED_MARKER: &str = "published";
 /// Requests that the program's changes be copied to the user's folder now.
 pub const SYNC_PUBLISH: &str = "publish";
-/// Requests that the program see what its jobs have written to the user's folder.
+/// Requests a refresh of the private folder, so that the program sees the files that its jobs have
+/// written to the user's folder.
 pub const SYNC_REFRESH: &str = "refresh";
 
-/// For a trial with a private working folder: the metric that its search minimizes.
+/// The metric that a hyperparameter search minimizes. Set for trials with a private working folder.
 pub const MINIMIZE_VARIABLE: &str = "COHORT_MINIMIZE";
-/// For a trial with a private working folder: the metric that its search maximizes.
+/// The metric that a hyperparameter search maximizes. Set for trials with a private working folder.
 pub const MAXIMIZE_VARIABLE: &str = "COHORT_MAXIMIZE";
 
-/// Longest value of `TF_CONFIG`. Linux allows 128 KiB.
+/// Maximum length of `TF_CONFIG`. Linux limits one environment variable to 128 KiB.
 const MAX_TF_CONFIG_BYTES: usize = 100_000;
 
 /// A task's position in its workload, from which its environment variables are derived.
@@ -71,10 +72,11 @@ pub fn task_environment(placement: &TaskPlacement<'_>) -> BTreeMap<&'static str,
     ])
 }
 
-/// Returns the variables with which a command's processes find each other. `peers` holds their
-/// addresses in rank order.
+/// Returns the variables with which the processes of a user's program find each other. `peers`
+/// holds their addresses in rank order.
 ///
-/// `PET_*` are the arguments of torchrun: if the command is `torchrun train.py`, its processes form one group.
+/// torchrun reads its arguments from the `PET_*` variables. A plain `torchrun train.py` on each
+/// host therefore joins one shared process group.
 pub fn rendezvous_environment(peers: &[SocketAddr], rank: Rank) -> BTreeMap<&'static str, String> {
     let Some(master) = peers.first() else { return BTreeMap::new() };
     let host = master.ip().to_string();

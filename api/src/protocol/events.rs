@@ -21,8 +21,8 @@ pub struct StepTime {
     pub compute: f64,
     /// Communication with other ranks that did not overlap with computation.
     pub communication: f64,
-    /// The mean of `communication` over all ranks in the previous step. `None` in the first step of
-    /// a generation.
+    /// The mean of `communication` over all ranks in the previous step. `None` in the first step
+    /// after the ranks have formed a process group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub communication_mean: Option<f64>,
     /// The total time spent exchanging gradients, including the overlap with the backward pass.
@@ -99,7 +99,8 @@ pub enum JobEvent {
     Checkpoint(CheckpointInfo),
     /// Any other event that users should know about, such as a slow rank.
     Note {
-        /// The generation in which the event happened.
+        /// The generation in which the event happened. The generation increases each time the ranks
+        /// form a new process group.
         generation: Generation,
         /// The rank, if it is about one.
         rank: Option<Rank>,

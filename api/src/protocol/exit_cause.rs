@@ -53,18 +53,20 @@ pub enum ExitCause {
         /// Why the start failed.
         reason: String,
     },
-    /// The process still runs, but its group is broken even though no member has ended.
+    /// The process still runs, but communication in its process group has failed although no rank
+    /// has exited.
     GroupBroken {
         /// The error that it reported.
         message: String,
     },
 }
 
-/// Why a task never reached its program or its first step. Another host may succeed.
+/// Why a task failed before its program or its first training step started. The task may succeed on
+/// another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SetupFailure {
-    /// The host could not provide its data, folders, packages, image or executable.
+    /// The host could not provide the task's data, folders, packages, image or executable.
     Failed,
     /// The worker did not try, because its disk is full or it lacks the working folder.
     Declined,

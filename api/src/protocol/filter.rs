@@ -210,6 +210,8 @@ mod tests {
         let mut seed = 7_u64;
         let mut parsed_count = 0;
         for _ in 0..20_000 {
+            // A linear congruential generator. The top 3 bits give the length, and each piece uses
+            // 4 lower bits.
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let random_piece =
                 |index: u64| pieces[(seed >> (56 - 4 * index)) as usize % pieces.len()];

@@ -14,9 +14,10 @@ use crate::ids::Secret;
 /// The label used when encrypting an invitation's expiry time.
 pub const EXPIRY_ENCRYPTION_LABEL: &str = "invitation";
 
-/// Everything a new host needs to reach the coordinators, encoded as a single word. It must be kept
-/// secret, because anyone who has it can join until it expires. While roles are disabled, joining
-/// reveals the cluster token.
+/// Everything a new host needs to reach the coordinators, encoded as one Base64 string.
+///
+/// An invitation must be kept secret, because anyone who has it can join until it expires. While
+/// access roles are disabled, a joining host also receives the cluster token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Invitation {
     /// The coordinators' addresses.
@@ -26,8 +27,8 @@ pub struct Invitation {
     pub tls: Option<[Secret; 3]>,
     /// When the invitation expires, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
-    /// The expiry time, encrypted with the cluster token. If uses are counted, a space and the id
-    /// of the invitation's record follow.
+    /// The expiry time, encrypted with the cluster token. If the invitation has a limited number of
+    /// uses, a space and the id of its record are appended.
     #[serde(rename = "pass")]
     pub join_token: Secret,
 }

@@ -1,13 +1,14 @@
-//! Recognizes errors by their text, where earlier releases send or store no code.
+//! Recognizes errors by their text, because earlier releases send or store no error code for them.
 //!
-//! The wording in this file is therefore a part of the protocol, and must not change. A new error gets a code or a field.
+//! The wording in this file is therefore part of the protocol, and must not change. Identify any
+//! new error by a code or a field instead.
 
 use std::path::Path;
 
 use super::row_error::RowError;
 
-/// The error prefix of an attempt that found the store unavailable or full. Such attempts are
-/// retried indefinitely.
+/// The error prefix of a background task that found the object store unavailable or full. Such
+/// tasks are retried indefinitely.
 pub(super) const STORE_WAIT_PREFIX: &str = "waiting for the store: ";
 /// The start of [`missing_folder_reason`].
 const MISSING_FOLDER_PREFIX: &str = "the working folder ";
@@ -17,7 +18,8 @@ pub(super) fn is_store_wait(message: &str) -> bool {
     message.starts_with(STORE_WAIT_PREFIX)
 }
 
-/// Formats the reason that a worker gives for declining a command whose working folder is missing.
+/// Formats the reason that a worker gives for declining to run a program whose working folder is
+/// missing.
 pub fn missing_folder_reason(folder: &Path) -> String {
     format!("{MISSING_FOLDER_PREFIX}`{}` does not exist on this host", folder.display())
 }
@@ -28,7 +30,7 @@ pub fn is_missing_folder_reason(reason: &str) -> bool {
     reason.starts_with(MISSING_FOLDER_PREFIX)
 }
 
-/// Reads `row N: PROBLEM` from a status without details.
+/// Parses `row N: PROBLEM`, the message of a gRPC status that has no structured details.
 pub(super) fn parse_row_error(message: &str) -> Option<RowError> {
     let (row, problem) = message.strip_prefix("row ")?.split_once(": ")?;
     Some(RowError { row: row.parse().ok()?, problem: problem.to_owned() })

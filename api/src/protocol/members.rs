@@ -11,7 +11,8 @@ use crate::address::Address;
 
 const FILE_NAME: &str = "coordinators.json";
 
-/// The addresses of a cluster's coordinators. The default has none, and remembers nothing.
+/// The addresses of a cluster's coordinators. The default value has no addresses, and no file to
+/// save them in.
 #[derive(Clone, Debug, Default)]
 pub struct AddressBook {
     file: Option<PathBuf>,
@@ -40,7 +41,8 @@ impl AddressBook {
         }
     }
 
-    /// Returns the learned addresses, followed by the configured ones.
+    /// Returns the addresses saved from membership updates, followed by the other configured
+    /// addresses.
     pub fn addresses(&self) -> Vec<Address> {
         let mut addresses = self.load_membership().members;
         let extra_addresses: Vec<_> =
@@ -52,6 +54,7 @@ impl AddressBook {
     /// Saves the members as of `change_count` membership changes, unless a newer list is known.
     pub fn save_members(&self, change_count: u64, members: &[Address]) {
         let (Some(file), mut membership) = (&self.file, self.load_membership()) else { return };
+        // No file is needed as long as cluster.toml lists every member.
         let all_configured = members.iter().all(|it| self.configured_addresses.contains(it));
         if change_count <= membership.change_count
             || (all_configured && membership.members.is_empty())
@@ -64,7 +67,8 @@ impl AddressBook {
         membership.members = members.to_vec();
 
         let write = || -> std::io::Result<()> {
-            // Several processes may use the folder.
+            // The process id keeps the temporary name unique, because several processes may share
+            // the folder.
             let temp_file = file.with_extension(std::process::id().to_string());
             file.parent().into_iter().try_for_each(fs::create_dir_all)?;
             fs::write(&temp_file, serde_json::to_vec(&membership)?)?;
@@ -96,6 +100,7 @@ mod tests {
     #[test]
     fn the_latest_members_of_the_same_cluster_come_first() {
         let dir = tempfile::tempdir().expect("a folder");
+        // Each letter is one host.
         let addresses_of = |hosts: &str| -> Vec<Address> {
             hosts.chars().map(|host| format!("{host}:1").parse().expect("an address")).collect()
         };

@@ -1,4 +1,5 @@
-//! Heavy tasks that the leader offloads to a separate process, on a worker if there is one.
+//! Heavy background tasks, such as model imports, that the lead coordinator offloads to a separate
+//! process. That process runs on a worker if there is one.
 
 use std::collections::BTreeMap;
 

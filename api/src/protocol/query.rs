@@ -1,4 +1,5 @@
-//! Queries that filter, sort and paginate records, and watches that stream later changes.
+//! Queries that filter, sort and paginate records, and watches that stream later changes. A
+//! *record* is a JSON document in the cluster's state, and its *kind* is its type, such as `job`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -69,8 +70,8 @@ pub enum QueryProjection {
     /// [`COMMON_FIELDS`].
     #[serde(rename = "cells")]
     Fields(Vec<String>),
-    /// The sorted field names of the page's records, instead of the records. Without a limit, this
-    /// covers all records of the kinds.
+    /// The sorted field names of the page's records, instead of the records. If the query has no
+    /// limit, the names come from all records of the queried kinds.
     #[serde(rename = "names")]
     FieldNames,
 }
@@ -83,8 +84,8 @@ pub struct Condition {
     pub field: String,
     /// How the field is compared.
     pub operator: Operator,
-    /// A number or a string, or a list of them for `in` and `not-in`. A missing field equals only
-    /// `null`.
+    /// A number or a string, or a list of them for `in` and `not-in`. A missing field compares
+    /// equal to `null`, and to nothing else.
     pub value: Value,
     /// Restricts the condition to records of this kind. With `None`, it applies to all kinds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -134,8 +135,8 @@ pub struct ListedRecord<T> {
     pub version: u64,
     /// The document.
     pub record: T,
-    /// Whether the record is a run whose experiment is discarded. Set only in responses to requests
-    /// for runs of any kind.
+    /// Whether the record is a run whose experiment was soft-deleted through MLflow. Set only if
+    /// the request asked for runs in general, rather than for a specific kind.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_discarded: bool,
 }
@@ -145,14 +146,15 @@ pub struct ListedRecord<T> {
 pub struct RecordWatch {
     /// The kinds of the records.
     pub kinds: Vec<String>,
-    /// Restricts the watch to the record with this id. Such a watch never becomes too old, and
-    /// starts with the current state if `after` is 0.
+    /// Restricts the watch to the record with this id. Such a watch is never rejected for an
+    /// `after` that is too old. If `after` is 0, it starts with the record's current state.
     pub id: Option<String>,
-    /// The version of a [`QueryPage`], or of the last [`ChangeBatch`].
+    /// Only changes after this version are sent. Use the version of a [`QueryPage`], or of the last
+    /// [`ChangeBatch`].
     pub after: u64,
 }
 
-/// One message of a watch. It may have no changes, and it may repeat one.
+/// One message of a watch. A batch may be empty, and may repeat an earlier change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChangeBatch<T> {
     /// The latest state of each changed record. Intermediate states may be skipped.

@@ -81,7 +81,7 @@ pub struct RenewalResponse {
     pub versions: Vec<NumberedSecret>,
     /// The new token, if the request created one.
     pub token: Option<Secret>,
-    /// The first token and the first signing key are the same secret. This is set if only one of
-    /// the two is retired.
+    /// A new cluster uses one secret as both its token and its signing key. This is true if that
+    /// secret is retired for one use, but still accepted for the other.
     pub is_half_retired: bool,
 }

@@ -6,7 +6,8 @@ use tonic::Status;
 
 use super::legacy_text;
 
-/// The details share the limited space of the HTTP/2 headers with the message.
+/// The size limit of the status details. gRPC sends both the details and the message in HTTP/2
+/// headers, whose size is limited.
 const MAX_DETAILS_BYTES: usize = 2048;
 
 /// A problem with one row of a request.

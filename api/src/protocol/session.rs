@@ -1,5 +1,9 @@
-//! The messages between a worker and the leading coordinator. A *generation* is one incarnation of
-//! a workload's process group, and a *flight log* lists a rank's most recent collective operations.
+//! The messages between a worker and the lead coordinator.
+//!
+//! A *session* is one connection between the two. A *task* is a process that a worker runs, and a
+//! *command* is a workload that runs a user's own program. A workload's *generation* increases each
+//! time its ranks form a new process group. A *flight log* lists a rank's most recent collective
+//! operations.
 
 mod assignment;
 mod rank;
@@ -31,7 +35,7 @@ use crate::units::TimeSpan;
 pub enum WorkerMessage {
     /// Always first: the worker's name, resources and running tasks.
     Hello(Box<WorkerHello>),
-    /// Renews the lease.
+    /// Renews the lease: the time for which the leader considers the worker alive.
     Heartbeat,
     /// An event of a task.
     Task {
@@ -47,13 +51,14 @@ pub enum WorkerMessage {
         /// Lines in order.
         lines: Vec<LogLine>,
     },
-    /// The worker is leaving or may have to leave soon: it gets no new tasks. Sent before any other
-    /// message that follows from this, and again in each later session, until the worker restarts.
+    /// The worker is leaving the cluster, or may have to leave soon, and must get no new tasks.
+    /// This is sent before any message that the departure causes. It is repeated in each later
+    /// session, until the worker restarts.
     Leaving {
         /// Milliseconds from this message until the host is gone. `None` if unknown.
         #[serde(default)]
         deadline_ms: Option<u64>,
-        /// The reason, which follows "`w2` is leaving: ".
+        /// The reason, worded to complete a sentence such as "`w2` is leaving: ".
         #[serde(default)]
         cause: String,
         /// The effect on the worker and its tasks.
@@ -78,9 +83,10 @@ pub enum WorkerMessage {
         /// How the attempt has ended.
         outcome: OffloadOutcome,
     },
-    /// The response to a frame with `examine`. Sent only once.
+    /// The response to a request for host facts, which arrives in the `examine` field of a gRPC
+    /// session frame. Sent only once.
     Examined {
-        /// The key in that frame.
+        /// The key from the request.
         key: String,
         /// The worker's clock.
         time_ms: u64,
@@ -184,11 +190,11 @@ pub struct WorkerHello {
     /// Earlier releases do not support this.
     #[serde(default)]
     pub has_rank_sockets: bool,
-    /// The highest command [`level`](crate::spec::command::CommandSpec::level) that the worker can
-    /// read.
+    /// The highest spec version ([`level`](crate::spec::command::CommandSpec::level)) of a command
+    /// that the worker can read.
     #[serde(default)]
     pub level: u32,
-    /// Which projects the worker can serve with `--strict`.
+    /// Which projects the worker can serve under strict isolation (`cluster roles on --strict`).
     #[serde(default)]
     pub isolation: super::tenant::IsolationSupport,
     /// The tasks that have ended, and whose [`TaskEvent::Saved`] is still to come.
@@ -239,7 +245,8 @@ pub enum TaskEvent {
     Started {
         /// Process id on the worker's host.
         pid: u32,
-        /// The event is repeated with this flag once a command's setup is over and the user's program runs.
+        /// Whether a command's setup is complete. The event is sent a second time, with this flag
+        /// set, when the user's program starts.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_set_up: bool,
     },
@@ -254,7 +261,8 @@ pub enum TaskEvent {
     Exited {
         /// How the process ended.
         cause: ExitCause,
-        /// Whether the worker still uploads a checkpoint that the process has left. [`TaskEvent::Saved`] follows.
+        /// Whether the worker is still uploading the process's last checkpoint. If so,
+        /// [`TaskEvent::Saved`] follows.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         #[serde(rename = "saving")]
         is_uploading: bool,
@@ -327,8 +335,8 @@ pub enum CoordinatorMessage {
         /// worker derives them from the token.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         secrets: Option<Box<TaskSecrets>>,
-        /// Whether other workers could run the task, so that this one may respond with
-        /// [`SetupFailure::Declined`].
+        /// Whether this worker may respond with [`SetupFailure::Declined`]. True if other workers
+        /// could run the task.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         may_decline: bool,
     },
@@ -367,7 +375,8 @@ pub enum CoordinatorMessage {
         /// Why the host is checked.
         reason: String,
     },
-    /// Run a heavy task of the leader. It needs no slot, and ends with the session at the latest.
+    /// Run a heavy background task for the leader, such as a model import. The task uses none of
+    /// the worker's slots, and is stopped if the session ends.
     Offload {
         /// The request number, echoed in the response.
         request: u64,

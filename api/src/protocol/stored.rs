@@ -15,12 +15,13 @@ use crate::tracking::Dataset;
 /// The tag of an adopted run. Its value is the id of the run that it continues.
 pub const ADOPTED_FROM_TAG: &str = "adopted-from";
 
-/// Everything besides its files that a cluster needs to continue a job or command.
+/// Everything that a cluster needs to continue a run, apart from the run's files. A run is a
+/// training job or a user's own program.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StoredRun {
     /// The format of this document.
     pub format: u32,
-    /// The marker of the cluster that owns the run.
+    /// Identifies the cluster that owns the run, by the marker that the cluster keeps in the store.
     pub cluster: String,
     /// The store to which the URIs in this document belong.
     pub store_uri: String,
@@ -34,7 +35,7 @@ pub struct StoredRun {
     pub user: String,
     /// The run's tags.
     pub tags: BTreeMap<String, String>,
-    /// How the run ended. `Running` stands for every phase before the end.
+    /// How the run ended, or `Running` if it has not ended, even while it is queued.
     pub state: Phase,
     /// Milliseconds since the Unix epoch.
     pub submitted_ms: u64,
@@ -42,14 +43,16 @@ pub struct StoredRun {
     pub spec: WorkloadSpec,
     /// The names of the secrets that must be given again.
     pub secrets: BTreeSet<String>,
-    /// The run's last generation.
+    /// The run's last generation. The generation increases each time the ranks form a new process
+    /// group.
     pub generation: Generation,
     /// Complete checkpoints from this generation onwards are valid, even if `checkpoints` does not
     /// list them.
     pub oldest_open_generation: Generation,
     /// The committed checkpoints, oldest first.
     pub checkpoints: Vec<CheckpointInfo>,
-    /// The numeric fingerprint of its ranks.
+    /// Describes everything about the ranks' hosts that can affect bit-exact results, such as the
+    /// CPU type.
     pub fingerprint: Option<String>,
     /// The run's code and packages.
     pub provenance: Provenance,
@@ -94,7 +97,8 @@ pub struct StoredRuns {
     /// An error message for each description that cannot be read.
     #[serde(rename = "unreadable")]
     pub read_errors: Vec<String>,
-    /// Whether the store has files under the requested name from a release that described no runs.
+    /// Whether the store has files under the requested name that come from an older release, which
+    /// wrote no run descriptions.
     pub has_undescribed_files: bool,
 }
 
@@ -118,7 +122,8 @@ pub struct AdoptRequest {
 pub enum AdoptProgress {
     /// The leader reads the run's description.
     Reading,
-    /// The leader watches the heartbeat of the run's cluster.
+    /// The leader watches the heartbeat of the run's original cluster, to see whether that cluster
+    /// is still alive.
     Watching,
     /// The leader copies the checkpoint and the saved files.
     Copying {

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::Address;
 use crate::spec::buckets::{StorageService, object_path};
 
-/// The label that holds each worker's name, which listings omit. A project's users need it to reach
-/// their home folder on that worker.
+/// The host label that holds each worker's name. Listings hide this label. A project's users need
+/// it to select the worker that has their home folder.
 pub const WORKER_LABEL: &str = "cohort/worker";
 
 /// A task's project, as the leader describes it to a worker.
@@ -30,12 +30,13 @@ pub struct Tenant {
     /// The URIs of backups and previous stores, without a trailing slash.
     #[serde(rename = "closed")]
     pub denied_uris: Vec<String>,
-    /// Whether the default project has only the buckets that it has claimed.
+    /// Whether strict isolation (`cluster roles on --strict`) is on. If so, even the default
+    /// project has only the buckets that it has claimed.
     pub is_strict: bool,
     /// When an earlier project with this name was removed, or 0 if there was none.
     pub removed_ms: u64,
-    /// The store keys that the task may use, signed by the leader. Empty if the store issues no
-    /// short-lived keys.
+    /// The object keys that the task may access, signed by the leader. Empty if the store issues no
+    /// short-lived credentials.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub grant: String,
     /// The URL of the leader's HTTP port, such as `https://host1:7080`. Empty if it has none.
@@ -109,14 +110,16 @@ impl AccessScope {
             longest_match(&self.allowed) > longest_match(&self.denied)
         };
 
-        // Some servers read `a//b` as `a/b`.
+        // Some servers read `a//b` as `a/b`, so the URI must also be allowed with repeated slashes
+        // removed.
         let is_allowed_when_normalized = |service: StorageService| {
             let scheme = service.scheme();
             let path = object_path(uri).unwrap_or_default();
             let parts = Vec::from_iter(path.split('/').filter(|part| !part.is_empty()));
             let bucket = parts.first().unwrap_or(&"");
-            let names_bucket = |prefix: &String| prefix.starts_with(&format!("{scheme}{bucket}/"));
-            (is_plain_bucket(bucket) || self.allowed.iter().any(names_bucket))
+            let is_in_bucket = |prefix: &String| prefix.starts_with(&format!("{scheme}{bucket}/"));
+            // An ambiguous bucket name is accepted only if an allowed prefix spells it exactly.
+            (is_unambiguous_bucket_name(bucket) || self.allowed.iter().any(is_in_bucket))
                 && is_allowed(&format!("{scheme}{}/", parts.join("/")))
         };
 
@@ -126,9 +129,9 @@ impl AccessScope {
     }
 }
 
-/// Returns whether no server could mistake this name for another bucket's, as it might read `%61`,
-/// `a#` or `A` as `a`.
-pub fn is_plain_bucket(name: &str) -> bool {
+/// Returns whether every server reads this bucket name literally. Other names can alias another
+/// bucket: a server might read `%61`, `a#` or `A` as `a`.
+pub fn is_unambiguous_bucket_name(name: &str) -> bool {
     let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_');
     !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
 }

@@ -11,7 +11,8 @@ use crate::ids::{Generation, Step};
 pub struct CheckpointInfo {
     /// Number of completed steps.
     pub step: Step,
-    /// The generation that wrote the checkpoint.
+    /// The generation that wrote the checkpoint. A job's generation increases each time its ranks
+    /// form a new process group.
     pub generation: Generation,
     /// The key of its manifest in the store.
     pub manifest_key: String,

@@ -1,5 +1,5 @@
-//! The *envelope*: the fields that records of all kinds share. The kinds are in
-//! `coordinator/core/src/kinds`.
+//! The *envelope*: the fields that records of all kinds share. A *kind* is a record type, such as
+//! `job` or `endpoint`. The kinds are defined in `coordinator/core/src/kinds`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::ids::Name;
 use crate::is_default;
 
-/// The project of records that name none, such as those of earlier releases.
+/// The project of records that specify no project, such as records from earlier releases.
 pub const DEFAULT_PROJECT: &str = "default";
 
 /// Returns a project name as it is stored in records, where the default project is the empty
@@ -38,8 +38,8 @@ pub struct Record<Spec, Status, Id = String> {
     /// The format version of `spec` and `status`, numbered separately for each kind.
     #[serde(default = "first_format")]
     pub format: u32,
-    /// Unique within its kind. For a workload: the name, with a number if the name was used before. Tasks,
-    /// checkpoints and logs are stored under it.
+    /// The id, unique within the record's kind. A workload's id is its name, with a numeric suffix
+    /// if the name was used before. Its tasks, checkpoints and logs are stored under this id.
     pub id: Id,
     /// The record's name. Once a workload has ended, a new one can reuse its name.
     pub name: Name,

@@ -19,7 +19,7 @@ pub enum Phase {
     Stopped,
     /// Completed.
     Succeeded,
-    /// Failed; `reason` and `first_cause` say why.
+    /// Failed. The `reason` and `first_cause` fields of the workload's status say why.
     Failed,
 }
 

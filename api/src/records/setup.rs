@@ -1,4 +1,5 @@
-//! The workers on which a workload could not be set up. The leader places it elsewhere.
+//! Tracks the workers on which a workload's setup (data, packages, image) failed, so that the
+//! leader can place the workload elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,8 @@ pub struct SetupAttempts {
     /// The last failure on each worker.
     #[serde(rename = "failed")]
     pub failures: BTreeMap<Name, FailedSetup>,
-    /// No better worker is left, so none may decline the workload any more.
+    /// Whether workers must attempt the setup rather than decline it. Set when no better worker is
+    /// left.
     pub is_forced: bool,
 }
 

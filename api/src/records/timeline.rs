@@ -1,6 +1,8 @@
 //! The failures and checkpoints shown on a workload's timeline alongside its phase changes. This
-//! history outlives the workers and the checkpoints themselves. A *gang* is the group of processes
-//! that run a workload in one generation.
+//! history outlives the workers and the checkpoints themselves.
+//!
+//! A *gang* is the group of processes that run a workload. Each new gang, as after a restart, is a
+//! new *generation*.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +16,7 @@ const MAX_FAILURES: usize = 64;
 const MAX_CHECKPOINTS: usize = 128;
 const MAX_TEXT_CHARS: usize = 300;
 
-/// The failures and checkpoints of a job or a command, and where its ranks were.
+/// A workload's failures and checkpoints, and the workers on which its ranks last ran.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Timeline {
@@ -27,8 +29,8 @@ pub struct Timeline {
     /// Number of older failures and checkpoints that were dropped.
     #[serde(rename = "dropped")]
     pub dropped_count: u64,
-    /// The last working generation and its placements. Set if the status's `gang` is empty, or only
-    /// exists to save the remaining state.
+    /// The last generation that did real work, and its placements. Set if the status's `gang` is
+    /// empty, or if that gang was formed only to write a final checkpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_gang: Option<(Generation, Vec<Placement>)>,
 }

@@ -38,13 +38,15 @@ pub enum SpecAddress {
     FeatureGroup(String),
     /// A topic of asynchronous endpoints.
     Topic(String),
-    /// A record that is created later. Only its kind knows its addresses.
+    /// A request to create a record later. Its spec is untyped JSON, so only the code for that
+    /// record type can find the addresses in it.
     Record(ApplyRequest),
     /// An untagged string that may be a URI, such as a hyperparameter or part of a SageMaker API
     /// request.
     Text(String),
 }
 
+// Defines a tag constant and a `serialize_with` function for each type of address.
 macro_rules! types {
     ($($function:ident $name:ident $text:literal)*) => {$(
         const $name: &str = concat!("address::", stringify!($function));
@@ -73,8 +75,9 @@ types! {
 
 const BUCKETS: &str = "address::buckets";
 const SOURCE: &str = "address::source";
-/// The struct name, field name and tag of the address fields in `api/job`, which cannot depend on
-/// this crate. Update this list when you rename one of those structs.
+/// The address fields in the `api/job` crate, as `(struct name, field name, tag)`. That crate
+/// cannot depend on this one, so it cannot tag the fields itself. Update this list when you rename
+/// one of those structs.
 const JOB_CRATE_FIELDS: [(&str, &str, &str); 5] = [
     ("Channel", "uri", READ),
     ("OutputSpec", "uri", WRITTEN),
@@ -184,7 +187,8 @@ impl<'a> Serializer for &'a mut AddressCollector {
             SOURCE => SpecAddress::Source,
             FEATURE_GROUP => SpecAddress::FeatureGroup,
             TOPIC => SpecAddress::Topic,
-            // Within quotes, the colon of a URI scheme may be escaped.
+            // An untagged string may be a URI if it has a colon. Strings with quotes count too,
+            // because a quoted string can hide its colon behind an escape.
             _ if text.contains([':', '"']) => SpecAddress::Text,
             _ => return Ok(()),
         };

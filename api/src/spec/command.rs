@@ -1,4 +1,6 @@
-//! Commands that run on the cluster with `cluster run`.
+//! Commands: workloads that run a user's own program on the cluster, started with `cluster run`.
+//!
+//! A command's *generation* increases each time its processes restart or regroup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -34,7 +36,7 @@ pub const GIT_SECRET_PREFIX: &str = "git ";
 /// leader's limit applies.
 pub const PING_VARIABLE: &str = "COHORT_PING_SECONDS";
 
-/// Forces an ordinary cold start of the program every time. Set by `--cold`.
+/// Starts the program from scratch every time, without warm restarts. Set by `--cold`.
 pub const COLD_VARIABLE: &str = "COHORT_COLD";
 /// Makes Hugging Face's Trainer and Lightning save and resume automatically. Set by `--recover`.
 pub const RECOVER_VARIABLE: &str = "COHORT_RECOVER";
@@ -42,14 +44,15 @@ pub const RECOVER_VARIABLE: &str = "COHORT_RECOVER";
 pub const RANK_SOCKET_VARIABLE: &str = "COHORT_RANK_SOCKET";
 /// The address, without a port, at which a program acting as a rank listens for its peers.
 pub const RANK_HOST_VARIABLE: &str = "COHORT_RANK_HOST";
-/// The value that a program acting as a rank reports in place of a numeric fingerprint.
+/// A placeholder that a user's program reports as its numeric fingerprint. Built-in ranks report
+/// what affects their bit-exact results, such as the CPU type.
 pub const PROGRAM_FINGERPRINT: &str = "program";
 
-/// The import name of `python/cohort`. The name `cohort` belongs to another project.
+/// The import name of `python/cohort`. The name `cohort` belongs to an unrelated Python package.
 pub const COHORT_PYTHON_PACKAGE: &str = "_cohort";
 
-/// The module that runs a built-in model's neural network with ONNX Runtime. The replica does the
-/// rest.
+/// The Python module that runs a built-in model's neural network with ONNX Runtime. The model
+/// server handles the rest of each request.
 pub const NETWORK_MODULE: &str = "serving.network";
 
 /// The module that builds an image.
@@ -69,7 +72,8 @@ pub const SEARCH_PATH_VARIABLES: [&str; 3] = ["PATH", "LD_LIBRARY_PATH", "PYTHON
 pub struct CommandSpec {
     /// The command's name.
     pub name: Name,
-    /// The name of its experiment, which is created if necessary. The leader moves it to the status.
+    /// The name of the command's experiment, which is created if necessary. On submission, the
+    /// leader clears this field and records the experiment in the status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub experiment: Option<String>,
     /// The program and its arguments. With an image, these are appended to the entrypoint; if
@@ -183,8 +187,8 @@ pub struct CommandSpec {
     /// The work to do if the command belongs to a batch transform. `argv` is then only descriptive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transform: Option<Box<BatchWork>>,
-    /// The model in whose folder the command runs, as a replica would. The command's parent
-    /// registers any model that it saves.
+    /// The input model. The command runs in the folder with this model's files. If the command
+    /// saves a new model, its parent record registers that model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<Box<InputModel>>,
     /// Whether the command is an app, whose program serves browser requests. See
@@ -205,17 +209,18 @@ impl CommandSpec {
     pub const LEVEL: u32 = 2;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
-    /// level would end its session, so it gets no such task.
+    /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.
     pub fn level(&self) -> u32 {
         let uses_stored_image = self.image.as_ref().is_some_and(|it| it.digest.is_some());
         let uses_level_2_module = matches!(self.module(), Some(BUILD_MODULE | FUNCTION_MODULE));
         let command_level = if uses_stored_image || uses_level_2_module { 2 } else { 0 };
+        // A batch transform that adds record ids needs level 1.
         let transform_level = |work: &BatchWork| work.model.level().max(work.batch.adds_ids.into());
         self.transform.as_deref().map_or(0, transform_level).max(command_level)
     }
 
-    /// The default recovery policy. A program may do anything between two steps, so a hang is only
-    /// reported unless the user sets a time limit.
+    /// The default recovery policy. A user's program may pause for any length of time between two
+    /// steps. By default, a suspected hang is therefore reported, but no rank is replaced.
     pub const DEFAULT_RECOVERY: RecoveryPolicy = RecoveryPolicy {
         max_failures: 5,
         wait_for_replacement: TimeSpan::millis(0),
@@ -412,8 +417,9 @@ pub struct CommandAssignment {
     /// Number of GPUs granted to the process.
     #[serde(default)]
     pub gpus: u32,
-    /// The visible GPUs if each process has one: those of all processes on the worker, by local
-    /// rank, as with torchrun. If empty, the process sees only its own.
+    /// The GPUs of all the command's processes on this worker, by local rank. If each process has
+    /// one GPU, all of these are made visible to it, as with torchrun. If the list is empty, the
+    /// process sees only its own GPUs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub local_gpus: Vec<u32>,
     /// An address for each process, by rank, at which it may listen for the others.
@@ -446,11 +452,12 @@ pub struct CommandAssignment {
     /// neither programs as ranks nor their checkpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
-    /// Whether the process is a spare, as in a job. `rank` is then higher than any active rank.
+    /// Whether the process is a spare: a standby that can replace a lost rank. `rank` is then
+    /// higher than any active rank.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub spare: bool,
-    /// Whether the process joins ones that are already running, as a spare or a new rank. Their
-    /// folders are in use.
+    /// Whether the process joins a command that is already running, as a spare or a new rank. The
+    /// command's folders are then already in use.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_joining: bool,
 }

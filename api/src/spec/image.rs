@@ -21,8 +21,8 @@ pub const MANIFEST_TYPES: [&str; 4] = [
 ];
 /// Maximum size of a manifest.
 pub const MAX_MANIFEST_BYTES: usize = 4 << 20;
-/// The largest blob that the registry accepts, or that a worker reads if the manifest gives no
-/// size.
+/// The largest blob that the registry accepts. Workers also use this limit when a manifest gives no
+/// size for a blob.
 pub const MAX_BLOB_BYTES: u64 = 50 << 30;
 const MAX_REPOSITORY_BYTES: usize = 200;
 const MAX_TAG_BYTES: usize = 128;
@@ -69,7 +69,8 @@ impl ImageReference {
         self.digest.as_deref().or(self.tag.as_deref()).unwrap_or("latest")
     }
 
-    /// Returns whether the name has no registry, or names ECR with the cluster's account.
+    /// Returns whether the name can refer to the cluster's own registry: it has no host, or its
+    /// host is an ECR host with the cluster's account id.
     pub fn is_in_cluster_registry(&self) -> bool {
         let is_ecr = |rest: &str| rest.starts_with(".dkr.ecr.");
         self.host.as_ref().is_none_or(|host| host.strip_prefix(AWS_ACCOUNT_ID).is_some_and(is_ecr))

@@ -32,13 +32,15 @@ pub struct ModelArtifact {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub samples: Option<SampleTally>,
     /// The program that serves the model from its folder. `None` if the built-in algorithm serves
-    /// it. A program without a command or image uses the functions in the model's `inference.py`,
-    /// or the defaults for its file type.
+    /// the model.
+    ///
+    /// If the program specifies neither a command line nor an image, the handlers in the model's
+    /// `inference.py` are used, or else the default handlers for the model's file type.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<Box<CommandSpec>>,
-    /// For a multi-model, where each request names a model: the folder of those models, as
-    /// `s3://BUCKET/PREFIX` or `file:///PATH`. The artifact's own files are then their shared code
-    /// and requirements.
+    /// For a multi-model endpoint, where each request names a model: the folder with those models,
+    /// as `s3://BUCKET/PREFIX` or `file:///PATH`. This artifact then holds only the code and
+    /// requirements that the models share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "super::address::read")]
     #[serde(rename = "many")]
@@ -46,7 +48,8 @@ pub struct ModelArtifact {
     /// The model's containers, if it has several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chain: Option<Box<ContainerChain>>,
-    /// The environment variables for a built-in algorithm's model. A program has its own.
+    /// The environment variables for serving a built-in algorithm's model. If `program` is set, its
+    /// environment is used instead.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
 }
@@ -73,7 +76,8 @@ impl ModelArtifact {
         container_programs.chain(self.program.as_deref_mut())
     }
 
-    /// Returns the highest [`CommandSpec::level`] of the model's programs.
+    /// Returns the protocol level that a worker needs to serve this model: the highest
+    /// [`CommandSpec::level`] of its programs.
     pub fn level(&self) -> u32 {
         self.programs().map(CommandSpec::level).max().unwrap_or(0)
     }
@@ -123,7 +127,8 @@ impl ContainerChain {
     }
 }
 
-/// Formats the chain like `scale, then forest`.
+/// Joins the container names, as in `scale, then forest`, or with `or` if each request selects one
+/// container.
 impl fmt::Display for ContainerChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> =

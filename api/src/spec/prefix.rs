@@ -1,8 +1,8 @@
 //! The name prefix that identifies the project of a source folder or an imported model.
 //!
-//! The prefix precedes the hash in the name, so identical files from two projects are stored twice.
-//! Earlier releases treat it as part of the hash. Files stored by those releases, or while roles
-//! are disabled, have no prefix.
+//! Such files are stored under a content hash. The prefix precedes that hash, so identical files
+//! from two projects are stored separately. Earlier releases treat the prefix as part of the hash.
+//! Files stored by those releases, or while access roles are disabled, have no prefix.
 
 const PREFIX_DIGITS: usize = 16;
 /// The possible lengths of the hash that follows the prefix.

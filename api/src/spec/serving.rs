@@ -1,5 +1,6 @@
-//! Serving options for the replicas of an endpoint variant, independent of the model. A replica
-//! that was started with different options is replaced.
+//! Serving options for the replicas of an endpoint variant (one of the endpoint's models). The
+//! options do not depend on the model. A replica that was started with different options is
+//! replaced.
 
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +42,8 @@ pub struct ServingOptions {
     /// free space.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model_disk: Option<ByteSize>,
-    /// The feature groups in which the gateway looks up each row of a request.
+    /// The feature groups in which each row of a request is looked up. The gateway, which forwards
+    /// requests to replicas, does the lookup.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[serde(serialize_with = "super::address::feature_group")]
     pub features: Vec<String>,
@@ -145,7 +147,8 @@ impl Default for AsyncInferenceConfig {
     }
 }
 
-/// The topics of the notifications about asynchronous requests. A topic is only a name, to which triggers can listen.
+/// The topics for notifications about asynchronous requests. A topic is only a name. Triggers,
+/// which start runs or call webhooks, can subscribe to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NotificationTopics {
@@ -187,8 +190,8 @@ impl DataCaptureConfig {
     /// Where `cluster deploy --capture` stores captured data.
     pub const DEFAULT_URI: &str = "s3://cohort/capture";
 
-    /// Returns the variant's capture folder, which has a subfolder per year, as
-    /// `s3://BUCKET/PREFIX`.
+    /// Returns the variant's capture folder, as `s3://BUCKET/PREFIX`. The folder has one subfolder
+    /// per year.
     pub fn destination(&self) -> String {
         format!("{}/{}", self.uri.trim_end_matches('/'), self.folder)
     }

@@ -11,9 +11,10 @@ use crate::spec::buckets::SelectionRule;
 use crate::spec::model::ModelArtifact;
 use crate::units::{ByteSize, TimeSpan};
 
-/// Kind of batch transform records; the id is the name.
+/// The type name under which the cluster stores batch transforms. A transform's id is its name.
 pub const KIND_TRANSFORM: &str = "transform";
-/// Maximum size of a request, and of all concurrent requests of one instance, as in SageMaker.
+/// Maximum size of a request. As in SageMaker, this also limits the total size of one instance's
+/// concurrent requests.
 pub const MAX_PAYLOAD_BYTES: u64 = 100 << 20;
 /// Maximum number of concurrent requests per instance.
 pub const MAX_CONCURRENCY: u32 = 256;
@@ -53,8 +54,8 @@ pub struct BatchConfig {
     /// Whether CSV files begin with the names of their columns.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub header: Option<CsvHeaderMode>,
-    /// Maximum number of records per request. With 1, a record is sent without its newline or
-    /// frame.
+    /// Maximum number of records per request. With 1, a record is sent without its newline or its
+    /// RecordIO or TFRecord framing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub records: Option<NonZeroU32>,
     /// Maximum request size. With 0, a file or record of any size is sent whole.
@@ -131,11 +132,12 @@ pub enum AssemblyMode {
     Line,
 }
 
-/// The batch transform that a command's processes run in place of a program.
+/// The work of a batch transform. It is scheduled as a *command*, the type of workload that
+/// normally runs a user's own program.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BatchWork {
-    /// The model, with the variables of this transform.
+    /// The model, with this transform's environment variables applied.
     pub model: ModelArtifact,
     /// The input and output settings.
     pub batch: BatchConfig,

@@ -30,9 +30,11 @@ use rustls::{
 pub use crate::reloadable::Reloadable;
 pub use crate::section::TlsSection;
 
-/// The DNS name in the certificates of the hosts that have the token.
+/// The DNS name in the certificates of hosts that hold the cluster token, the cluster's shared
+/// secret.
 pub const CERTIFICATE_NAME: &str = "cohort";
-/// The only DNS name in the certificate of a worker that has its own identity.
+/// The only DNS name in the certificate of a worker that has its own key instead of the cluster
+/// token.
 pub const WORKER_CERTIFICATE_NAME: &str = "cohort-worker";
 /// Larger files are not PEM files.
 const MAX_PEM_BYTES: u64 = 1 << 20;
@@ -159,8 +161,8 @@ impl Certificates {
             .map_err(identity_error)?
             .with_client_cert_verifier(Arc::new(self.clone()))
             .with_cert_resolver(self.cert_resolver()?);
-        // Disable resumption: a resumed session presents no certificate, and its CA may have been
-        // removed.
+        // Disable session resumption. A resumed session skips the certificate check, so it would
+        // admit a client whose CA has since been removed.
         config.send_tls13_tickets = 0;
         Ok(config)
     }
@@ -255,9 +257,12 @@ impl ServerCertVerifier for Certificates {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let worker = dns_name(WORKER_CERTIFICATE_NAME);
-        let name =
-            if self.accepts_workers && is_worker_certificate(end_entity) { &worker } else { name };
+        let worker_name = dns_name(WORKER_CERTIFICATE_NAME);
+        let name = if self.accepts_workers && is_worker_certificate(end_entity) {
+            &worker_name
+        } else {
+            name
+        };
         self.snapshot.get().server_verifier.verify_server_cert(end_entity, chain, name, ocsp, now)
     }
 }
@@ -318,8 +323,8 @@ pub type FileReader = fn(&Path) -> io::Result<Vec<u8>>;
 
 static FILE_READER: OnceLock<FileReader> = OnceLock::new();
 
-/// Installs a custom file reader, for a process that may not open the files and gets them from
-/// another process.
+/// Installs a custom file reader. A sandboxed process cannot open the TLS files, and uses this to
+/// get them from another process.
 pub fn set_file_reader(reader: FileReader) {
     FILE_READER.get_or_init(|| reader);
 }

@@ -23,6 +23,7 @@ pub struct Reloadable<T> {
 
 struct ReloadState<T> {
     value: T,
+    /// The contents of the CA, certificate and key files, in that order.
     files: [Vec<u8>; 3],
     modified_times: [Option<SystemTime>; 3],
     last_read_at: Instant,
@@ -33,6 +34,7 @@ fn read_modified_times(tls: &TlsSection) -> [Option<SystemTime>; 3] {
 }
 
 fn read_contents(tls: &TlsSection) -> [Vec<u8>; 3] {
+    // The config key is empty, because it only appears in errors, which are discarded here.
     [&tls.ca, &tls.certificate, &tls.key].map(|path| read_file("", path).unwrap_or_default())
 }
 
@@ -44,10 +46,10 @@ impl<T: Clone> Reloadable<T> {
     ) -> Result<Self, E> {
         // Read the files before building, so that a change in between is noticed.
         let modified_times = read_modified_times(tls);
-        let files = read_contents(tls);
+        let file_contents = read_contents(tls);
         let state = Mutex::new(ReloadState {
             value: build(tls)?,
-            files,
+            files: file_contents,
             modified_times,
             last_read_at: Instant::now(),
         });
@@ -59,22 +61,22 @@ impl<T: Clone> Reloadable<T> {
     /// without its certificate, leave it unchanged.
     pub fn get(&self) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        // A change must take effect at once, or after a renewal this process would reject peers
-        // that have already picked it up. If another process reads the files for this one, their
-        // modification times are unknown.
+        // Check on every call. After a renewal, any delay would make this process reject peers that
+        // already use the new certificates. With a custom `FILE_READER`, modification times are
+        // unavailable, so the contents are always compared.
         if let Some(modified_times) = self.tls.is_enabled().then(|| read_modified_times(&self.tls))
             && (modified_times != state.modified_times
                 || FILE_READER.get().is_some()
                 || state.last_read_at.elapsed() >= REREAD_INTERVAL)
         {
-            let files = read_contents(&self.tls);
-            if files != state.files {
+            let file_contents = read_contents(&self.tls);
+            if file_contents != state.files {
                 match (self.build)(&self.tls) {
                     Ok(value) => state.value = value,
                     Err(error) => tracing::warn!("keeping the former certificates: {error}"),
                 }
             }
-            state.files = files;
+            state.files = file_contents;
             state.modified_times = modified_times;
             state.last_read_at = Instant::now();
         }

@@ -22,8 +22,8 @@ impl TlsSection {
         !self.ca.as_os_str().is_empty()
     }
 
-    /// If the section is incomplete, returns the names of one key that is set and one that is
-    /// missing.
+    /// If the section is incomplete, returns the names of two settings: one that is set, and one
+    /// that is missing.
     pub fn find_missing_key(&self) -> Option<(&'static str, &'static str)> {
         let keys =
             [("tls.ca", &self.ca), ("tls.certificate", &self.certificate), ("tls.key", &self.key)];

@@ -1,8 +1,8 @@
 //! Computes CRC32C efficiently over many short runs of bytes.
 //!
-//! For tiles that are one element wide, checksums are computed four bytes at a time. Calling the
-//! library for each element would take ten times as long as the instruction itself. The results are the
-//! same.
+//! When each column of a tensor has its own checksum, checksums are updated only four bytes at a
+//! time. Calling the `crc32c` crate for each element would take ten times as long as using the
+//! CPU's CRC32 instruction directly. The results are the same.
 
 // The CRC32 instruction requires a runtime CPU feature check.
 #![allow(unsafe_code)]

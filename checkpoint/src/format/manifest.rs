@@ -65,7 +65,8 @@ pub struct ShardEntry {
 /// Information about a checkpoint besides its tensors.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ManifestInfo {
-    /// Numeric fingerprint of the ranks that computed the state.
+    /// Describes everything about the ranks that can affect bit-exact results, such as the CPU
+    /// type.
     pub fingerprint: String,
     /// Digest of the training data.
     pub data_digest: String,
@@ -94,7 +95,8 @@ pub struct Manifest {
     pub world_size: u32,
     /// The number of lanes (fixed slices) in the global batch.
     pub lanes: u32,
-    /// Numeric fingerprint of the ranks that computed the state.
+    /// Describes everything about the ranks that can affect bit-exact results, such as the CPU
+    /// type.
     pub fingerprint: String,
     /// Digest of the training data.
     pub data_digest: String,
@@ -151,7 +153,8 @@ impl Manifest {
         }
     }
 
-    /// Returns the first piece of every tensor, sorted by name.
+    /// Returns one entry per tensor, sorted by name. If a tensor is stored in several pieces, the
+    /// entry is that of its first piece.
     pub fn tensors(&self) -> impl Iterator<Item = &TensorEntry> {
         let reused_shards = self.shards.iter().flat_map(|shard| &shard.reused_shards);
         let pieces = self.shards.iter().chain(reused_shards).flat_map(ShardEntry::used_tensors);
@@ -333,9 +336,11 @@ impl ShardEntry {
 
     fn validate_content(&self) -> Result<(), String> {
         if self.bytes > MAX_SHARD_BYTES || self.stored_bytes > max_compressed_bytes(self.bytes) {
-            let raw = self.bytes;
+            let uncompressed_bytes = self.bytes;
             let stored = self.stored_bytes;
-            return Err(format!("its sizes are not possible: {raw} bytes, {stored} stored"));
+            return Err(format!(
+                "its sizes are not possible: {uncompressed_bytes} bytes, {stored} stored"
+            ));
         }
         if self.compression == Compression::None && self.bytes != self.stored_bytes {
             return Err(format!("{} bytes, {} stored uncompressed", self.bytes, self.stored_bytes));
@@ -346,8 +351,8 @@ impl ShardEntry {
             return Err("a checksum of it is not 64 hexadecimal digits".into());
         }
 
-        let header = self.header()?.len() as u64;
-        let tensors_end = self.tensors.last().map_or(header, |last| last.offset + last.bytes);
+        let header_len = self.header()?.len() as u64;
+        let tensors_end = self.tensors.last().map_or(header_len, |last| last.offset + last.bytes);
         let end = tensors_end + self.tensors.iter().map(TensorEntry::checksum_bytes).sum::<u64>();
         if end != self.bytes {
             return Err(format!("its tensors end at byte {end} of {}", self.bytes));

@@ -123,6 +123,7 @@ impl Slice {
 /// Returns the largest box that is contiguous in the flattened tensor, starts at `start` and does
 /// not extend past `end`.
 fn largest_contiguous_box(whole: &Slice, start: u64, end: u64) -> Slice {
+    // Convert the flat index `start` into one index per dimension.
     let mut slice = Slice { offset: Vec::new(), length: vec![1; whole.length.len()] };
     let mut remainder = start;
     let mut stride = whole.elements();
@@ -132,8 +133,8 @@ fn largest_contiguous_box(whole: &Slice, start: u64, end: u64) -> Slice {
         remainder %= stride;
     }
 
-    // Starting from the innermost dimension, take whole dimensions while the box starts at their
-    // first element.
+    // Grow the box from the innermost dimension outwards. To keep it contiguous, stop at the first
+    // dimension that it does not span completely.
     let mut stride = 1;
     for dim in (0..whole.length.len()).rev() {
         let extent = whole.length[dim];
@@ -147,8 +148,8 @@ fn largest_contiguous_box(whole: &Slice, start: u64, end: u64) -> Slice {
     slice
 }
 
-/// Describes the copy of a box between two row-major boxes that contain it, as strided runs of
-/// contiguous elements.
+/// Describes how to copy a box from a source buffer to a destination buffer, as strided runs of
+/// contiguous elements. Each buffer is a row-major box that contains the copied box.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StridedCopy {
     /// The number of elements per run.
@@ -212,6 +213,7 @@ impl StridedCopy {
 
         (0..count).map(move |_| {
             let offsets = (source, destination);
+            // Advance `index` like an odometer, carrying into the next outer dimension.
             for dim in (0..index.len()).rev() {
                 index[dim] += 1;
                 source += runs.source_strides[dim];
@@ -257,6 +259,7 @@ mod tests {
                 for end in start..=elements {
                     let boxes = Slice::from_flat_range(shape, start..end);
                     let context = format!("{start}..{end} of {shape:?}: {boxes:?}");
+                    // A range in n dimensions needs at most 2n - 1 boxes.
                     assert!(boxes.len() < (2 * shape.len()).max(2), "{context}");
                     assert!(boxes.iter().all(|slice| slice.fits(shape)), "{context}");
                     let indices: Vec<u64> =

@@ -1,15 +1,18 @@
 //! Fine-grained checksums that let a reader verify any part of a stored tensor.
 //!
-//! A tensor is split into equal boxes, *tiles*, each with a CRC32C of its elements in row-major
-//! order. Several tilings are stored: one whose tiles have the tensor's proportions, and one per
-//! dimension whose tiles are one element wide in that dimension. A reader picks the tiling that
-//! requires the least reading, so slicing a single dimension reads no extra data. Checksums over
-//! consecutive bytes would suit only readers of whole rows.
+//! A tensor is split into equal boxes, *tiles*. Each tile has a CRC32C of its elements in row-major
+//! order. Checksums over consecutive bytes would suit only readers of whole rows.
+//!
+//! Several tilings are stored. In the first, tiles have the tensor's proportions. There is also one
+//! thin tiling per dimension, whose tiles are one element wide in that dimension. A reader picks
+//! the tiling that requires the least reading. A slice along one dimension lines up with that
+//! dimension's thin tiles, so no extra data is read.
 
 use crate::format::crc;
 use crate::format::slice::Slice;
 
-/// Size of the smallest tile. Its checksum adds an eighth, but only small tensors have such tiles.
+/// Size of the smallest tile. Its checksum adds 12.5 % overhead, but only small tensors have such
+/// tiles.
 const MIN_TILE_BYTES: u64 = 32;
 /// The tile size for a tensor of [`REFERENCE_TENSOR_BYTES`]. Each tiling then adds 1/128 to its
 /// size.
@@ -26,12 +29,13 @@ pub(crate) const CHECKSUM_BYTES: u64 = 4;
 pub(crate) fn choose_tilings(length: &[u64], element_bytes: u64) -> Vec<Vec<u64>> {
     let elements: u64 = length.iter().product();
     let relative_size = (elements * element_bytes) as f64 / REFERENCE_TENSOR_BYTES as f64;
-    let bytes = (REFERENCE_TILE_BYTES as f64 * relative_size.cbrt()).max(MIN_TILE_BYTES as f64);
-    let target_elements = (bytes / element_bytes as f64).max(1.0);
+    let tile_bytes =
+        (REFERENCE_TILE_BYTES as f64 * relative_size.cbrt()).max(MIN_TILE_BYTES as f64);
+    let target_elements = (tile_bytes / element_bytes as f64).max(1.0);
 
     let nontrivial_dims: Vec<usize> = (0..length.len()).filter(|dim| length[*dim] > 1).collect();
     let mut tilings = vec![proportional_tile(length, target_elements)];
-    // With a single dimension, each element would be a tile.
+    // Skip thin tilings for one-dimensional data, where each element would be its own tile.
     for dim in nontrivial_dims.iter().filter(|_| nontrivial_dims.len() > 1) {
         let mut collapsed_shape = length.to_vec();
         collapsed_shape[*dim] = 1;
@@ -85,8 +89,9 @@ pub(crate) fn expand_to_tiles(slice: &Slice, piece: &Slice, tile: &[u64]) -> Sli
     cover
 }
 
-/// Converts the tile-aligned `cover` and its `piece` from element to tile coordinates. The result
-/// selects the checksums needed to verify the cover.
+/// Converts two boxes from element coordinates to tile coordinates: the tile-aligned box `cover`,
+/// and the stored `piece` that contains it. The results locate the checksums needed to verify
+/// `cover`.
 pub(crate) fn to_tile_coordinates(cover: &Slice, piece: &Slice, tile: &[u64]) -> (Slice, Slice) {
     let offset = (0..tile.len()).map(|dim| (cover.offset[dim] - piece.offset[dim]) / tile[dim]);
     let part = Slice { offset: offset.collect(), length: grid_shape(&cover.length, tile) };
@@ -95,8 +100,9 @@ pub(crate) fn to_tile_coordinates(cover: &Slice, piece: &Slice, tile: &[u64]) ->
 
 /// Computes the checksums of all tiles of a box from its bytes in row-major order.
 pub(crate) struct TileHasher {
-    /// The extents of the box and of a tile, with the last in bytes. Trailing dimensions that are
-    /// not split are merged.
+    /// `length` holds the extents of the box, and `tile` those of one tile. In both, the last
+    /// extent is in bytes. Trailing dimensions that a tile spans completely are merged into that
+    /// last extent.
     length: Vec<u64>,
     tile: Vec<u64>,
     /// The number of bytes already hashed in the current row.
@@ -141,6 +147,7 @@ impl TileHasher {
             let column = self.row_offset / tile_bytes;
             let tile_index = self.row_first_tile + column as usize;
             let tile_offset = self.row_offset - column * tile_bytes;
+            // Fast path: update the checksums of many narrow tiles in one call.
             let consumed = if tile_bytes <= crc::MAX_SHORT_RUN_BYTES as u64
                 && tile_offset == 0
                 && available > tile_bytes
@@ -202,6 +209,7 @@ mod tests {
 
     #[test]
     fn every_dimension_has_a_thin_tiling() {
+        // The second argument is the element size: 4 bytes.
         assert_eq!(choose_tilings(&[], 4), [[0u64; 0]; 1]);
         assert_eq!(choose_tilings(&[0, 4], 4).len(), 1);
         assert_eq!(choose_tilings(&[1, 1], 4), [[1, 1]]);

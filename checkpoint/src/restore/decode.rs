@@ -45,7 +45,8 @@ pub(crate) async fn read_shard(
         .map_err(|error| corrupt(error.to_string()))?;
     let mut hasher = blake3::Hasher::new();
 
-    // The first decoding error is reported only if the checksum matches.
+    // Defer decoding errors until the whole shard is hashed. If the bytes are damaged, the checksum
+    // mismatch is reported instead.
     let mut decode_error: Option<io::Error> = None;
     let mut chunks = read_ahead(store, &entry.key, entry.stored_bytes);
     while let Some(chunk) = chunks.next().await {
@@ -132,7 +133,8 @@ impl ShardSplitter<'_> {
             self.tensor_index += 1;
         }
 
-        // The checksums of parts are not needed here, since the whole shard is checked.
+        // The remaining bytes are the checksums for partial reads. Skip them, since the whole shard
+        // is verified by its hash.
         let remaining = self.entry.bytes - self.position;
         if remaining > 0 {
             return Ok(remaining.min(bytes.len() as u64) as usize);

@@ -20,17 +20,18 @@ use crate::restore::reshard::PieceSource;
 const BATCH_BYTES: u64 = 8 << 20;
 /// Largest gap between checksums that are fetched with one request.
 const MAX_CHECKSUM_GAP_BYTES: u64 = 4 << 10;
-/// Largest gap that is fetched to save a request. Fetching a larger one takes longer.
+/// Largest gap that is fetched to save a request. Fetching a larger gap takes longer than sending
+/// another request.
 const MAX_GAP_BYTES: u64 = 1 << 20;
 
 /// The reads needed for a restore.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct FetchPlan {
-    /// Shards that are read completely, and what is needed from them.
+    /// The index of each shard that is read completely, with the pieces needed from it.
     pub whole_shards: Vec<(usize, Vec<PieceSource>)>,
-    /// Checksums of the other shards, one request each.
+    /// The tile checksums of the partially read shards, one request per group.
     pub checksum_groups: Vec<ChecksumGroup>,
-    /// Data of the other shards.
+    /// The tensor data of the partially read shards.
     pub batches: Vec<FetchBatch>,
     /// Bytes that the caller needs.
     pub needed_bytes: u64,
@@ -71,13 +72,14 @@ pub(crate) struct TileRegion {
     /// The tensor's index in the shard. `tiling` selects one of its tilings.
     pub tensor: usize,
     pub tiling: usize,
+    /// The tile-aligned box to fetch.
     pub cover: Slice,
     /// The index of each target, with the elements to copy to it.
     pub copies: Vec<(usize, Slice)>,
 }
 
-/// Plans the reads for all sources. `read_whole_shards` does not apply to shards reused from
-/// earlier checkpoints, which may be only partly in use.
+/// Plans the reads for all sources. `read_whole_shards` forces shards to be read in full. Shards
+/// reused from earlier checkpoints are exempt, because this checkpoint may use only part of them.
 pub(crate) fn plan_fetches(
     shards: &[ShardEntry],
     sources: Vec<PieceSource>,
@@ -92,16 +94,16 @@ pub(crate) fn plan_fetches(
 
     let with_overhead =
         |bytes: u64| bytes.saturating_add(bytes.saturating_mul(options.extra_percent) / 100);
-    let mut needed_bytes = 0;
-    let mut fetched_bytes = 0;
+    let mut partial_needed_bytes = 0;
+    let mut partial_fetched_bytes = 0;
     for (shard, sources) in by_shard {
         let entry = &shards[shard];
         let requested_bytes: u64 = sources.iter().map(|source| source_bytes(entry, source)).sum();
         plan.needed_bytes += requested_bytes;
         let supports_partial_reads =
             sources.iter().all(|s| !entry.tensors[s.tensor].tilings.is_empty());
-        let is_whole = read_whole_shards && entry.used_indices.is_none();
-        if is_whole
+        let must_read_whole = read_whole_shards && entry.used_indices.is_none();
+        if must_read_whole
             || entry.stored_bytes <= with_overhead(requested_bytes)
             || !supports_partial_reads
         {
@@ -111,16 +113,16 @@ pub(crate) fn plan_fetches(
 
         let parts = tile_regions(entry, sources);
         let checksum_groups = group_checksums(shard, entry, &parts);
-        needed_bytes += requested_bytes;
-        fetched_bytes += parts.iter().map(|part| cover_bytes(entry, part)).sum::<u64>();
-        fetched_bytes += checksum_groups.iter().map(ChecksumGroup::bytes).sum::<u64>();
+        partial_needed_bytes += requested_bytes;
+        partial_fetched_bytes += parts.iter().map(|part| cover_bytes(entry, part)).sum::<u64>();
+        partial_fetched_bytes += checksum_groups.iter().map(ChecksumGroup::bytes).sum::<u64>();
         plan.checksum_groups.extend(checksum_groups);
         plan.batches.extend(group_into_batches(shard, entry, parts));
     }
 
     close_gaps(
         &mut plan.batches,
-        with_overhead(needed_bytes).saturating_sub(fetched_bytes),
+        with_overhead(partial_needed_bytes).saturating_sub(partial_fetched_bytes),
         options.max_requests,
     );
     plan
@@ -180,7 +182,7 @@ fn tile_regions(entry: &ShardEntry, sources: Vec<PieceSource>) -> Vec<TileRegion
         // Cover the largest sources first, so that the others add little.
         sources.sort_by_key(|source| Reverse(source.slice.elements()));
         let candidates = (0..piece.tilings.len())
-            .map(|candidates| (candidates, covering_boxes(piece, candidates, &sources)));
+            .map(|tiling| (tiling, covering_boxes(piece, tiling, &sources)));
         let cost = |(tiling, covers): &(usize, Vec<Slice>)| {
             let elements: u64 = covers.iter().map(Slice::elements).sum();
             elements * piece.dtype.bytes() + tiling_checksum_bytes(entry, tensor, *tiling)
@@ -222,8 +224,8 @@ fn split_box(cover: Slice, tile: &[u64], max_elements: u64) -> Vec<Slice> {
 
     let length = cover.length[dim];
     let tile_length = tile[dim];
-    let slab = elements / length * tile_length;
-    let step = (max_elements / slab.max(1)).max(1) * tile_length;
+    let elements_per_tile_layer = elements / length * tile_length;
+    let step = (max_elements / elements_per_tile_layer.max(1)).max(1) * tile_length;
     let slice_at = |start: u64| {
         let mut slice = cover.clone();
         slice.offset[dim] += start;
@@ -289,12 +291,16 @@ fn group_into_batches(shard: usize, entry: &ShardEntry, parts: Vec<TileRegion>) 
     batches
 }
 
-/// Joins neighbouring ranges if `fetch_gap` returns true for the gap and the index of the second range.
-fn merge_ranges(ranges: &mut Vec<Range<u64>>, mut fetch_gap: impl FnMut(u64, usize) -> bool) {
+/// Merges neighbouring ranges if `should_fetch_gap` returns true. It receives the gap's size and
+/// the index of the range after the gap.
+fn merge_ranges(
+    ranges: &mut Vec<Range<u64>>,
+    mut should_fetch_gap: impl FnMut(u64, usize) -> bool,
+) {
     let mut merged: Vec<Range<u64>> = Vec::with_capacity(ranges.len());
     for (index, range) in ranges.drain(..).enumerate() {
         match merged.last_mut() {
-            Some(last) if fetch_gap(range.start - last.end, index) => last.end = range.end,
+            Some(last) if should_fetch_gap(range.start - last.end, index) => last.end = range.end,
             _ => merged.push(range),
         }
     }
@@ -304,6 +310,7 @@ fn merge_ranges(ranges: &mut Vec<Range<u64>>, mut fetch_gap: impl FnMut(u64, usi
 /// Merges requests across gaps, smallest first, until `byte_budget` is spent. Exceeds the budget
 /// while there are more than `max_requests` requests.
 fn close_gaps(batches: &mut [FetchBatch], mut byte_budget: u64, max_requests: usize) {
+    // Each gap is (size in bytes, batch index, index of the range after the gap).
     let mut gaps: Vec<(u64, usize, usize)> = Vec::new();
     let mut requests = 0;
     for (batch, FetchBatch { ranges, .. }) in batches.iter().enumerate() {
@@ -342,11 +349,12 @@ mod tests {
 
     #[test]
     fn small_gaps_are_fetched_up_to_the_limit_or_if_there_are_too_many_requests() {
-        // Gaps of 5, 40 and 20; 5 and 7; none that can be joined.
+        // The first batch has gaps of 5, 40 and 20 bytes, the second of 5 and 7, and the third has
+        // none.
         let initial_batches = [batch(&[0, 15, 65, 95]), batch(&[200, 215, 232]), batch(&[900])];
-        let request_counts = |bytes, max_requests| {
+        let request_counts = |byte_budget, max_requests| {
             let mut batches = initial_batches.clone();
-            close_gaps(&mut batches, bytes, max_requests);
+            close_gaps(&mut batches, byte_budget, max_requests);
             batches.map(|batch| batch.ranges.len())
         };
 

@@ -1,8 +1,11 @@
 //! Reads parts of tensors into the caller's memory, regardless of how they were sharded when saved.
 //!
-//! A few ranges are fetched at a time and copied after their checksums were compared. The checksums are
-//! at the end of the shard, and their own checksums are in the manifest. A shard is read completely and
-//! checked as a whole if most of it is needed, if it is compressed, or if it has no such checksums.
+//! Each *tile* (a small box of a tensor) has a checksum at the end of the shard, and the manifest
+//! has a checksum of those checksums. A few ranges are fetched at a time, verified tile by tile,
+//! and then copied.
+//!
+//! A shard is instead read and verified as a whole if most of it is needed, if it is compressed, or
+//! if it has no tile checksums.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -57,7 +60,8 @@ impl<'a> PieceTarget<'a> {
 /// Controls the trade-off between extra bytes fetched and the number of requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// The reading rank, which determines which replicas are read.
+    /// The reading rank. If several shards hold the same piece, the rank determines which copy is
+    /// read.
     pub reader: Rank,
     /// The allowed over-read, as a percentage of the needed bytes. Covers gaps fetched to save
     /// requests, and rounding up to whole tiles.
@@ -87,8 +91,9 @@ pub struct ReadStats {
     pub requests: u64,
 }
 
-/// Fills the targets, whose buffers must have the correct size. With `read_whole_shards`, shards
-/// are read in full, except reused shards of which little is needed.
+/// Fills the targets, whose buffers must have the correct size. With `read_whole_shards`, this
+/// checkpoint's own shards are read in full. A shard reused from an earlier checkpoint may still be
+/// read in part.
 pub(crate) async fn read_targets(
     store: &Store,
     manifest: &Manifest,
@@ -281,8 +286,8 @@ impl FetchedBatch {
         for (offset, _) in runs.iter() {
             let start = offset * CHECKSUM_BYTES;
             let end = (offset + runs.length) * CHECKSUM_BYTES;
-            for sum in bytes.get(start as usize..end as usize)?.chunks_exact(4) {
-                expected.push(u32::from_le_bytes(sum.try_into().ok()?));
+            for checksum in bytes.get(start as usize..end as usize)?.chunks_exact(4) {
+                expected.push(u32::from_le_bytes(checksum.try_into().ok()?));
             }
         }
         Some(expected)
@@ -347,8 +352,9 @@ pub(crate) fn scatter(
             &requested_pieces[source.target_index].stored_slice(),
         );
         let length = runs.length * element_bytes;
-        let bytes = runs.iter().map(move |(from, to)| (from * element_bytes, to * element_bytes));
-        let runs: Box<dyn Iterator<Item = (u64, u64)> + Send> = Box::new(bytes);
+        let byte_offsets =
+            runs.iter().map(move |(from, to)| (from * element_bytes, to * element_bytes));
+        let runs: Box<dyn Iterator<Item = (u64, u64)> + Send> = Box::new(byte_offsets);
         cursors[source.tensor].push(CopyCursor {
             target_index: source.target_index,
             length,
@@ -366,6 +372,7 @@ pub(crate) fn scatter(
                     let run = &bytes[(start - offset) as usize..(stop - offset) as usize];
                     write(cursor.target_index, to + (start - from), run)?;
                 }
+                // The run continues in the next chunk, so keep it for the next call.
                 if from + cursor.length > end {
                     break;
                 }

@@ -72,8 +72,8 @@ pub(crate) fn check_coverage(shards: &[ShardEntry]) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that no pieces overlap. They are sorted, so a piece is compared only with those after it that
-/// begin before its end.
+/// Checks that no pieces overlap. The slices are sorted by offset. Each slice therefore needs to be
+/// compared only with the later slices that start before it ends in the first dimension.
 fn check_disjoint(name: &str, slices: &[&Slice]) -> Result<(), String> {
     for (index, first) in slices.iter().enumerate() {
         let end = first.ranges().next().map_or(u64::MAX, |range| range.end);
@@ -89,9 +89,9 @@ fn check_disjoint(name: &str, slices: &[&Slice]) -> Result<(), String> {
 /// Finds exactly one source for every requested element. The shards must have passed
 /// [`check_coverage`].
 ///
-/// Among replicas, prefers the one written by the reader's rank, which may be on the same host;
-/// then the least-read shard so far; then the next shard after the reader's rank, to spread readers
-/// out.
+/// If several shards hold the same piece, the shard written by the reader's rank is preferred,
+/// since it may be on the same host. The next choice is the shard read least so far. Remaining ties
+/// go to the first shard after the reader's rank, which spreads readers across the shards.
 pub(crate) fn find_sources(
     shards: &[ShardEntry],
     requested_pieces: &[TensorEntry],

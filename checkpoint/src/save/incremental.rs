@@ -3,8 +3,8 @@
 //! A piece is reused if its name, position, type and hash are unchanged, subject to two rules.
 //!
 //! First, a checkpoint references only shards that its predecessor holds or references. The
-//! predecessor stays in the store until the new checkpoint is recorded, so a needed shard never
-//! looks unused.
+//! predecessor stays in the store until the new checkpoint is recorded. Some manifest therefore
+//! always lists a needed shard, and garbage collection keeps it.
 //!
 //! Second, a shard is reused only if at least half of it is still needed, so a checkpoint pins at
 //! most twice its size in the store.
@@ -22,7 +22,7 @@ const MIN_USED_PERCENT: u64 = 50;
 /// An index of the previous checkpoint's pieces, in its own and in reused shards.
 #[derive(Debug, Default)]
 pub(crate) struct PreviousCheckpoint {
-    /// The shards, without references to others.
+    /// The shards, each with its `reused_shards` list cleared.
     shards: Vec<ShardEntry>,
     /// Maps (name, slice) to the index of the shard and of the tensor within it.
     pieces: BTreeMap<(String, Option<Slice>), (usize, u32)>,
@@ -49,6 +49,7 @@ impl PreviousCheckpoint {
         staged: &mut StagedShard,
     ) -> Result<Vec<ShardEntry>, crate::FormatError> {
         staged.hash_tensors();
+        // For each earlier shard, maps a tensor's index there to its index in `staged`.
         let mut matches_by_shard: BTreeMap<usize, BTreeMap<u32, usize>> = BTreeMap::new();
         for (index, piece) in staged.tensors.iter().enumerate() {
             if let Some((shard_index, tensor)) = self.find_unchanged(piece) {
@@ -74,6 +75,7 @@ impl PreviousCheckpoint {
         Ok(matches_by_shard.into_iter().map(to_reference).collect())
     }
 
+    /// Returns the shard index and tensor index of an identical piece in the previous checkpoint.
     fn find_unchanged(&self, piece: &TensorEntry) -> Option<(usize, u32)> {
         let location = self.pieces.get(&(piece.name.clone(), piece.slice.clone()))?;
         let stored_piece = &self.shards[location.0].tensors[location.1 as usize];

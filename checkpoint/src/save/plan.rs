@@ -53,6 +53,7 @@ mod tests {
 
     #[test]
     fn every_tensor_has_one_writer_and_the_largest_share_is_minimal() {
+        // Each case is (tensor lengths, world size, expected size of the largest share).
         let cases: [(&[usize], u32, usize); 7] = [
             (&[], 3, 0),
             (&[5], 1, 5),

@@ -43,6 +43,7 @@ mod tests {
             (niceness(), child_thread.join().expect("no panic"))
         });
 
+        // 19 is the highest niceness on Linux.
         let expected = (initial_niceness + BACKGROUND_NICENESS).min(19);
         assert_eq!(thread.join().expect("no panic"), (expected, expected));
         assert_eq!(niceness(), initial_niceness);

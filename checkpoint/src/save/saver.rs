@@ -127,7 +127,8 @@ pub struct CheckpointSaver {
     /// incremental checkpoints.
     previous_keys: Option<oneshot::Receiver<BTreeSet<String>>>,
     shared: Arc<SaverShared>,
-    /// New tasks run on the last runtime.
+    /// The low-priority runtime, followed by a normal-priority runtime once training has finished.
+    /// New tasks run on the last one.
     runtimes: Vec<Runtime>,
     /// Set when the saver is dropped.
     cancelled: Arc<AtomicBool>,
@@ -138,7 +139,7 @@ pub struct CheckpointSaver {
 struct SaverShared {
     state: Mutex<SaverState>,
     changed: Condvar,
-    is_abandoned: OnceLock<AbandonPredicate>,
+    should_abandon: OnceLock<AbandonPredicate>,
 }
 
 /// Takes how long a wait has lasted and returns whether to abandon it.
@@ -146,7 +147,8 @@ type AbandonPredicate = Box<dyn Fn(Duration) -> bool + Send + Sync>;
 
 #[derive(Default)]
 struct SaverState {
-    /// Free staging buffers. Including those in use, there are at most [`MAX_ARENAS`].
+    /// Free staging buffers, called arenas. Including those in use, there are at most
+    /// [`MAX_ARENAS`].
     arenas: Vec<BytesMut>,
     /// Whether the first arena is being allocated. Staging waits for it, because a second
     /// allocation would double memory use.
@@ -186,9 +188,9 @@ impl SaverShared {
                 return Err(error);
             }
             if self
-                .is_abandoned
+                .should_abandon
                 .get()
-                .is_some_and(|is_abandoned| is_abandoned(started_at.elapsed()))
+                .is_some_and(|should_abandon| should_abandon(started_at.elapsed()))
             {
                 return Err(SaveError::Abandoned);
             }
@@ -250,6 +252,7 @@ impl CheckpointSaver {
             previous_pieces: incremental.then(|| ready_receiver(PreviousCheckpoint::default())),
             previous_keys: incremental.then(|| ready_receiver(BTreeSet::new())),
             shared: Arc::default(),
+            // `true` gives the threads a lower priority than training.
             runtimes: vec![build_runtime(true)?],
             cancelled: Arc::default(),
         })
@@ -290,19 +293,21 @@ impl CheckpointSaver {
         });
     }
 
-    /// Lets waits for the store end early, with [`SaveError::Abandoned`]. `is_abandoned` is called
-    /// repeatedly with the duration of the wait so far and returns whether to end it. Writes continue
-    /// anyway. Only the first call has an effect.
+    /// Lets waits for the store end early, with [`SaveError::Abandoned`]. `should_abandon` is
+    /// called repeatedly with the duration of the wait so far. Abandoning a wait does not cancel
+    /// the writes. Only the first predicate that is set takes effect.
     pub fn abandon_when(
         &mut self,
-        is_abandoned: impl Fn(Duration) -> bool + Send + Sync + 'static,
+        should_abandon: impl Fn(Duration) -> bool + Send + Sync + 'static,
     ) {
-        let _ = self.shared.is_abandoned.set(Box::new(is_abandoned));
+        let _ = self.shared.should_abandon.set(Box::new(should_abandon));
     }
 
-    /// Copies this rank's tensors; the shard is written in the background. If two copies are still
-    /// being written, it waits for one of them, so that a slow store does not fill the memory. Returns
-    /// how long it waited. `step` must be larger than the last one staged.
+    /// Copies this rank's tensors, and writes the shard in the background. `step` must be later
+    /// than the last staged step.
+    ///
+    /// If two earlier copies are still being written, this call waits until one is done, so that a
+    /// slow store does not fill the memory. Returns the time spent waiting.
     pub fn stage(&mut self, step: Step, tensors: &[TensorRef<'_>]) -> Result<Duration, SaveError> {
         let pieces: Vec<TensorPiece<'_>> = tensors.iter().map(TensorPiece::from).collect();
         self.stage_pieces(step, &pieces)
@@ -339,7 +344,7 @@ impl CheckpointSaver {
         let cancelled = self.cancelled.clone();
         let handoff = chain_handoff(&mut self.previous_pieces);
         self.spawn_task(step, |state| &mut state.shards, async move {
-            let (previous_pieces, next) = await_handoff(handoff).await;
+            let (previous_pieces, successor) = await_handoff(handoff).await;
             let reusable_pieces = previous_pieces.as_ref();
             let result = write_shard(
                 &store,
@@ -352,12 +357,14 @@ impl CheckpointSaver {
             )
             .await;
 
-            if let Some(next) = next {
+            // Tell the next save which pieces it can reuse. If this write failed, the previous
+            // pieces still apply.
+            if let Some(successor) = successor {
                 let stored_pieces = result
                     .as_ref()
                     .map(|entry| PreviousCheckpoint::from_shards(std::slice::from_ref(entry)));
                 // The receiver is gone if the saver was dropped.
-                let _ = next.send(stored_pieces.ok().or(previous_pieces).unwrap_or_default());
+                let _ = successor.send(stored_pieces.ok().or(previous_pieces).unwrap_or_default());
             }
             shared.update(|state| state.arenas.push(staged.into_arena()));
             result
@@ -376,9 +383,9 @@ impl CheckpointSaver {
         self.shared.wait_for(step, |state| &mut state.shards)
     }
 
-    /// Writes the manifest in the background. Only rank 0 calls this, when every rank has written its
-    /// shard. The result is returned by [`poll_committed`](Self::poll_committed), or as an error by any
-    /// call.
+    /// Writes the manifest in the background. Only rank 0 calls this, once every rank has written
+    /// its shard. [`poll_committed`](Self::poll_committed) reports success. A failure is returned
+    /// by a later call on this saver.
     pub fn commit(&mut self, step: Step, shards: Vec<ShardEntry>, info: ManifestInfo) {
         let manifest = build_manifest(&self.options, &self.writer_id, step, shards, info);
         drop(
@@ -388,7 +395,7 @@ impl CheckpointSaver {
         let store = self.store.clone();
         let handoff = chain_handoff(&mut self.previous_keys);
         self.spawn_task(step, |state| &mut state.manifests, async move {
-            let (previous_keys, next) = await_handoff(handoff).await;
+            let (previous_keys, successor) = await_handoff(handoff).await;
             let mut previous_keys = previous_keys.unwrap_or_default();
             let commit_future = async {
                 let manifest = manifest?;
@@ -401,7 +408,7 @@ impl CheckpointSaver {
             });
 
             // The receiver is gone if the saver was dropped.
-            let _ = next.map(|next| next.send(previous_keys));
+            let _ = successor.map(|successor| successor.send(previous_keys));
             result
         });
     }
@@ -417,8 +424,10 @@ impl CheckpointSaver {
         self.shared.wait_for(step, |state| &mut state.manifests)
     }
 
-    /// Fails if the folder [`keys::model`] has a finished model. A generation writes at most one, so another cluster wrote
-    /// it, or this one before it was restored from a backup.
+    /// Fails if the folder [`keys::model`] already has a finished model.
+    ///
+    /// A generation writes at most one model. An existing model must therefore come from another
+    /// cluster, or from this cluster before it was restored from a backup.
     pub fn check_model_absent(&self) -> Result<(), SaveError> {
         let folder = keys::model(&self.options.job, self.options.generation);
         let descriptor_key = format!("{folder}/{}", keys::MODEL_DESCRIPTOR);
@@ -458,7 +467,8 @@ impl CheckpointSaver {
         let bytes = header.len() as u64 + entries.iter().map(|entry| entry.bytes).sum::<u64>();
 
         let hasher = RefCell::new(Sha256::new());
-        let pieces = || {
+        // Called once per upload attempt, so the hash restarts each time.
+        let create_chunks = || {
             hasher.replace(Sha256::new_with_prefix(&header));
             let tensors = order.iter().zip(&entries).map(|(index, entry)| {
                 let values = read_tensor(*index)
@@ -467,11 +477,11 @@ impl CheckpointSaver {
                     path: entry.name.clone(),
                     problem: "its elements are missing".into(),
                 };
-                let piece = Bytes::copy_from_slice(bytemuck::cast_slice(
+                let chunk = Bytes::copy_from_slice(bytemuck::cast_slice(
                     &values.ok_or_else(missing_error)?,
                 ));
-                hasher.borrow_mut().update(&piece);
-                Ok(piece)
+                hasher.borrow_mut().update(&chunk);
+                Ok(chunk)
             });
             std::iter::once(Ok(Bytes::copy_from_slice(&header))).chain(tensors)
         };
@@ -483,7 +493,7 @@ impl CheckpointSaver {
         let store = &self.store;
         self.runtime().block_on(async {
             store.check_encryption_key_once().await?;
-            write_chunks(store, &weights_key, bytes, pieces).await?;
+            write_chunks(store, &weights_key, bytes, create_chunks).await?;
             write_object(store, &descriptor_key, &descriptor, Compression::None).await
         })?;
         Ok((folder, api::hex(hasher.into_inner().finalize()), bytes))
@@ -608,11 +618,11 @@ fn chain_handoff<T>(last: &mut Option<oneshot::Receiver<T>>) -> Handoff<T> {
     Some((previous, sender))
 }
 
-/// Waits for the predecessor's value. If that task was cancelled, yields an empty value, so
-/// everything is rewritten.
+/// Waits for the predecessor's value. If that task was cancelled, yields an empty value. No tensor
+/// then counts as reusable, so all are written again.
 async fn await_handoff<T: Default>(handoff: Handoff<T>) -> (Option<T>, Option<oneshot::Sender<T>>) {
     match handoff {
-        Some((previous, next)) => (Some(previous.await.unwrap_or_default()), Some(next)),
+        Some((previous, successor)) => (Some(previous.await.unwrap_or_default()), Some(successor)),
         None => (None, None),
     }
 }

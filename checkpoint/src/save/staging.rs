@@ -15,7 +15,8 @@ use crate::format::{self, FormatError, TensorEntry, TensorPiece, TileChecksums};
 /// Double buffering: one arena is uploaded while the other is filled. More would not help with a
 /// slow store.
 pub(crate) const MAX_ARENAS: usize = 2;
-/// Bytes that one thread copies at once. Tensors are larger, so all threads of the rank have work.
+/// Bytes that one thread copies at once. Splitting large tensors into such blocks keeps all of the
+/// rank's threads busy.
 const COPY_BLOCK_BYTES: usize = 1 << 20;
 /// The number of bytes checksummed at a time, sized to fit the CPU's L2 cache.
 const CHECKSUM_BLOCK_BYTES: usize = 256 << 10;
@@ -41,7 +42,8 @@ pub(crate) struct StagedShard {
     spans: Vec<Range<usize>>,
 }
 
-/// Checksums for reading parts of a shard's tensors.
+/// The checksums that verify partial reads. Each *tiling* splits a tensor into equal boxes
+/// (*tiles*), with one checksum per tile.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChecksumTrailer {
     /// The tile checksums, stored at the end of the file.
@@ -67,12 +69,13 @@ impl StagedShard {
         }
 
         let (header, entries) = format::compute_layout(entries)?;
-        let total = entries.iter().map(|entry| entry.bytes as usize).sum();
-        if arena.capacity() < total {
-            // New zero pages cost less than filling memory that is then overwritten.
-            arena = BytesMut::zeroed(total);
+        let total_bytes = entries.iter().map(|entry| entry.bytes as usize).sum();
+        if arena.capacity() < total_bytes {
+            // Allocate zeroed pages from the OS. That is cheaper than having `resize` fill memory
+            // that the copy overwrites anyway.
+            arena = BytesMut::zeroed(total_bytes);
         }
-        arena.resize(total, 0);
+        arena.resize(total_bytes, 0);
 
         let mut spans = Vec::with_capacity(order.len());
         let mut blocks = Vec::new();
@@ -105,7 +108,8 @@ impl StagedShard {
             let tilings = tiles::choose_tilings(&entry.stored_slice().length, entry.dtype.bytes());
             entry.tilings =
                 tilings.into_iter().map(|tile| TileChecksums { tile, crc32c: 0 }).collect();
-            // With very short dimensions, the checksums of narrow tiles can be larger than the tensor.
+            // With very short dimensions, the checksums of narrow tiles can be larger than the
+            // tensor. Keep only the first tiling if the overhead exceeds an eighth.
             if entry.checksum_bytes() > span.len() as u64 / 8 {
                 entry.tilings.truncate(1);
             }
@@ -194,8 +198,8 @@ impl StagedShard {
 
     /// Returns the size of the file.
     pub fn bytes(&self) -> u64 {
-        let data: u64 = self.tensors.iter().map(|entry| entry.bytes).sum();
-        self.header.len() as u64 + data + self.checksum_bytes()
+        let data_bytes: u64 = self.tensors.iter().map(|entry| entry.bytes).sum();
+        self.header.len() as u64 + data_bytes + self.checksum_bytes()
     }
 
     /// Returns the arena for reuse, or an empty one if it is still shared.

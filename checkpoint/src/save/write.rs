@@ -69,8 +69,8 @@ pub(crate) async fn write_shard(
     })
 }
 
-/// Checks that every shard exists, then writes the manifest if there is none. The manifest may
-/// reuse only shards listed in `previous_keys`.
+/// Checks that every shard exists, then writes the manifest with put-if-absent. The manifest may
+/// reuse only the shards in `previous_keys`, which are those of the previous checkpoint.
 pub(crate) async fn write_manifest(
     store: &Store,
     manifest: &Manifest,

@@ -1,5 +1,5 @@
-//! Tests downloading data channels from S3: every key either downloads or gives a clear error, a
-//! host downloads each object once, and interrupted downloads resume.
+//! Tests downloading data channels (a job's input data) from S3. Every key either downloads or
+//! gives a clear error, a host downloads each object once, and interrupted downloads resume.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -54,11 +54,11 @@ fn percent_encode(key: &str) -> String {
 #[test]
 fn objects_with_any_key_are_downloaded() {
     let runtime = runtime();
-    let name = unique_name("odd");
-    let Some(section) = create_moto_bucket(&runtime, &name) else { return };
+    let bucket_name = unique_name("odd");
+    let Some(store_config) = create_moto_bucket(&runtime, &bucket_name) else { return };
     let client = reqwest::Client::new();
     let put = |key: &str, content: &str| {
-        let url = format!("{}/{name}/{}", section.s3.endpoint, percent_encode(key));
+        let url = format!("{}/{bucket_name}/{}", store_config.s3.endpoint, percent_encode(key));
         let request = client.put(url).body(content.to_owned()).send();
         assert!(runtime.block_on(request).expect("an answer").status().is_success(), "{key}");
     };
@@ -81,6 +81,8 @@ fn objects_with_any_key_are_downloaded() {
         "a.csv",
         "<\"'&>",
     ];
+    // These keys cannot be used as local paths unchanged. `train` clashes with the folder of
+    // `train/1`.
     let renamed_keys = ["a//b", "/lead", "train", long_name.as_str()];
     for key in verbatim_keys.iter().chain(&renamed_keys).chain(&["train/1"]) {
         put(&format!("data/{key}"), key);
@@ -89,7 +91,7 @@ fn objects_with_any_key_are_downloaded() {
         put(folder, "");
     }
 
-    let bucket = BucketReader::open(&section, &name).expect("opens");
+    let bucket = BucketReader::open(&store_config, &bucket_name).expect("opens");
     let dir = tempfile::tempdir().expect("a folder");
     let local_path = download(&runtime, &bucket, "data", dir.path()).expect("copies");
     assert_eq!(local_path.file_name().expect("a name"), "data");
@@ -128,7 +130,7 @@ fn objects_with_any_key_are_downloaded() {
         );
     }
 
-    let missing_bucket = BucketReader::open(&section, "not-there").expect("opens");
+    let missing_bucket = BucketReader::open(&store_config, "not-there").expect("opens");
     let bucket_error =
         download(&runtime, &missing_bucket, "data", dir.path()).expect_err("no bucket");
     assert!(matches!(bucket_error, StoreError::NoBucket(_)), "{bucket_error:?}");
@@ -155,20 +157,23 @@ fn only_changed_objects_are_downloaded_again() {
     for (key, content) in [("data/1", "one"), ("data/2", "two"), ("data/3", "three")] {
         server.put(key, content.as_bytes());
     }
-    let reads = || {
+    let take_object_reads = || {
         let mut requests = server.take_requests();
         requests.retain(|request| request.starts_with("GET /bucket/"));
         requests
     };
 
     let first = download(&runtime, &bucket, "data", folder.path()).expect("copies");
-    assert_eq!(reads(), ["GET /bucket/data/1", "GET /bucket/data/2", "GET /bucket/data/3"]);
+    assert_eq!(
+        take_object_reads(),
+        ["GET /bucket/data/1", "GET /bucket/data/2", "GET /bucket/data/3"]
+    );
     assert_eq!(download(&runtime, &bucket, "data", folder.path()), Ok(first.clone()));
-    assert_eq!(reads(), [""; 0]);
+    assert_eq!(take_object_reads(), [""; 0]);
 
     server.put("data/2", b"TWO");
     let second = download(&runtime, &bucket, "data", folder.path()).expect("copies");
-    assert_eq!(reads(), ["GET /bucket/data/2"]);
+    assert_eq!(take_object_reads(), ["GET /bucket/data/2"]);
     let content = |folder: &Path| read_tree(folder).into_values().collect::<Vec<_>>();
     assert_eq!(content(&second), ["one", "TWO", "three"]);
     assert_eq!(content(&first), ["one", "two", "three"], "this process may still read it");
@@ -184,10 +189,10 @@ fn the_ranks_of_a_host_download_once() {
     }
 
     let local_paths: Vec<PathBuf> = std::thread::scope(|scope| {
-        let rank = || {
+        let run_rank = || {
             download(&crate::support::runtime(), &bucket, "data/", folder.path()).expect("copies")
         };
-        let ranks: Vec<_> = (0..4).map(|_| scope.spawn(rank)).collect();
+        let ranks: Vec<_> = (0..4).map(|_| scope.spawn(run_rank)).collect();
         ranks.into_iter().map(|rank| rank.join().expect("no panic")).collect()
     });
 
@@ -223,11 +228,12 @@ fn interrupted_download_resumes() {
     assert!(std::fs::read(local_path).expect("there") == content);
 
     let requests = server.take_requests();
-    let ranges_of = |request: &String| Some(request.split_once("bytes=")?.1.to_owned());
-    let mut reads: Vec<String> = requests.iter().filter_map(ranges_of).collect();
+    let requested_range = |request: &String| Some(request.split_once("bytes=")?.1.to_owned());
+    let mut reads: Vec<String> = requests.iter().filter_map(requested_range).collect();
     assert_eq!(reads.len(), 4, "two are repeated: {reads:?}");
     reads.dedup();
-    // The requests are sorted as strings.
+    // Only the last two chunks are fetched. The mock server sorts requests as strings, which puts
+    // the later range first.
     let ranges = [
         (3 * DOWNLOAD_CHUNK_BYTES, 3 * DOWNLOAD_CHUNK_BYTES + 4),
         (2 * DOWNLOAD_CHUNK_BYTES, 3 * DOWNLOAD_CHUNK_BYTES - 1),

@@ -41,18 +41,21 @@ fn encrypted_checkpoints_are_restored_verified_compared_and_exported() {
     let key_file = folder.path().join("key");
     std::fs::write(&key_file, "5a".repeat(32)).expect("written");
     let encryption = EncryptionSection { key_file, ..EncryptionSection::default() };
-    let section = StoreSection { encryption, ..StoreSection::default() };
+    let store_config = StoreSection { encryption, ..StoreSection::default() };
 
     for compression in [Compression::None, Compression::Zstd] {
         let root = folder.path().join(format!("{compression:?}"));
         let uri = format!("file://{}", root.display());
-        let store = Store::open(&section, &uri).expect("opens");
-        // At 36 MB, the upload takes several requests.
+        let store = Store::open(&store_config, &uri).expect("opens");
+        // `TrainingState::new` takes a seed and a size. At 36 MB, the upload takes several
+        // requests.
         let state = TrainingState::new(5, 12_000_000);
+        // Save step 1 with one rank.
         let record = save(&store, &state, 1, 1, compression).expect("saves");
         assert_eq!(restore(&store, &record, &state).as_ref(), Ok(&state));
 
         let mut modified_state = state.clone();
+        // Each tensor is (name, shape, data). Change one element of the second tensor.
         modified_state.0[1].2[0] += 1.0;
         let second = save(&store, &modified_state, 2, 1, compression).expect("saves");
 
@@ -82,7 +85,7 @@ fn the_store_contains_no_plaintext_of_checkpoints_and_models() {
         saver_options(0, 1, Compression::None),
     )
     .expect("s");
-    let (model, ..) = saver
+    let (model_folder, ..) = saver
         .put_model(
             &[("secret-layer", &[40_000])],
             |_| Some(secret_state.0[0].2.clone()),
@@ -104,38 +107,48 @@ fn the_store_contains_no_plaintext_of_checkpoints_and_models() {
         }
     }
 
-    let descriptor =
-        runtime.block_on(encrypted_store.get(&format!("{model}/{}", keys::MODEL_DESCRIPTOR)));
+    let descriptor = runtime
+        .block_on(encrypted_store.get(&format!("{model_folder}/{}", keys::MODEL_DESCRIPTOR)));
     assert_eq!(descriptor.expect("reads"), r#"{"secret-layer": 1}"#);
 
     // Other objects are not encrypted.
-    let log = "packages/0.txt";
-    runtime.block_on(encrypted_store.put(log, Bytes::from("a line"))).expect("writes");
-    assert_eq!(runtime.block_on(plain_store.get(log)).expect("reads"), "a line");
+    let unencrypted_key = "packages/0.txt";
+    runtime.block_on(encrypted_store.put(unencrypted_key, Bytes::from("a line"))).expect("writes");
+    assert_eq!(runtime.block_on(plain_store.get(unencrypted_key)).expect("reads"), "a line");
 }
 
 #[test]
 fn any_range_of_an_object_can_be_read() {
     let (_, encrypted_store) = in_memory_stores();
     let runtime = runtime();
-    let name = keys::shard(&job_name(), Step(1), Generation(1), api::Rank(0), "ab");
-    let segment = 64u64 << 10;
-    for length in [0, 1, segment - 1, segment, segment + 1, 3 * segment, 3 * segment + 7] {
+    let shard_key = keys::shard(&job_name(), Step(1), Generation(1), api::Rank(0), "ab");
+    // Objects are encrypted in segments of this size.
+    let segment_bytes = 64u64 << 10;
+    for length in [
+        0,
+        1,
+        segment_bytes - 1,
+        segment_bytes,
+        segment_bytes + 1,
+        3 * segment_bytes,
+        3 * segment_bytes + 7,
+    ] {
         let content: Bytes = (0..length).map(|i| (i * 31 % 251) as u8).collect();
-        runtime.block_on(encrypted_store.put(&name, content.clone())).expect("writes");
+        runtime.block_on(encrypted_store.put(&shard_key, content.clone())).expect("writes");
         assert_eq!(
-            runtime.block_on(encrypted_store.get(&name)).expect("reads"),
+            runtime.block_on(encrypted_store.get(&shard_key)).expect("reads"),
             content,
             "{length}"
         );
-        assert_eq!(runtime.block_on(encrypted_store.size(&name)), Ok(length));
+        assert_eq!(runtime.block_on(encrypted_store.size(&shard_key)), Ok(length));
 
-        let edges = [0, 1, segment - 1, segment, segment + 1, 2 * segment, length];
+        let edges =
+            [0, 1, segment_bytes - 1, segment_bytes, segment_bytes + 1, 2 * segment_bytes, length];
         for start in edges.into_iter().filter(|start| *start < length) {
             for end in edges.into_iter().chain([length - 1]).filter(|end| *end <= length) {
                 if start < end {
                     let actual =
-                        runtime.block_on(encrypted_store.get_range(&name, start..end, length));
+                        runtime.block_on(encrypted_store.get_range(&shard_key, start..end, length));
                     let expected = content.slice(start as usize..end as usize);
                     assert_eq!(actual, Ok(expected), "{start}..{end} of {length}");
                 }
@@ -157,6 +170,7 @@ fn tensor_slices_can_be_read_from_encrypted_shards() {
     let mut out = vec![0u8; slice.elements() as usize * 4];
     let target = PieceTarget { name, dtype: Dtype::F32, shape, slice, out: &mut out };
     reader.read(&mut [target], &ReadOptions::for_rank(api::Rank(0))).expect("reads");
+    // Each row has two elements.
     let expected: Vec<u8> = data[200..400].iter().flat_map(|value| value.to_le_bytes()).collect();
     assert_eq!(out, expected);
 }
@@ -198,6 +212,7 @@ fn wrong_or_missing_key_gives_a_clear_error() {
         for message in messages {
             assert!(expected_fragments.iter().all(|part| message.contains(part)), "{message}");
             assert!(message.contains("[store.encryption]"), "{message}");
+            // The keys themselves must not appear in the message.
             assert!(!message.contains("01010101") && !message.contains("02020202"), "{message}");
         }
     }
@@ -307,16 +322,18 @@ fn the_key_is_checked_once_per_process_and_in_the_background() {
     let first_save_calls = plan.calls();
     save(&store, &state, 2, 2, Compression::None).expect("saves");
     let calls_per_shard = 2;
-    // Three calls check and record the key. The second save writes one shard more.
+    // Only the first save makes the three calls that check and record the key. The second save has
+    // two ranks, and so writes one more shard.
     assert_eq!(plan.calls() - first_save_calls, first_save_calls - 3 + calls_per_shard);
 
-    // A new saver sends no request, so a rank can join others while the store fails.
+    // Creating a saver sends no request, so a rank can join a job during a store outage. This plan
+    // fails every call, starting with call 0.
     let throttling_plan = FailurePlan::new(InjectedFailure::SlowDown, 0, true);
     let store = throttling_plan.wrap_store(Arc::new(InMemory::new())).with_encryption(&test_key(1));
     let mut saver =
         CheckpointSaver::with_store(store, saver_options(0, 1, Compression::None)).expect("starts");
     assert_eq!(throttling_plan.calls(), 0);
-    saver.stage(Step(1), &state.slices()).expect("stages");
+    saver.stage(Step(1), &state.tensor_refs()).expect("stages");
     let error = saver.wait_shard(Step(1)).expect_err("nothing can be written");
     assert!(error.is_retryable(), "{error}");
 }
@@ -351,10 +368,12 @@ fn unknown_key_marker_version_is_rejected() {
 #[test]
 fn a_range_after_the_end_is_an_error() {
     let (_, encrypted_store) = in_memory_stores();
-    let name = keys::shard(&job_name(), Step(1), Generation(1), api::Rank(0), "ab");
+    let shard_key = keys::shard(&job_name(), Step(1), Generation(1), api::Rank(0), "ab");
     let runtime = runtime();
-    runtime.block_on(encrypted_store.put(&name, Bytes::from_static(b"short"))).expect("writes");
-    let result = runtime.block_on(encrypted_store.get_range(&name, 10..20, 30));
+    runtime
+        .block_on(encrypted_store.put(&shard_key, Bytes::from_static(b"short")))
+        .expect("writes");
+    let result = runtime.block_on(encrypted_store.get_range(&shard_key, 10..20, 30));
     assert!(matches!(result, Err(StoreError::Corrupt { .. })), "{result:?}");
 }
 
@@ -367,8 +386,9 @@ fn reused_shards_are_decrypted_with_the_same_key() {
     let mut state = TrainingState::new(4, 50_000);
 
     for step in 1..3 {
+        // Change one element of the second tensor.
         state.0[1].2[0] += 1.0;
-        saver.stage(Step(step), &state.slices()).expect("stages");
+        saver.stage(Step(step), &state.tensor_refs()).expect("stages");
         let shard = saver.wait_shard(Step(step)).expect("written");
         assert_eq!(shard.reused_shards.len(), usize::from(step == 2));
         saver.commit(Step(step), vec![shard], manifest_info());

@@ -14,8 +14,10 @@ use store::{Store, StoreError};
 
 #[test]
 fn compressed_shards_are_uploaded_in_parts_too() {
+    // The arguments are a seed and a size.
     let state = TrainingState::new(7, 60_000_000);
     let store = Store::with_inner(Arc::new(InMemory::new()), "memory");
+    // Save step 1 with one rank.
     let record = save(&store, &state, 1, 1, Compression::Zstd).expect("saves");
     assert!(record.bytes > 40 << 20, "{} bytes are not three parts", record.bytes);
     assert_eq!(restore(&store, &record, &state).expect("restores"), state);
@@ -23,18 +25,20 @@ fn compressed_shards_are_uploaded_in_parts_too() {
 
 #[test]
 fn a_second_writer_of_a_generation_finds_the_finished_model() {
+    // A plan takes the failure, the index of the first failing call, and whether later calls fail
+    // too.
     let store =
         FailurePlan::new(InjectedFailure::None, 0, false).wrap_store(Arc::new(InMemory::new()));
-    let saver = || {
+    let new_saver = || {
         CheckpointSaver::with_store(store.clone(), saver_options(0, 1, Compression::None))
             .expect("up")
     };
 
-    saver().check_model_absent().expect("the store is empty");
+    new_saver().check_model_absent().expect("the store is empty");
     let (folder, ..) =
-        saver().put_model(&[("a", &[1])], |_| Some(vec![1.0]), b"{}").expect("writes");
+        new_saver().put_model(&[("a", &[1])], |_| Some(vec![1.0]), b"{}").expect("writes");
 
-    let result = saver().check_model_absent();
+    let result = new_saver().check_model_absent();
     assert!(
         matches!(result, Err(checkpoint::SaveError::ModelExists(existing)) if existing == folder)
     );
@@ -42,17 +46,18 @@ fn a_second_writer_of_a_generation_finds_the_finished_model() {
 
 #[test]
 fn model_is_reread_when_its_upload_is_retried() {
-    let write = |plan: &FailurePlan| {
+    let upload_model = |plan: &FailurePlan| {
         let store = plan.wrap_store(Arc::new(InMemory::new()));
         let reads = Cell::new(0);
         let mut saver =
             CheckpointSaver::with_store(store.clone(), saver_options(0, 1, Compression::None))
                 .expect("up");
-        let read = |index| {
+        let read_tensor = |index| {
             reads.set(reads.get() + 1);
             Some(vec![index as f32; 5_000_000])
         };
-        let result = saver.put_model(&[("a", &[5_000_000]), ("b", &[5_000_000])], read, b"{}");
+        let result =
+            saver.put_model(&[("a", &[5_000_000]), ("b", &[5_000_000])], read_tensor, b"{}");
         let (key, sha256, bytes) = result.expect("writes");
 
         let file =
@@ -62,11 +67,11 @@ fn model_is_reread_when_its_upload_is_retried() {
     };
 
     let no_failures = FailurePlan::new(InjectedFailure::None, 0, false);
-    let (baseline_reads, expected) = write(&no_failures);
+    let (baseline_reads, expected) = upload_model(&no_failures);
     // Fail the last part. Three calls follow it: completing the upload, writing the descriptor and
     // reading the file.
     let (retry_reads, actual) =
-        write(&FailurePlan::new(InjectedFailure::SlowDown, no_failures.calls() - 4, false));
+        upload_model(&FailurePlan::new(InjectedFailure::SlowDown, no_failures.calls() - 4, false));
     assert!(
         retry_reads > baseline_reads && actual == expected,
         "{baseline_reads} reads, then {retry_reads}"
@@ -118,11 +123,11 @@ fn an_interrupted_deletion_leaves_no_manifest_without_its_shards() {
                     list_checkpoints(&reliable_store, &job_name()).await.expect("lists");
                 let complete_count =
                     find_complete(&reliable_store, &job_name(), None).await.expect("lists").len();
-                let manifests = checkpoints
+                let manifest_count = checkpoints
                     .iter()
                     .filter(|stored_checkpoint| stored_checkpoint.is_complete)
                     .count();
-                assert_eq!(manifests, complete_count, "{plan:?}: a manifest lacks a shard");
+                assert_eq!(manifest_count, complete_count, "{plan:?}: a manifest lacks a shard");
                 interrupted_count += usize::from(checkpoints.len() > complete_count);
 
                 // Any leftovers are listed and can be deleted.
@@ -138,6 +143,7 @@ fn an_interrupted_deletion_leaves_no_manifest_without_its_shards() {
                 }
                 assert_eq!(reliable_store.list("").await, Ok(vec![]), "{plan:?}");
             });
+            // The deletion finished before the failing call, so every call has been tested.
             if plan.calls() <= failing_call {
                 break;
             }

@@ -21,6 +21,7 @@ fn checkpoints_of_any_number_of_ranks_are_restored() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = folder_store(&dir.path().join("made/when absent"));
     let runtime = runtime();
+    // The arguments are a seed and a size.
     let state = TrainingState::new(1, 400_000);
     let mut exports = Vec::new();
     let mut step = 0;
@@ -29,6 +30,7 @@ fn checkpoints_of_any_number_of_ranks_are_restored() {
         for world_size in [1, 3, 16] {
             step += 1;
             let record = save(&store, &state, step, world_size, compression).expect("saves");
+            // The test helpers always save as generation 3, the job's third launch.
             assert_eq!((record.step, record.generation), (Step(step), Generation(3)));
             assert_eq!(restore(&store, &record, &state).expect("restores"), state);
 
@@ -55,12 +57,13 @@ fn checkpoints_of_any_number_of_ranks_are_restored() {
 
     // A finished job writes the same file as an export.
     let model: Vec<(String, TensorRef<'_>)> = state
-        .slices()
+        .tensor_refs()
         .into_iter()
         .filter_map(|t| Some((t.name.strip_prefix("model.")?.to_owned(), t)))
         .collect();
     let shapes: Vec<_> = model.iter().map(|(name, t)| (name.as_str(), t.shape)).collect();
 
+    // Rank 0 in a world size of 1.
     let mut saver =
         CheckpointSaver::with_store(store.clone(), saver_options(0, 1, Compression::Zstd))
             .expect("up");
@@ -109,6 +112,7 @@ impl CheckpointFixture {
         let dir = tempfile::tempdir().expect("a folder");
         let store = folder_store(dir.path());
         let state = TrainingState::new(3, 20_000);
+        // Save step 7 with two ranks.
         let record = save(&store, &state, 7, 2, compression).expect("saves");
         Self { store, dir, state, record }
     }
@@ -282,6 +286,7 @@ fn tensors_must_match_the_model_exactly() {
     };
 
     let mut extra_tensor = fixture.state.clone();
+    // Each tensor is (name, shape, data).
     extra_tensor.0.push(("model.new".into(), vec![2], vec![0.0; 2]));
     assert!(error_for(&extra_tensor).to_string().contains("tensor `model.new` is in no shard"));
 
@@ -318,15 +323,15 @@ fn saver_rejects_invalid_calls_and_stays_usable() {
 
     assert_eq!(saver.wait_shard(Step(1)), Err(SaveError::UnknownStep(1)));
     assert_eq!(saver.wait_committed(Step(1)), Err(SaveError::UnknownStep(1)));
-    let duplicates = [state.slices()[0], state.slices()[0]];
+    let duplicates = [state.tensor_refs()[0], state.tensor_refs()[0]];
     assert!(matches!(saver.stage(Step(1), &duplicates), Err(SaveError::Format(_))));
 
     // Stage more steps than the saver holds in memory at once.
     for step in 1..=5 {
-        saver.stage(Step(step), &state.slices()).expect("stages");
+        saver.stage(Step(step), &state.tensor_refs()).expect("stages");
     }
     assert_eq!(
-        saver.stage(Step(5), &state.slices()),
+        saver.stage(Step(5), &state.tensor_refs()),
         Err(SaveError::StepOrder { step: 5, last: 5 })
     );
 
@@ -349,7 +354,7 @@ fn saver_rejects_invalid_calls_and_stays_usable() {
     let mut second_saver =
         CheckpointSaver::with_store(store.clone(), saver_options(0, 1, Compression::None))
             .expect("up");
-    second_saver.stage(Step(5), &state.slices()).expect("stages");
+    second_saver.stage(Step(5), &state.tensor_refs()).expect("stages");
     let shard = second_saver.wait_shard(Step(5)).expect("written");
     assert_ne!(shard.key, step_5_shard.key, "a shard was overwritten");
     second_saver.commit(Step(5), vec![shard], crate::support::manifest_info());
@@ -371,12 +376,12 @@ fn incomplete_checkpoints_are_listed_and_deleted() {
         [3, 5].map(|step| save(&store, &state, step, 2, Compression::None).expect("saved"));
 
     // Killed writers leave staging files and empty folders. `notes` is not a checkpoint.
-    let checkpoints = dir.path().join(keys::checkpoints(&job_name()));
+    let checkpoints_dir = dir.path().join(keys::checkpoints(&job_name()));
     let interrupted_key = keys::manifest(&job_name(), Step(7), Generation(3));
-    let staging_file = checkpoints.join("000000000005-g3/rank-00000-ab.safetensors#1");
+    let staging_file = checkpoints_dir.join("000000000005-g3/rank-00000-ab.safetensors#1");
     fs::write(staging_file, "half").expect("written");
-    fs::create_dir(checkpoints.join("000000000007-g3")).expect("made");
-    fs::create_dir(checkpoints.join("notes")).expect("made");
+    fs::create_dir(checkpoints_dir.join("000000000007-g3")).expect("made");
+    fs::create_dir(checkpoints_dir.join("notes")).expect("made");
 
     let stored_checkpoint = |step, manifest_key: &str, is_complete| StoredCheckpoint {
         step: Step(step),
@@ -397,12 +402,13 @@ fn incomplete_checkpoints_are_listed_and_deleted() {
         runtime().block_on(checkpoint::delete_checkpoint(&store, key, &no_references))
     };
     assert!(matches!(delete("not/a/manifest"), Err(StoreError::Key { .. })));
+    // The last key is deleted twice, which must not fail.
     for key in [&second, &interrupted_key, &interrupted_key] {
         delete(key).expect("deleted");
     }
     assert_eq!(list(), expected[..1]);
 
-    let mut names: Vec<_> = fs::read_dir(&checkpoints)
+    let mut names: Vec<_> = fs::read_dir(&checkpoints_dir)
         .expect("a folder")
         .map(|entry| entry.expect("an entry").file_name())
         .collect();
@@ -430,6 +436,7 @@ fn objects_are_put_listed_and_deleted() {
         assert_eq!(store.put_if_absent("x", "mine".into()).await, Ok(true));
         assert_eq!(store.put_if_absent("x", "yours".into()).await, Ok(false));
         assert_eq!(store.put_if_absent("x", "mine".into()).await, Ok(true), "a repeated own write");
+        // The last argument is the expected size of the object.
         assert_eq!(store.get_range("x", 1..3, 4).await.expect("reads"), "in");
         assert!(matches!(store.get_range("x", 1..9, 9).await, Err(StoreError::Corrupt { .. })));
         assert!(matches!(store.get_range("x", 7..9, 9).await, Err(StoreError::Corrupt { .. })));
@@ -446,16 +453,16 @@ fn invalid_uri_gives_a_clear_error() {
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("file");
     fs::write(&file, "").expect("writes");
-    let below_file = format!("file://{}", file.join("below").display());
-    let file = format!("file://{}", file.display());
+    let below_file_uri = format!("file://{}", file.join("below").display());
+    let file_uri = format!("file://{}", file.display());
 
     for (uri, expected_message) in [
         ("", "expected `file:///folder` or `s3://bucket/prefix`"),
         ("/tmp/x", "expected `file:///folder`"),
         ("file://relative", "absolute"),
         ("s3://", "no bucket"),
-        (&file, "expected a folder"),
-        (&below_file, "expected a folder"),
+        (&file_uri, "expected a folder"),
+        (&below_file_uri, "expected a folder"),
     ] {
         let error = Store::open(&StoreSection::default(), uri).expect_err("refused");
         assert!(error.to_string().contains(expected_message), "{uri}: {error}");

@@ -30,7 +30,7 @@ fn save(
     state: &TrainingState,
     step: u64,
 ) -> Result<CheckpointInfo, SaveError> {
-    saver.stage(Step(step), &state.slices())?;
+    saver.stage(Step(step), &state.tensor_refs())?;
     let shard = saver.wait_shard(Step(step))?;
     saver.commit(Step(step), vec![shard], manifest_info());
     saver.wait_committed(Step(step))
@@ -54,6 +54,7 @@ fn after_an_error_only_missing_manifests_are_read_again() {
         .collect();
     let retained: Vec<RetainedManifest<'_>> = records.iter().map(retained_manifest).collect();
 
+    // Only call 6 fails.
     let plan = FailurePlan::new(InjectedFailure::Expired, 6, false);
     let failing_store = plan.wrap_store(inner);
     let mut references = ShardReferences::default();
@@ -83,7 +84,7 @@ fn unchanged_tensors_are_not_written_again() {
         assert_eq!(reused_shard_keys(&store, &first), Vec::<String>::new());
 
         for step in 2..5 {
-            // One small tensor changes.
+            // Change one element of a small tensor. Each tensor is (name, shape, data).
             model_state.0[1].2[0] += 1.0;
             let record = save(&mut saver, &model_state, step).expect("saves");
             assert!(record.bytes < first.bytes / 20, "{} of {}", record.bytes, first.bytes);
@@ -135,7 +136,8 @@ fn restored_job_reuses_shards_of_its_base_checkpoint() {
 fn mostly_outdated_shard_is_not_reused() {
     let store = in_memory_store();
     let mut saver = incremental_saver(&store, Compression::None);
-    // 49 % of the first shard stay the same, and then 51 % of the second.
+    // A shard is reused only if at least half of it is unchanged. Step 2 leaves 49 % unchanged, and
+    // step 3 leaves 51 %.
     let first = constant_state(&[(51, 1.0), (49, 1.0)]);
     save(&mut saver, &first, 1).expect("saves");
 
@@ -154,7 +156,7 @@ fn manifest_reuses_only_shards_of_the_previous_checkpoint() {
     let store = in_memory_store();
     let mut saver = incremental_saver(&store, Compression::None);
     let model_state = constant_state(&[(500, 1.0)]);
-    saver.stage(Step(1), &model_state.slices()).expect("stages");
+    saver.stage(Step(1), &model_state.tensor_refs()).expect("stages");
     saver.wait_shard(Step(1)).expect("written");
 
     // Step 1 is never committed, so its shard could be deleted although step 2 needs it.
@@ -197,6 +199,8 @@ fn shards_reused_by_a_retained_checkpoint_are_not_deleted() {
     let runtime = runtime();
     let lengths = [60, 30, 10];
     let mut reuse_count = 0;
+    // Each octal digit of `changes` is a bit mask of the tensors that change in one of the steps 2
+    // to 4.
     for changes in 0..8u32.pow(3) {
         let retention = 1 + changes as usize % 2;
         let store = in_memory_store();
@@ -274,6 +278,7 @@ fn a_checkpoint_without_references_can_be_read_by_the_previous_release() {
         let manifest: serde_json::Value = serde_json::from_slice(&bytes).expect("parses");
         manifest["version"].clone()
     };
+    // Only a manifest that reuses shards needs format version 3.
     assert_eq!((version(1), version(2)), (2.into(), 3.into()));
 }
 
@@ -293,10 +298,11 @@ fn orphans_are_in_no_manifest_and_have_no_writer() {
     runtime
         .block_on(delete_checkpoint(&store, &first.manifest_key, &shard_references))
         .expect("deletes");
-    saver.stage(Step(3), &constant_state(&[(500, 9.0), (8, 9.0)]).slices()).expect("stages");
+    saver.stage(Step(3), &constant_state(&[(500, 9.0), (8, 9.0)]).tensor_refs()).expect("stages");
     let uncommitted_key = saver.wait_shard(Step(3)).expect("written").key;
 
-    // The next generation may still write a manifest. A log does not belong to a checkpoint.
+    // Neither object is an orphan yet. The shard belongs to generation 4 (the job's next launch),
+    // which may still write its manifest. The log belongs to no checkpoint.
     let in_progress_key = keys::shard(&job_name(), Step(4), Generation(4), api::Rank(0), "ab");
     runtime.block_on(store.put(&in_progress_key, "shard".into())).expect("writes");
     runtime.block_on(store.put("jobs/digits/logs/g3/r0/0", "line".into())).expect("writes");
@@ -308,7 +314,7 @@ fn orphans_are_in_no_manifest_and_have_no_writer() {
     }
     let recorded_models = [models[0].clone()].into();
 
-    let find = |last_finished| {
+    let find_orphans_through = |last_finished| {
         runtime.block_on(find_orphans(
             &store,
             &job_name(),
@@ -316,16 +322,16 @@ fn orphans_are_in_no_manifest_and_have_no_writer() {
             &recorded_models,
         ))
     };
-    let keys = |orphans: &[store::ObjectInfo]| {
+    let orphan_keys = |orphans: &[store::ObjectInfo]| {
         orphans.iter().map(|orphan| orphan.key.clone()).collect::<Vec<_>>()
     };
 
-    assert_eq!(keys(&find(2).expect("lists")), Vec::<String>::new());
-    let orphans = find(3).expect("lists");
-    assert_eq!(keys(&orphans), [uncommitted_key, format!("{}/model.json", models[1])]);
+    assert_eq!(orphan_keys(&find_orphans_through(2).expect("lists")), Vec::<String>::new());
+    let orphans = find_orphans_through(3).expect("lists");
+    assert_eq!(orphan_keys(&orphans), [uncommitted_key, format!("{}/model.json", models[1])]);
     runtime.block_on(delete_orphans(&store, &orphans)).expect("deletes");
     assert_eq!(
-        keys(&find(4).expect("lists")),
+        orphan_keys(&find_orphans_through(4).expect("lists")),
         [in_progress_key, format!("{}/model.json", models[2])]
     );
     assert_eq!(restore(&store, &second, &model_state).as_ref(), Ok(&model_state));
@@ -333,5 +339,5 @@ fn orphans_are_in_no_manifest_and_have_no_writer() {
     // An unreadable manifest is an error, because the shards it needs are unknown.
     let manifest = keys::manifest(&job_name(), Step(2), Generation(3));
     runtime.block_on(store.put(&manifest, "no manifest".into())).expect("writes");
-    assert!(find(3).is_err());
+    assert!(find_orphans_through(3).is_err());
 }

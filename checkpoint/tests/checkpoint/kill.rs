@@ -33,6 +33,7 @@ fn writer() {
     let generation: u64 = generation.parse().expect("a number");
     let compression =
         if generation.is_multiple_of(2) { Compression::Zstd } else { Compression::None };
+    // Rank 0 in a world size of 1.
     let mut options = saver_options(0, 1, compression);
     options.generation = Generation(generation);
     let store = folder_store(Path::new(&dir));
@@ -43,7 +44,7 @@ fn writer() {
 
     println!("\nsaving");
     for step in 1.. {
-        saver.stage(Step(step), &state.slices()).expect("stages");
+        saver.stage(Step(step), &state.tensor_refs()).expect("stages");
         let shard = saver.wait_shard(Step(step)).expect("written");
         saver.commit(Step(step), vec![shard], manifest_info());
         if step > 2 {
@@ -56,9 +57,11 @@ fn writer() {
 
 #[test]
 fn a_killed_writer_leaves_only_complete_checkpoints() {
-    let clock = SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_nanos() as u64;
-    let seed = std::env::var("COHORT_TEST_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(clock);
+    let clock_seed = SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_nanos() as u64;
+    let seed =
+        std::env::var("COHORT_TEST_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(clock_seed);
     println!("COHORT_TEST_SEED={seed}");
+    // Xorshift needs a nonzero seed.
     let mut rng = XorShiftRng(seed | 1);
 
     let dir = tempfile::tempdir().expect("a folder");
@@ -69,6 +72,7 @@ fn a_killed_writer_leaves_only_complete_checkpoints() {
     let mut complete_count = 0;
     let mut interrupted = Vec::new();
 
+    // Each launch of the writer is a new generation, with its own checkpoint folders.
     for generation in 1..=KILLS {
         let mut writer = Command::new(std::env::current_exe().expect("this binary"))
             .args(["--exact", "kill::writer", "--ignored", "--nocapture"])
@@ -81,7 +85,8 @@ fn a_killed_writer_leaves_only_complete_checkpoints() {
         let started = output.lines().map_while(Result::ok).any(|line| line == "saving");
         assert!(started, "the writer ended early");
 
-        // A save takes about 10 ms, and longer on a busy machine.
+        // A save takes about 10 ms, and longer on a busy machine. The maximum delay grows by 3 ms
+        // per launch, so that some saves complete even there.
         std::thread::sleep(Duration::from_micros(rng.next() % (3_000 * generation)));
         writer.kill().expect("killed");
         let status = writer.wait().expect("reaped");
@@ -118,7 +123,8 @@ fn a_killed_writer_leaves_only_complete_checkpoints() {
     assert!(remaining.iter().all(|stored| stored.is_complete), "{remaining:?}");
     assert_eq!(runtime.block_on(find_complete(&store, &job, None)), Ok(complete_before.clone()));
 
-    // The saver of the next generation removes the staging files of killed writers.
+    // The saver of the next generation removes the staging files of killed writers. Their names end
+    // in `#N`.
     let staging_file = dir.path().join(format!("{}#9", complete_before[0].manifest_key));
     std::fs::write(&staging_file, "half").expect("written");
     let mut next_options = saver_options(0, 1, Compression::None);

@@ -1,9 +1,9 @@
 //! Injects failures into every store call of a save and a restore.
 //!
-//! Each call of a save fails in every failure mode, both once and persistently, and the writer is
-//! killed before, during and after each call. Afterwards, every manifest must be complete,
-//! acknowledged checkpoints must exist, and the next save must succeed. A restore must return
-//! either the saved data or a store error.
+//! Each store call of a save is made to fail in every failure mode, both once and persistently. In
+//! a separate test, the writer is killed before, during and after each call. Afterwards, every
+//! manifest must be complete, acknowledged checkpoints must exist, and the next save must succeed.
+//! A restore must return either the saved data or a store error.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -60,13 +60,14 @@ impl SaveMode {
         step: u64,
         base: Option<&CheckpointInfo>,
     ) -> Result<CheckpointInfo, SaveError> {
-        let slices = state.slices();
-        let halves = slices.split_at(slices.len() / 2);
+        let tensors = state.tensor_refs();
+        let halves = tensors.split_at(tensors.len() / 2);
         let mut savers = Vec::new();
         for (rank, half) in [halves.0, halves.1].into_iter().enumerate() {
             let options = SaverOptions {
                 incremental: self.incremental,
-                // Each save uses a new generation, as it would after a writer was killed.
+                // Each save uses a new generation (launch of the job), as it would after a writer
+                // was killed.
                 generation: Generation(step),
                 ..saver_options(rank as u32, 2, self.compression)
             };
@@ -95,6 +96,7 @@ impl SaveMode {
 /// Returns the state at `step`. Only two values change between steps.
 fn state_at_step(step: u64) -> TrainingState {
     let mut state = TrainingState::new(11, 4000);
+    // Each tensor is (name, shape, data). Change one tensor in each rank's half.
     state.0[1].2[0] = step as f32;
     state.0[9].2[1] = step as f32;
     state
@@ -156,17 +158,17 @@ fn save_with_failure(mode: SaveMode, inner: Arc<dyn ObjectStore>, plan: &Failure
     failure_triggered
 }
 
-fn fail_every_call(mode: SaveMode, store: impl Fn() -> Arc<dyn ObjectStore> + Sync) {
+fn fail_every_call(mode: SaveMode, create_store: impl Fn() -> Arc<dyn ObjectStore> + Sync) {
     // The cases spend most of their time in retry backoff, so run them in parallel.
     std::thread::scope(|scope| {
         for failure in FAILURES {
             for is_persistent in [false, true] {
-                let store = &store;
+                let create_store = &create_store;
                 scope.spawn(move || {
                     let mut call_index = 0;
                     while save_with_failure(
                         mode,
-                        store(),
+                        create_store(),
                         &FailurePlan::new(failure, call_index, is_persistent),
                     ) {
                         call_index += 1;
@@ -191,16 +193,16 @@ fn checkpoints_survive_any_failed_call() {
 fn incremental_encrypted_checkpoints_survive_any_failed_call() {
     let mode = SaveMode { incremental: true, encrypted: true, compression: Compression::None };
     let folder = tempfile::tempdir().expect("a folder");
-    let count = std::sync::atomic::AtomicUsize::new(0);
+    let next_folder_index = std::sync::atomic::AtomicUsize::new(0);
     fail_every_call(mode, || {
-        let name = count.fetch_add(1, std::sync::atomic::Ordering::SeqCst).to_string();
+        let name = next_folder_index.fetch_add(1, std::sync::atomic::Ordering::SeqCst).to_string();
         let root = folder.path().join(name);
         std::fs::create_dir(&root).expect("made");
         Arc::new(LocalFileSystem::new_with_prefix(root).expect("a folder"))
     });
 }
 
-/// Works like `check_save_with_failure`, for a shard that needs a multipart upload.
+/// Works like `save_with_failure`, for a shard that needs a multipart upload.
 fn multipart_save_with_failure(
     small: &TrainingState,
     large: &TrainingState,
@@ -373,6 +375,7 @@ fn crashing_writer() {
         return;
     };
     let crash_point: usize = crash_point.parse().expect("a number");
+    // There are three crash points per store call.
     let moment = [CrashPoint::Before, CrashPoint::Halfway, CrashPoint::After][crash_point % 3];
     let plan = FailurePlan::new(InjectedFailure::Crash(moment), crash_point / 3, false);
 
@@ -415,6 +418,7 @@ fn a_writer_killed_at_any_point_leaves_only_complete_checkpoints() {
         assert_checkpoints_intact(&reliable_store, &acknowledged, &context);
 
         if exit_status.success() {
+            // A save makes at least 9 calls, with three crash points each.
             assert!(crash_point >= 27, "a save passes more than {crash_point} points");
             break;
         }

@@ -28,11 +28,12 @@ fn throttled_saver() -> (CheckpointSaver, Arc<Semaphore>) {
 #[test]
 fn staging_waits_while_two_copies_are_being_written() {
     let (mut saver, permits) = throttled_saver();
+    // The arguments are a seed and an approximate element count.
     let state = TrainingState::new(3, 4000);
 
     // Nothing is written yet. The first two copies need not wait.
     for step in 1..=2 {
-        let wait_time = saver.stage(Step(step), &state.slices()).expect("stages");
+        let wait_time = saver.stage(Step(step), &state.tensor_refs()).expect("stages");
         assert!(
             wait_time < Duration::from_secs(5),
             "step {step} waited {wait_time:?} for a free arena"
@@ -45,7 +46,7 @@ fn staging_waits_while_two_copies_are_being_written() {
         let permits = permits.clone();
         move || permits.add_permits(1)
     });
-    saver.stage(Step(3), &state.slices()).expect("stages");
+    saver.stage(Step(3), &state.tensor_refs()).expect("stages");
     permit_thread.join().expect("no panic");
     let written_shards = saver.poll_shards().expect("no error");
     assert_eq!(written_shards.len(), 1, "there were three copies in memory");
@@ -58,16 +59,16 @@ fn staging_waits_while_two_copies_are_being_written() {
 #[test]
 fn a_wait_for_the_store_can_be_abandoned() {
     let (mut saver, permits) = throttled_saver();
-    let is_abandoned = Arc::new(AtomicBool::new(true));
-    let abandon_flag = is_abandoned.clone();
+    let should_abandon = Arc::new(AtomicBool::new(true));
+    let abandon_flag = should_abandon.clone();
     saver.abandon_when(move |_| abandon_flag.load(Ordering::Relaxed));
 
     let state = TrainingState::new(3, 4000);
-    saver.stage(Step(1), &state.slices()).expect("stages");
+    saver.stage(Step(1), &state.tensor_refs()).expect("stages");
     assert_eq!(saver.wait_shard(Step(1)), Err(SaveError::Abandoned));
 
     // The write itself continues.
-    is_abandoned.store(false, Ordering::Relaxed);
+    should_abandon.store(false, Ordering::Relaxed);
     permits.add_permits(1);
     assert!(saver.wait_shard(Step(1)).is_ok());
     saver.finish().expect("finishes");

@@ -28,10 +28,11 @@ struct Tensor {
 }
 
 impl Tensor {
-    fn random(random: &mut XorShiftRng, index: usize) -> Self {
+    fn rng(random: &mut XorShiftRng, index: usize) -> Self {
         let dims = random.next() % 5;
         // The first three tensors are large, as in a model. The rest are small, and some are empty.
         let extent = |rng: &mut XorShiftRng| match (index < 3, rng.next() % 8) {
+            // The base extent for 1 to 4 dimensions, chosen to give roughly 100,000 elements.
             (true, _) => [100_000, 400, 50, 18][dims.max(1) as usize - 1] + rng.next() % 40,
             (false, 0) => 0,
             (false, 1 | 2) => 1,
@@ -78,14 +79,15 @@ struct Mesh {
 }
 
 impl Mesh {
-    fn random(random: &mut XorShiftRng) -> Self {
+    fn rng(random: &mut XorShiftRng) -> Self {
         loop {
-            let mut axis = || 1 + random.next() % [1, 2, 4, 16][(random.next() % 4) as usize];
+            let mut random_axis_size =
+                || 1 + random.next() % [1, 2, 4, 16][(random.next() % 4) as usize];
             let mesh = Self {
-                data: axis(),
-                zero: axis(),
-                tensor: axis(),
-                pipeline: axis(),
+                data: random_axis_size(),
+                zero: random_axis_size(),
+                tensor: random_axis_size(),
+                pipeline: random_axis_size(),
                 is_one_buffer: random.next().is_multiple_of(2),
             };
             if mesh.data * mesh.zero * mesh.tensor * mesh.pipeline <= MAX_RANKS {
@@ -96,6 +98,8 @@ impl Mesh {
 
     /// Shards every tensor at random, and returns each rank's pieces.
     fn shard_tensors(&self, tensors: &[Tensor], rng: &mut XorShiftRng) -> PiecesByRank {
+        // For each tensor: its pipeline stage, the dimension to shard (if any), and the shard
+        // boundaries.
         let cuts: Vec<(u64, Option<usize>, Vec<u64>)> = tensors
             .iter()
             .map(|tensor| {
@@ -110,23 +114,29 @@ impl Mesh {
 
         let mut pieces_by_rank = PiecesByRank::new();
         for _ in 0..self.data {
-            for zero in 0..self.zero {
-                for tensor in 0..self.tensor {
+            for zero_rank in 0..self.zero {
+                for tensor_rank in 0..self.tensor {
                     for stage in 0..self.pipeline {
-                        let local = tensors.iter().zip(&cuts).enumerate();
-                        let local =
-                            local.filter(|(_, (_, (tensor_stage, ..)))| *tensor_stage == stage);
-                        let local = local.map(|(index, (t, (_, dim, points)))| match dim {
-                            Some(dim) => {
-                                let points = &points[tensor as usize..];
-                                (
-                                    index,
-                                    Slice::along_dimension(&t.shape, *dim, points[0]..points[1]),
-                                )
-                            }
-                            None => (index, Slice::whole(&t.shape)),
-                        });
-                        pieces_by_rank.push(self.zero_shard(&local.collect::<Vec<_>>(), zero));
+                        let local_pieces = tensors.iter().zip(&cuts).enumerate();
+                        let local_pieces = local_pieces
+                            .filter(|(_, (_, (tensor_stage, ..)))| *tensor_stage == stage);
+                        let local_pieces =
+                            local_pieces.map(|(index, (t, (_, dim, points)))| match dim {
+                                Some(dim) => {
+                                    let points = &points[tensor_rank as usize..];
+                                    (
+                                        index,
+                                        Slice::along_dimension(
+                                            &t.shape,
+                                            *dim,
+                                            points[0]..points[1],
+                                        ),
+                                    )
+                                }
+                                None => (index, Slice::whole(&t.shape)),
+                            });
+                        pieces_by_rank
+                            .push(self.zero_shard(&local_pieces.collect::<Vec<_>>(), zero_rank));
                     }
                 }
             }
@@ -135,23 +145,23 @@ impl Mesh {
     }
 
     /// Returns one rank's shard along the ZeRO axis.
-    fn zero_shard(&self, local: &[(usize, Slice)], zero: u64) -> Vec<(usize, Slice)> {
+    fn zero_shard(&self, local_pieces: &[(usize, Slice)], zero_rank: u64) -> Vec<(usize, Slice)> {
         if self.zero == 1 {
-            return local.to_vec();
+            return local_pieces.to_vec();
         }
 
-        let total: u64 = local.iter().map(|(_, slice)| slice.elements()).sum();
+        let total: u64 = local_pieces.iter().map(|(_, slice)| slice.elements()).sum();
         let mut offset = 0;
         let mut share = Vec::new();
-        for (index, slice) in local {
+        for (index, slice) in local_pieces {
             let elements = slice.elements();
             let (start, end) = if self.is_one_buffer {
                 let boundary = |rank: u64| {
                     (total * rank / self.zero).clamp(offset, offset + elements) - offset
                 };
-                (boundary(zero), boundary(zero + 1))
+                (boundary(zero_rank), boundary(zero_rank + 1))
             } else {
-                (elements * zero / self.zero, elements * (zero + 1) / self.zero)
+                (elements * zero_rank / self.zero, elements * (zero_rank + 1) / self.zero)
             };
             offset += elements;
             if elements == 0 {
@@ -181,7 +191,8 @@ fn cut_points(extent: u64, parts: u64, rng: &mut XorShiftRng) -> Vec<u64> {
     points
 }
 
-/// Saves what the ranks of a mesh hold. Each piece is written once, or by all ranks that hold it.
+/// Saves the pieces that the ranks hold. With `with_replicas`, a replicated piece is written by
+/// every rank that holds it. Otherwise it is written once.
 fn save(
     store: &store::Store,
     tensors: &[Tensor],
@@ -189,22 +200,26 @@ fn save(
     with_replicas: bool,
     compression: Compression,
 ) -> api::protocol::events::CheckpointInfo {
-    let mut shares: Vec<Vec<(Rank, Slice)>> = vec![Vec::new(); tensors.len()];
+    let mut writers_by_tensor: Vec<Vec<(Rank, Slice)>> = vec![Vec::new(); tensors.len()];
     for (rank, pieces) in pieces_by_rank.iter().enumerate() {
         for (tensor, slice) in pieces {
-            shares[*tensor].push((Rank(rank as u32), slice.clone()));
+            writers_by_tensor[*tensor].push((Rank(rank as u32), slice.clone()));
         }
     }
 
-    // Pieces that overlap but are not equal must be written once.
+    // A manifest allows identical pieces, but no partial overlaps. Overlapping elements are
+    // therefore assigned to one writer.
     let may_be_replicated = |pieces: &[(Rank, Slice)]| {
         pieces
             .iter()
             .all(|(_, a)| pieces.iter().all(|(_, b)| a == b || a.intersection(b).is_none()))
     };
-    for share in shares.iter_mut().filter(|share| !with_replicas || !may_be_replicated(share)) {
+    for share in
+        writers_by_tensor.iter_mut().filter(|share| !with_replicas || !may_be_replicated(share))
+    {
         for (rank, slice) in std::mem::take(share) {
-            // A tensor without elements keeps its first piece.
+            // Subtract the parts that already have a writer. For an empty tensor, this leaves only
+            // the first piece.
             let mut unwritten = vec![slice];
             for (_, assigned) in share.iter() {
                 unwritten = unwritten.iter().flat_map(|rest| rest.subtract(assigned)).collect();
@@ -216,7 +231,7 @@ fn save(
     let world_size = pieces_by_rank.len() as u32;
     let mut savers: Vec<CheckpointSaver> = Vec::new();
     for rank in 0..world_size {
-        let rank_pieces = tensors.iter().zip(&shares).flat_map(|(tensor, share)| {
+        let rank_pieces = tensors.iter().zip(&writers_by_tensor).flat_map(|(tensor, share)| {
             let rank_pieces = share.iter().filter(|(writer, _)| *writer == Rank(rank));
             rank_pieces.map(move |(_, slice)| (tensor, slice, tensor.slice_bytes(slice)))
         });
@@ -283,9 +298,9 @@ fn accumulate(total: &mut ReadStats, stats: ReadStats) {
 fn check_case(seed: u64, total: &mut ReadStats) {
     let mut rng = XorShiftRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let tensors: Vec<Tensor> =
-        (0..4 + rng.next() as usize % 8).map(|i| Tensor::random(&mut rng, i)).collect();
-    let writer_mesh = Mesh::random(&mut rng);
-    let reader_mesh = Mesh::random(&mut rng);
+        (0..4 + rng.next() as usize % 8).map(|i| Tensor::rng(&mut rng, i)).collect();
+    let writer_mesh = Mesh::rng(&mut rng);
+    let reader_mesh = Mesh::rng(&mut rng);
     let saved_pieces = writer_mesh.shard_tensors(&tensors, &mut rng);
     let requested_pieces = reader_mesh.shard_tensors(&tensors, &mut rng);
     let with_replicas = rng.next().is_multiple_of(4);
@@ -298,10 +313,10 @@ fn check_case(seed: u64, total: &mut ReadStats) {
     let record = save(&store, &tensors, &saved_pieces, with_replicas, compression);
 
     let read_counter = FailurePlan::new(InjectedFailure::None, 0, false);
-    let local = LocalFileSystem::new_with_prefix(dir.path()).expect("a folder");
+    let file_system = LocalFileSystem::new_with_prefix(dir.path()).expect("a folder");
     let mut case_stats = ReadStats::default();
     let mut reader =
-        CheckpointReader::with_store(read_counter.wrap_store(Arc::new(local)), &record)
+        CheckpointReader::with_store(read_counter.wrap_store(Arc::new(file_system)), &record)
             .expect("opens");
     for (rank, pieces) in requested_pieces.iter().enumerate() {
         read_counter.take_bytes_read();
@@ -318,6 +333,7 @@ fn check_case(seed: u64, total: &mut ReadStats) {
     }
 
     if compression == Compression::None {
+        // At most 10 % more is fetched than is needed.
         assert!(
             case_stats.fetched_bytes * 10 <= case_stats.needed_bytes * 11,
             "{context}: {case_stats:?}"
@@ -365,6 +381,7 @@ fn corrupt_or_missing_files_are_detected_for_every_mesh() {
     };
     let tensors: Vec<Tensor> = (0..4).map(&mut tensor).collect();
 
+    // Returns (ZeRO, tensor, pipeline) axis sizes.
     let axes = |zero| [(1, 1), (2, 1), (1, 2), (2, 2)].map(|(a, b)| (zero, a, b));
     for (zero, tensor, pipeline) in [1, 2].into_iter().flat_map(axes).chain([(5, 1, 1)]) {
         let mesh = Mesh { data: 1, zero, tensor, pipeline, is_one_buffer: true };
@@ -373,16 +390,17 @@ fn corrupt_or_missing_files_are_detected_for_every_mesh() {
             let dir = tempfile::tempdir().expect("a folder");
             let store = folder_store(dir.path());
             let record = save(&store, &tensors, &pieces_by_rank, false, compression);
-            let errors = |context: &str| match CheckpointReader::with_store(store.clone(), &record)
-            {
-                Ok(mut reader) => (0..)
-                    .zip(&pieces_by_rank)
-                    .filter_map(|(rank, rank_pieces)| {
-                        read_and_compare(&mut reader, &tensors, rank_pieces, rank, context).err()
-                    })
-                    .collect(),
-                Err(error) => vec![error],
-            };
+            let collect_restore_errors =
+                |context: &str| match CheckpointReader::with_store(store.clone(), &record) {
+                    Ok(mut reader) => (0..)
+                        .zip(&pieces_by_rank)
+                        .filter_map(|(rank, rank_pieces)| {
+                            read_and_compare(&mut reader, &tensors, rank_pieces, rank, context)
+                                .err()
+                        })
+                        .collect(),
+                    Err(error) => vec![error],
+                };
 
             let manifest = CheckpointReader::with_store(store.clone(), &record)
                 .expect("opens")
@@ -407,7 +425,7 @@ fn corrupt_or_missing_files_are_detected_for_every_mesh() {
                     }
 
                     let context = format!("{mesh:?}, {compression:?}: `{key}` is {corruption}");
-                    let restore_errors: Vec<RestoreError> = errors(&context);
+                    let restore_errors: Vec<RestoreError> = collect_restore_errors(&context);
                     assert!(!restore_errors.is_empty(), "{context}");
                     assert!(
                         restore_errors.iter().all(RestoreError::is_corruption),
@@ -473,7 +491,7 @@ fn corrupt_byte_is_detected_only_when_read() {
     let fixture = TwoRankFixture::new();
     let (entry, path) = fixture.shard(1);
     let weight = entry.tensors.iter().find(|t| t.name == "model.w").expect("there").clone();
-    // Column 10 of row 300, which is the 44th row in the shard.
+    // Column 10 of row 300. The shard starts at row 256, so this is its row 44.
     let corrupt_offset = weight.offset + (44 * 256 + 10) * 4 + 1;
     let rows = |range| Slice::along_dimension(&[512, 256], 0, range);
     let columns = |range| Slice::along_dimension(&[512, 256], 1, range);
@@ -685,6 +703,7 @@ fn a_checkpoint_of_version_1_is_read() {
 
     let (name, shape, data) = &state.0[0];
     let shape: Vec<u64> = shape.iter().map(|extent| *extent as u64).collect();
+    // Two rows of four f32 values.
     let mut out = vec![0; 2 * 4 * 4];
     let slice = Slice::along_dimension(&shape, 0, 3..5);
     let mut reader = CheckpointReader::with_store(store, &record).expect("opens");

@@ -24,6 +24,7 @@ fn checkpoints_round_trip_through_a_real_server() {
     runtime.block_on(store.probe()).expect("it can hold checkpoints");
     assert_eq!(runtime.block_on(store.list("")), Ok(vec![]), "the probe left something");
 
+    // The arguments are a seed and an approximate element count.
     let state = TrainingState::new(11, 200_000);
     let mut records = Vec::new();
     for (step, world_size, compression) in
@@ -75,8 +76,9 @@ fn checkpoints_round_trip_through_a_real_server() {
     assert!(objects.iter().any(|o| o.key == format!("some/prefix/{}", records[1].manifest_key)));
 
     // Restoring reports a corrupted shard.
-    let shard = runtime.block_on(store.list(&keys::checkpoints(&job_name()))).expect("lists");
-    let shard = shard.into_iter().find(|o| o.key.ends_with(".zst")).expect("a shard");
+    let checkpoint_objects =
+        runtime.block_on(store.list(&keys::checkpoints(&job_name()))).expect("lists");
+    let shard = checkpoint_objects.into_iter().find(|o| o.key.ends_with(".zst")).expect("a shard");
     let mut bytes = runtime.block_on(store.get(&shard.key)).expect("reads").to_vec();
     bytes[shard.bytes as usize / 2] ^= 1;
     runtime.block_on(store.put(&shard.key, bytes.into())).expect("writes");
@@ -119,9 +121,9 @@ fn a_large_model_is_uploaded_in_parts_and_downloaded() {
 
     // A trailing slash makes no difference.
     assert_eq!(local_path, download(&format!("{root}/{key}/")));
-    let model = download(&format!("{root}/{key}/model.json"));
-    assert_eq!(model.file_name().expect("a name"), "model.json");
-    assert_eq!(std::fs::read_to_string(model).expect("there"), "{\"a\":1}");
+    let descriptor_path = download(&format!("{root}/{key}/model.json"));
+    assert_eq!(descriptor_path.file_name().expect("a name"), "model.json");
+    assert_eq!(std::fs::read_to_string(descriptor_path).expect("there"), "{\"a\":1}");
 }
 
 #[test]
@@ -184,7 +186,8 @@ fn wrong_credentials_are_a_clear_error_without_retries() {
             assert!(!message.contains(secret) && !format!("{error:?}{store:?}").contains(secret));
         }
 
-        // Expect one request per writer in the probe's first race, and no retries.
+        // The probe starts by racing 12 writers to create one object. Expect at most one request
+        // from each, and no retries.
         assert!(server.request_count() <= 12, "{} requests", server.request_count());
         let error =
             save(&store, &TrainingState::new(1, 4000), 1, 1, Compression::None).expect_err("no");
@@ -203,6 +206,7 @@ fn throttled_requests_are_retried() {
         store.put("a", "content".into()).await.expect("written in the end");
         assert_eq!(server.request_count(), 5);
         assert_eq!(store.get("a").await.expect("reads"), "content");
+        // The last argument is the expected size of the object.
         assert_eq!(store.get_range("a", 2..5, 7).await.expect("reads"), "nte");
         assert_eq!(store.size("a").await, Ok(7));
     });

@@ -4,11 +4,13 @@
 //! A reduction has three phases. First, each rank reduces its share of the buffer within its host.
 //! Next, the i-th ranks of all hosts, which form a *rail*, reduce that share over TCP. Finally,
 //! each host's ranks exchange the results in memory. A host thus sends only as much as a single
-//! rank would, and all its ranks share the work. Each host contributes the sums of the largest
-//! subtrees that its ranks own together, so the summation order matches every other transport.
+//! rank would, and all its ranks share the work.
 //!
-//! Pairwise exchanges (`all_to_all`, `gather_bytes`) gain nothing from this, and use TCP between
-//! all pairs.
+//! All transports add values in the same fixed binary tree. To keep that order, a host adds only
+//! the complete subtrees that its ranks own, and contributes one sum per subtree.
+//!
+//! Pairwise exchanges (`all_to_all`, `gather_bytes`) gain nothing from these phases, and use TCP
+//! between all pairs.
 
 mod rail;
 mod reduce;

@@ -1,5 +1,9 @@
 //! Hierarchical reductions: reduce within each host, reduce across hosts, then distribute within
-//! each host. A *rail* consists of the i-th rank of every host.
+//! each host.
+//!
+//! A *rail* consists of the i-th rank of every host, and a rank's *share* is the part of a buffer
+//! that its rail carries. A host's *region* consists of the result chunks of its ranks. *Lanes* are
+//! the leaves of the fixed summation tree.
 
 use std::ops::Range;
 
@@ -35,11 +39,12 @@ impl MixedTransport {
     pub(crate) fn all_reduce<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         op: ReduceOp,
         buffer: &mut [T],
     ) -> CollectiveResult<()> {
-        let reduction = self.plan_reduction(peers, site, op, &LaneTree::new(peers.world_size));
+        let reduction =
+            self.plan_reduction(peers, numbered_call, op, &LaneTree::new(peers.world_size));
         let shares = self.hosts.shares(buffer.len());
         self.reduce_within_host(peers, &reduction, &[&*buffer], &shares)?;
         self.reduce_across_hosts(
@@ -47,19 +52,19 @@ impl MixedTransport {
             &reduction,
             &mut buffer[shares[self.hosts.local_rank as usize].clone()],
         )?;
-        self.shared.all_gather_ranges(peers, site, buffer, &shares)
+        self.shared.all_gather_ranges(peers, numbered_call, buffer, &shares)
     }
 
     /// Sums the partials of all ranks into `output`, on every rank.
     pub(crate) fn reduce_lanes<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         tree: &LaneTree,
         partials: &[&[T]],
         output: &mut [T],
     ) -> CollectiveResult<()> {
-        let reduction = self.plan_reduction(peers, site, ReduceOp::Sum, tree);
+        let reduction = self.plan_reduction(peers, numbered_call, ReduceOp::Sum, tree);
         let shares = self.hosts.shares(output.len());
         self.reduce_within_host(peers, &reduction, partials, &shares)?;
         self.reduce_across_hosts(
@@ -67,7 +72,7 @@ impl MixedTransport {
             &reduction,
             &mut output[shares[self.hosts.local_rank as usize].clone()],
         )?;
-        self.shared.all_gather_ranges(peers, site, output, &shares)
+        self.shared.all_gather_ranges(peers, numbered_call, output, &shares)
     }
 
     /// Reduces `input` over all ranks into this rank's chunk. Each host receives its ranks' chunks,
@@ -75,12 +80,13 @@ impl MixedTransport {
     pub(crate) fn reduce_scatter<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         op: ReduceOp,
         input: &[T],
         output: &mut [T],
     ) -> CollectiveResult<()> {
-        let reduction = self.plan_reduction(peers, site, op, &LaneTree::new(peers.world_size));
+        let reduction =
+            self.plan_reduction(peers, numbered_call, op, &LaneTree::new(peers.world_size));
         let local_rank = self.hosts.local_rank as usize;
         let host_index = self.hosts.host_index;
 
@@ -111,21 +117,29 @@ impl MixedTransport {
         let host_result = region_scratch.elements::<T>(region.len());
         if self.hosts.rail().is_some() {
             let partials: Vec<&[T]> =
-                (0..reduction.sum_count).map(|sum| &sums[sum * len..][..len]).collect();
+                (0..reduction.sum_count).map(|sum_index| &sums[sum_index * len..][..len]).collect();
             let output = &mut host_result[shares[local_rank].clone()];
-            let base = chunks[host_index].start;
+            let output_offset = chunks[host_index].start;
             let schedule = SegmentSchedule::new(
                 chunks,
                 &reduction.cross_host_combiner.partial_counts,
+                // Each host keeps its own chunk, so the results are not gathered.
                 false,
                 size_of::<T>(),
             );
             let members = self.rail_members(&reduction);
             let input = ReductionInput::Partials(&partials);
-            peers.reduce_pipelined(site, op, members, schedule, input, (output, base))?;
+            peers.reduce_pipelined(
+                numbered_call,
+                op,
+                members,
+                schedule,
+                input,
+                (output, output_offset),
+            )?;
         }
 
-        self.shared.all_gather_ranges(peers, site, host_result, &shares)?;
+        self.shared.all_gather_ranges(peers, numbered_call, host_result, &shares)?;
         let chunk = chunk_range(input.len(), peers.world_size, peers.rank);
         output.copy_from_slice(&host_result[chunk.start - region.start..chunk.end - region.start]);
 
@@ -137,7 +151,7 @@ impl MixedTransport {
     fn plan_reduction(
         &self,
         peers: &PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         op: ReduceOp,
         tree: &LaneTree,
     ) -> MixedReduction {
@@ -147,14 +161,20 @@ impl MixedTransport {
         };
 
         let local_subtrees = host_subtrees(&self.hosts.local_ranks());
-        let nodes: Vec<_> =
+        let subtrees_by_local_rank: Vec<_> =
             self.hosts.local_ranks().map(|rank| tree.owned_subtrees(lanes(rank))).collect();
-        let sums = HostSumPlans::new(&nodes, &local_subtrees);
+        let sum_plans = HostSumPlans::new(&subtrees_by_local_rank, &local_subtrees);
 
         let subtrees_by_host = self.hosts.rank_ranges.iter().map(host_subtrees).collect();
         let cross_host_combiner =
             PartialCombiner::from_nodes(tree, Rank(self.hosts.host_index as u32), subtrees_by_host);
-        MixedReduction { site, op, sums, sum_count: local_subtrees.len(), cross_host_combiner }
+        MixedReduction {
+            site: numbered_call,
+            op,
+            sums: sum_plans,
+            sum_count: local_subtrees.len(),
+            cross_host_combiner,
+        }
     }
 
     /// Returns the members of this rank's rail.
@@ -206,7 +226,7 @@ impl MixedTransport {
         let mut scratch = std::mem::take(&mut self.sums_scratch);
         let sums = scratch.elements::<T>(reduction.sum_count * len);
         let partials: Vec<&[T]> =
-            (0..reduction.sum_count).map(|sum| &sums[sum * len..][..len]).collect();
+            (0..reduction.sum_count).map(|sum_index| &sums[sum_index * len..][..len]).collect();
         peers.reduce_among(
             reduction.site,
             reduction.op,

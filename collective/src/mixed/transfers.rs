@@ -1,5 +1,5 @@
 //! Calls that move data without reducing it, within and between hosts. A *rail* consists of the
-//! i-th rank of every host.
+//! i-th rank of every host, and a rank's *share* is the part of a buffer that its rail carries.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -20,9 +20,9 @@ impl MixedTransport {
     pub(crate) fn barrier(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
     ) -> CollectiveResult<()> {
-        self.shared.barrier(peers, site)?;
+        self.shared.barrier(peers, numbered_call)?;
 
         if self.hosts.rail() == Some(0) {
             let mut transfers = BufferTransfers::empty(peers.world_size);
@@ -30,10 +30,11 @@ impl MixedTransport {
                 transfers.send[rank] = Some(&[]);
                 transfers.receive[rank] = Some(ReceiveTarget::Exact(&mut []));
             }
-            FrameExchange::run(peers, site, 0, &mut transfers)?;
+            // Each call in this file needs only one TCP exchange, numbered 0.
+            FrameExchange::run(peers, numbered_call, 0, &mut transfers)?;
         }
 
-        self.shared.barrier(peers, site)
+        self.shared.barrier(peers, numbered_call)
     }
 
     /// Copies the root's buffer to every rank. Each rank on the root's host sends a share to the
@@ -41,7 +42,7 @@ impl MixedTransport {
     pub(crate) fn broadcast<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         buffer: &mut [T],
         root: u32,
     ) -> CollectiveResult<()> {
@@ -49,7 +50,7 @@ impl MixedTransport {
         let is_root_host = local_ranks.contains(&root);
         let shares = self.hosts.shares(buffer.len());
         if is_root_host {
-            self.shared.broadcast(peers, site, buffer, root)?;
+            self.shared.broadcast(peers, numbered_call, buffer, root)?;
         }
 
         if self.hosts.rail().is_some() {
@@ -62,13 +63,13 @@ impl MixedTransport {
                 let share = ReceiveTarget::Exact(bytemuck::cast_slice_mut(share));
                 transfers.receive[from] = Some(share);
             }
-            FrameExchange::run(peers, site, 0, &mut transfers)?;
+            FrameExchange::run(peers, numbered_call, 0, &mut transfers)?;
         }
 
         if is_root_host {
             Ok(())
         } else {
-            self.shared.all_gather_ranges(peers, site, buffer, &shares)
+            self.shared.all_gather_ranges(peers, numbered_call, buffer, &shares)
         }
     }
 
@@ -76,13 +77,13 @@ impl MixedTransport {
     pub(crate) fn all_gather<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         output: &mut [T],
     ) -> CollectiveResult<()> {
         let len = output.len();
         let chunks: Vec<_> =
             self.hosts.local_ranks().map(|rank| chunk_range(len, peers.world_size, rank)).collect();
-        self.shared.all_gather_ranges(peers, site, output, &chunks)?;
+        self.shared.all_gather_ranges(peers, numbered_call, output, &chunks)?;
 
         let host_count = self.hosts.rank_ranges.len();
         if self.hosts.rail().is_some() {
@@ -106,13 +107,13 @@ impl MixedTransport {
 
             let local_share: &[u8] = bytemuck::cast_slice(local_share);
             self.rail_peers().for_each(|rank| transfers.send[rank] = Some(local_share));
-            FrameExchange::run(peers, site, 0, &mut transfers)?;
+            FrameExchange::run(peers, numbered_call, 0, &mut transfers)?;
         }
 
         for host in (0..host_count).filter(|host| *host != self.hosts.host_index) {
             let region = self.hosts.host_region(host, len);
             let shares = self.hosts.shares(region.len());
-            self.shared.all_gather_ranges(peers, site, &mut output[region], &shares)?;
+            self.shared.all_gather_ranges(peers, numbered_call, &mut output[region], &shares)?;
         }
         Ok(())
     }
@@ -122,39 +123,39 @@ impl MixedTransport {
     pub(crate) fn gather_bytes(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         local_payload: &[u8],
         max_bytes: usize,
     ) -> CollectiveResult<Vec<Vec<u8>>> {
-        self.shared.barrier(peers, site)?;
-        peers.gather_bytes(site, local_payload, max_bytes)
+        self.shared.barrier(peers, numbered_call)?;
+        peers.gather_bytes(numbered_call, local_payload, max_bytes)
     }
 
     /// Exchanges equal parts between all pairs of ranks over TCP, after a local barrier.
     pub(crate) fn all_to_all<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         input: &[T],
         output: &mut [T],
     ) -> CollectiveResult<()> {
-        self.shared.barrier(peers, site)?;
-        peers.all_to_all(site, input, output)
+        self.shared.barrier(peers, numbered_call)?;
+        peers.all_to_all(numbered_call, input, output)
     }
 
     /// Sends a message to a rank.
     pub(crate) fn send(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         bytes: &[u8],
         to: u32,
     ) -> CollectiveResult<()> {
         if self.hosts.local_ranks().contains(&to) {
-            return self.shared.send(peers, site, bytes, to);
+            return self.shared.send(peers, numbered_call, bytes, to);
         }
         peers.send_payload(
-            site,
+            numbered_call,
             &mut CrossHostSend { to: to as usize, bytes, shared: &mut self.shared },
         )
     }
@@ -163,14 +164,14 @@ impl MixedTransport {
     pub(crate) fn recv(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         bytes: &mut [u8],
         from: u32,
     ) -> CollectiveResult<()> {
         if self.hosts.local_ranks().contains(&from) {
-            return self.shared.recv(peers, site, bytes, from);
+            return self.shared.recv(peers, numbered_call, bytes, from);
         }
-        peers.recv(site, bytes, from)
+        peers.recv(numbered_call, bytes, from)
     }
 
     /// Returns this rank's rail peer on the host of `rank`.
@@ -181,11 +182,12 @@ impl MixedTransport {
     }
 }
 
-/// How often a rank that is blocked in a send to another host checks its mailboxes.
+/// How often a rank that is blocked in a send to another host checks its mailboxes, the
+/// shared-memory queues for messages from local ranks.
 const MAILBOX_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A message to a rank on another host. While blocked, the sender drains its local mailboxes to
-/// avoid deadlock.
+/// A message to a rank on another host. While blocked, the sender drains its local mailboxes.
+/// Otherwise a local rank that sends to it would block too, which could deadlock.
 struct CrossHostSend<'a> {
     to: usize,
     bytes: &'a [u8],

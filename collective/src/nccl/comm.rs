@@ -1,7 +1,7 @@
 //! An NCCL communicator, shared by the launching thread and its watchdog.
 //!
-//! NCCL forbids calls concurrent with an abort, so every call holds a lock. Only the abort holds it
-//! for long: other calls leave their blocking work to an NCCL thread.
+//! NCCL forbids calls concurrent with an abort, so every call holds a lock. Only the abort holds
+//! the lock for long. Other calls return quickly, and leave their blocking work to an NCCL thread.
 
 #![allow(unsafe_code, reason = "calls of NCCL")]
 
@@ -14,7 +14,8 @@ use crate::error::{CollectiveError, CollectiveResult};
 use crate::nccl::ffi::{CommHandle, FLOAT32, NcclConfig, SUCCESS, SUM, UINT8, UniqueId};
 use crate::nccl::library::Nccl;
 
-/// An NCCL operation. Where there are two buffers, the input comes first.
+/// An NCCL operation. Where there are two buffers, the input comes first. The `u32` is the peer's
+/// rank.
 pub(super) enum NcclCall<T> {
     AllReduce(Buffer, Buffer),
     AllGather(Buffer<T>, Buffer<T>),
@@ -57,7 +58,8 @@ impl NcclComm {
         let code =
             unsafe { init(&mut handle, world_size as c_int, id, rank as c_int, &mut config) };
 
-        // Wrap the handle first, because it must be aborted even if initialization failed.
+        // Wrap the handle before checking the result, so that `Drop` aborts it even if
+        // initialization failed.
         let comm = Self {
             nccl: nccl.clone(),
             group_name: group_name.to_owned(),
@@ -106,8 +108,9 @@ impl NcclComm {
         Ok(state == SUCCESS)
     }
 
-    /// Starts launching calls that run concurrently. As with a kernel, dropping their buffers early
-    /// corrupts GPU data but not host memory.
+    /// Starts launching calls that run concurrently. The caller must keep their buffers alive until
+    /// they finish. As with a kernel, dropping a buffer early corrupts GPU data, but not host
+    /// memory.
     pub fn start_launch<T: Element>(
         &self,
         calls: &[NcclCall<T>],

@@ -99,9 +99,10 @@ fn validate_reports(
 mod tests {
     use super::*;
 
-    fn sample_report(version: (u32, u32, u32), gpu: u8, id: u8) -> Vec<u8> {
+    /// Encodes a report whose GPU UUID and NCCL group ID each consist of one repeated byte.
+    fn sample_report(version: (u32, u32, u32), uuid_byte: u8, id_byte: u8) -> Vec<u8> {
         let version = NcclVersion::new(version.0, version.1, version.2);
-        encode_report(&Ok(RankReport { version, uuid: [gpu; 16], id: vec![id; 128] }))
+        encode_report(&Ok(RankReport { version, uuid: [uuid_byte; 16], id: vec![id_byte; 128] }))
     }
 
     fn validation_error(reports: &[Vec<u8>], allow_shared_gpu: bool) -> String {

@@ -1,9 +1,11 @@
 //! Owns a rank's NCCL groups, and the watchdogs that abort them together. An *exchange* is one
 //! launched NCCL operation.
 //!
-//! Aborting a communicator waits for the stream, where another communicator's kernel may hang, so
-//! each communicator has its own watchdog. A hung GPU can also block driver calls, so the watchdogs
-//! make none; a separate thread polls for finished exchanges.
+//! Each communicator has its own watchdog thread. An abort waits for the shared stream, in which
+//! another communicator's kernel may hang, so the aborts must run concurrently.
+//!
+//! A hung GPU can also block CUDA driver calls, so the watchdogs never poll the driver. A separate
+//! thread polls it for finished exchanges.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
@@ -59,7 +61,8 @@ struct InFlightExchange {
 }
 
 impl Exchanges {
-    /// Creates a session. `timeout` applies to connecting each group and to each exchange.
+    /// Creates an empty set of NCCL groups. `timeout` applies to connecting each group and to each
+    /// exchange.
     ///
     /// # Errors
     /// Fails if the GPU cannot load the summation kernel.
@@ -87,18 +90,18 @@ impl Exchanges {
     ///
     /// # Errors
     /// Returns [`CollectiveError::Unavailable`] if the ranks have different NCCL versions or share
-    /// a GPU, and otherwise the session's first failure.
+    /// a GPU. Otherwise returns the first failure of any of this rank's groups.
     pub fn connect(&self, cpu_group: &mut dyn Communicator) -> CollectiveResult<NcclGroup> {
         let ExchangesInner { nccl, state, .. } = &*self.0;
         let rank = cpu_group.rank().0;
-        let world = cpu_group.world_size();
+        let world_size = cpu_group.world_size();
         let abort_handle = cpu_group.abort_handle();
         self.check()?;
         self.gpu().enter()?;
 
         let id = rendezvous(nccl, self.gpu(), cpu_group)?;
         lock(&state.cpu_groups).push(abort_handle.clone());
-        let comm = NcclComm::start_init(nccl, cpu_group.name(), id, world, rank);
+        let comm = NcclComm::start_init(nccl, cpu_group.name(), id, world_size, rank);
         let comm = Arc::new(comm.map_err(|error| state.fail(error))?);
 
         let comm_to_poll = comm.clone();
@@ -109,7 +112,8 @@ impl Exchanges {
                 (entry.exchange.flight_log.name.clone(), entry.waiting_since)
             };
             let oldest_exchange = lock(&state.in_flight).front().map(group_and_start);
-            // A peer may leave while no exchange is pending.
+            // Check for NCCL errors only while an exchange is pending. At other times, a peer is
+            // free to leave.
             let Some((group, waiting_since)) = oldest_exchange else { return Ok(()) };
             comm_to_poll.is_ready()?;
             state.check_timeout(&group, waiting_since)
@@ -124,7 +128,7 @@ impl Exchanges {
             comm,
             GroupFlightLog::for_cpu_group(cpu_group),
             rank,
-            world,
+            world_size,
         ))
     }
 
@@ -255,8 +259,10 @@ impl WatchdogState {
 
     /// Removes finished exchanges from the queue. Holds no lock while calling the driver.
     fn remove_finished(&self) -> CollectiveResult<()> {
-        let first = || lock(&self.in_flight).front().map(|first| first.exchange.clone());
-        while let Some(exchange) = first()
+        let oldest_exchange = || {
+            lock(&self.in_flight).front().map(|oldest_exchange| oldest_exchange.exchange.clone())
+        };
+        while let Some(exchange) = oldest_exchange()
             && exchange.poll_finished()?
         {
             let mut in_flight = lock(&self.in_flight);
@@ -276,6 +282,7 @@ impl Drop for ExchangesInner {
             // Do not abort the CPU groups, which may still be in use.
             lock(&state.cpu_groups).clear();
         }
+        // Record a failure even when idle, because that is what makes the watchdogs exit.
         state.fail(CollectiveError::Aborted { reason: "it left during an exchange".into() });
 
         let threads = std::mem::take(&mut *lock(&self.threads));

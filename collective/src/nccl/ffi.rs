@@ -56,6 +56,7 @@ pub(super) const UINT8: c_int = 1;
 pub(super) const FLOAT32: c_int = 7;
 pub(super) const SUM: c_int = 0;
 
+// Defines `Functions`, a table of NCCL function pointers that is loaded at run time.
 macro_rules! functions {
     ($($name:ident($($parameter:ty),*) -> $result:ty;)*) => {
         #[allow(non_snake_case, reason = "the names of the header")]
@@ -102,7 +103,8 @@ mod tests {
 
     use super::*;
 
-    /// The mock's declarations are in turn compiled against NVIDIA's header.
+    /// Compares these bindings with the header of the mock NCCL in `tests/gpu`. That header is in
+    /// turn compiled against NVIDIA's.
     #[test]
     fn declarations_match_mock_nccl_header() {
         let mut assertions = vec![
@@ -123,6 +125,7 @@ mod tests {
             ("netName", offset_of!(NcclConfig, net_name)),
             ("splitShare", offset_of!(NcclConfig, split_share)),
             ("trafficClass", offset_of!(NcclConfig, traffic_class)),
+            // The first field that our struct omits must start where our struct ends.
             ("commName", size_of::<NcclConfig>()),
         ];
         assertions.extend(

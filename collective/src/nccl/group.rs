@@ -17,8 +17,8 @@ use crate::nccl::progress::{GroupFlightLog, LaunchedExchange};
 /// The GPU counterpart of a CPU group. Cheap to clone. Only the compute thread may launch
 /// exchanges.
 ///
-/// An exchange never modifies a shared buffer. All exchanges fail once the [`Exchanges`] has
-/// failed.
+/// An exchange never modifies a buffer that has other references. All exchanges fail once this
+/// rank's [`Exchanges`] has failed.
 #[derive(Clone)]
 pub struct NcclGroup {
     pub(super) exchanges: Exchanges,
@@ -50,8 +50,8 @@ impl<T> PendingExchange<T> {
 
 impl<T> Drop for PendingExchange<T> {
     fn drop(&mut self) {
-        // This must happen before the buffers are freed. If the GPU has failed, the next call
-        // reports it.
+        // Make the compute stream wait for the exchange before its buffers are freed. Errors are
+        // ignored here: if the GPU has failed, the next call reports it.
         let _ = cuda::catch(|| self.gpu.compute_stream().wait_for_event(&self.done_event));
     }
 }
@@ -61,7 +61,7 @@ pub(super) fn sum_output_buffer(input: &Buffer) -> Buffer {
     if input.is_unique() { input.clone() } else { input.gpu().alloc_uninit(input.len()) }
 }
 
-/// Describes a sum for the flight recorder.
+/// Describes a sum for the flight recorder, the log of recent operations.
 pub(super) fn describe_sum(operation: Operation, len: usize) -> Logged {
     Logged::with_elements(operation, ElementType::F32, len).with_reduction(ReduceOp::Sum)
 }
@@ -119,17 +119,17 @@ impl NcclGroup {
     /// Splits `input` into equal parts, sends part i to rank i, and receives part i from it.
     pub fn all_to_all<T: Element>(&self, input: Buffer<T>) -> CollectiveResult<PendingExchange<T>> {
         let len = input.len();
-        let world = self.world_size as usize;
-        if !len.is_multiple_of(world) {
+        let world_size = self.world_size as usize;
+        if !len.is_multiple_of(world_size) {
             return invalid_call(
                 "all_to_all",
-                format!("{len} elements are not {world} equal parts"),
+                format!("{len} elements are not {world_size} equal parts"),
             );
         }
 
         let output = self.exchanges.gpu().alloc_uninit(len);
         let calls = (0..self.world_size).flat_map(|peer| {
-            let part = len / world * peer as usize..len / world * (peer as usize + 1);
+            let part = len / world_size * peer as usize..len / world_size * (peer as usize + 1);
             [
                 NcclCall::Send(input.view(part.clone()), peer),
                 NcclCall::Receive(output.view(part), peer),
@@ -143,8 +143,10 @@ impl NcclGroup {
     }
 
     /// Sends buffers while receiving buffers of the given lengths, which become the results.
-    /// Messages between two ranks arrive in order. The flight recorder expects every rank to call
-    /// this, even with nothing to transfer.
+    /// Messages between two ranks arrive in order.
+    ///
+    /// Every rank must call this, even with nothing to transfer, because the flight recorder
+    /// numbers it as a collective.
     pub fn send_receive<T: Element>(
         &self,
         sends: Vec<(Rank, Buffer<T>)>,
@@ -200,7 +202,8 @@ impl NcclGroup {
             done_event.clone(),
         ));
 
-        // Create this even on error, because some work may already be in the stream.
+        // Create the handle even on error. Some work may already be in the stream, and dropping the
+        // handle orders later compute after that work.
         let pending =
             PendingExchange { gpu, done_event, results, _keep_alive: Box::new(resources) };
         enqueue_result.map(|()| pending)

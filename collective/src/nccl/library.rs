@@ -50,10 +50,11 @@ impl Nccl {
         let functions =
             Functions::load(&library).map_err(|error| unavailable(error.to_string()))?;
 
-        let mut code = 0;
-        // SAFETY: the call writes only `code`. If it fails, `code` stays 0, which is rejected.
-        unsafe { (functions.ncclGetVersion)(&mut code) };
-        let version = NcclVersion::from_code(code);
+        let mut version_code = 0;
+        // SAFETY: the call writes only `version_code`. If it fails, the value stays 0, which is
+        // rejected.
+        unsafe { (functions.ncclGetVersion)(&mut version_code) };
+        let version = NcclVersion::from_code(version_code);
         if let Some(reason) = version.rejection_reason() {
             return Err(unavailable(format!("{} {reason}: {advice}", library.path.display())));
         }

@@ -1,13 +1,15 @@
 //! GPU communication through NCCL, which is loaded at run time.
 //!
-//! For each launch of a job, a rank has one [`Exchanges`], with one [`NcclGroup`] per CPU group.
-//! An *exchange* is one NCCL operation.
+//! An *exchange* is one NCCL operation. For each launch of a job, a rank has one [`Exchanges`]
+//! object. It holds one [`NcclGroup`] for each CPU process group.
 //!
 //! **Ordering.** The compute thread launches the exchanges of all groups on one stream, after the
-//! compute enqueued so far. A [`PendingExchange`] orders later work after the exchange. The host does
-//! not wait for the GPU, but the first exchange of each kind blocks until the peers call it too,
-//! because NCCL connects lazily. Every exchange, including a send, blocks the stream until its
-//! peers arrive, so all ranks must launch all exchanges in the same order.
+//! compute enqueued so far. A [`PendingExchange`] orders later work after the exchange. Every
+//! exchange, including a send, blocks the stream until its peers arrive. All ranks must therefore
+//! launch all exchanges in the same order.
+//!
+//! The host does not wait for the GPU. However, NCCL connects lazily, so the first use of each
+//! operation blocks until the peers call it too.
 //!
 //! **Failures.** NCCL does not detect lost ranks. A CPU group abort, an NCCL error or a timeout
 //! aborts all of a rank's groups. Their kernels then produce garbage, and so may the peers'

@@ -1,9 +1,11 @@
-//! Deterministic GPU sums that follow the lane tree, in three launches. A *lane* is a fixed slice
-//! of the global batch.
+//! Deterministic GPU sums. The global batch is split into fixed slices (*lanes*), which are added
+//! in a fixed binary tree.
 //!
-//! Each rank receives its part of every partial sum and adds them, and the ranks then all-gather
-//! the parts. This moves as many bytes as a ring all-reduce. The parts are equal in size; every
-//! rank sums the remainder, or the whole buffer if it is short.
+//! A sum takes three launches. Each rank receives its shard of every partial sum, a kernel adds
+//! them, and the ranks all-gather the results. This moves as many bytes as a ring all-reduce.
+//!
+//! The shards are equal in size, and every rank sums the leftover elements itself. A short buffer
+//! is not sharded at all.
 
 use std::ops::Range;
 
@@ -23,7 +25,7 @@ pub static SOURCE: Source = cuda::source!("ordered_sum.cu");
 
 /// Up to this length, skipping the all-gather saves more time than the extra bytes cost.
 const MAX_UNSHARDED_LEN: usize = 16 * 1024;
-/// NCCL is fastest on multiples of 16 bytes.
+/// The alignment in f32 elements. NCCL is fastest on multiples of 16 bytes.
 const ALIGNMENT: usize = 4;
 
 impl NcclGroup {
@@ -40,13 +42,15 @@ impl NcclGroup {
     ) -> CollectiveResult<PendingExchange> {
         let gpu = self.exchanges.gpu();
         let rank = self.rank as usize;
-        let world = self.world_size as usize;
+        let world_size = self.world_size as usize;
         let subtrees_by_rank = tree.subtrees_by_rank(self.world_size);
         let partial_lens: Vec<usize> = partials.iter().map(Buffer::len).collect();
 
         if self.world_size > tree.lanes() {
-            let message =
-                format!("{world} ranks share {} lanes: expected a lane per rank", tree.lanes());
+            let message = format!(
+                "{world_size} ranks share {} lanes: expected a lane per rank",
+                tree.lanes()
+            );
             return invalid_call("reduce_lanes", message);
         }
         if partial_lens.len() != subtrees_by_rank[rank].len()
@@ -60,25 +64,25 @@ impl NcclGroup {
         }
 
         let len = partial_lens[0];
-        let nodes = subtrees_by_rank.concat();
+        let all_subtrees = subtrees_by_rank.concat();
         let output = sum_output_buffer(&partials[0]);
         let additions = (lock(&self.addition_plans).entry(tree.lanes()))
             .or_insert_with(|| {
-                let plan =
-                    ReductionPlan::new(tree.root(), &nodes).expect("the ranks own all lanes");
+                let plan = ReductionPlan::new(tree.root(), &all_subtrees)
+                    .expect("the ranks own all lanes");
                 let pairs = plan.additions().into_iter();
                 gpu.upload(&pairs.flat_map(|(a, b)| [a as u32, b as u32]).collect::<Vec<_>>())
             })
             .clone();
 
         let shard_len =
-            if len <= MAX_UNSHARDED_LEN { 0 } else { len / world / ALIGNMENT * ALIGNMENT };
+            if len <= MAX_UNSHARDED_LEN { 0 } else { len / world_size / ALIGNMENT * ALIGNMENT };
         let shard_range = |rank: usize| rank * shard_len..(rank + 1) * shard_len;
-        let remainder = shard_len * world..len;
+        let remainder = shard_len * world_size..len;
         // Each scratch row holds this rank's part of one partial sum, followed by the remainder.
         let row_len = shard_len + remainder.len();
         let stride = row_len.next_multiple_of(ALIGNMENT);
-        let scratch = self.exchanges.scratch(nodes.len() * stride);
+        let scratch = self.exchanges.scratch(all_subtrees.len() * stride);
 
         let mut calls = Vec::new();
         let mut row_offsets = (0..).map(|row| row * stride);
@@ -87,9 +91,15 @@ impl NcclGroup {
                 let send = |range: Range<usize>| NcclCall::Send(partial.view(range), peer);
                 calls.extend([shard_range(peer as usize), remainder.clone()].map(send));
             }
-            for row in row_offsets.by_ref().take(subtrees.len()) {
+            for row_offset in row_offsets.by_ref().take(subtrees.len()) {
                 let receive = |range: Range<usize>| NcclCall::Receive(scratch.view(range), peer);
-                calls.extend([row..row + shard_len, row + shard_len..row + row_len].map(receive));
+                calls.extend(
+                    [
+                        row_offset..row_offset + shard_len,
+                        row_offset + shard_len..row_offset + row_len,
+                    ]
+                    .map(receive),
+                );
             }
         }
 

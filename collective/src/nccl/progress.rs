@@ -1,8 +1,8 @@
 //! Tracks a GPU's progress through its NCCL operations (exchanges).
 //!
-//! Every host enqueues a whole step and then waits, even if one GPU hangs. An exchange is therefore
-//! logged only when the GPU reaches it, so that the flight recorder shows which GPU the others are
-//! waiting for.
+//! The flight recorder, a log of recent operations, should show which GPU the others are waiting
+//! for. Every host enqueues a whole step even if its GPU hangs, so logging at enqueue time would
+//! look the same on all ranks. An exchange is therefore logged only when the GPU reaches it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -1,9 +1,12 @@
 //! A counter in shared memory. One rank advances it, and others wait for it: they spin, then sleep.
 //!
-//! To sleep, a process waits in a Linux futex on the counter. It registers as a sleeper before it
-//! checks the counter a last time, and the owner checks for sleepers after it has advanced the
-//! counter. Both use sequentially consistent fences, so at least one of them sees the other. If a
-//! process is killed while it sleeps, it stays registered; that only causes unnecessary wake-ups.
+//! To sleep, a process waits in a Linux futex on the counter. It registers as a sleeper, and then
+//! checks the counter one last time. The owner advances the counter, and then checks for sleepers.
+//! Both use sequentially consistent fences, so at least one sees the other's write, and no wake-up
+//! is lost.
+//!
+//! A process that is killed while it sleeps stays registered, which only causes unnecessary
+//! wake-ups.
 
 #![allow(unsafe_code, reason = "the futex system call has no safe form in our libraries")]
 
@@ -32,18 +35,18 @@ impl Counter<'_> {
 
     /// Spins until the counter reaches `target`. Returns `false` if the caller should sleep
     /// instead.
-    pub(crate) fn spin(self, value: u32, budget: &mut SpinBudget) -> bool {
+    pub(crate) fn spin(self, target: u32, budget: &mut SpinBudget) -> bool {
         let Some(deadline) = budget.deadline() else {
             return (0..YIELDS_BEFORE_SLEEP).any(|_| {
                 std::thread::yield_now();
-                self.has_reached(value)
+                self.has_reached(target)
             });
         };
 
         loop {
             for _ in 0..POLLS_PER_CLOCK_CHECK {
                 std::hint::spin_loop();
-                if self.has_reached(value) {
+                if self.has_reached(target) {
                     budget.record_success();
                     return true;
                 }
@@ -60,6 +63,7 @@ impl Counter<'_> {
         self.value.store(target, Ordering::Release);
         fence(Ordering::SeqCst);
         if self.sleepers.load(Ordering::Relaxed) != 0 {
+            // Wake all sleepers.
             futex(self.value, libc::FUTEX_WAKE, i32::MAX as u32, None);
         }
     }

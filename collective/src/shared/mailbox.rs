@@ -23,7 +23,7 @@ use crate::tcp::peers::PeerMesh;
 struct PieceHeader {
     site: NumberedCall,
     /// The number of collectives that the sender had called before this message.
-    collectives: u64,
+    collective_count: u64,
     /// The size of the whole message.
     message_bytes: u64,
 }
@@ -61,15 +61,19 @@ impl PieceHeader {
     fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..NUMBERED_CALL_BYTES].copy_from_slice(&self.site.encode());
-        bytes[24..32].copy_from_slice(&self.collectives.to_le_bytes());
+        bytes[24..32].copy_from_slice(&self.collective_count.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.message_bytes.to_le_bytes());
         bytes
     }
 
     fn decode(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
         let read_u64 = |offset: usize| Some(u64::from_le_bytes(*bytes[offset..].first_chunk()?));
-        let site = NumberedCall::decode(bytes)?;
-        Some(Self { site, collectives: read_u64(24)?, message_bytes: read_u64(32)? })
+        let numbered_call = NumberedCall::decode(bytes)?;
+        Some(Self {
+            site: numbered_call,
+            collective_count: read_u64(24)?,
+            message_bytes: read_u64(32)?,
+        })
     }
 }
 
@@ -79,19 +83,20 @@ impl SharedMemory {
     pub(crate) fn send(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         bytes: &[u8],
         to: u32,
     ) -> CollectiveResult<()> {
         let slot_bytes = self.segment.slot_bytes();
         let to = to as usize - self.first_rank;
+        // Without mailbox slots, messages go over TCP.
         if slot_bytes == 0 {
-            return peers.send(site, bytes, (self.first_rank + to) as u32);
+            return peers.send(numbered_call, bytes, (self.first_rank + to) as u32);
         }
 
         let header = PieceHeader {
-            site,
-            collectives: peers.collective_count(),
+            site: numbered_call,
+            collective_count: peers.collective_count(),
             message_bytes: bytes.len() as u64,
         };
         // Count the message now, so that deadlock detection no longer sees it as unsent.
@@ -118,6 +123,8 @@ impl SharedMemory {
     ) -> CollectiveResult<()> {
         let piece = self.mailboxes.pieces_sent[to];
         let mailbox = self.segment.mailbox(self.rank, to);
+        // With two slots, this slot is free once the piece before the previous one has been
+        // received.
         let required_count = piece.wrapping_sub(1);
         if !self.segment.counter(mailbox, CounterId::RECEIVED).has_reached(required_count) {
             self.buffer_incoming_messages(peers)?;
@@ -151,20 +158,20 @@ impl SharedMemory {
     pub(crate) fn recv(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         bytes: &mut [u8],
         from: u32,
     ) -> CollectiveResult<()> {
         let slot_bytes = self.segment.slot_bytes();
         let from = from as usize - self.first_rank;
         if slot_bytes == 0 {
-            return peers.recv(site, bytes, (self.first_rank + from) as u32);
+            return peers.recv(numbered_call, bytes, (self.first_rank + from) as u32);
         }
 
         let mut offset = 0;
         let mut is_complete = false;
         if let Some(message) = self.mailboxes.buffered_messages[from].pop_front() {
-            self.check_message(peers, site, from, &message.header, bytes.len())?;
+            self.check_message(peers, numbered_call, from, &message.header, bytes.len())?;
             self.mailboxes.buffered_bytes -= message.bytes.len();
             offset = message.bytes.len();
             bytes[..offset].copy_from_slice(&message.bytes);
@@ -172,9 +179,9 @@ impl SharedMemory {
         }
 
         while !is_complete {
-            self.await_piece(peers, site, from)?;
+            self.await_piece(peers, numbered_call, from)?;
             let header = self.piece_header(peers, from)?;
-            self.check_message(peers, site, from, &header, bytes.len())?;
+            self.check_message(peers, numbered_call, from, &header, bytes.len())?;
             let end = (offset + slot_bytes).min(bytes.len());
             self.read_piece(from, &mut bytes[offset..end]);
             peers.meter.add_bytes(end - offset);
@@ -182,8 +189,8 @@ impl SharedMemory {
             is_complete = offset == bytes.len();
         }
 
-        // Count the message only now. While this rank waits for the rest of it, deadlock detection
-        // must see that the peer has already started sending.
+        // Count the message as received only once it is complete. Until then the peer's sent count
+        // is ahead, which tells deadlock detection that the peer has already started sending.
         peers.links[self.first_rank + from].iter_mut().for_each(|link| link.frames_received += 1);
         Ok(())
     }
@@ -192,32 +199,39 @@ impl SharedMemory {
     fn await_piece(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         from: usize,
     ) -> CollectiveResult<()> {
         let sent_counter = (self.segment.mailbox(from, self.rank), CounterId::SENT);
-        let piece = self.mailboxes.pieces_received[from].wrapping_add(1);
+        let required_count = self.mailboxes.pieces_received[from].wrapping_add(1);
         let mut notified_peer = false;
 
-        self.wait_for_counter(peers, site, from, sent_counter, piece, |shared, peers, waited| {
-            let control = shared.segment.control_block(from);
-            let round = shared.round.wrapping_add(1);
-            if shared.segment.counter(control, CounterId::STAGED).has_reached(round) {
-                // The peer is in a collective, which cannot finish without this rank.
-                let peer_site = shared.staged_header(peers, from)?.site;
-                return Err(peers.corresponding_call_mismatch(
-                    shared.first_rank + from,
-                    site,
-                    peer_site,
-                ));
-            }
+        self.wait_for_counter(
+            peers,
+            numbered_call,
+            from,
+            sent_counter,
+            required_count,
+            |shared, peers, waited| {
+                let control = shared.segment.control_block(from);
+                let round = shared.round.wrapping_add(1);
+                if shared.segment.counter(control, CounterId::STAGED).has_reached(round) {
+                    // The peer is in a collective, which cannot finish without this rank.
+                    let peer_call = shared.staged_header(peers, from)?.site;
+                    return Err(peers.corresponding_call_mismatch(
+                        shared.first_rank + from,
+                        numbered_call,
+                        peer_call,
+                    ));
+                }
 
-            if waited >= WAITING_NOTICE_DELAY && !std::mem::replace(&mut notified_peer, true) {
-                // If the connection is broken, the next connection check reports why.
-                let _ = peers.send_waiting_notice(site, shared.first_rank + from);
-            }
-            Ok(())
-        })
+                if waited >= WAITING_NOTICE_DELAY && !std::mem::replace(&mut notified_peer, true) {
+                    // If the connection is broken, the next connection check reports why.
+                    let _ = peers.send_waiting_notice(numbered_call, shared.first_rank + from);
+                }
+                Ok(())
+            },
+        )
     }
 
     /// Fails if the peer sent a message before the current collective. This rank should have
@@ -225,7 +239,7 @@ impl SharedMemory {
     pub(super) fn check_no_unread_message(
         &self,
         peers: &PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         from: usize,
     ) -> CollectiveResult<()> {
         if self.segment.slot_bytes() == 0 {
@@ -238,10 +252,11 @@ impl SharedMemory {
             None => return Ok(()),
         };
 
-        if header.collectives <= site.number {
+        // The peer sent the message before it entered this collective.
+        if header.collective_count <= numbered_call.number {
             return Err(peers.corresponding_call_mismatch(
                 self.first_rank + from,
-                site,
+                numbered_call,
                 header.site,
             ));
         }
@@ -272,16 +287,19 @@ impl SharedMemory {
     fn check_message(
         &self,
         peers: &PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         from: usize,
         header: &PieceHeader,
         len: usize,
     ) -> CollectiveResult<()> {
-        let call = CallSignature { operation: Operation::Send, detail: peers.rank, ..site.call };
-        if header.site == (NumberedCall { call, ..site }) && header.message_bytes == len as u64 {
+        let call =
+            CallSignature { operation: Operation::Send, detail: peers.rank, ..numbered_call.call };
+        if header.site == (NumberedCall { call, ..numbered_call })
+            && header.message_bytes == len as u64
+        {
             return Ok(());
         }
-        Err(peers.corresponding_call_mismatch(self.first_rank + from, site, header.site))
+        Err(peers.corresponding_call_mismatch(self.first_rank + from, numbered_call, header.site))
     }
 
     /// Reads the next piece, which must have arrived, and frees its slot.
@@ -372,8 +390,12 @@ mod tests {
                 let (peers, shared) = shared_transport(communicator);
                 let call = CallSignature::with_elements(Operation::Send, ElementType::U8, len)
                     .with_detail(1);
-                let site = NumberedCall { call, number: 0 };
-                let header = PieceHeader { site, collectives: 0, message_bytes: len as u64 };
+                let numbered_call = NumberedCall { call, number: 0 };
+                let header = PieceHeader {
+                    site: numbered_call,
+                    collective_count: 0,
+                    message_bytes: len as u64,
+                };
                 peers.links[1].iter_mut().for_each(|link| link.frames_sent += 1);
                 let (first, second) = message.split_at(len / 2);
                 shared.write_piece(peers, 1, &header, first).unwrap();
@@ -384,7 +406,7 @@ mod tests {
                         started_at.elapsed() < HANG_TIMEOUT,
                         "the receiver does not say that it waits"
                     );
-                    peers.check_connections(site).unwrap();
+                    peers.check_connections(numbered_call).unwrap();
                     thread::yield_now();
                 }
                 shared.write_piece(peers, 1, &header, second).unwrap();
@@ -415,8 +437,8 @@ mod tests {
             let local_rank = shared.rank;
             let peer_rank = 1 - shared.rank;
             let segment = &shared.segment;
-            for count in [CounterId::STAGED, CounterId::REDUCED, CounterId::COPIED] {
-                segment.counter(segment.control_block(local_rank), count).advance(NEAR_WRAP);
+            for counter_id in [CounterId::STAGED, CounterId::REDUCED, CounterId::COPIED] {
+                segment.counter(segment.control_block(local_rank), counter_id).advance(NEAR_WRAP);
             }
             segment
                 .counter(segment.mailbox(local_rank, peer_rank), CounterId::SENT)

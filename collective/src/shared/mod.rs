@@ -1,8 +1,9 @@
 //! The shared-memory transport between the ranks of one host, and its setup.
 //!
-//! Ranks with the same host name set it up over TCP. The lowest rank creates the memory and sends
-//! its process ID and file descriptor. The others open it through `/proc`, which works for
-//! processes of the same user in the same PID namespace. If any rank fails, all fall back to TCP.
+//! Ranks with the same host name set up the shared memory by exchanging messages over TCP. The
+//! lowest rank creates the memory and sends its process ID and file descriptor. The others open
+//! that descriptor through `/proc`, which works for processes of the same user in the same PID
+//! namespace. If any rank fails, all fall back to TCP.
 //!
 //! The connections stay open to carry errors and control data, and to detect when a process exits.
 //! Ranks poll them while waiting in shared memory.
@@ -37,14 +38,14 @@ pub(crate) struct SharedMemory {
     first_rank: usize,
     rank: usize,
     ranks: usize,
-    /// The number of rounds (steps that move one window of data) so far. Equal on all ranks between
-    /// calls.
+    /// The number of rounds so far, which is equal on all ranks between calls. A round moves one
+    /// window (a fixed-size shared buffer) of data.
     round: u32,
     spin_budget: SpinBudget,
     mailboxes: MailboxState,
     /// The previous call. Together with the digest of all earlier calls, it reveals past mismatches
     /// between ranks.
-    previous_site: NumberedCall,
+    previous_call: NumberedCall,
     history_digest: u64,
 }
 
@@ -56,9 +57,9 @@ impl SharedMemory {
         host_ranks: Range<u32>,
     ) -> Result<Result<Self, String>, CollectiveError> {
         let first_rank = host_ranks.start as usize;
-        let ranks = host_ranks.len();
+        let rank_count = host_ranks.len();
         let rank = peers.rank as usize - first_rank;
-        let layout = SegmentLayout::new(ranks);
+        let layout = SegmentLayout::new(rank_count);
 
         let mut created_segment: Option<(Segment, OwnedFd)> = None;
         let mut announcement = Vec::new();
@@ -77,6 +78,8 @@ impl SharedMemory {
             }
         }
 
+        // Setup round 1 announces the memory, and round 2 collects failures. Round 0 exchanged host
+        // names.
         let announcements = peers.exchange_setup(1, &announcement)?;
         let mut segment = None;
         if let (Some((nonce, fd_path)), None) =
@@ -100,23 +103,23 @@ impl SharedMemory {
         let failures = peers.exchange_setup(2, failure.unwrap_or_default().as_bytes())?;
         let failure = failures.iter().find(|failure| !failure.is_empty());
         Ok(match (segment, failure) {
-            (Some((segment, _)), None) => Ok(Self::new(segment, first_rank, rank, ranks)),
+            (Some((segment, _)), None) => Ok(Self::new(segment, first_rank, rank, rank_count)),
             (_, Some(failure)) => Err(String::from_utf8_lossy(failure).into_owned()),
             (None, None) => Err(format!("r{first_rank} did not make it")),
         })
     }
 
-    fn new(segment: Segment, first_rank: usize, rank: usize, ranks: usize) -> Self {
+    fn new(segment: Segment, first_rank: usize, rank: usize, rank_count: usize) -> Self {
         let call = CallSignature::without_data(Operation::Join);
         Self {
             segment,
             first_rank,
             rank,
-            ranks,
+            ranks: rank_count,
             round: 0,
-            spin_budget: SpinBudget::new(ranks),
-            mailboxes: MailboxState::new(ranks),
-            previous_site: NumberedCall { call, number: 0 },
+            spin_budget: SpinBudget::new(rank_count),
+            mailboxes: MailboxState::new(rank_count),
+            previous_call: NumberedCall { call, number: 0 },
             history_digest: 0,
         }
     }

@@ -1,13 +1,14 @@
 //! A fast path for large all-reduce sums between exactly two ranks. Each rank sends all its
 //! elements and adds its peer's.
 //!
-//! Moving cache lines between cores dominates the cost. After reading a line of a shared-memory
-//! window, a rank therefore writes its own next elements into that line and hands the window back,
-//! so every transfer carries data. In [`super::reduce`], every second transfer only takes the line
-//! away from its last reader.
+//! Moving cache lines between cores dominates the cost. After reading a line of a window (a shared
+//! buffer), a rank therefore writes its own next elements into that line and hands the window back.
+//! Every transfer of a line thus carries useful data. In [`super::reduce`], half of the transfers
+//! only return a line to its writer.
 //!
-//! Each window-sized piece takes one round, and only the first has a header. A piece is written two
-//! rounds ahead, so a rank can start on it once its peer has finished reducing that earlier round.
+//! Each window-sized piece takes one round, and only the first round has a header. A rank writes
+//! piece n while it reduces round n - 2. Its peer can therefore start round n once that rank has
+//! finished round n - 2.
 
 #![allow(unsafe_code, reason = "views of memory that other processes share")]
 
@@ -32,7 +33,7 @@ impl SharedMemory {
     pub(super) unsafe fn sum_two_ranks<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        (site, op): (NumberedCall, ReduceOp),
+        (numbered_call, op): (NumberedCall, ReduceOp),
         (input, output): (*const T, *mut T),
         len: usize,
     ) -> CollectiveResult<()> {
@@ -44,7 +45,7 @@ impl SharedMemory {
 
         for round in 0..rounds.min(2) {
             let required_rounds = self.round.wrapping_add(round as u32).wrapping_sub(1);
-            self.wait_for_rank(peers, site, peer, CounterId::REDUCED, required_rounds)?;
+            self.wait_for_rank(peers, numbered_call, peer, CounterId::REDUCED, required_rounds)?;
             let window = self.segment.data_window(self.rank, self.round_parity() + round);
             let range = piece_range(round);
             // SAFETY: a piece fits a window, and the last round that used this one is reduced.
@@ -53,11 +54,13 @@ impl SharedMemory {
             }
         }
 
-        self.publish(site, rounds as u64);
-        self.await_staged(peers, site, peer)?;
+        self.publish(numbered_call, rounds as u64);
+        self.await_staged(peers, numbered_call, peer)?;
 
         for round in 0..rounds {
-            self.start_round(peers, site)?;
+            self.start_round(peers, numbered_call)?;
+            // Ranks refill the window that they have just read, so the windows change hands every
+            // two rounds.
             let owner = if (round / 2).is_multiple_of(2) { peer } else { self.rank };
             let window = self.segment.data_window(owner, self.round_parity()).cast::<T>().as_ptr();
             let current = piece_range(round);

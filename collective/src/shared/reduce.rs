@@ -1,13 +1,18 @@
-//! Reductions over shared memory. A rank combines partial results ("partials") in the fixed order
-//! of the lane tree, reading directly from its own buffer and the other ranks' windows (their
-//! regions of the shared memory).
+//! Reductions over shared memory. A rank combines partial results ("partials"), reading directly
+//! from its own buffer and the other ranks' windows (their regions of the shared memory).
+//!
+//! The order is fixed by the lane tree, a binary tree whose leaves (*lanes*) are slices of the
+//! global batch. Each partial is the sum of one subtree.
 //!
 //! In a small reduction, every rank writes all its partials to its window and combines everyone's,
-//! so it waits only once. A large reduction runs in pieces: a rank writes the other ranks' shares
-//! to its window, reduces its own share into its result window, and copies the other ranks'
-//! results. The copying lags one piece behind, so a rank seldom waits. Each byte is copied into one
-//! window and out of one, and the windows stay in the CPU caches. Sums over two ranks have a faster
-//! path: [`super::pair`].
+//! so it waits only once.
+//!
+//! A large reduction gives each rank a share of the elements, and runs in pieces. For each piece, a
+//! rank writes the other ranks' shares to its window, reduces its own share into its result window,
+//! and copies the other ranks' results. The copying lags one piece behind, so a rank seldom waits.
+//! Each byte is copied into one window and out of one, and the windows stay in the CPU caches.
+//!
+//! Sums over two ranks have a faster path: [`super::pair`].
 
 #![allow(unsafe_code, reason = "views of memory that other processes share")]
 
@@ -42,20 +47,22 @@ pub(crate) struct HostSumPlans {
 impl HostSumPlans {
     /// Plans one sum for each of `target_nodes`, which together must cover all ranks' partials in
     /// lane order.
-    pub(crate) fn new(nodes: &[Vec<Subtree>], target_nodes: &[Subtree]) -> Self {
-        let partial_counts: Vec<usize> = nodes.iter().map(Vec::len).collect();
+    pub(crate) fn new(subtrees_by_rank: &[Vec<Subtree>], target_nodes: &[Subtree]) -> Self {
+        let partial_counts: Vec<usize> = subtrees_by_rank.iter().map(Vec::len).collect();
         let max_partials = partial_counts.iter().copied().max().unwrap_or(1).max(1);
 
-        let nodes = nodes.concat();
+        let all_subtrees = subtrees_by_rank.concat();
         let mut next_partial = 0;
         let plans = target_nodes
             .iter()
             .map(|node| {
-                let partial_count =
-                    nodes[next_partial..].iter().take_while(|part| part.start < node.end()).count();
+                let partial_count = all_subtrees[next_partial..]
+                    .iter()
+                    .take_while(|part| part.start < node.end())
+                    .count();
                 let range = next_partial..next_partial + partial_count;
                 next_partial = range.end;
-                let plan = ReductionPlan::new(*node, &nodes[range.clone()]);
+                let plan = ReductionPlan::new(*node, &all_subtrees[range.clone()]);
                 (range, plan.expect("together the ranks own all lanes of a node"))
             })
             .collect();
@@ -92,7 +99,7 @@ impl SharedMemory {
     pub(crate) fn all_reduce<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         op: ReduceOp,
         buffer: &mut [T],
     ) -> CollectiveResult<()> {
@@ -104,14 +111,14 @@ impl SharedMemory {
             outputs: vec![output],
             scatter: false,
         };
-        self.reduce(peers, site, op, &tree, &operands)
+        self.reduce(peers, numbered_call, op, &tree, &operands)
     }
 
     /// Reduces `input` over ranks into this rank's chunk.
     pub(crate) fn reduce_scatter<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         op: ReduceOp,
         input: &[T],
         output: &mut [T],
@@ -123,14 +130,14 @@ impl SharedMemory {
         let partials = vec![input.as_ptr()];
         let outputs = vec![output.as_mut_ptr()];
         let operands = Operands { partials, len: input.len(), outputs, scatter: true };
-        self.reduce(peers, site, op, &tree, &operands)
+        self.reduce(peers, numbered_call, op, &tree, &operands)
     }
 
     /// Sums the partials of all ranks into `output`, on every rank.
     pub(crate) fn reduce_lanes<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         tree: &LaneTree,
         partials: &[&[T]],
         output: &mut [T],
@@ -141,10 +148,11 @@ impl SharedMemory {
         let partials = partials.iter().map(|part| part.as_ptr()).collect();
         let outputs = vec![output.as_mut_ptr()];
         let operands = Operands { partials, len, outputs, scatter: false };
-        self.reduce(peers, site, ReduceOp::Sum, tree, &operands)
+        self.reduce(peers, numbered_call, ReduceOp::Sum, tree, &operands)
     }
 
-    /// Computes this rank's share of each sum of this host, for a call over several hosts.
+    /// Runs the within-host phase of a reduction over several hosts: computes this rank's share of
+    /// each of the host's sums.
     pub(crate) fn reduce_shares<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
@@ -170,7 +178,7 @@ impl SharedMemory {
     fn reduce<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         op: ReduceOp,
         tree: &LaneTree,
         operands: &Operands<T>,
@@ -179,8 +187,13 @@ impl SharedMemory {
         let sums = HostSumPlans::new(&tree.subtrees_by_rank(ranks), &[tree.root()]);
         let shares: Vec<_> =
             (0..ranks).map(|rank| chunk_range(operands.len, ranks, rank)).collect();
-        let reduction =
-            HostReduction { site, op, avg_divisor: ranks, sums: &sums, shares: &shares };
+        let reduction = HostReduction {
+            site: numbered_call,
+            op,
+            avg_divisor: ranks,
+            sums: &sums,
+            shares: &shares,
+        };
         self.run_reduction(peers, &reduction, operands)
     }
 
@@ -226,19 +239,20 @@ impl SharedMemory {
         reduction: &HostReduction<'_>,
         operands: &Operands<T>,
     ) -> CollectiveResult<()> {
-        let HostReduction { site, op, avg_divisor, sums, shares } = *reduction;
+        let HostReduction { site: numbered_call, op, avg_divisor, sums, shares } = *reduction;
         let len = operands.len;
         let is_only_rank = self.ranks == 1;
 
-        self.start_round(peers, site)?;
+        self.start_round(peers, numbered_call)?;
         for (index, partial) in operands.partials.iter().enumerate().filter(|_| !is_only_rank) {
             // SAFETY: the caller's partial has `len` elements, and nothing writes to it during this
             // borrow.
             let partial = unsafe { std::slice::from_raw_parts(*partial, len) };
             self.stage(index * len * size_of::<T>(), bytemuck::cast_slice(partial));
         }
-        self.publish(site, 1);
-        self.await_all_staged(peers, site)?;
+        // This call takes a single round.
+        self.publish(numbered_call, 1);
+        self.await_all_staged(peers, numbered_call)?;
 
         let output_range = if operands.scatter { shares[self.rank].clone() } else { 0..len };
         let parity = self.round_parity();
@@ -279,7 +293,7 @@ impl SharedMemory {
         reduction: &HostReduction<'_>,
         operands: &Operands<T>,
     ) -> CollectiveResult<()> {
-        let HostReduction { site, op, avg_divisor, sums, shares } = *reduction;
+        let HostReduction { site: numbered_call, op, avg_divisor, sums, shares } = *reduction;
         let HostSumPlans { partial_counts, max_partials, plans } = sums;
         let ranks = self.ranks;
         let slots = (ranks - 1) * max_partials;
@@ -291,7 +305,7 @@ impl SharedMemory {
                 "{ranks} ranks with {max_partials} partials each do not fit shared memory: expected fewer \
                  lanes, or a transport of TCP"
             );
-            return invalid_call(site, message);
+            return invalid_call(numbered_call, message);
         }
 
         let piece_range = |rank: usize, round: usize| {
@@ -299,7 +313,8 @@ impl SharedMemory {
             let start = (share.start + round * piece_len).min(share.end);
             start..(start + piece_len).min(share.end)
         };
-        // A rank's window has one slot per partial for every other rank.
+        // A rank's window has one slot per partial for every other rank. The owner needs no slots,
+        // so higher readers shift down by one.
         let slot_offset = |owner: usize, reader: usize, index: usize| {
             ((reader - usize::from(reader > owner)) * max_partials + index) * piece_len
         };
@@ -308,7 +323,7 @@ impl SharedMemory {
         let rounds = max_share_len.div_ceil(piece_len).max(1);
         let share_start = shares[self.rank].start;
         for round in 0..rounds {
-            self.start_round(peers, site)?;
+            self.start_round(peers, numbered_call)?;
             for reader in self.other_ranks() {
                 let range = piece_range(reader, round);
                 for (index, partial) in operands.partials.iter().enumerate() {
@@ -319,8 +334,8 @@ impl SharedMemory {
                     self.stage(offset, bytemuck::cast_slice(source));
                 }
             }
-            self.publish(site, rounds as u64);
-            self.await_all_staged(peers, site)?;
+            self.publish(numbered_call, rounds as u64);
+            self.await_all_staged(peers, numbered_call)?;
 
             let local_range = piece_range(self.rank, round);
             let parity = self.round_parity();
@@ -359,10 +374,16 @@ impl SharedMemory {
                 continue;
             }
 
+            // Without `scatter`, there is exactly one sum: that of the whole tree.
             let ([(_, plan)], [output]) = (plans.as_slice(), operands.outputs.as_slice()) else {
                 unreachable!("a sum for all is the sum of all");
             };
-            self.wait_for_all_ranks(peers, site, CounterId::COPIED, self.round.wrapping_sub(1))?;
+            self.wait_for_all_ranks(
+                peers,
+                numbered_call,
+                CounterId::COPIED,
+                self.round.wrapping_sub(1),
+            )?;
             let window = self.segment.result_window(self.rank, parity).cast::<T>();
             // SAFETY: this rank owns the result window, and all ranks have copied its previous
             // contents.
@@ -383,13 +404,19 @@ impl SharedMemory {
             self.round = self.round.wrapping_add(1);
             if round > 0 {
                 let range = |rank| piece_range(rank, round - 1);
-                self.copy_results(peers, site, self.round.wrapping_sub(1), *output, range)?;
+                self.copy_results(
+                    peers,
+                    numbered_call,
+                    self.round.wrapping_sub(1),
+                    *output,
+                    range,
+                )?;
             }
         }
 
         if let ([output], false) = (operands.outputs.as_slice(), operands.scatter) {
             let range = |rank| piece_range(rank, rounds - 1);
-            self.copy_results(peers, site, self.round, *output, range)?;
+            self.copy_results(peers, numbered_call, self.round, *output, range)?;
         }
         Ok(())
     }
@@ -399,16 +426,16 @@ impl SharedMemory {
     fn copy_results<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         reduced_rounds: u32,
         output: *mut T,
-        range: impl Fn(usize) -> Range<usize>,
+        piece_range_of: impl Fn(usize) -> Range<usize>,
     ) -> CollectiveResult<()> {
         for rank in self.other_ranks() {
-            self.wait_for_rank(peers, site, rank, CounterId::REDUCED, reduced_rounds)?;
+            self.wait_for_rank(peers, numbered_call, rank, CounterId::REDUCED, reduced_rounds)?;
             let parity = reduced_rounds.wrapping_sub(1) as usize % 2;
             let window = self.segment.result_window(rank, parity).cast::<T>();
-            let range = range(rank);
+            let range = piece_range_of(rank);
             // SAFETY: the window's owner has published the result and will not overwrite it until
             // all ranks have copied it. This piece of the caller's buffer is not borrowed.
             unsafe {

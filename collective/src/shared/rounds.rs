@@ -1,12 +1,13 @@
 //! The round protocol that synchronizes ranks over shared memory.
 //!
-//! In a round, each rank writes data to its window (its region of the shared memory) and publishes
-//! it: the round is *staged*. The rank then reads the other ranks' data (*reduced*) and, if the
-//! call has results for all ranks, reads their results (*copied*). Data and results are both
-//! double-buffered: a rank can start round `n` once all ranks have reduced round `n - 2`, and write
-//! its result once all have copied round `n - 2`. Ranks are therefore at most one round apart, and
-//! none waits for a window while data is available. All ranks count the same rounds, and counters
-//! never go back.
+//! A round has three stages, each with its own counter. A rank writes data to its window (its
+//! region of the shared memory) and publishes it (*staged*). It then reads the other ranks' data
+//! (*reduced*). If the call has results for all ranks, it finally reads their results (*copied*).
+//!
+//! Data and results are both double-buffered. A rank can start round `n` once all ranks have
+//! reduced round `n - 2`, and write its result once all have copied round `n - 2`. Ranks are
+//! therefore at most one round apart, and none waits for a window while data is available. All
+//! ranks count the same rounds, and counters never go back.
 //!
 //! A published round identifies its call. A rank compares that call with its own before using any
 //! data, so a mismatch fails on both ranks immediately.
@@ -29,7 +30,7 @@ const MAX_SLEEP: Duration = Duration::from_millis(20);
 pub(crate) struct RoundHeader {
     pub site: NumberedCall,
     /// The call before this one.
-    pub previous_site: NumberedCall,
+    pub previous_call: NumberedCall,
     /// A digest of all earlier calls.
     pub history_digest: u64,
     /// The number of rounds this rank needs, for calls where the other ranks cannot compute it.
@@ -41,7 +42,7 @@ impl RoundHeader {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..NUMBERED_CALL_BYTES].copy_from_slice(&self.site.encode());
         bytes[NUMBERED_CALL_BYTES..2 * NUMBERED_CALL_BYTES]
-            .copy_from_slice(&self.previous_site.encode());
+            .copy_from_slice(&self.previous_call.encode());
         bytes[48..56].copy_from_slice(&self.history_digest.to_le_bytes());
         bytes[56..64].copy_from_slice(&self.rounds.to_le_bytes());
         bytes
@@ -49,9 +50,14 @@ impl RoundHeader {
 
     fn decode(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
         let read_u64 = |offset: usize| Some(u64::from_le_bytes(*bytes[offset..].first_chunk()?));
-        let site = NumberedCall::decode(bytes)?;
-        let previous_site = NumberedCall::decode(&bytes[NUMBERED_CALL_BYTES..])?;
-        Some(Self { site, previous_site, history_digest: read_u64(48)?, rounds: read_u64(56)? })
+        let numbered_call = NumberedCall::decode(bytes)?;
+        let previous_call = NumberedCall::decode(&bytes[NUMBERED_CALL_BYTES..])?;
+        Some(Self {
+            site: numbered_call,
+            previous_call,
+            history_digest: read_u64(48)?,
+            rounds: read_u64(56)?,
+        })
     }
 }
 
@@ -71,16 +77,22 @@ impl SharedMemory {
     pub(super) fn start_round(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
     ) -> CollectiveResult<()> {
-        self.wait_for_all_ranks(peers, site, CounterId::REDUCED, self.round.wrapping_sub(1))
+        // The counter holds the number of reduced rounds, so it is `n - 1` after round `n - 2`.
+        self.wait_for_all_ranks(
+            peers,
+            numbered_call,
+            CounterId::REDUCED,
+            self.round.wrapping_sub(1),
+        )
     }
 
     /// Publishes this rank's data for the current round.
-    pub(super) fn publish(&self, site: NumberedCall, rounds: u64) {
+    pub(super) fn publish(&self, numbered_call: NumberedCall, rounds: u64) {
         let header = RoundHeader {
-            site,
-            previous_site: self.previous_site,
+            site: numbered_call,
+            previous_call: self.previous_call,
             history_digest: self.history_digest,
             rounds,
         };
@@ -98,20 +110,26 @@ impl SharedMemory {
     pub(super) fn await_staged(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         rank: usize,
     ) -> CollectiveResult<RoundHeader> {
-        self.wait_for_rank(peers, site, rank, CounterId::STAGED, self.round.wrapping_add(1))?;
+        self.wait_for_rank(
+            peers,
+            numbered_call,
+            rank,
+            CounterId::STAGED,
+            self.round.wrapping_add(1),
+        )?;
         let header = self.staged_header(peers, rank)?;
 
-        for (peer_site, local_site) in
-            [(header.previous_site, self.previous_site), (header.site, site)]
+        for (peer_call, local_call) in
+            [(header.previous_call, self.previous_call), (header.site, numbered_call)]
         {
-            if peer_site != local_site {
+            if peer_call != local_call {
                 return Err(peers.corresponding_call_mismatch(
                     self.first_rank + rank,
-                    local_site,
-                    peer_site,
+                    local_call,
+                    peer_call,
                 ));
             }
         }
@@ -120,7 +138,7 @@ impl SharedMemory {
             return Err(peers.protocol_error(self.first_rank + rank, message));
         }
 
-        self.check_no_unread_message(peers, site, rank)?;
+        self.check_no_unread_message(peers, numbered_call, rank)?;
         Ok(header)
     }
 
@@ -147,9 +165,10 @@ impl SharedMemory {
     pub(super) fn await_all_staged(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
     ) -> CollectiveResult<()> {
-        self.other_ranks().try_for_each(|rank| self.await_staged(peers, site, rank).map(|_| ()))
+        self.other_ranks()
+            .try_for_each(|rank| self.await_staged(peers, numbered_call, rank).map(|_| ()))
     }
 
     /// Signals that this rank has read the other ranks' data and published its result.
@@ -165,42 +184,43 @@ impl SharedMemory {
     }
 
     /// Sets one of this rank's counters.
-    pub(super) fn advance_counter(&self, count: CounterId, round: u32) {
-        self.segment.counter(self.segment.control_block(self.rank), count).advance(round);
+    pub(super) fn advance_counter(&self, counter_id: CounterId, round: u32) {
+        self.segment.counter(self.segment.control_block(self.rank), counter_id).advance(round);
     }
 
     /// Records a finished call in the history.
-    pub(crate) fn finish_call(&mut self, site: NumberedCall) {
+    pub(crate) fn finish_call(&mut self, numbered_call: NumberedCall) {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.history_digest.to_le_bytes());
-        hasher.update(&self.previous_site.call.encode());
+        hasher.update(&self.previous_call.call.encode());
         self.history_digest = hash_prefix_u64(hasher.finalize());
-        self.previous_site = site;
+        self.previous_call = numbered_call;
     }
 
     /// Waits until all other ranks have reached a round.
     pub(super) fn wait_for_all_ranks(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
-        count: CounterId,
+        numbered_call: NumberedCall,
+        counter_id: CounterId,
         round: u32,
     ) -> CollectiveResult<()> {
-        self.other_ranks().try_for_each(|rank| self.wait_for_rank(peers, site, rank, count, round))
+        self.other_ranks()
+            .try_for_each(|rank| self.wait_for_rank(peers, numbered_call, rank, counter_id, round))
     }
 
     /// Waits until a rank has reached a round.
     pub(super) fn wait_for_rank(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         rank: usize,
-        count: CounterId,
+        counter_id: CounterId,
         round: u32,
     ) -> CollectiveResult<()> {
-        let counter = (self.segment.control_block(rank), count);
-        self.wait_for_counter(peers, site, rank, counter, round, |shared, peers, _| {
-            shared.check_no_unread_message(peers, site, rank)
+        let counter = (self.segment.control_block(rank), counter_id);
+        self.wait_for_counter(peers, numbered_call, rank, counter, round, |shared, peers, _| {
+            shared.check_no_unread_message(peers, numbered_call, rank)
         })
     }
 
@@ -210,42 +230,42 @@ impl SharedMemory {
     pub(super) fn wait_for_counter(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         peer: usize,
-        (control, count): (ControlBlock, CounterId),
+        (control, counter_id): (ControlBlock, CounterId),
         value: u32,
         mut check: impl FnMut(&mut Self, &mut PeerMesh, Duration) -> CollectiveResult<()>,
     ) -> CollectiveResult<()> {
-        let counter = self.segment.counter(control, count);
+        let counter = self.segment.counter(control, counter_id);
         if counter.has_reached(value) || counter.spin(value, &mut self.spin_budget) {
             return Ok(());
         }
 
         let started_at = Instant::now();
-        let mut sleep = INITIAL_SLEEP;
+        let mut sleep_time = INITIAL_SLEEP;
         loop {
-            let counter = self.segment.counter(control, count);
-            counter.sleep(value, sleep);
+            let counter = self.segment.counter(control, counter_id);
+            counter.sleep(value, sleep_time);
             if counter.has_reached(value) {
                 return Ok(());
             }
 
-            peers.check_connections(site)?;
+            peers.check_connections(numbered_call)?;
             let waited = started_at.elapsed();
             let check_result = peers
-                .check_peer_can_arrive(site, self.first_rank + peer, waited)
+                .check_peer_can_arrive(numbered_call, self.first_rank + peer, waited)
                 .and_then(|()| check(self, peers, waited));
             match check_result {
                 // The peer arrived in the meantime, so the error concerns something it did later.
                 Err(CollectiveError::PeerLeft { .. } | CollectiveError::Mismatch { .. })
-                    if self.segment.counter(control, count).has_reached(value) =>
+                    if self.segment.counter(control, counter_id).has_reached(value) =>
                 {
                     return Ok(());
                 }
                 check_result => check_result?,
             }
 
-            sleep = (sleep * 2).min(MAX_SLEEP);
+            sleep_time = (sleep_time * 2).min(MAX_SLEEP);
         }
     }
 }

@@ -7,9 +7,10 @@
 //! mailboxes        one per ordered pair of ranks, grouped by receiver: a control block with two
 //!                  counters and two headers, and two slots for pieces of messages
 //! ```
-//! The memory is an anonymous file, so `/dev/shm` does not limit its size, and it is freed however
-//! the last process that maps it exits. Each rank allocates its own windows. This puts their pages
-//! on its NUMA node, and makes running out of memory an error here instead of a signal later.
+//! The memory is an anonymous file, so `/dev/shm` does not limit its size. It is freed when the
+//! last process that maps it exits, even after a crash. Each rank allocates its own windows (data
+//! buffers) up front. This puts their pages on its NUMA node. It also reports a lack of memory as
+//! an error, instead of a signal on first access.
 
 #![allow(unsafe_code, reason = "memory shared between processes has no safe form")]
 
@@ -50,7 +51,8 @@ const WINDOWS_PER_RANK: usize = 4;
 const MAILBOX_BUDGET_BYTES: usize = 16 << 20;
 const MAX_SLOT_BYTES: usize = 64 << 10;
 const MIN_SLOT_BYTES: usize = PAGE_BYTES;
-/// Hosts with more ranks than this have no mailboxes.
+/// Hosts with more ranks than this have no mailboxes, because even the smallest slots would exceed
+/// the budget.
 const MAX_MAILBOX_RANKS: usize = 45;
 
 /// The control block of a rank or of a mailbox, as its offset in the memory.
@@ -142,8 +144,8 @@ pub(crate) struct Segment {
     layout: SegmentLayout,
 }
 
-// SAFETY: only this value owns the mapping, which is valid in every thread; other processes use the
-// memory in the same way whichever thread of this process does.
+// SAFETY: this value is the only owner of the mapping, and the mapping is valid in every thread.
+// The other processes do not depend on which thread of this process uses it.
 unsafe impl Send for Segment {}
 
 impl Segment {

@@ -20,11 +20,11 @@ impl SharedMemory {
     pub(crate) fn barrier(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
     ) -> CollectiveResult<()> {
-        self.start_round(peers, site)?;
-        self.publish(site, 1);
-        self.await_all_staged(peers, site)?;
+        self.start_round(peers, numbered_call)?;
+        self.publish(numbered_call, 1);
+        self.await_all_staged(peers, numbered_call)?;
         self.finish_round();
         Ok(())
     }
@@ -33,7 +33,7 @@ impl SharedMemory {
     pub(crate) fn broadcast<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         buffer: &mut [T],
         root: u32,
     ) -> CollectiveResult<()> {
@@ -45,14 +45,14 @@ impl SharedMemory {
         for round in 0..rounds {
             let start = round * window_bytes;
             let end = (start + window_bytes).min(bytes.len());
-            self.start_round(peers, site)?;
+            self.start_round(peers, numbered_call)?;
             if self.rank == root {
                 self.stage(0, &bytes[start..end]);
             }
-            self.publish(site, rounds as u64);
+            self.publish(numbered_call, rounds as u64);
 
             if self.rank != root {
-                self.await_staged(peers, site, root)?;
+                self.await_staged(peers, numbered_call, root)?;
                 self.read_window(root, 0, &mut bytes[start..end]);
                 peers.meter.add_bytes(end - start);
             }
@@ -65,20 +65,20 @@ impl SharedMemory {
     pub(crate) fn all_gather<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         output: &mut [T],
     ) -> CollectiveResult<()> {
         let len = output.len();
         let ranks = self.ranks as u32;
         let chunks: Vec<_> = (0..ranks).map(|rank| chunk_range(len, ranks, rank)).collect();
-        self.all_gather_ranges(peers, site, output, &chunks)
+        self.all_gather_ranges(peers, numbered_call, output, &chunks)
     }
 
     /// Copies each local rank's range of `output` to all the other local ranks.
     pub(crate) fn all_gather_ranges<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         output: &mut [T],
         ranges: &[Range<usize>],
     ) -> CollectiveResult<()> {
@@ -92,12 +92,12 @@ impl SharedMemory {
         };
 
         for round in 0..rounds {
-            self.start_round(peers, site)?;
+            self.start_round(peers, numbered_call)?;
             self.stage(0, bytemuck::cast_slice(&output[piece_range(self.rank, round)]));
-            self.publish(site, rounds as u64);
+            self.publish(numbered_call, rounds as u64);
 
             for rank in self.other_ranks() {
-                self.await_staged(peers, site, rank)?;
+                self.await_staged(peers, numbered_call, rank)?;
                 let destination = bytemuck::cast_slice_mut(&mut output[piece_range(rank, round)]);
                 self.read_window(rank, 0, destination);
                 peers.meter.add_bytes(destination.len());
@@ -111,34 +111,34 @@ impl SharedMemory {
     pub(crate) fn all_to_all<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         input: &[T],
         output: &mut [T],
     ) -> CollectiveResult<()> {
         let input: &[u8] = bytemuck::cast_slice(input);
         let output: &mut [u8] = bytemuck::cast_slice_mut(output);
         let local_rank = self.rank;
-        let len = input.len() / self.ranks;
-        output[local_rank * len..(local_rank + 1) * len]
-            .copy_from_slice(&input[local_rank * len..(local_rank + 1) * len]);
+        let part_bytes = input.len() / self.ranks;
+        output[local_rank * part_bytes..(local_rank + 1) * part_bytes]
+            .copy_from_slice(&input[local_rank * part_bytes..(local_rank + 1) * part_bytes]);
 
         let slot_bytes = self.segment.window_bytes() / self.ranks;
-        let rounds = len.div_ceil(slot_bytes).max(1);
+        let rounds = part_bytes.div_ceil(slot_bytes).max(1);
         for round in 0..rounds {
             let piece_range = |rank: usize| {
-                let start = rank * len + round * slot_bytes;
-                let end = (rank + 1) * len;
+                let start = rank * part_bytes + round * slot_bytes;
+                let end = (rank + 1) * part_bytes;
                 start..(start + slot_bytes).min(end)
             };
 
-            self.start_round(peers, site)?;
+            self.start_round(peers, numbered_call)?;
             for rank in self.other_ranks() {
                 self.stage(rank * slot_bytes, &input[piece_range(rank)]);
             }
-            self.publish(site, rounds as u64);
+            self.publish(numbered_call, rounds as u64);
 
             for rank in self.other_ranks() {
-                self.await_staged(peers, site, rank)?;
+                self.await_staged(peers, numbered_call, rank)?;
                 peers.meter.add_bytes(piece_range(rank).len());
                 self.read_window(rank, local_rank * slot_bytes, &mut output[piece_range(rank)]);
             }
@@ -151,7 +151,7 @@ impl SharedMemory {
     pub(crate) fn gather_bytes(
         &mut self,
         peers: &mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         local_payload: &[u8],
         max_bytes: usize,
     ) -> CollectiveResult<Vec<Vec<u8>>> {
@@ -163,27 +163,29 @@ impl SharedMemory {
             start..(start + piece_len).min(len)
         };
 
+        // Payload lengths differ, so each rank publishes the rounds that it needs, and all run the
+        // maximum.
         let mut rounds = local_payload.len().div_ceil(piece_len).max(1) as u64;
         let mut round = 0;
         while round < rounds {
-            self.start_round(peers, site)?;
+            self.start_round(peers, numbered_call)?;
             self.stage(0, &(local_payload.len() as u64).to_le_bytes());
             self.stage(
                 LENGTH_PREFIX_BYTES,
                 &local_payload[piece_range(local_payload.len(), round)],
             );
-            self.publish(site, rounds);
+            self.publish(numbered_call, rounds);
 
             let mut max_rounds = rounds;
             for rank in self.other_ranks() {
-                max_rounds = max_rounds.max(self.await_staged(peers, site, rank)?.rounds);
+                max_rounds = max_rounds.max(self.await_staged(peers, numbered_call, rank)?.rounds);
                 let mut length_prefix = [0; 8];
                 self.read_window(rank, 0, &mut length_prefix);
                 let payload_len =
                     usize::try_from(u64::from_le_bytes(length_prefix)).unwrap_or(usize::MAX);
                 if payload_len > max_bytes {
                     let message = format!(
-                        "`{site}` came with a payload of {payload_len} bytes, at most {max_bytes} are allowed"
+                        "`{numbered_call}` came with a payload of {payload_len} bytes, at most {max_bytes} are allowed"
                     );
                     return Err(peers.protocol_error(self.first_rank + rank, message));
                 }

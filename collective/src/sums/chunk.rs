@@ -5,8 +5,8 @@ use std::ops::Range;
 /// The length of a block, in elements. Blocks are never split between ranks if the buffer is long
 /// enough.
 ///
-/// Norms are sums over blocks of this length; a shard that ended inside a block would change their
-/// bits.
+/// Norms are summed block by block. A shard boundary inside a block would change the order of
+/// additions, and so the exact result.
 pub const CHUNK_ALIGNMENT: usize = 4096;
 
 /// Returns `rank`'s chunk when `len` elements are sharded across `world_size` ranks.

@@ -29,14 +29,18 @@ pub(crate) struct PartialCombiner {
 }
 
 impl PartialCombiner {
-    pub(crate) fn new(tree: &LaneTree, local_rank: Rank, world: u32) -> Self {
-        Self::from_nodes(tree, local_rank, tree.subtrees_by_rank(world))
+    pub(crate) fn new(tree: &LaneTree, local_rank: Rank, world_size: u32) -> Self {
+        Self::from_nodes(tree, local_rank, tree.subtrees_by_rank(world_size))
     }
 
-    /// Creates a combiner from each member's nodes, in lane order. `local_rank` is this process's
-    /// index among the members.
-    pub(crate) fn from_nodes(tree: &LaneTree, local_rank: Rank, nodes: Vec<Vec<Subtree>>) -> Self {
-        let partial_counts: Vec<usize> = nodes.iter().map(Vec::len).collect();
+    /// Creates a combiner from the subtrees that each member owns, in left-to-right order.
+    /// `local_rank` is this process's index among the members.
+    pub(crate) fn from_nodes(
+        tree: &LaneTree,
+        local_rank: Rank,
+        subtrees_by_member: Vec<Vec<Subtree>>,
+    ) -> Self {
+        let partial_counts: Vec<usize> = subtrees_by_member.iter().map(Vec::len).collect();
         let mut remote_count = 0;
         let mut remote_offsets = Vec::with_capacity(partial_counts.len());
         for (rank, count) in partial_counts.iter().enumerate() {
@@ -44,9 +48,9 @@ impl PartialCombiner {
             remote_count += if rank == local_rank.0 as usize { 0 } else { *count };
         }
 
-        let nodes = nodes.concat();
-        let plan =
-            ReductionPlan::new(tree.root(), &nodes).expect("together the ranks own all lanes");
+        let all_subtrees = subtrees_by_member.concat();
+        let plan = ReductionPlan::new(tree.root(), &all_subtrees)
+            .expect("together the ranks own all lanes");
         Self { tree: *tree, partial_counts, remote_offsets, remote_count, plan, local_rank }
     }
 
@@ -75,6 +79,7 @@ impl PartialCombiner {
 
         let len = output.len();
         let local_start = self.remote_offsets[self.local_rank.0 as usize];
+        // List all partials in rank order, by inserting the local ones at `local_start`.
         for (index, part) in parts.iter_mut().enumerate() {
             *part = match index.checked_sub(local_start) {
                 Some(index) if index < local_partials.len() => local_partials[index],
@@ -99,22 +104,23 @@ impl PartialCombiner {
     ) {
         let len = output.len();
         let local_index = self.remote_offsets[self.local_rank.0 as usize];
-        let mut copy = [T::zeroed(); BLOCK_LEN];
+        let mut local_copy = [T::zeroed(); BLOCK_LEN];
 
-        for (index, block) in output.chunks_mut(BLOCK_LEN).enumerate() {
-            let copy = &mut copy[..block.len()];
-            copy.copy_from_slice(block);
+        for (block_index, block) in output.chunks_mut(BLOCK_LEN).enumerate() {
+            let local_copy = &mut local_copy[..block.len()];
+            local_copy.copy_from_slice(block);
 
             let mut inline_parts: [&[T]; MAX_INLINE_PARTS] = [&[]; MAX_INLINE_PARTS];
             let mut heap_parts = Vec::new();
             let parts =
                 allocate_part_list(&mut inline_parts, &mut heap_parts, 1 + self.remote_count);
-            for (part, slot) in parts.iter_mut().enumerate() {
-                let remote_index = if part < local_index { part } else { part.wrapping_sub(1) };
-                *slot = if part == local_index {
-                    copy
+            for (part_index, slot) in parts.iter_mut().enumerate() {
+                let remote_index =
+                    if part_index < local_index { part_index } else { part_index.wrapping_sub(1) };
+                *slot = if part_index == local_index {
+                    local_copy
                 } else {
-                    &remote_partials[remote_index * len + index * BLOCK_LEN..][..block.len()]
+                    &remote_partials[remote_index * len + block_index * BLOCK_LEN..][..block.len()]
                 };
             }
 

@@ -1,4 +1,5 @@
-//! Combines partial sums ("partials") into one buffer, in the fixed order of the lane tree.
+//! Combines partial sums ("partials") into one buffer. The order is fixed by the lane tree, a
+//! binary tree whose leaves (*lanes*) are slices of the global batch.
 //!
 //! The work is done block by block, so every partial is read once and the intermediate sums stay in
 //! the cache. Elements are combined independently, so the result is bit-identical for any block
@@ -17,7 +18,7 @@ enum StackOp {
     Load(usize),
     /// Reduce the top of the stack with a partial.
     ReduceWith(usize),
-    /// Pop the top, and reduce the next with it.
+    /// Pop the top sum, and reduce it into the sum below.
     Reduce,
 }
 
@@ -31,11 +32,11 @@ pub(crate) struct ReductionPlan {
 }
 
 impl ReductionPlan {
-    /// Plans how to combine the partials of `nodes`, given in lane order, into the sum of `node`.
-    /// Returns `None` unless they cover `node` exactly.
-    pub(crate) fn new(node: Subtree, nodes: &[Subtree]) -> Option<Self> {
+    /// Plans how to combine the partials of `nodes`, given in lane order, into the sum of the
+    /// subtree `root`. Returns `None` unless they cover `root` exactly.
+    pub(crate) fn new(root: Subtree, nodes: &[Subtree]) -> Option<Self> {
         let mut plan = Self { steps: Vec::new(), max_depth: 0, part_count: 0 };
-        plan.visit(node, nodes, 0)?;
+        plan.visit(root, nodes, 0)?;
         (plan.part_count == nodes.len()).then_some(plan)
     }
 

@@ -24,6 +24,7 @@ pub(crate) trait Element: bytemuck::Pod {
     fn view_mut(buffer: BufferMut<'_>) -> Option<&mut [Self]>;
 }
 
+// Implements `TYPE`, `view` and `view_mut` for one buffer variant.
 macro_rules! views {
     ($variant:ident) => {
         const TYPE: ElementType = ElementType::$variant;
@@ -143,6 +144,7 @@ macro_rules! half_float {
 fn narrow_bf16(value: f32) -> bf16 {
     let bits = value.to_bits();
     let rounded = bits.wrapping_add(0x7fff + ((bits >> 16) & 1)) >> 16;
+    // Set the quiet bit, so that dropping the low bits cannot turn a NaN into infinity.
     let quiet_nan = (bits >> 16) | 0x40;
     bf16::from_bits(if value.is_nan() { quiet_nan as u16 } else { rounded as u16 })
 }

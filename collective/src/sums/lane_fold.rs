@@ -1,5 +1,6 @@
 //! Accumulates a rank's finished lanes into subtree sums while the next lane is computed. A lane is
-//! a fixed slice of the global batch, and a leaf of the reduction tree.
+//! a fixed slice of the global batch. Lanes are the leaves of a binary tree that fixes the
+//! summation order.
 //!
 //! The fold holds one buffer per unfinished subtree (at most one per tree level) and performs only
 //! the additions that the tree defines. A lane is never added to an initial zero, because
@@ -55,10 +56,10 @@ impl<T> LaneFold<T> {
         while let [.., (left, _), (right, _)] = self.pending_subtrees.as_slice()
             && let Some(parent) = self.tree.parent_of(*left, *right)
             && let Some((_, addend)) = self.pending_subtrees.pop()
-            && let Some((node, sums)) = self.pending_subtrees.last_mut()
+            && let Some((node, sum)) = self.pending_subtrees.last_mut()
         {
             *node = parent;
-            (self.add)(sums, addend);
+            (self.add)(sum, addend);
         }
     }
 }
@@ -94,9 +95,9 @@ mod tests {
                     let parts = fold.finish();
                     let nodes: Vec<_> = parts.iter().map(|(node, _)| *node).collect();
                     assert_eq!(nodes, tree.owned_subtrees(lane_range));
-                    for (node, sums) in parts {
+                    for (node, sum) in parts {
                         let expected = reference_sum(node, &values);
-                        assert_eq!(sums.to_bits(), expected.to_bits(), "{node} of {lanes}");
+                        assert_eq!(sum.to_bits(), expected.to_bits(), "{node} of {lanes}");
                     }
                 }
             }

@@ -1,8 +1,8 @@
 //! The fixed binary tree that defines the order in which a job's lanes are summed.
 //!
 //! A lane is a fixed slice of the global batch. The tree depends only on the number of lanes, so
-//! the summation order is independent of the number of ranks. Nodes are computed as `(start, len)`
-//! pairs.
+//! the summation order is independent of the number of ranks. The tree is not stored: each node is
+//! a `(start, len)` range of lanes, from which its children are computed.
 
 use std::fmt;
 use std::ops::Range;

@@ -1,10 +1,11 @@
 //! Builds the full mesh of connections: each rank connects to the lower ranks and accepts the
 //! higher ones.
 //!
-//! Each pair of ranks has one connection per [`Channel`], and a single thread polls them all. An
-//! inbound connection that fails its handshake is sent the reason and closed. That does not fail
-//! the group, because any process can connect to a port. A handshake failure is fatal only if a
-//! lower rank, whose address is *configured*, rejects this rank or fails to authenticate.
+//! Each pair of ranks has one connection per [`Channel`], and a single thread polls them all.
+//!
+//! If an inbound connection fails its handshake, it is sent the reason and closed. That does not
+//! fail the group, because any process can connect to a port. Outbound connections go to the
+//! configured addresses of lower ranks. For those, a rejection or a failed authentication is fatal.
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::{SocketAddr, TcpListener};
@@ -32,7 +33,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before the first retry. The delay doubles after each attempt.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Caps each poll, because a very long timeout overflows `Instant` and leaves no deadline.
+/// The longest single poll. It also applies when there is no deadline, because a very long connect
+/// timeout has overflowed `Instant`.
 const MAX_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Identifies a connection by peer rank and channel.
@@ -60,7 +62,7 @@ struct ConnectionAttempt {
     peer_address: SocketAddr,
     /// The lower rank being connected to, or `None` for an inbound connection.
     target: Option<ConnectionSlot>,
-    negotiation: Handshake,
+    handshake: Handshake,
     /// The kernel has not finished connecting.
     is_connecting: bool,
     inbox: Vec<u8>,
@@ -285,6 +287,7 @@ impl<'a> GroupConnector<'a> {
         }
 
         let is_ready = |descriptor: &PollFd<'_>| descriptor.any().unwrap_or(true);
+        // Descriptor 0 signals an abort, 1 is the listener, and the rest belong to the attempts.
         let ready_attempts = descriptors[2..]
             .iter()
             .enumerate()
@@ -326,7 +329,7 @@ impl<'a> GroupConnector<'a> {
                 wire,
                 peer_address: from,
                 target: None,
-                negotiation: Handshake::accept(generate_nonce()?),
+                handshake: Handshake::accept(generate_nonce()?),
                 is_connecting: false,
                 inbox: Vec::new(),
                 outbox: Vec::new(),
@@ -391,12 +394,12 @@ impl<'a> GroupConnector<'a> {
     ) {
         self.rejected_count += 1;
         tracing::warn!(
-            from = %attempt.peer_address, claimed = attempt.negotiation.peer_rank(), %cause,
+            from = %attempt.peer_address, claimed = attempt.handshake.peer_rank(), %cause,
             refused = self.rejected_count, "a connection was refused"
         );
 
         let cause = format!("a connection from `{}` failed: {cause}", attempt.peer_address);
-        let peer = attempt.negotiation.peer_rank();
+        let peer = attempt.handshake.peer_rank();
         let priority = match (peer, was_rejected) {
             (_, false) => CausePriority::Broken,
             (None, true) => CausePriority::Rejected,
@@ -411,10 +414,10 @@ impl<'a> GroupConnector<'a> {
         };
 
         for rank in ranks {
-            let has_better_cause = self.failure_causes[rank]
+            let has_equal_or_better_cause = self.failure_causes[rank]
                 .as_ref()
                 .is_some_and(|(recorded_priority, _)| *recorded_priority >= priority);
-            if priority == CausePriority::RankIdentified || !has_better_cause {
+            if priority == CausePriority::RankIdentified || !has_equal_or_better_cause {
                 self.failure_causes[rank] = Some((priority, cause.clone()));
             }
         }
@@ -428,7 +431,7 @@ fn start_connection(
     slot: ConnectionSlot,
     address: SocketAddr,
 ) -> Result<Result<ConnectionAttempt, String>, CollectiveError> {
-    let (negotiation, hello) =
+    let (handshake, hello) =
         Handshake::connect(identity, slot.rank, slot.channel, generate_nonce()?);
 
     let socket_error = |source| CollectiveError::socket("make a socket", source);
@@ -447,7 +450,7 @@ fn start_connection(
         wire: PeerSocket::new(socket.into(), session),
         peer_address: address,
         target: Some(slot),
-        negotiation,
+        handshake,
         is_connecting,
         inbox: Vec::new(),
         outbox: hello,
@@ -474,7 +477,8 @@ impl ConnectionAttempt {
         if self.is_connecting {
             let socket = self.wire.socket();
             match socket.take_error() {
-                // A connection to an unused port of this host can connect to itself.
+                // If nothing listens on a local port, the kernel may pick that port as the source,
+                // and connect the socket to itself.
                 Ok(None)
                     if socket
                         .local_addr()
@@ -506,7 +510,7 @@ impl ConnectionAttempt {
                 Err(status) => return status,
             };
 
-            match self.negotiation.receive(identity, kind, &body) {
+            match self.handshake.receive(identity, kind, &body) {
                 HandshakeStep::Reply(message) => self.outbox = message,
                 HandshakeStep::Authenticated(rank, channel, message) => {
                     self.authenticated_peer = Some(ConnectionSlot { rank, channel });
@@ -523,7 +527,7 @@ impl ConnectionAttempt {
     }
 
     fn is_writing(&self) -> bool {
-        !self.outbox.is_empty() || self.wire.has_unwritten()
+        !self.outbox.is_empty() || self.wire.has_unwritten_output()
     }
 
     /// Writes as much as possible. Returns whether everything was written.
@@ -535,7 +539,7 @@ impl ConnectionAttempt {
                 bytes_written => drop(self.outbox.drain(..bytes_written)),
             }
         }
-        Ok(!self.wire.has_unwritten())
+        Ok(!self.wire.has_unwritten_output())
     }
 
     /// Reads one message and nothing after it, because frames may follow the last message.
@@ -559,6 +563,7 @@ impl ConnectionAttempt {
 
             if needed_bytes == self.inbox.len() {
                 let body = self.inbox.split_off(ENVELOPE_BYTES);
+                // Byte 5 of the envelope (the message header) is the message kind.
                 let kind = self.inbox[5];
                 self.inbox.clear();
                 return Ok(Some((kind, body)));
@@ -567,7 +572,8 @@ impl ConnectionAttempt {
             match self.wire.read_append(&mut self.inbox, needed_bytes) {
                 Ok(None) => return Ok(None),
                 Ok(Some(1..)) => {}
-                // A TLS alert is shorter than `ENVELOPE_BYTES`.
+                // A peer that expects TLS sends an alert and closes. The alert is shorter than
+                // `ENVELOPE_BYTES`, so it is only detected here.
                 Ok(Some(0)) | Err(_) if is_tls_record(&self.inbox) => {
                     return Err(AttemptStatus::Failed(HandshakeFailure::Rejected(
                         UNEXPECTED_TLS_MESSAGE.to_owned(),

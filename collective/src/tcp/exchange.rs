@@ -7,9 +7,10 @@
 //!
 //! Two ranks may wait for each other in mismatched calls (`recv` and `recv`, or `recv` and
 //! `barrier`) without sending anything that could be compared. A rank that has been blocked for
-//! [`WAITING_NOTICE_DELAY`] therefore sends a *waiting notice* that names the frame it needs. A
-//! peer that has not sent that frame and is itself waiting for this rank reports a deadlock. A peer
-//! that is in a later collective reports that the call order differs. Longer cycles of
+//! [`WAITING_NOTICE_DELAY`] therefore sends a *waiting notice* that names the frame it needs.
+//!
+//! If the peer has not sent that frame and is itself waiting for this rank, it reports a deadlock.
+//! If the peer is in a later collective, it reports that the call order differs. Longer cycles of
 //! point-to-point calls are not detected, and last until an abort.
 
 use std::time::{Duration, Instant};
@@ -24,8 +25,9 @@ use crate::tcp::link::{IncomingFrame, LinkError, PeerLink, READS_PER_TURN};
 use crate::tcp::payload::{EmptyPayload, ExchangePayload};
 use crate::tcp::peers::{PeerMesh, PeerProgress, PeerReadiness};
 
-/// How long a rank is blocked before it sends a waiting notice. An error within 100 ms feels
-/// immediate, and if ranks wait this long anyway, the cost of the extra frames is negligible.
+/// How long a rank is blocked before it sends a waiting notice. This is short enough to report a
+/// deadlock within 100 ms, and long enough that the extra frames cost little compared with the
+/// wait.
 pub(crate) const WAITING_NOTICE_DELAY: Duration = Duration::from_millis(40);
 /// How often a blocked rank rechecks its peers' waiting notices.
 const DEADLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,8 +38,10 @@ const MAX_STACK_DESCRIPTORS: usize = 17;
 pub(crate) struct FrameExchange<'m> {
     pub(crate) peers: &'m mut PeerMesh,
     pub(crate) site: NumberedCall,
+    /// The index of this exchange within the call.
     pub(crate) phase: u16,
     pub(crate) payload: &'m mut dyn ExchangePayload,
+    /// The progress with each peer, indexed by rank.
     pub(crate) pending: Vec<PeerProgress>,
     ready_peers: Vec<PeerReadiness>,
     /// Whether newly received bytes allow more data to be sent or received.
@@ -48,32 +52,40 @@ impl<'m> FrameExchange<'m> {
     /// Sends and receives the frames of a payload.
     pub(crate) fn run(
         peers: &'m mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         phase: u16,
         payload: &'m mut dyn ExchangePayload,
     ) -> CollectiveResult<()> {
-        let mut exchange = Self::new(peers, site, phase, payload);
+        let mut exchange = Self::new(peers, numbered_call, phase, payload);
         exchange.start()?;
         exchange.finish()?;
 
         let Self { peers, pending, ready_peers: ready, .. } = exchange;
-        peers.pending = pending;
+        peers.peer_progress = pending;
         peers.ready_peers = ready;
         Ok(())
     }
 
     pub(crate) fn new(
         peers: &'m mut PeerMesh,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         phase: u16,
         payload: &'m mut dyn ExchangePayload,
     ) -> Self {
         // Reuse the previous exchange's allocations, because most exchanges are short.
-        let mut pending = std::mem::take(&mut peers.pending);
+        let mut pending = std::mem::take(&mut peers.peer_progress);
         let ready = std::mem::take(&mut peers.ready_peers);
         pending.clear();
         pending.resize(peers.links.len(), PeerProgress::default());
-        Self { peers, site, phase, payload, pending, ready_peers: ready, has_unblocked_work: false }
+        Self {
+            peers,
+            site: numbered_call,
+            phase,
+            payload,
+            pending,
+            ready_peers: ready,
+            has_unblocked_work: false,
+        }
     }
 
     /// Checks frames that arrived early, and sends what the kernel accepts.
@@ -85,8 +97,9 @@ impl<'m> FrameExchange<'m> {
                 self.check_calls_match(peer, &header, self.pending[peer].is_receiving)?;
             }
         }
+
         let codec = self.peers.codec;
-        let site = self.site;
+        let numbered_call = self.site;
         let phase = self.phase;
         for peer in 0..self.pending.len() {
             let Some(link) = self.peers.links[peer].as_mut() else { continue };
@@ -101,7 +114,7 @@ impl<'m> FrameExchange<'m> {
             }
 
             if let Some(bytes) = outgoing {
-                link.start_data_frame(&codec, site, phase, bytes);
+                link.start_data_frame(&codec, numbered_call, phase, bytes);
             }
             self.write(peer)?;
         }
@@ -120,7 +133,7 @@ impl<'m> FrameExchange<'m> {
 
     fn finish(&mut self) -> CollectiveResult<()> {
         let mut timeout = WAITING_NOTICE_DELAY;
-        let mut spin_deadline = self.peers.spin_time.deadline();
+        let mut spin_deadline = self.peers.spin_budget.deadline();
 
         while !(0..self.pending.len()).all(|peer| self.is_done(peer)) {
             if let Some(abort_error) = self.peers.abort.abort_error() {
@@ -129,9 +142,9 @@ impl<'m> FrameExchange<'m> {
 
             if let Some(deadline) = spin_deadline {
                 if self.try_all_peers()? {
-                    spin_deadline = self.peers.spin_time.record_success();
+                    spin_deadline = self.peers.spin_budget.record_success();
                 } else if Instant::now() >= deadline {
-                    self.peers.spin_time.record_timeout();
+                    self.peers.spin_budget.record_timeout();
                     spin_deadline = None;
                 }
                 continue;
@@ -150,7 +163,7 @@ impl<'m> FrameExchange<'m> {
             }
 
             self.handle_ready_peers()?;
-            spin_deadline = self.peers.spin_time.deadline();
+            spin_deadline = self.peers.spin_budget.deadline();
         }
         Ok(())
     }
@@ -285,6 +298,7 @@ impl<'m> FrameExchange<'m> {
 
         match link.current_frame {
             None => true,
+            // `stalled` has one bit for each stream whose data the payload has no room for yet.
             Some(_) if receiving => stalled & (1 << stream) == 0,
             Some(_) => link.may_read_ahead(self.site.call.operation == Operation::Send),
         }
@@ -319,7 +333,7 @@ impl<'m> FrameExchange<'m> {
 
     /// Processes data that is already buffered, which `poll` would not report.
     fn read_buffered(&mut self, peer: usize) -> CollectiveResult<()> {
-        if self.peers.links[peer].as_ref().is_some_and(PeerLink::has_buffered) {
+        if self.peers.links[peer].as_ref().is_some_and(PeerLink::has_buffered_input) {
             self.read(peer)?;
         }
         Ok(())
@@ -328,7 +342,7 @@ impl<'m> FrameExchange<'m> {
     /// Reads a bounded number of full or partial frames from a peer. Returns whether any data
     /// arrived.
     fn read(&mut self, peer: usize) -> CollectiveResult<bool> {
-        let is_sending = self.site.call.operation == Operation::Send;
+        let is_send_call = self.site.call.operation == Operation::Send;
         let codec = self.peers.codec;
         let mut made_progress = false;
         self.pending[peer].may_have_more_data = false;
@@ -345,10 +359,10 @@ impl<'m> FrameExchange<'m> {
                         return Ok(made_progress);
                     };
                     // The frames after the expected one can wait, unless they were already read.
-                    if !received_any || (is_complete && !link.has_buffered()) {
+                    if !received_any || (is_complete && !link.has_buffered_input()) {
                         return Ok(made_progress);
                     }
-                } else if link.may_read_ahead(is_sending) {
+                } else if link.may_read_ahead(is_send_call) {
                     let is_frame_complete = link
                         .read_ahead(&codec)
                         .map_err(|error| self.diagnose_link_error(peer, error))?;
@@ -384,6 +398,7 @@ impl<'m> FrameExchange<'m> {
             }
         }
 
+        // The read limit was reached. Read again without waiting, unless the payload has no room.
         self.pending[peer].may_have_more_data = self.pending[peer].stalled_streams == 0;
         Ok(made_progress)
     }
@@ -497,18 +512,21 @@ impl<'m> FrameExchange<'m> {
 impl PeerMesh {
     /// Checks all connections once, without blocking, for failure notices, exited peers and frames
     /// of a mismatched call. Ranks call this while they wait on shared memory.
-    pub(crate) fn check_connections(&mut self, site: NumberedCall) -> CollectiveResult<()> {
+    pub(crate) fn check_connections(
+        &mut self,
+        numbered_call: NumberedCall,
+    ) -> CollectiveResult<()> {
         if let Some(abort_error) = self.abort.abort_error() {
             return Err(abort_error);
         }
 
         let mut empty_payload = EmptyPayload;
-        let mut exchange = FrameExchange::new(self, site, 0, &mut empty_payload);
+        let mut exchange = FrameExchange::new(self, numbered_call, 0, &mut empty_payload);
         exchange.poll_connections(Duration::ZERO)?;
         exchange.handle_ready_peers()?;
 
         let FrameExchange { pending, ready_peers: ready, .. } = exchange;
-        self.pending = pending;
+        self.peer_progress = pending;
         self.ready_peers = ready;
         Ok(())
     }

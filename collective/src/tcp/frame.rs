@@ -35,7 +35,8 @@ pub(crate) enum FrameKind {
     Waiting = 4,
     /// The sender leaves the group; no frame follows.
     Leave = 5,
-    /// Carries part of a data frame's payload on one of the additional streams.
+    /// Carries part of a data frame's payload, when that payload is split across several TCP
+    /// connections.
     Stripe = 6,
 }
 
@@ -49,7 +50,7 @@ pub(crate) struct FrameHeader {
     pub payload_bytes: u64,
 }
 
-/// Encodes and validates the frames of one group and generation.
+/// Encodes and validates the frames of one group and generation (launch of the job).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameCodec {
     pub generation: Generation,
@@ -169,20 +170,25 @@ impl FrameCodec {
             return Err(FrameError::Payload { found: payload_bytes, max_bytes });
         }
 
-        let site = NumberedCall { call, number: read_u64_at(bytes, 24) };
+        let numbered_call = NumberedCall { call, number: read_u64_at(bytes, 24) };
         let phase = u16::from_le_bytes([phase_low, phase_high]);
-        Ok(FrameHeader { kind, phase, site, payload_bytes })
+        Ok(FrameHeader { kind, phase, site: numbered_call, payload_bytes })
     }
 
     /// Encodes a control frame, truncating the payload to the size limit.
     pub(crate) fn encode_control(
         &self,
         kind: FrameKind,
-        site: NumberedCall,
+        numbered_call: NumberedCall,
         payload: &[u8],
     ) -> Vec<u8> {
         let payload = &payload[..payload.len().min(MAX_CONTROL_BYTES)];
-        let header = FrameHeader { kind, phase: 0, site, payload_bytes: payload.len() as u64 };
+        let header = FrameHeader {
+            kind,
+            phase: 0,
+            site: numbered_call,
+            payload_bytes: payload.len() as u64,
+        };
         let mut frame = self.encode(&header).to_vec();
         frame.extend_from_slice(payload);
         frame
@@ -195,10 +201,13 @@ pub(crate) fn encode_failure_notice(
     culprit: Option<Rank>,
     text: &str,
 ) -> Vec<u8> {
+    // `u32::MAX` encodes `None`.
     let mut payload = culprit.map_or(u32::MAX, |rank| rank.0).to_le_bytes().to_vec();
     payload.extend_from_slice(text.as_bytes());
-    let site = NumberedCall { call: CallSignature::without_data(Operation::Leave), number: 0 };
-    codec.encode_control(FrameKind::Failed, site, &payload)
+    // A failure notice belongs to no call, so the header gets a placeholder.
+    let numbered_call =
+        NumberedCall { call: CallSignature::without_data(Operation::Leave), number: 0 };
+    codec.encode_control(FrameKind::Failed, numbered_call, &payload)
 }
 
 /// Decodes the payload written by [`encode_failure_notice`].
@@ -217,9 +226,10 @@ mod tests {
     #[test]
     fn header_round_trips_and_detects_every_bit_flip() {
         let codec = FrameCodec { generation: Generation(7), group_id: 99 };
-        let site =
+        let numbered_call =
             NumberedCall { call: CallSignature::without_data(Operation::Barrier), number: 12 };
-        let header = FrameHeader { kind: FrameKind::Data, phase: 1, site, payload_bytes: 0 };
+        let header =
+            FrameHeader { kind: FrameKind::Data, phase: 1, site: numbered_call, payload_bytes: 0 };
         let bytes = codec.encode(&header);
         assert_eq!(codec.decode(&bytes), Ok(header));
 
@@ -233,9 +243,14 @@ mod tests {
     #[test]
     fn rejects_foreign_frames_and_oversized_payloads() {
         let codec = FrameCodec { generation: Generation(7), group_id: 99 };
-        let site =
+        let numbered_call =
             NumberedCall { call: CallSignature::without_data(Operation::Barrier), number: 0 };
-        let header = |kind, payload_bytes| FrameHeader { kind, phase: 0, site, payload_bytes };
+        let header = |kind, payload_bytes| FrameHeader {
+            kind,
+            phase: 0,
+            site: numbered_call,
+            payload_bytes,
+        };
 
         let stale_codec = FrameCodec { generation: Generation(6), ..codec };
         assert_eq!(

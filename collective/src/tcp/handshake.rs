@@ -8,10 +8,12 @@
 //!   proof                                           →
 //!                                                   ←  welcome
 //! ```
-//! A proof is an HMAC-SHA256 keyed with the generation's secret. It covers the prover's role, the
-//! job, the group, the generation, the world size, both ranks, the channel and both nonces, so it
-//! cannot be replayed, reflected or used for another pair. Proofs are compared in constant time.
-//! Either side can reply with a rejection and its reason.
+//! A generation is one set of the job's ranks. Each generation has a number and a shared secret.
+//!
+//! A proof is an HMAC-SHA256 keyed with that secret. It covers the prover's role, the job, the
+//! group, the generation, the world size, both ranks, the channel and both nonces, so it cannot be
+//! replayed, reflected or used for another pair. Proofs are compared in constant time. Either side
+//! can reply with a rejection and its reason.
 //!
 //! The state machine uses no sockets and no clock. With certificates, the handshake runs inside an
 //! encrypted connection (see `tls`). Without them, a multi-host group needs a private network.
@@ -26,7 +28,7 @@ use crate::communicator::{GroupOptions, Transport};
 use crate::tcp::frame::compute_group_id;
 use crate::tcp::tcp_options::TcpOptions;
 
-/// Size of the prefix of every message: magic, version, kind and body length.
+/// Size of the envelope, which starts every message: magic, version, kind and body length.
 pub(crate) const ENVELOPE_BYTES: usize = 8;
 /// Size limit of a message body. The longest body is a rejection reason.
 pub(crate) const MAX_BODY_BYTES: usize = 512;
@@ -70,7 +72,7 @@ impl RankIdentity {
 
     /// Computes the HMAC that `prover` must present.
     fn compute_mac(&self, prover: HandshakeRole, transcript: &HandshakeTranscript) -> Hmac<Sha256> {
-        // The secret is only the key: nothing but the digest is sent.
+        // The secret serves as the HMAC key and is never sent. Only the digest is.
         let mut mac = Hmac::<Sha256>::new_from_slice(self.secret.reveal().as_bytes())
             .expect("HMAC takes a key of any length");
 
@@ -84,7 +86,7 @@ impl RankIdentity {
             mac.update(field);
         }
         mac.update(&self.generation.0.to_le_bytes());
-        for number in [self.world_size, transcript.connector, transcript.acceptor] {
+        for number in [self.world_size, transcript.connector_rank, transcript.acceptor_rank] {
             mac.update(&number.to_le_bytes());
         }
         mac.update(&[transcript.channel.code()]);
@@ -122,7 +124,7 @@ enum HandshakeRole {
 pub(crate) enum Channel {
     /// Carries failure notices.
     Notices,
-    /// Carries the frames of calls. The value is the stream index.
+    /// Carries the data of collective and point-to-point calls. The value is the stream index.
     Data(u8),
 }
 
@@ -149,8 +151,8 @@ impl Channel {
 #[derive(Clone, Copy, Debug)]
 struct HandshakeTranscript {
     channel: Channel,
-    connector: u32,
-    acceptor: u32,
+    connector_rank: u32,
+    acceptor_rank: u32,
     connector_nonce: Nonce,
     acceptor_nonce: Nonce,
 }
@@ -198,6 +200,7 @@ impl FieldReader<'_> {
 
 impl HandshakeMessage {
     fn encode(&self) -> Vec<u8> {
+        // `kind` identifies the variant on the wire, and must match `decode`.
         let (kind, body) = match self {
             Self::Hello(hello) => {
                 let mut body = hello.generation.to_le_bytes().to_vec();
@@ -257,14 +260,15 @@ impl HandshakeMessage {
 /// The error for a peer that starts a TLS session on a plaintext connection.
 pub(crate) const UNEXPECTED_TLS_MESSAGE: &str = "it encrypts, but this rank has no certificates";
 
-/// Returns whether `bytes` start like a TLS alert (21) or handshake (22) record.
+/// Returns whether `bytes` start like a TLS record: the type, alert (21) or handshake (22),
+/// followed by the major version (3).
 pub(crate) fn is_tls_record(bytes: &[u8]) -> bool {
     matches!(bytes, [21 | 22, 3, ..])
 }
 
 /// Validates an envelope and returns the length of the body that follows.
 pub(crate) fn parse_body_len(envelope: &[u8; ENVELOPE_BYTES]) -> Result<usize, String> {
-    let [a, b, c, d, version, _, low, high] = *envelope;
+    let [a, b, c, d, version, _, len_low_byte, len_high_byte] = *envelope;
     if is_tls_record(envelope) {
         return Err(UNEXPECTED_TLS_MESSAGE.to_owned());
     }
@@ -275,7 +279,7 @@ pub(crate) fn parse_body_len(envelope: &[u8; ENVELOPE_BYTES]) -> Result<usize, S
         return Err(format!("it uses version {version} of the handshake, expected {VERSION}"));
     }
 
-    let len = usize::from(u16::from_le_bytes([low, high]));
+    let len = usize::from(u16::from_le_bytes([len_low_byte, len_high_byte]));
     if len > MAX_BODY_BYTES {
         return Err(format!("it announced {len} bytes, at most {MAX_BODY_BYTES} are allowed"));
     }
@@ -376,8 +380,8 @@ impl Handshake {
                 self.peer = Some((hello.from_rank, hello.channel));
                 let transcript = HandshakeTranscript {
                     channel: hello.channel,
-                    connector: hello.from_rank,
-                    acceptor: identity.rank,
+                    connector_rank: hello.from_rank,
+                    acceptor_rank: identity.rank,
                     connector_nonce: hello.nonce,
                     acceptor_nonce: self.nonce,
                 };
@@ -394,8 +398,8 @@ impl Handshake {
                 };
                 let transcript = HandshakeTranscript {
                     channel,
-                    connector: identity.rank,
-                    acceptor: peer,
+                    connector_rank: identity.rank,
+                    acceptor_rank: peer,
                     connector_nonce: self.nonce,
                     acceptor_nonce: nonce,
                 };
@@ -410,7 +414,7 @@ impl Handshake {
             (HandshakeRole::Acceptor, HandshakeMessage::Proof { proof }, Some(transcript)) => {
                 if identity.verify_proof(HandshakeRole::Connector, &transcript, &proof) {
                     HandshakeStep::Authenticated(
-                        transcript.connector,
+                        transcript.connector_rank,
                         transcript.channel,
                         HandshakeMessage::Welcome.encode(),
                     )
@@ -419,7 +423,11 @@ impl Handshake {
                 }
             }
             (HandshakeRole::Connector, HandshakeMessage::Welcome, Some(transcript)) => {
-                HandshakeStep::Authenticated(transcript.acceptor, transcript.channel, Vec::new())
+                HandshakeStep::Authenticated(
+                    transcript.acceptor_rank,
+                    transcript.channel,
+                    Vec::new(),
+                )
             }
             _ => reject("it sent a handshake message out of turn".to_owned()),
         }
@@ -514,6 +522,7 @@ mod tests {
     fn deliver(receiver: &mut Handshake, identity: &RankIdentity, message: &[u8]) -> HandshakeStep {
         let (envelope, body) = message.split_first_chunk::<ENVELOPE_BYTES>().unwrap();
         assert_eq!(parse_body_len(envelope), Ok(body.len()));
+        // Byte 5 of the envelope is the message kind.
         receiver.receive(identity, envelope[5], body)
     }
 
@@ -523,6 +532,7 @@ mod tests {
         acceptor: &RankIdentity,
         to_rank: u32,
     ) -> (HandshakeStep, HandshakeStep) {
+        // The 32-byte arrays in these tests are fixed nonces.
         let (mut connector_handshake, mut message) =
             Handshake::connect(connector, to_rank, Channel::Notices, [1; 32]);
         let mut acceptor_handshake = Handshake::accept([2; 32]);
@@ -591,6 +601,7 @@ mod tests {
     #[test]
     fn rejection_names_the_mismatched_field() {
         type OptionsChange = fn(&mut GroupOptions);
+        // (expected reason, change to the connector's options, rank that the hello addresses)
         let cases: [(&str, OptionsChange, u32); 6] = [
             ("generation g2, expected g3", |options| options.generation = Generation(2), 1),
             ("a world of 5 ranks, expected 4", |options| options.world_size = 5, 1),
@@ -635,6 +646,7 @@ mod tests {
             panic!("a hello is answered")
         };
 
+        // In a challenge, the proof follows the 32-byte nonce.
         let reflected_proof: Proof = challenge[ENVELOPE_BYTES + 32..].try_into().unwrap();
         for proof in [[0; 32], reflected_proof] {
             let mut handshake = Handshake::accept([2; 32]);
@@ -659,6 +671,7 @@ mod tests {
             );
         }
 
+        // A hello (kind 1) with a truncated body.
         let result = Handshake::accept([0; 32]).receive(&acceptor, 1, &[0; 7]);
         assert!(matches!(result, HandshakeStep::Failed(HandshakeFailure::Rejected(_), _)));
 

@@ -57,9 +57,9 @@ impl ReadBuffer {
     }
 
     /// Reads until `min_len` bytes are buffered. Returns `false` if they have not arrived yet.
-    pub(crate) fn fill(&mut self, wire: &PeerSocket, min_len: usize) -> io::Result<bool> {
+    pub(crate) fn fill(&mut self, socket: &PeerSocket, min_len: usize) -> io::Result<bool> {
         while self.len() < min_len {
-            if !self.read_some(wire)? {
+            if !self.read_some(socket)? {
                 return Ok(false);
             }
         }
@@ -70,14 +70,14 @@ impl ReadBuffer {
     /// `Some(0)` at the end of the stream.
     pub(crate) fn read(
         &mut self,
-        wire: &PeerSocket,
+        socket: &PeerSocket,
         destination: &mut [u8],
     ) -> io::Result<Option<usize>> {
         if self.is_empty() {
             if destination.len() >= MIN_BYPASS_BYTES {
-                return wire.read(destination);
+                return socket.read(destination);
             }
-            if !self.read_some(wire)? {
+            if !self.read_some(socket)? {
                 return Ok(self.reached_eof.then_some(0));
             }
         }
@@ -88,7 +88,7 @@ impl ReadBuffer {
     }
 
     /// Reads once into the buffer. Returns whether any data arrived.
-    fn read_some(&mut self, wire: &PeerSocket) -> io::Result<bool> {
+    fn read_some(&mut self, socket: &PeerSocket) -> io::Result<bool> {
         if self.is_empty() {
             self.start = 0;
             self.end = 0;
@@ -97,7 +97,7 @@ impl ReadBuffer {
             (self.start, self.end) = (0, self.len());
         }
 
-        match wire.read(&mut self.bytes[self.end..])? {
+        match socket.read(&mut self.bytes[self.end..])? {
             None => Ok(false),
             Some(0) => {
                 self.reached_eof = true;

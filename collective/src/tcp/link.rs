@@ -3,9 +3,9 @@
 //! This module splits the byte streams into frames without blocking, and `exchange` interprets the
 //! frames. A frame is *early* if it is read before this rank makes the matching call.
 //!
-//! Frames are sent in order on the first stream. A large payload is striped over all streams (see
-//! `stripes`). Each additional stripe has its own header, which confirms that the streams are in
-//! sync.
+//! Each data connection is called a stream. Frames are sent in order on the first stream. A large
+//! payload is striped over all streams (see `stripes`). Each additional stripe has its own header,
+//! which confirms that the streams are in sync. A separate connection carries only failure notices.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice};
@@ -101,10 +101,14 @@ impl WaitingNotice {
     }
 
     /// Decodes a control frame's payload. Returns `None` if its length is wrong.
-    pub(crate) fn decode(site: NumberedCall, payload: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(blocked_call: NumberedCall, payload: &[u8]) -> Option<Self> {
         let (awaited_frame, rest) = payload.split_first_chunk()?;
         let collective_count = u64::from_le_bytes(rest.try_into().ok()?);
-        Some(Self { site, awaited_frame: u64::from_le_bytes(*awaited_frame), collective_count })
+        Some(Self {
+            site: blocked_call,
+            awaited_frame: u64::from_le_bytes(*awaited_frame),
+            collective_count,
+        })
     }
 }
 
@@ -120,7 +124,7 @@ pub(crate) struct EarlyFrame {
 /// A data connection and its read and write progress.
 #[derive(Debug)]
 struct DataStream {
-    wire: PeerSocket,
+    socket: PeerSocket,
     /// Progress through this stream's stripe of the incoming frame.
     bytes_read: usize,
     /// The incoming stripe's header. Unused on the first stream.
@@ -131,7 +135,8 @@ struct DataStream {
     /// Progress through the outgoing header and stripe.
     bytes_written: usize,
     bytes_to_write: usize,
-    /// The last write stopped early, because the socket was full or the stream's turn was over.
+    /// The last write stopped early, because the socket was full or `WRITE_BYTES_PER_TURN` was
+    /// reached.
     is_write_pending: bool,
 }
 
@@ -154,10 +159,11 @@ pub(crate) struct PeerLink {
     early_frame_bytes: usize,
     /// The peer sent a `Leave` frame, so no more frames will follow.
     pub has_left: bool,
-    /// The peer closed the connection for the failure notice.
+    /// The peer closed the connection that carries failure notices.
     pub notices_closed: bool,
     /// The connections are closed; data that has arrived can still be read.
     pub has_hung_up: bool,
+    /// Encoded control frames that have not been written yet.
     control_outbox: Vec<u8>,
     /// The layout of the data frame being sent, if any.
     outgoing_stripes: Option<StripeLayout>,
@@ -174,9 +180,9 @@ pub(crate) struct PeerLink {
 }
 
 impl DataStream {
-    fn new(wire: PeerSocket) -> Self {
+    fn new(socket: PeerSocket) -> Self {
         Self {
-            wire,
+            socket,
             bytes_read: 0,
             incoming_header: [0; HEADER_BYTES],
             incoming_header_len: 0,
@@ -190,7 +196,7 @@ impl DataStream {
     /// Writes as much of this stream's header and stripe as is ready.
     fn write(
         &mut self,
-        index: usize,
+        stream_index: usize,
         stripes: StripeLayout,
         peer: usize,
         payload: &dyn ExchangePayload,
@@ -205,7 +211,7 @@ impl DataStream {
                 slices.push(&self.outgoing_header[self.bytes_written..]);
             }
             if HEADER_BYTES + position < self.bytes_to_write {
-                payload.collect_sendable(peer, stripes.locate(index, position), &mut slices);
+                payload.collect_sendable(peer, stripes.locate(stream_index, position), &mut slices);
             }
 
             let offered_bytes = slices.total_bytes();
@@ -213,7 +219,7 @@ impl DataStream {
                 break;
             }
 
-            let bytes_written = self.wire.write(slices.as_slice())?;
+            let bytes_written = self.socket.write(slices.as_slice())?;
             self.bytes_written += bytes_written;
             if bytes_written < offered_bytes || self.bytes_written >= write_limit {
                 self.is_write_pending = self.bytes_written < self.bytes_to_write;
@@ -226,12 +232,12 @@ impl DataStream {
 
 impl PeerLink {
     /// Wraps authenticated, non-blocking connections.
-    pub(crate) fn new(rank: Rank, address: SocketAddr, connection: PeerConnections) -> Self {
+    pub(crate) fn new(rank: Rank, address: SocketAddr, connections: PeerConnections) -> Self {
         Self {
             rank,
             address,
-            streams: connection.data.into_iter().map(DataStream::new).collect(),
-            notice_connection: connection.notices,
+            streams: connections.data.into_iter().map(DataStream::new).collect(),
+            notice_connection: connections.notices,
             notice_buffer: Vec::new(),
             read_buffer: ReadBuffer::default(),
             current_frame: None,
@@ -257,7 +263,7 @@ impl PeerLink {
     }
 
     pub(crate) fn descriptor(&self, stream: usize) -> BorrowedFd<'_> {
-        self.streams[stream].wire.descriptor()
+        self.streams[stream].socket.descriptor()
     }
 
     /// Returns `true` if no part of the peer's next data frame has arrived.
@@ -273,15 +279,15 @@ impl PeerLink {
             .or(self.current_frame.as_ref())
     }
 
-    /// Returns whether there is unprocessed input that `poll` would not report. A current frame
-    /// with an empty payload counts too.
-    pub(crate) fn has_buffered(&self) -> bool {
+    /// Returns whether there is unprocessed input that `poll` would not report. That includes a
+    /// current frame with an empty payload, for which no further bytes will arrive.
+    pub(crate) fn has_buffered_input(&self) -> bool {
         self.current_frame.is_some_and(|frame| frame.payload_bytes == 0)
             || !self.read_buffer.is_empty()
-            || self.streams.iter().any(|stream| stream.wire.has_buffered())
+            || self.streams.iter().any(|stream| stream.socket.has_buffered_input())
     }
 
-    /// Returns whether `stream` should be read. Between frames, only the first stream is.
+    /// Returns whether `stream` should be read. Between frames, only the first stream is read.
     pub(crate) fn expects_data(&self, stream: usize) -> bool {
         match self.current_frame {
             None => stream == 0,
@@ -318,7 +324,7 @@ impl PeerLink {
         self.read_ahead_buffer.is_some()
     }
 
-    /// Continues reading the current frame into the read-ahead buffer. Returns whether it is
+    /// Continues reading the current frame into the read-ahead buffer. Returns whether the frame is
     /// complete.
     ///
     /// Callers must check [`PeerLink::may_read_ahead`] first, which bounds the allocation.
@@ -377,14 +383,18 @@ impl PeerLink {
 
     /// Reads a stripe's header and checks it against the current frame. Returns whether the header
     /// is complete.
-    fn read_stripe_header(&mut self, index: usize, codec: &FrameCodec) -> Result<bool, LinkError> {
-        let stream = &mut self.streams[index];
+    fn read_stripe_header(
+        &mut self,
+        stream_index: usize,
+        codec: &FrameCodec,
+    ) -> Result<bool, LinkError> {
+        let stream = &mut self.streams[stream_index];
         if stream.incoming_header_len == HEADER_BYTES {
             return Ok(true);
         }
 
         while stream.incoming_header_len < HEADER_BYTES {
-            match stream.wire.read(&mut stream.incoming_header[stream.incoming_header_len..])? {
+            match stream.socket.read(&mut stream.incoming_header[stream.incoming_header_len..])? {
                 None => return Ok(false),
                 Some(0) => return Err(truncated_frame_error()),
                 Some(bytes_read) => stream.incoming_header_len += bytes_read,
@@ -392,7 +402,7 @@ impl PeerLink {
         }
 
         let actual = codec.decode(&stream.incoming_header).map_err(LinkError::Frame)?;
-        let stripe_bytes = self.incoming_stripes.stripe_bytes(index) as u64;
+        let stripe_bytes = self.incoming_stripes.stripe_bytes(stream_index) as u64;
         let expected = self.current_frame.map(|frame| FrameHeader {
             kind: FrameKind::Stripe,
             payload_bytes: stripe_bytes,
@@ -408,14 +418,14 @@ impl PeerLink {
     /// longer than the range from [`PeerLink::next_read_range`].
     pub(crate) fn read_stripe(
         &mut self,
-        index: usize,
+        stream_index: usize,
         buffer: &mut [u8],
     ) -> Result<usize, LinkError> {
-        let stream = &mut self.streams[index];
-        let bytes_read = if index == 0 {
-            self.read_buffer.read(&stream.wire, buffer)?
+        let stream = &mut self.streams[stream_index];
+        let bytes_read = if stream_index == 0 {
+            self.read_buffer.read(&stream.socket, buffer)?
         } else {
-            stream.wire.read(buffer)?
+            stream.socket.read(buffer)?
         };
         if bytes_read == Some(0) {
             return Err(truncated_frame_error());
@@ -429,8 +439,8 @@ impl PeerLink {
     pub(crate) fn try_finish_frame(&mut self) -> bool {
         let stripes = self.incoming_stripes;
         let mut streams = self.streams.iter().enumerate();
-        let is_complete =
-            streams.all(|(index, stream)| stream.bytes_read == stripes.stripe_bytes(index));
+        let is_complete = streams
+            .all(|(stream_index, stream)| stream.bytes_read == stripes.stripe_bytes(stream_index));
         if is_complete {
             self.current_frame = None;
         }
@@ -442,8 +452,8 @@ impl PeerLink {
         &mut self,
         codec: &FrameCodec,
     ) -> Result<IncomingFrame, LinkError> {
-        let wire = &self.streams[0].wire;
-        if !self.read_buffer.fill(wire, HEADER_BYTES)? {
+        let socket = &self.streams[0].socket;
+        if !self.read_buffer.fill(socket, HEADER_BYTES)? {
             return match (self.read_buffer.is_at_eof(), self.read_buffer.is_empty()) {
                 (false, _) => Ok(IncomingFrame::Pending),
                 (true, true) => Ok(IncomingFrame::Eof),
@@ -468,9 +478,9 @@ impl PeerLink {
             // Stripe headers are only valid on the additional streams.
             FrameKind::Stripe => Err(LinkError::Frame(FrameError::Stripe)),
             _ => {
-                // `decode` limits the payload of a control frame.
+                // `decode` rejects oversized control frames, so this frame fits in the read buffer.
                 let frame_bytes = HEADER_BYTES + header.payload_bytes as usize;
-                if !self.read_buffer.fill(wire, frame_bytes)? {
+                if !self.read_buffer.fill(socket, frame_bytes)? {
                     let is_at_eof = self.read_buffer.is_at_eof();
                     return if is_at_eof {
                         Err(truncated_frame_error())
@@ -540,22 +550,24 @@ impl PeerLink {
     pub(crate) fn start_data_frame(
         &mut self,
         codec: &FrameCodec,
-        site: NumberedCall,
+        call: NumberedCall,
         phase: u16,
         bytes: usize,
     ) {
         assert!(self.outgoing_stripes.is_none(), "one frame after another");
 
         let stripes = StripeLayout::new(bytes, self.streams.len());
-        for (index, stream) in self.streams.iter_mut().enumerate().take(stripes.stream_count()) {
-            let stripe_bytes = stripes.stripe_bytes(index);
-            let (kind, payload_bytes) = if index == 0 {
+        for (stream_index, stream) in
+            self.streams.iter_mut().enumerate().take(stripes.stream_count())
+        {
+            let stripe_bytes = stripes.stripe_bytes(stream_index);
+            let (kind, payload_bytes) = if stream_index == 0 {
                 (FrameKind::Data, bytes as u64)
             } else {
                 (FrameKind::Stripe, stripe_bytes as u64)
             };
             stream.outgoing_header =
-                codec.encode(&FrameHeader { kind, phase, site, payload_bytes });
+                codec.encode(&FrameHeader { kind, phase, site: call, payload_bytes });
             stream.bytes_written = 0;
             stream.bytes_to_write = HEADER_BYTES + stripe_bytes;
             stream.is_write_pending = false;
@@ -569,9 +581,9 @@ impl PeerLink {
 
     /// Returns whether `stream` has output that is waiting for the socket to become writable.
     pub(crate) fn wants_write(&self, stream: usize) -> bool {
-        let DataStream { wire, is_write_pending, .. } = &self.streams[stream];
+        let DataStream { socket, is_write_pending, .. } = &self.streams[stream];
         (self.outgoing_stripes.is_some() && *is_write_pending)
-            || wire.has_unwritten()
+            || socket.has_unwritten_output()
             || (stream == 0 && !self.control_outbox.is_empty())
     }
 
@@ -587,10 +599,12 @@ impl PeerLink {
 
         let Some(stripes) = self.outgoing_stripes else { return Ok(()) };
         let mut is_complete = true;
-        for (index, stream) in self.streams.iter_mut().enumerate().take(stripes.stream_count()) {
-            stream.write(index, stripes, peer, payload)?;
-            is_complete &=
-                stream.bytes_written == stream.bytes_to_write && !stream.wire.has_unwritten();
+        for (stream_index, stream) in
+            self.streams.iter_mut().enumerate().take(stripes.stream_count())
+        {
+            stream.write(stream_index, stripes, peer, payload)?;
+            is_complete &= stream.bytes_written == stream.bytes_to_write
+                && !stream.socket.has_unwritten_output();
         }
 
         if is_complete {
@@ -615,14 +629,14 @@ impl PeerLink {
     /// were written.
     pub(crate) fn flush(&mut self) -> Result<bool, LinkError> {
         for stream in &self.streams {
-            if stream.wire.has_unwritten() {
-                stream.wire.flush()?;
+            if stream.socket.has_unwritten_output() {
+                stream.socket.flush()?;
             }
         }
 
         while !self.control_outbox.is_empty() {
             let bytes_written =
-                self.streams[0].wire.write(&[IoSlice::new(&self.control_outbox)])?;
+                self.streams[0].socket.write(&[IoSlice::new(&self.control_outbox)])?;
             if bytes_written == 0 {
                 return Ok(false);
             }
@@ -635,7 +649,7 @@ impl PeerLink {
     pub(crate) fn shutdown_write(&self) {
         self.notice_connection.shutdown(Shutdown::Write);
         for stream in &self.streams {
-            stream.wire.shutdown(Shutdown::Write);
+            stream.socket.shutdown(Shutdown::Write);
         }
     }
 

@@ -29,8 +29,9 @@ const MAX_WORLD_SIZE: u32 = 480;
 const MAX_DESCRIPTORS: usize = 960;
 const MAX_GROUP_NAME_CHARS: usize = 256;
 const MAX_HOST_NAME_BYTES: usize = 1024;
-/// Keepalives on the idle failure notice connection detect a lost host after 10 s + 4 · 5 s. A
-/// suspended process does not count as dead, because its kernel still responds.
+/// Keepalives on the idle failure notice connection detect a lost host after 30 s: this idle time,
+/// then 4 probes 5 s apart. A suspended process does not count as dead, because its kernel still
+/// responds.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_RETRIES: u32 = 4;
@@ -55,7 +56,7 @@ impl Listener {
         Self::bind_to((address, 0).into())
     }
 
-    /// Listens on a port that the peers know already, or on a free one if it is 0.
+    /// Listens on a port that the peers already know. Port 0 selects a free port.
     ///
     /// # Errors
     /// As [`Listener::bind`], or if the port is in use.
@@ -123,11 +124,11 @@ impl Listener {
                 .collect()
         };
 
-        let mut peers = PeerMesh::new(options.rank.0, codec, links, abort, tcp, address.ip());
+        let mut mesh = PeerMesh::new(options.rank.0, codec, links, abort, tcp, address.ip());
         // Report any error to the peers, which may be waiting for this rank.
-        let transport = TransportBackend::negotiate(&mut peers, &options)
-            .inspect_err(|error| peers.fail_and_disconnect(error))?;
-        Ok(ProcessGroup::new(peers, transport, options, address.ip()))
+        let transport = TransportBackend::negotiate(&mut mesh, &options)
+            .inspect_err(|error| mesh.fail_and_disconnect(error))?;
+        Ok(ProcessGroup::new(mesh, transport, options, address.ip()))
     }
 
     /// Returns authenticated connections indexed by rank, with `None` for this rank.
@@ -177,6 +178,7 @@ fn validate_options(
         format!("a world of {world_size} ranks, expected 1 to {MAX_WORLD_SIZE}")
     } else if tcp.streams == 0 || tcp.streams > MAX_STREAMS {
         format!("{} streams per peer, expected 1 to {MAX_STREAMS}", tcp.streams)
+    // Each peer needs one connection for failure notices, plus the data streams.
     } else if world_size as usize * (1 + tcp.streams) > MAX_DESCRIPTORS {
         format!(
             "{} streams to each of {world_size} ranks take more than {MAX_DESCRIPTORS} descriptors",

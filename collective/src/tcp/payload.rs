@@ -1,7 +1,8 @@
 //! The data that one exchange sends and receives.
 //!
-//! An exchange moves bytes. A payload knows which elements they are: where they come from, where
-//! they go, and which of them cannot be sent yet because they are still being computed.
+//! In an exchange, a rank sends at most one data frame to each peer and receives at most one from
+//! each. The exchange only moves bytes. Its payload supplies the source and destination buffers,
+//! and holds back bytes that are still being computed.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -73,7 +74,8 @@ pub(crate) trait ExchangePayload {
     /// [`ExchangePayload::incoming_len`].
     fn on_frame_start(&mut self, _peer: usize, _bytes: usize) {}
 
-    /// Appends the prefix of the byte range that is ready to be sent to a peer.
+    /// Appends the bytes for a peer to the slices, from the start of the range up to the first byte
+    /// that is not ready to be sent.
     fn collect_sendable<'b>(
         &'b self,
         _peer: usize,
@@ -82,8 +84,8 @@ pub(crate) trait ExchangePayload {
     ) {
     }
 
-    /// Returns the destination for a prefix of the byte range from a peer. The slice is empty if
-    /// there is no space yet.
+    /// Returns the buffer that receives this byte range from a peer. The buffer may cover only the
+    /// start of the range, and is empty if there is no space yet.
     fn receive_buffer(&mut self, _peer: usize, _range: Range<usize>) -> &mut [u8] {
         &mut []
     }
@@ -140,7 +142,7 @@ impl ExchangePayload for BufferTransfers<'_> {
     }
 
     fn incoming_len(&self, peer: usize) -> Option<ExpectedLength> {
-        self.receive[peer].as_ref().map(|sink| match sink {
+        self.receive[peer].as_ref().map(|target| match target {
             ReceiveTarget::Exact(buffer) => ExpectedLength::Exactly(buffer.len()),
             ReceiveTarget::Bounded(_, max_bytes) => ExpectedLength::AtMost(*max_bytes),
         })

@@ -73,20 +73,21 @@ pub(crate) struct PeerMesh {
     /// Connection options, which subgroups inherit.
     pub tcp: TcpOptions,
     /// How long an exchange checks for data before it sleeps.
-    pub spin_time: SpinBudget,
-    /// How the partials of the last reduction were combined.
-    pub cached_plan: Option<PartialCombiner>,
+    pub spin_budget: SpinBudget,
+    /// The plan for combining partial results, cached from the last reduction.
+    pub cached_combiner: Option<PartialCombiner>,
     /// Holds partial results received from peers.
     pub receive_scratch: ScratchBuffer,
     /// Holds the result of an in-place reduction while the caller's buffer is still the input.
     pub result_scratch: ScratchBuffer,
-    /// Retained between exchanges to reuse the allocation, as is `ready_peers`.
-    pub pending: Vec<PeerProgress>,
+    /// Indexed by rank. This vector and `ready_peers` are retained between exchanges to reuse their
+    /// allocations.
+    pub peer_progress: Vec<PeerProgress>,
     pub ready_peers: Vec<PeerReadiness>,
     /// Counts the bytes of the current call.
     pub meter: ByteMeter,
-    /// Oldest first. A peer may report a mismatch with a collective that has already finished on
-    /// this rank.
+    /// The latest collectives, oldest first. They are retained because a peer may report a mismatch
+    /// with a collective that has already finished on this rank.
     recent_collectives: VecDeque<NumberedCall>,
 }
 
@@ -102,7 +103,8 @@ impl PeerMesh {
     ) -> Self {
         let is_on_this_host =
             |link: &&PeerLink| link.address.ip() == address || address.is_loopback();
-        let spin_time = SpinBudget::new(1 + links.iter().flatten().filter(is_on_this_host).count());
+        let spin_budget =
+            SpinBudget::new(1 + links.iter().flatten().filter(is_on_this_host).count());
         Self {
             rank,
             world_size: links.len() as u32,
@@ -110,11 +112,11 @@ impl PeerMesh {
             links,
             abort,
             tcp,
-            spin_time,
-            cached_plan: None,
+            spin_budget,
+            cached_combiner: None,
             receive_scratch: ScratchBuffer::default(),
             result_scratch: ScratchBuffer::default(),
-            pending: Vec::new(),
+            peer_progress: Vec::new(),
             ready_peers: Vec::new(),
             meter: ByteMeter::default(),
             recent_collectives: VecDeque::new(),
@@ -122,47 +124,48 @@ impl PeerMesh {
     }
 
     /// Records the start of a collective.
-    pub(crate) fn record_collective(&mut self, site: NumberedCall) {
+    pub(crate) fn record_collective(&mut self, call: NumberedCall) {
         if self.recent_collectives.len() == MAX_RECENT_COLLECTIVES {
             self.recent_collectives.pop_front();
         }
-        self.recent_collectives.push_back(site);
+        self.recent_collectives.push_back(call);
     }
 
     /// Returns the number of collectives called so far.
     pub(crate) fn collective_count(&self) -> u64 {
-        self.recent_collectives.back().map_or(0, |site| site.number + 1)
+        self.recent_collectives.back().map_or(0, |call| call.number + 1)
     }
 
     /// Notifies a peer that this rank is blocked on it. Returns `false` if the notice cannot be
     /// sent now.
     pub(crate) fn send_waiting_notice(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         peer: usize,
     ) -> Result<bool, LinkError> {
         let codec = self.codec;
         let collective_count = self.collective_count();
         let Some(link) = self.links[peer].as_mut() else { return Ok(false) };
-        let notice = WaitingNotice { site, awaited_frame: link.frames_received, collective_count };
+        let notice =
+            WaitingNotice { site: call, awaited_frame: link.frames_received, collective_count };
         link.send_control(&notice.encode(&codec))
     }
 
-    /// Returns this rank's recent collective with the same number as `peer_call`, falling back to
-    /// `site`.
+    /// Returns this rank's recent collective with the same sequence number as `peer_call`, falling
+    /// back to `current_call`.
     pub(crate) fn corresponding_call(
         &self,
-        site: NumberedCall,
+        current_call: NumberedCall,
         peer_call: NumberedCall,
     ) -> NumberedCall {
         if peer_call.call.operation.is_point_to_point() {
-            return site;
+            return current_call;
         }
-        self.find_recent_collective(peer_call.number).unwrap_or(site)
+        self.find_recent_collective(peer_call.number).unwrap_or(current_call)
     }
 
     pub(crate) fn find_recent_collective(&self, number: u64) -> Option<NumberedCall> {
-        self.recent_collectives.iter().find(|site| site.number == number).copied()
+        self.recent_collectives.iter().find(|call| call.number == number).copied()
     }
 
     /// Returns the link to `rank`, if it is a peer and the group has not failed.
@@ -179,15 +182,15 @@ impl PeerMesh {
         (link.rank, link.address)
     }
 
-    /// Builds the error for a peer whose call differs from this rank's corresponding call. `site`
-    /// is this rank's current call.
+    /// Builds the error for a peer whose call differs from this rank's call with the same sequence
+    /// number.
     pub(crate) fn corresponding_call_mismatch(
         &self,
         peer: usize,
-        site: NumberedCall,
+        current_call: NumberedCall,
         peer_call: NumberedCall,
     ) -> CollectiveError {
-        self.mismatch_error(peer, self.corresponding_call(site, peer_call), peer_call)
+        self.mismatch_error(peer, self.corresponding_call(current_call, peer_call), peer_call)
     }
 
     pub(crate) fn mismatch_error(
@@ -246,8 +249,8 @@ impl PeerMesh {
     }
 
     /// Notifies all peers that this rank is leaving normally.
-    pub(crate) fn leave(&mut self, site: NumberedCall) {
-        let frame = self.codec.encode_control(FrameKind::Leave, site, &[]);
+    pub(crate) fn leave(&mut self, call: NumberedCall) {
+        let frame = self.codec.encode_control(FrameKind::Leave, call, &[]);
         for link in self.links.iter_mut().flatten() {
             if link.send_control(&frame).is_ok() {
                 link.shutdown_write();

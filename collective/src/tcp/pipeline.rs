@@ -13,8 +13,9 @@ use crate::sums::element::Element;
 use crate::tcp::payload::{ExchangePayload, ExpectedLength, WriteSlices};
 use crate::tcp::schedule::{LEAD_SEGMENTS, PayloadPiece, PiecePosition, SegmentSchedule};
 
-/// Number of segments whose partials are buffered. A peer is at most [`LEAD_SEGMENTS`] ahead of the
-/// results it has received from this rank, and one more segment may be in flight.
+/// Number of segments whose partials are buffered, each in its own slot of the scratch buffer. A
+/// peer is at most [`LEAD_SEGMENTS`] ahead of the results it has received from this rank, and one
+/// more segment may be in flight.
 const SCRATCH_SLOTS: usize = LEAD_SEGMENTS + 1;
 
 /// Where this rank's partials are.
@@ -49,15 +50,18 @@ pub(crate) struct PipelinedReduction<'a, T> {
 }
 
 /// Returns the number of scratch elements that a reduction needs.
-pub(crate) fn scratch_elements(schedule: &SegmentSchedule<'_>, plan: &PartialCombiner) -> usize {
-    SCRATCH_SLOTS * plan.remote_count * schedule.segment_len
+pub(crate) fn scratch_elements(
+    schedule: &SegmentSchedule<'_>,
+    combiner: &PartialCombiner,
+) -> usize {
+    SCRATCH_SLOTS * combiner.remote_count * schedule.segment_len
 }
 
 impl<'a, T: Element> PipelinedReduction<'a, T> {
     pub(crate) fn new(
         local_rank: usize,
         schedule: SegmentSchedule<'a>,
-        plan: &'a PartialCombiner,
+        combiner: &'a PartialCombiner,
         (op, average_divisor): (ReduceOp, u32),
         input: ReductionInput<'a, T>,
         (output, output_offset): (&'a mut [T], usize),
@@ -66,7 +70,7 @@ impl<'a, T: Element> PipelinedReduction<'a, T> {
         let mut pipeline = Self {
             local_rank,
             schedule,
-            plan,
+            plan: combiner,
             op,
             average_divisor,
             input,
@@ -95,9 +99,9 @@ impl<'a, T: Element> PipelinedReduction<'a, T> {
 
     /// Returns the element range in `scratch` for a peer's partials of one local segment.
     fn scratch_range(&self, peer: usize, segment: usize) -> Range<usize> {
-        let slot =
+        let partial_index =
             segment % SCRATCH_SLOTS * self.plan.remote_count + self.plan.remote_offsets[peer];
-        let start = slot * self.schedule.segment_len;
+        let start = partial_index * self.schedule.segment_len;
         start
             ..start
                 + self.partial_counts()[peer]
@@ -211,20 +215,20 @@ impl<T: Element> ExchangePayload for PipelinedReduction<'_, T> {
     }
 
     fn receive_buffer(&mut self, peer: usize, range: Range<usize>) -> &mut [u8] {
-        let PiecePosition { piece, offset_in_piece: at, piece_bytes: bytes } =
+        let PiecePosition { piece, offset_in_piece: start, piece_bytes: piece_len } =
             self.schedule.locate(peer, self.local_rank, range.start);
-        let end = bytes.min(at + range.len());
+        let end = piece_len.min(start + range.len());
         match piece {
             PayloadPiece::Partials(segment) if segment < self.reduced_segments + SCRATCH_SLOTS => {
                 let scratch_range = self.scratch_range(peer, segment);
-                &mut bytemuck::cast_slice_mut(&mut self.scratch[scratch_range])[at..end]
+                &mut bytemuck::cast_slice_mut(&mut self.scratch[scratch_range])[start..end]
             }
             // A peer that is too far ahead must wait.
             PayloadPiece::Partials(_) => &mut [],
             PayloadPiece::Result(segment) => {
                 let segment = self.schedule.segment_range(peer, segment);
                 let range = segment.start - self.output_offset..segment.end - self.output_offset;
-                &mut bytemuck::cast_slice_mut(&mut self.output[range])[at..end]
+                &mut bytemuck::cast_slice_mut(&mut self.output[range])[start..end]
             }
         }
     }

@@ -1,6 +1,6 @@
-//! Reductions over TCP: small ones take one step, and large ones a pipelined reduce-scatter and
-//! all-gather. Both combine the ranks' partial results in reduction tree order, so they are bitwise
-//! identical.
+//! Reductions over TCP. A small reduction takes one step. A large one runs as a pipelined
+//! reduce-scatter and all-gather. Both algorithms combine the ranks' partial results (partials) in
+//! the order of the same reduction tree, so their outputs are bitwise identical.
 
 use api_job::Rank;
 
@@ -33,7 +33,7 @@ impl PeerMesh {
     /// Reduces `buffer` over ranks, in place on every rank.
     pub(crate) fn all_reduce<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         op: ReduceOp,
         buffer: &mut [T],
     ) -> CollectiveResult<()> {
@@ -45,18 +45,19 @@ impl PeerMesh {
             if !fits_direct_reduction(members, size_of_val(buffer)) {
                 let schedule = SegmentSchedule::for_all_reduce(members, buffer);
                 return peers.reduce_pipelined(
-                    site,
+                    call,
                     op,
                     members,
                     schedule,
                     ReductionInput::InPlace,
+                    // The output is the whole buffer, so its offset is 0.
                     (buffer, 0),
                 );
             }
 
             let mut result_scratch = std::mem::take(&mut peers.result_scratch);
             let output = result_scratch.elements(buffer.len());
-            peers.reduce_direct(site, op, members, &[buffer], output)?;
+            peers.reduce_direct(call, op, members, &[buffer], output)?;
             buffer.copy_from_slice(output);
             peers.result_scratch = result_scratch;
             Ok(())
@@ -66,7 +67,7 @@ impl PeerMesh {
     /// Reduces `input` over ranks into this rank's chunk.
     pub(crate) fn reduce_scatter<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         op: ReduceOp,
         input: &[T],
         output: &mut [T],
@@ -76,10 +77,11 @@ impl PeerMesh {
             let chunks = (0..peers.world_size).map(chunk).collect();
             let output_offset = chunk(peers.rank).start;
             let partial_counts = &members.plan.partial_counts;
+            // `false`: each rank keeps its reduced chunk instead of sending it to the others.
             let schedule = SegmentSchedule::new(chunks, partial_counts, false, size_of::<T>());
             let output = (output, output_offset);
             peers.reduce_pipelined(
-                site,
+                call,
                 op,
                 members,
                 schedule,
@@ -89,52 +91,53 @@ impl PeerMesh {
         })
     }
 
-    /// Sums the partials of all ranks into `output`, on every rank.
+    /// Sums the partials of all ranks into `output`, on every rank. The lanes are the leaves of
+    /// `tree`, which fixes the summation order.
     pub(crate) fn reduce_lanes<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         tree: &LaneTree,
         partials: &[&[T]],
         output: &mut [T],
     ) -> CollectiveResult<()> {
         self.with_all_ranks(tree, |peers, members| {
-            peers.reduce_among(site, ReduceOp::Sum, members, partials, output)
+            peers.reduce_among(call, ReduceOp::Sum, members, partials, output)
         })
     }
 
-    /// Calls `body` with all ranks as members. The plan is cached, because consecutive reductions
-    /// usually share a tree.
+    /// Calls `body` with all ranks as members. The combiner is cached, because consecutive
+    /// reductions usually share a tree.
     fn with_all_ranks(
         &mut self,
         tree: &LaneTree,
         body: impl FnOnce(&mut Self, ReductionMembers<'_>) -> CollectiveResult<()>,
     ) -> CollectiveResult<()> {
-        let plan = match self.cached_plan.take() {
-            Some(cached_plan) if cached_plan.matches_tree(tree) => cached_plan,
+        let combiner = match self.cached_combiner.take() {
+            Some(cached_combiner) if cached_combiner.matches_tree(tree) => cached_combiner,
             _ => PartialCombiner::new(tree, Rank(self.rank), self.world_size),
         };
 
         let local_index = self.rank as usize;
-        body(self, ReductionMembers { local_index, plan: &plan, member_indices: None })?;
-        self.cached_plan = Some(plan);
+        body(self, ReductionMembers { local_index, plan: &combiner, member_indices: None })?;
+        self.cached_combiner = Some(combiner);
         Ok(())
     }
 
     /// Reduces the partials of all members into `output`, on every member.
     pub(crate) fn reduce_among<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         op: ReduceOp,
         members: ReductionMembers<'_>,
         partials: &[&[T]],
         output: &mut [T],
     ) -> CollectiveResult<()> {
         if fits_direct_reduction(members, size_of_val(output)) {
-            return self.reduce_direct(site, op, members, partials, output);
+            return self.reduce_direct(call, op, members, partials, output);
         }
         let schedule = SegmentSchedule::for_all_reduce(members, output);
         self.reduce_pipelined(
-            site,
+            call,
             op,
             members,
             schedule,
@@ -146,21 +149,21 @@ impl PeerMesh {
     /// Reduces in one step: each member sends its partials to all others and reduces them all.
     fn reduce_direct<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         op: ReduceOp,
         members: ReductionMembers<'_>,
         partials: &[&[T]],
         output: &mut [T],
     ) -> CollectiveResult<()> {
         let len = output.len();
-        let plan = members.plan;
+        let combiner = members.plan;
         let mut scratch = std::mem::take(&mut self.receive_scratch);
-        let remote_partials = scratch.elements::<T>(plan.remote_count * len);
+        let remote_partials = scratch.elements::<T>(combiner.remote_count * len);
 
         let mut payload =
-            DirectReduction::new(members.local_index, plan, partials, (remote_partials, len));
-        self.run_exchange(site, members, &mut payload)?;
-        plan.combine(partials, remote_partials, output, op, self.world_size);
+            DirectReduction::new(members.local_index, combiner, partials, (remote_partials, len));
+        self.run_exchange(call, members, &mut payload)?;
+        combiner.combine(partials, remote_partials, output, op, self.world_size);
 
         self.receive_scratch = scratch;
         Ok(())
@@ -171,28 +174,28 @@ impl PeerMesh {
     /// whole buffer.
     pub(crate) fn reduce_pipelined<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         op: ReduceOp,
         members: ReductionMembers<'_>,
         schedule: SegmentSchedule<'_>,
         input: ReductionInput<'_, T>,
         output: (&mut [T], usize),
     ) -> CollectiveResult<()> {
-        let ReductionMembers { local_index, plan, .. } = members;
+        let ReductionMembers { local_index, plan: combiner, .. } = members;
         let mut receive_scratch = std::mem::take(&mut self.receive_scratch);
-        let scratch = receive_scratch.elements(scratch_elements(&schedule, plan));
+        let scratch = receive_scratch.elements(scratch_elements(&schedule, combiner));
 
         let op_and_divisor = (op, self.world_size);
         let mut payload = PipelinedReduction::new(
             local_index,
             schedule,
-            plan,
+            combiner,
             op_and_divisor,
             input,
             output,
             scratch,
         );
-        self.run_exchange(site, members, &mut payload)?;
+        self.run_exchange(call, members, &mut payload)?;
 
         self.receive_scratch = receive_scratch;
         Ok(())
@@ -200,14 +203,21 @@ impl PeerMesh {
 
     fn run_exchange(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         members: ReductionMembers<'_>,
         payload: &mut dyn ExchangePayload,
     ) -> CollectiveResult<()> {
+        // 0 is the phase: the index of this exchange within the call.
         match members.member_indices {
-            None => FrameExchange::run(self, site, 0, payload),
-            Some(members) => {
-                FrameExchange::run(self, site, 0, &mut RailPayload { inner: payload, members })
+            None => FrameExchange::run(self, call, 0, payload),
+            Some(member_indices) => {
+                // `RailPayload` translates between ranks and member indices.
+                FrameExchange::run(
+                    self,
+                    call,
+                    0,
+                    &mut RailPayload { inner: payload, host_by_rank: member_indices },
+                )
             }
         }
     }
@@ -221,6 +231,7 @@ impl<'a> SegmentSchedule<'a> {
         let chunks = (0..member_count)
             .map(|member| chunk_range(output.len(), member_count, member))
             .collect();
+        // `true`: each member sends its reduced chunk to the others.
         Self::new(chunks, partial_counts, true, size_of::<T>())
     }
 }

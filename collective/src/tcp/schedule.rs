@@ -7,9 +7,9 @@
 //! ```text
 //! partials 0, partials 1, partials 2, result 0, partials 3, result 1, …
 //! ```
-//! A result trails its partials by [`LEAD_SEGMENTS`], so that it is ready in time. This cannot
-//! deadlock: a result needs only its segment's partials, which come earlier in every rank's
-//! payload.
+//! A segment's result is sent [`LEAD_SEGMENTS`] segments after its partials, which leaves time to
+//! compute the result. This cannot deadlock: a result needs only its segment's partials, which come
+//! earlier in every rank's payload.
 
 use std::ops::Range;
 
@@ -22,7 +22,7 @@ const TARGET_WORKING_SET_BYTES: usize = 512 << 10;
 /// Lower size limit of one partial of a segment. Smaller ones would need too many system calls.
 const MIN_SEGMENT_BYTES: usize = 32 << 10;
 
-/// A part of a payload.
+/// A part of a payload. The value is the segment index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PayloadPiece {
     /// The sender's partials of a segment of the receiver's chunk.
@@ -82,6 +82,7 @@ impl<'a> SegmentSchedule<'a> {
 
     /// Returns the size of the payload that rank `from` sends to rank `to`.
     pub(crate) fn payload_bytes(&self, from: usize, to: usize) -> usize {
+        // The last results trail the last partials by `LEAD_SEGMENTS`, so the payload ends there.
         self.partials_offset(from, to, self.segment_count + LEAD_SEGMENTS)
     }
 
@@ -145,6 +146,7 @@ mod tests {
                 [(false, [1, 3, 2]), (true, [1, 3, 2]), (true, [0, 3, 0])]
             {
                 let chunks = (0..3).map(|rank| chunk_range(len, 3, rank)).collect();
+                // Three ranks, with 4-byte elements.
                 let schedule = SegmentSchedule::new(chunks, &partial_counts, sends_results, 4);
                 for (from, to) in [(0, 1), (1, 0), (2, 1)] {
                     let mut offset = 0;

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-/// Shorter payloads use only the first stream: for them, a second one costs more time than it
+/// Shorter payloads use only the first stream, because a second stream would cost more time than it
 /// saves.
 pub(crate) const MIN_STRIPED_BYTES: usize = 1 << 20;
 /// Roughly the amount that one write sends.
@@ -35,7 +35,7 @@ impl StripeLayout {
         self.streams
     }
 
-    /// Returns the number of payload bytes that `stream` carries.
+    /// Returns the size of a stream's stripe: all the payload bytes that it carries.
     pub(crate) fn stripe_bytes(self, stream: usize) -> usize {
         if stream >= self.streams {
             return 0;

@@ -37,7 +37,7 @@ impl TlsMaterial {
     pub fn new(certificates: &Certificates) -> Result<Self, TlsError> {
         let client = certificates.client_config_for_workers()?;
         let mut server = certificates.server_config()?;
-        // Connections are never resumed.
+        // Connections are never resumed, so session tickets are not needed.
         server.send_tls13_tickets = 0;
         Ok(Self { client: Arc::new(client), server: Arc::new(server) })
     }
@@ -99,12 +99,12 @@ impl TlsSession {
     }
 
     /// Returns whether decrypted bytes are waiting to be read.
-    pub(crate) fn has_buffered(&self) -> bool {
+    pub(crate) fn has_buffered_input(&self) -> bool {
         self.buffered_plaintext_bytes > 0
     }
 
     /// Returns whether encrypted bytes are waiting to be written to the socket.
-    pub(crate) fn has_unwritten(&self) -> bool {
+    pub(crate) fn has_unwritten_output(&self) -> bool {
         self.connection.wants_write()
     }
 
@@ -160,7 +160,7 @@ impl TlsSession {
         slices: &[IoSlice<'_>],
     ) -> io::Result<usize> {
         self.flush(socket)?;
-        if self.has_unwritten() && !self.connection.is_handshaking() {
+        if self.has_unwritten_output() && !self.connection.is_handshaking() {
             return Ok(0);
         }
 

@@ -1,5 +1,8 @@
 //! TCP operations that only move data: broadcast, gather, all-to-all, send and receive. See
 //! `reduce` for reductions.
+//!
+//! A call consists of one or more exchanges of frames, called phases and numbered from 0. The phase
+//! is the third argument of `FrameExchange::run`.
 
 use crate::call::{CallSignature, NumberedCall, Operation};
 use crate::error::CollectiveResult;
@@ -24,7 +27,7 @@ impl PeerMesh {
     /// has every chunk.
     pub(crate) fn gather_chunks<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         phase: u16,
         output: &mut [T],
         excluded_receiver: Option<u32>,
@@ -41,8 +44,8 @@ impl PeerMesh {
             if rank == self.rank {
                 local_chunk = part;
             } else if excluded_receiver != Some(self.rank) {
-                let sink = ReceiveTarget::Exact(bytemuck::cast_slice_mut(part));
-                transfers.receive[rank as usize] = Some(sink);
+                let target = ReceiveTarget::Exact(bytemuck::cast_slice_mut(part));
+                transfers.receive[rank as usize] = Some(target);
             }
         }
 
@@ -50,20 +53,21 @@ impl PeerMesh {
             transfers.send[rank as usize] = Some(bytemuck::cast_slice(local_chunk));
         }
 
-        FrameExchange::run(self, site, phase, &mut transfers)
+        FrameExchange::run(self, call, phase, &mut transfers)
     }
 
     /// Copies the root's buffer to every rank.
     pub(crate) fn broadcast<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         buffer: &mut [T],
         root: u32,
     ) -> CollectiveResult<()> {
         let len = buffer.len();
-        let world = self.world_size;
+        let world_size = self.world_size;
         let is_direct = size_of_val(buffer) <= MAX_DIRECT_BROADCAST_BYTES;
-        let range_for_rank = |rank| if is_direct { 0..len } else { chunk_range(len, world, rank) };
+        let range_for_rank =
+            |rank| if is_direct { 0..len } else { chunk_range(len, world_size, rank) };
 
         let mut transfers = BufferTransfers::empty(self.world_size);
         if self.rank == root {
@@ -76,28 +80,30 @@ impl PeerMesh {
             transfers.receive[root as usize] = Some(ReceiveTarget::Exact(part));
         }
 
-        FrameExchange::run(self, site, 0, &mut transfers)?;
-        if is_direct { Ok(()) } else { self.gather_chunks(site, 1, buffer, Some(root)) }
+        // Phase 0 sends from the root. If that only scattered the buffer, phase 1 all-gathers it.
+        FrameExchange::run(self, call, 0, &mut transfers)?;
+        if is_direct { Ok(()) } else { self.gather_chunks(call, 1, buffer, Some(root)) }
     }
 
     /// Copies every rank's chunk of `output` to all.
     pub(crate) fn all_gather<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         output: &mut [T],
     ) -> CollectiveResult<()> {
-        self.gather_chunks(site, 0, output, None)
+        self.gather_chunks(call, 0, output, None)
     }
 
     /// Blocks until every rank has reached the barrier.
-    pub(crate) fn barrier(&mut self, site: NumberedCall) -> CollectiveResult<()> {
-        self.gather_bytes(site, &[], 0).map(|_| ())
+    pub(crate) fn barrier(&mut self, call: NumberedCall) -> CollectiveResult<()> {
+        // Gather an empty message, with a size limit of 0, from every rank.
+        self.gather_bytes(call, &[], 0).map(|_| ())
     }
 
     /// Exchanges an equal-sized part between every pair of ranks.
     pub(crate) fn all_to_all<T: Element>(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         input: &[T],
         mut output: &mut [T],
     ) -> CollectiveResult<()> {
@@ -117,48 +123,48 @@ impl PeerMesh {
             }
         }
 
-        FrameExchange::run(self, site, 0, &mut transfers)
+        FrameExchange::run(self, call, 0, &mut transfers)
     }
 
     /// Sends one frame to one rank.
     pub(crate) fn send(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         bytes: &[u8],
         to: u32,
     ) -> CollectiveResult<()> {
         let mut transfers = BufferTransfers::empty(self.world_size);
         transfers.send[to as usize] = Some(bytes);
-        self.send_payload(site, &mut transfers)
+        self.send_payload(call, &mut transfers)
     }
 
     /// Sends a payload as a point-to-point message. The frame's `phase` carries this rank's
     /// collective count, so that the peer can detect a mismatch in call order.
     pub(crate) fn send_payload(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         payload: &mut dyn ExchangePayload,
     ) -> CollectiveResult<()> {
         let phase = self.collective_count() as u16;
-        FrameExchange::run(self, site, phase, payload)
+        FrameExchange::run(self, call, phase, payload)
     }
 
     /// Receives one frame from one rank.
     pub(crate) fn recv(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         bytes: &mut [u8],
         from: u32,
     ) -> CollectiveResult<()> {
         let mut transfers = BufferTransfers::empty(self.world_size);
         transfers.receive[from as usize] = Some(ReceiveTarget::Exact(bytes));
-        FrameExchange::run(self, site, 0, &mut transfers)
+        FrameExchange::run(self, call, 0, &mut transfers)
     }
 
     /// Gathers every rank's bytes on all ranks. With empty input, this is a barrier.
     pub(crate) fn gather_bytes(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         local_bytes: &[u8],
         max_bytes: usize,
     ) -> CollectiveResult<Vec<Vec<u8>>> {
@@ -173,18 +179,19 @@ impl PeerMesh {
             }
         }
 
-        FrameExchange::run(self, site, 0, &mut transfers)?;
+        FrameExchange::run(self, call, 0, &mut transfers)?;
         Ok(bytes_by_rank)
     }
 
     /// Exchanges a few bytes while the group is set up, before any call.
     pub(crate) fn exchange_setup(
         &mut self,
-        number: u64,
+        setup_step: u64,
         local_bytes: &[u8],
     ) -> CollectiveResult<Vec<Vec<u8>>> {
-        let site = NumberedCall { call: CallSignature::without_data(Operation::Join), number };
-        self.gather_bytes(site, local_bytes, MAX_SETUP_BYTES)
+        let call =
+            NumberedCall { call: CallSignature::without_data(Operation::Join), number: setup_step };
+        self.gather_bytes(call, local_bytes, MAX_SETUP_BYTES)
     }
 
     /// Returns the limit on one rank's input to `gather_bytes`.

@@ -1,5 +1,6 @@
-//! Validates the frames of an exchange, and diagnoses deadlocks and broken connections. The I/O
-//! itself is in `exchange`.
+//! Validates the frames of an exchange, and diagnoses deadlocks and broken connections. An exchange
+//! is one round of sending and receiving frames, and its phase is its index within the call. The
+//! I/O itself is in `exchange`.
 
 use std::time::{Duration, Instant};
 
@@ -50,7 +51,8 @@ impl FrameExchange<'_> {
         Ok(())
     }
 
-    /// Checks that the calls of two ranks match, given the peer's next data frame.
+    /// Checks that the calls of two ranks match, given the peer's next data frame. `is_expected` is
+    /// true if this exchange is waiting for that frame, and false if the frame arrived early.
     pub(crate) fn check_calls_match(
         &mut self,
         peer: usize,
@@ -66,6 +68,8 @@ impl FrameExchange<'_> {
             (_, true) => peer_call == self.site,
             (Operation::Send | Operation::Recv | Operation::Join, false) => true,
             (_, false) => {
+                // An early frame must not belong to a collective or phase that this rank has
+                // finished.
                 is_point_to_point
                     || peer_call.number > self.site.number
                     || (peer_call == self.site && header.phase >= self.phase)
@@ -73,6 +77,7 @@ impl FrameExchange<'_> {
         };
 
         if !calls_match {
+            // If both ranks made the same call, the frame itself is out of order.
             if self.peers.corresponding_call(self.site, peer_call) == peer_call {
                 let message =
                     format!("part {} of `{peer_call}` came during `{}`", header.phase, self.site);
@@ -93,6 +98,7 @@ impl FrameExchange<'_> {
 
     /// Returns the `send` call that matches the current `recv`.
     fn matching_send_call(&self) -> CallSignature {
+        // For a `send`, `detail` is the destination rank.
         CallSignature { operation: Operation::Send, detail: self.peers.rank, ..self.site.call }
     }
 
@@ -166,9 +172,10 @@ impl FrameExchange<'_> {
         }
     }
 
-    /// Fails if the peer is blocked in a `send` to or a `recv` from this rank, before a collective
-    /// that this rank has already called. This rank may not be waiting for the peer, but no other
-    /// rank can detect the mismatch.
+    /// Fails if the two ranks ordered their calls differently: this rank has called a collective,
+    /// but the peer cannot reach it, because it is blocked in a `send` to or a `recv` from this
+    /// rank. No other rank can detect this, so the check applies even if this rank is not waiting
+    /// for the peer.
     pub(crate) fn check_call_order(&self, peer: usize) -> CollectiveResult<()> {
         let Some(link) = self.peers.links[peer].as_ref() else { return Ok(()) };
         let collective_count = self.peers.collective_count();
@@ -179,11 +186,12 @@ impl FrameExchange<'_> {
             return Err(self.call_order_error(peer, notice.site, notice.collective_count));
         }
 
+        // `false` selects the normal read-ahead limit, not the higher one used during a `send`.
         let is_send_blocked = !self.pending[peer].is_receiving && !link.may_read_ahead(false);
         match link.current_frame {
             Some(FrameHeader { site, phase, .. }) if is_send_blocked && is_send(site) => {
-                // `phase` is the peer's collective count modulo 2¹⁶. A peer can only be a few
-                // ahead, so the sign of the difference is reliable.
+                // In a `send` frame, `phase` is the peer's collective count modulo 2¹⁶. A peer can
+                // only be a few collectives ahead, so the sign of the difference is reliable.
                 let collectives_behind = (collective_count as u16).wrapping_sub(phase);
                 match i16::try_from(collectives_behind) {
                     Ok(1..) => Err(self.call_order_error(
@@ -198,18 +206,19 @@ impl FrameExchange<'_> {
         }
     }
 
-    /// Builds the error for a peer that made a point-to-point call where this rank called
-    /// collective `number`.
+    /// Builds the error for a peer that made a point-to-point call where this rank called the
+    /// collective numbered `collective_number`.
     fn call_order_error(
         &self,
         peer: usize,
         peer_call: NumberedCall,
-        number: u64,
+        collective_number: u64,
     ) -> CollectiveError {
-        let local_call = self.peers.find_recent_collective(number).unwrap_or(self.site);
+        let local_call = self.peers.find_recent_collective(collective_number).unwrap_or(self.site);
         self.peers.mismatch_error(peer, local_call, peer_call)
     }
 
+    /// Fails if a peer that this rank awaits in shared memory will never reach the same call.
     fn check_peer_can_arrive(
         &self,
         awaited_peer: usize,
@@ -255,7 +264,8 @@ impl FrameExchange<'_> {
                 }
                 Ok(())
             }
-            // Keepalive only checks idle connections, like this one: the peer's host is gone.
+            // This connection is idle, so TCP keepalive probes it. A break means that the peer's
+            // host is gone.
             Ok(NoticeStatus::Broken(cause)) => {
                 let (rank, address) = self.peers.peer_identity(peer);
                 Err(CollectiveError::PeerLost { rank, address, during: self.site, cause })
@@ -319,20 +329,21 @@ impl FrameExchange<'_> {
         }
     }
 
-    /// Builds the error for mismatched calls. If the peer is in a later collective, the real
-    /// mismatch is an earlier call that this rank may not have seen, so this notifies the peer and
-    /// waits for its response to name that call.
+    /// Builds the error for mismatched calls. If the peer is in a later collective, the calls first
+    /// diverged earlier, in a call that this rank may not have seen. In that case this rank
+    /// notifies the peer and waits for its response, which names the earlier call.
     fn diagnose_mismatch(&mut self, peer: usize, peer_call: NumberedCall) -> CollectiveError {
         let error = self.peers.corresponding_call_mismatch(peer, self.site, peer_call);
-        let is_collective = |site: NumberedCall| !site.call.operation.is_point_to_point();
+        let is_collective =
+            |numbered_call: NumberedCall| !numbered_call.call.operation.is_point_to_point();
         if is_collective(self.site)
             && is_collective(peer_call)
             && peer_call.number > self.site.number
         {
             let codec = self.peers.codec;
-            let site = self.site;
+            let local_call = self.site;
             let mismatch_notice =
-                codec.encode_control(FrameKind::Mismatch, site, &peer_call.encode());
+                codec.encode_control(FrameKind::Mismatch, local_call, &peer_call.encode());
             if let Some(link) = self.peers.links[peer].as_ref() {
                 link.send_notice(&mismatch_notice);
             }
@@ -353,14 +364,14 @@ impl PeerMesh {
     /// this rank is not receiving.
     pub(crate) fn check_peer_can_arrive(
         &mut self,
-        site: NumberedCall,
+        call: NumberedCall,
         peer: usize,
         wait_time: Duration,
     ) -> CollectiveResult<()> {
-        FrameExchange::new(self, site, 0, &mut EmptyPayload).check_peer_can_arrive(peer, wait_time)
+        FrameExchange::new(self, call, 0, &mut EmptyPayload).check_peer_can_arrive(peer, wait_time)
     }
 }
 
-fn is_send(site: NumberedCall) -> bool {
-    site.call.operation == Operation::Send
+fn is_send(call: NumberedCall) -> bool {
+    call.call.operation == Operation::Send
 }

@@ -21,9 +21,9 @@ pub(crate) struct PeerSocket {
 /// The connections to a peer, authenticated and non-blocking.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerConnections {
-    /// The streams that carry the frames of calls.
+    /// The connections that carry the data of collective and point-to-point calls.
     pub data: Vec<PeerSocket>,
-    /// Carries only the failure notice.
+    /// Carries only the notice that a rank sends to its peers when it fails.
     pub notices: PeerSocket,
 }
 
@@ -96,13 +96,13 @@ impl PeerSocket {
     }
 
     /// Returns whether the TLS session holds decrypted bytes that have not been read.
-    pub(crate) fn has_buffered(&self) -> bool {
-        self.lock_session().is_some_and(|session| session.has_buffered())
+    pub(crate) fn has_buffered_input(&self) -> bool {
+        self.lock_session().is_some_and(|session| session.has_buffered_input())
     }
 
     /// Returns whether the TLS session holds encrypted bytes that have not been sent.
-    pub(crate) fn has_unwritten(&self) -> bool {
-        self.lock_session().is_some_and(|session| session.has_unwritten())
+    pub(crate) fn has_unwritten_output(&self) -> bool {
+        self.lock_session().is_some_and(|session| session.has_unwritten_output())
     }
 
     /// Writes as many buffered TLS bytes as the socket accepts.

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{Communicator, ReduceOp, TcpOptions, TlsMaterial};
 
+/// Sets the options that the test helpers use for the groups they create afterwards.
 fn set_tcp_options(streams: usize, tls: Option<Arc<TlsMaterial>>) {
     TCP.set(TcpOptions { streams, tls });
 }
@@ -57,6 +58,7 @@ fn check_striped_payloads() {
                 let mut buffer: Vec<i32> =
                     (0..LEN as i32).map(|i| i * (rank + 1) as i32 + step as i32).collect();
                 communicator.all_reduce((&mut buffer).into(), ReduceOp::Sum).unwrap();
+                // The sum of `rank + 1` over all ranks.
                 let factor = (world_size * (world_size + 1) / 2) as i32;
                 for (i, value) in buffer.iter().enumerate() {
                     assert_eq!(*value, i as i32 * factor + (world_size * step) as i32);
@@ -81,6 +83,7 @@ fn all_operations_work_over_three_streams() {
 fn a_payload_with_fewer_blocks_than_streams_keeps_the_streams_in_sync() {
     set_tcp_options(8, None);
     run_group(2, |rank, communicator| {
+        // Payloads are striped in blocks of 256 KiB, so 1 MiB uses only four of the eight streams.
         for payload_bytes in [1 << 20, 2 << 20, 8 << 20] {
             let mut buffer = vec![u8::from(rank == 0); payload_bytes];
             communicator.broadcast((&mut buffer).into(), api_job::Rank(0)).unwrap();

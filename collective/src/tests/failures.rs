@@ -20,6 +20,7 @@ type RankCalls = fn(&mut ProcessGroup) -> Result<(), CollectiveError>;
 /// Far more than socket buffers and shared-memory mailboxes can hold.
 const LARGE_MESSAGE_BYTES: usize = 20 << 20;
 
+/// Sums over `lane_count` lanes: the leaves of a fixed reduction tree, shared out among the ranks.
 fn reduce_over_lanes(
     communicator: &mut ProcessGroup,
     lane_count: u32,
@@ -43,11 +44,13 @@ fn all_reduce(
     communicator.all_reduce((&mut vec![0.0f32; len]).into(), op)
 }
 
-/// Each case is: rank 0's call as errors describe it, rank 0's calls, then the same two for rank 1.
+/// Each case is: (rank 0's call as errors describe it, rank 0's calls, rank 1's call as errors
+/// describe it, rank 1's calls). In a description, `r1` is rank 1 and `#0` is the call's sequence
+/// number.
 const MISMATCHES: [(&str, RankCalls, &str, RankCalls); 14] = [
     (
-        // The small message is never received. The first barrier may finish before that is
-        // detected.
+        // Rank 1 never receives the small message. Rank 0's first barrier may finish before the
+        // mismatch is detected, so a second barrier follows.
         "send(3 u8 to r1) #0",
         |comm| {
             comm.send((&[0u8; 3]).into(), Rank(1))?;
@@ -132,8 +135,8 @@ const MISMATCHES: [(&str, RankCalls, &str, RankCalls); 14] = [
         |comm| comm.gather_bytes(b"abc").map(|_| ()),
         "all_gather(3 u8) #0",
         |comm| {
-            let chunk = crate::chunk_range(3, comm.world_size(), 1).len();
-            comm.all_gather((&vec![0u8; chunk]).into(), (&mut [0u8; 3]).into())
+            let chunk_len = crate::chunk_range(3, comm.world_size(), 1).len();
+            comm.all_gather((&vec![0u8; chunk_len]).into(), (&mut [0u8; 3]).into())
         },
     ),
     (
@@ -149,8 +152,8 @@ pub(super) fn mismatched_calls_are_reported_on_both_ranks() {
     for (rank0_description, rank0_calls, rank1_description, rank1_calls) in MISMATCHES {
         for world_size in [2, 3] {
             let results = run_group(world_size, move |rank, communicator| {
-                // The third rank makes the same call as rank 0, or leaves if the call is between
-                // two ranks.
+                // The third rank makes the same call as rank 0 if that call is a reduction.
+                // Otherwise it leaves the group.
                 let started_at = Instant::now();
                 let result = match rank {
                     0 => rank0_calls(communicator),
@@ -215,7 +218,8 @@ pub(super) fn mismatched_calls_are_reported_on_both_ranks() {
 
 #[test]
 pub(super) fn send_or_recv_during_a_collective_fails_all_ranks() {
-    // The mismatch is between the first and the last rank, which need nothing from each other here.
+    // The mismatch is between ranks 0 and 3. Rank 0 must detect it even if its all-reduce needs no
+    // data directly from rank 3.
     let cases: [(&str, RankCalls); 2] = [
         ("recv(3 u8 from r0) #0", |comm| comm.recv((&mut [0u8; 3]).into(), Rank(0))),
         ("send(20971520 u8 to r0) #0", |comm| {
@@ -260,6 +264,7 @@ pub(super) fn wrong_secret_is_rejected_while_other_ranks_keep_waiting() {
     let mentions_wrong_secret =
         results[..2].iter().any(|result| result.to_string().contains("the secrets differ"));
     assert!(mentions_wrong_secret, "{} {}", results[0], results[1]);
+    // Neither the real secret nor the wrong one may appear in an error.
     for result in &results {
         assert!(!result.to_string().contains("correct horse"), "{result}");
         assert!(!result.to_string().contains("guess"), "{result}");
@@ -272,6 +277,7 @@ fn rejects_a_rank_from_another_generation() {
         let mut options = group_options(rank, 2);
         options.connect_timeout = Duration::from_secs(2);
         if rank == 1 {
+            // The generation number identifies one set of a job's ranks. `group_options` uses 3.
             options.generation = Generation(2);
         }
         expect_error(listener.connect(options, &peers).map(|_| ())).to_string()
@@ -350,8 +356,8 @@ pub(super) fn dead_peer_is_reported_promptly_in_any_call() {
 #[test]
 pub(super) fn departed_peer_is_reported_only_if_still_needed() {
     let results = run_group(3, |rank, communicator| {
-        // A fast rank may fail in the second call while a slow one is in the first, which then
-        // fails too.
+        // A fast rank may fail in the second barrier while a slow rank is still in the first. The
+        // slow rank's first barrier then fails too.
         let first_barrier = communicator.barrier();
         (rank != 2)
             .then(|| expect_error(first_barrier.and_then(|()| communicator.barrier())).to_string())

@@ -20,6 +20,7 @@ use crate::{AbortHandle, CollectiveError, Communicator, Operation, ProcessGroup}
 /// Plays rank 1 over raw sockets, against a real rank 0 that runs on its own thread.
 struct RawPeer {
     stream: TcpStream,
+    /// The separate connection on which a rank reports its failure.
     notices: PeerSocket,
     codec: FrameCodec,
     abort: AbortHandle,
@@ -59,8 +60,8 @@ impl RawPeer {
     }
 
     /// Sends the header of a data frame.
-    fn send_header(&mut self, site: NumberedCall, payload: u64) {
-        self.send(&self.codec.encode(&data_header(site, payload)));
+    fn send_header(&mut self, call: NumberedCall, payload_bytes: u64) {
+        self.send(&self.codec.encode(&data_header(call, payload_bytes)));
     }
 
     fn receive_header(&mut self) -> FrameHeader {
@@ -88,43 +89,45 @@ fn receive_error_message(rank0_result: &mpsc::Receiver<Result<(), CollectiveErro
     actual_error.to_string()
 }
 
-fn barrier_site() -> NumberedCall {
+fn barrier_call() -> NumberedCall {
     NumberedCall { call: CallSignature::without_data(Operation::Barrier), number: 0 }
 }
 
-fn send_site(len: usize) -> NumberedCall {
+/// Describes the first `send` of `len` bytes to rank 0. The `detail` is the destination rank.
+fn send_call(len: usize) -> NumberedCall {
     NumberedCall {
         call: CallSignature::with_elements(Operation::Send, ElementType::U8, len).with_detail(0),
         number: 0,
     }
 }
 
-fn data_header(site: NumberedCall, payload: u64) -> FrameHeader {
-    FrameHeader { kind: FrameKind::Data, phase: 0, site, payload_bytes: payload }
+fn data_header(call: NumberedCall, payload_bytes: u64) -> FrameHeader {
+    FrameHeader { kind: FrameKind::Data, phase: 0, site: call, payload_bytes }
 }
 
 #[test]
 fn rejects_oversized_payloads_before_allocating() {
-    // The first two are above the limit of a frame, the third is not what the call expects.
-    for (payload, expected) in [
+    // The first two sizes exceed the frame size limit. The third is within it, but a barrier
+    // expects no payload.
+    for (payload_bytes, expected) in [
         (MAX_DATA_BYTES + 1, "a payload of 1099511627777 bytes was announced"),
         (u64::MAX, "a payload of 18446744073709551615 bytes was announced"),
         (MAX_DATA_BYTES, "at most 0 are allowed"),
     ] {
         let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
-        raw_peer.send_header(barrier_site(), payload);
+        raw_peer.send_header(barrier_call(), payload_bytes);
         let error_message = raw_peer.wait_for_error();
         assert!(error_message.contains(expected), "{error_message}");
     }
 
     let mut raw_peer = RawPeer::connect(|comm| comm.recv((&mut [0u8; 8]).into(), Rank(1)));
-    raw_peer.send_header(send_site(8), 9);
+    raw_peer.send_header(send_call(8), 9);
     let error_message = raw_peer.wait_for_error();
     assert!(error_message.contains("a payload of 9 bytes, expected 8"), "{error_message}");
 
     let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
     let oversized_header =
-        FrameHeader { kind: FrameKind::Failed, ..data_header(barrier_site(), 1 << 40) };
+        FrameHeader { kind: FrameKind::Failed, ..data_header(barrier_call(), 1 << 40) };
     raw_peer.send(&raw_peer.codec.encode(&oversized_header));
     assert!(raw_peer.wait_for_error().contains("at most 1024 are allowed"));
 }
@@ -133,7 +136,7 @@ fn rejects_oversized_payloads_before_allocating() {
 fn huge_unreceived_message_is_not_buffered() {
     // Rank 0 is blocked in a large send, during which it reads messages ahead, up to a limit.
     let mut raw_peer = RawPeer::connect(|comm| comm.send((&vec![0u8; 64 << 20]).into(), Rank(1)));
-    raw_peer.send_header(send_site(1 << 39), 1 << 39);
+    raw_peer.send_header(send_call(1 << 39), 1 << 39);
     raw_peer.send(&[7; 1000]);
     raw_peer.receive_header();
     let error_message = raw_peer.close_and_wait_for_error();
@@ -144,7 +147,7 @@ fn huge_unreceived_message_is_not_buffered() {
 fn rejects_stale_malformed_and_replayed_frames() {
     let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
     let stale_codec = FrameCodec { generation: Generation(2), ..raw_peer.codec };
-    raw_peer.send(&stale_codec.encode(&data_header(barrier_site(), 0)));
+    raw_peer.send(&stale_codec.encode(&data_header(barrier_call(), 0)));
     let error_message = raw_peer.wait_for_error();
     assert!(
         error_message.contains("r1 at") && error_message.contains("generation g2, expected g3"),
@@ -157,7 +160,7 @@ fn rejects_stale_malformed_and_replayed_frames() {
 
     // The same frame twice: the second belongs to a call that has ended.
     let mut raw_peer = RawPeer::connect(|comm| comm.barrier().and_then(|()| comm.barrier()));
-    raw_peer.send(&raw_peer.codec.encode(&data_header(barrier_site(), 0)).repeat(2));
+    raw_peer.send(&raw_peer.codec.encode(&data_header(barrier_call(), 0)).repeat(2));
     let error_message = raw_peer.wait_for_error();
     assert!(error_message.contains("`barrier() #0` came during `barrier() #1`"), "{error_message}");
 }
@@ -165,7 +168,7 @@ fn rejects_stale_malformed_and_replayed_frames() {
 #[test]
 fn truncated_payload_is_reported_as_a_lost_peer() {
     let mut raw_peer = RawPeer::connect(|comm| comm.recv((&mut vec![0u8; 1000]).into(), Rank(1)));
-    raw_peer.send_header(send_site(1000), 1000);
+    raw_peer.send_header(send_call(1000), 1000);
     raw_peer.send(&[1; 999]);
     let error_message = raw_peer.close_and_wait_for_error();
     assert!(error_message.contains("lost r1 at `127.0.0.1:"), "{error_message}");
@@ -176,27 +179,28 @@ fn truncated_payload_is_reported_as_a_lost_peer() {
 fn failure_notice_is_read_despite_an_incomplete_frame() {
     // Rank 0 is blocked in a send and has received half a frame. The peer sends a failure notice
     // and closes the connections with unread data, which resets them.
+    // A `Failed` notice holds the rank at fault, then the message.
     let failure = [&1u32.to_le_bytes()[..], b"out of memory"].concat();
     for (kind, payload, expected) in [
         (
             FrameKind::Mismatch,
-            &send_site(3).encode()[..],
+            &send_call(3).encode()[..],
             "r0 called `send(3 u8 to r0) #0` but r1 at",
         ),
         (FrameKind::Failed, &failure, "out of memory"),
     ] {
         let mut raw_peer =
             RawPeer::connect(|comm| comm.send((&vec![0u8; 64 << 20]).into(), Rank(1)));
-        raw_peer.send_header(send_site(100_000), 100_000);
+        raw_peer.send_header(send_call(100_000), 100_000);
         raw_peer.send(&[0; 50_000]);
         raw_peer.receive_header();
 
-        let other_site =
+        let other_call =
             NumberedCall { call: CallSignature::without_data(Operation::GatherBytes), number: 5 };
         raw_peer
             .notices
             .socket()
-            .write_all(&raw_peer.codec.encode_control(kind, other_site, payload))
+            .write_all(&raw_peer.codec.encode_control(kind, other_call, payload))
             .unwrap();
         let error_message = raw_peer.close_and_wait_for_error();
         assert!(error_message.contains(expected), "{error_message}");
@@ -207,7 +211,7 @@ fn failure_notice_is_read_despite_an_incomplete_frame() {
 fn failure_notice_may_arrive_after_the_data_stream_closes() {
     let raw_peer = RawPeer::connect(|comm| comm.barrier());
     raw_peer.stream.shutdown(Shutdown::Both).unwrap();
-    let notice = raw_peer.codec.encode_control(FrameKind::Failed, barrier_site(), &[0xff; 4]);
+    let notice = raw_peer.codec.encode_control(FrameKind::Failed, barrier_call(), &[0xff; 4]);
     raw_peer.notices.socket().write_all(&notice).unwrap();
     let error_message = raw_peer.wait_for_error();
     assert!(
@@ -219,7 +223,7 @@ fn failure_notice_may_arrive_after_the_data_stream_closes() {
 #[test]
 fn rejects_a_failure_notice_on_the_data_stream() {
     let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
-    raw_peer.send(&raw_peer.codec.encode_control(FrameKind::Failed, barrier_site(), b"oops"));
+    raw_peer.send(&raw_peer.codec.encode_control(FrameKind::Failed, barrier_call(), b"oops"));
     assert!(raw_peer.wait_for_error().contains("a failure notice among the frames of calls"));
 }
 

@@ -18,7 +18,7 @@ use api_job::{Generation, Rank, Secret};
 
 use crate::{CollectiveError, GroupOptions, Listener, ProcessGroup, TcpOptions, Transport};
 
-/// Much longer than any test takes on a busy machine: a test that takes this long hangs.
+/// Much longer than any test takes on a busy machine. A test that exceeds it is considered hung.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time within which a failure must be detected, allowing for a busy machine.
 const FAILURE_DETECTION_LIMIT: Duration = Duration::from_secs(20);
@@ -27,7 +27,8 @@ thread_local! {
     /// The transport for groups created by the current test.
     pub(crate) static TRANSPORT: Cell<Transport> = const { Cell::new(Transport::Tcp) };
     static TCP: RefCell<TcpOptions> = RefCell::default();
-    /// A letter for the host of each rank; ranks without a letter are on this host.
+    /// The simulated host of each rank, as one letter per rank: "aab" puts ranks 0 and 1 on one
+    /// host. Ranks beyond the end of the string are on the real host.
     static HOSTS: Cell<&'static str> = const { Cell::new("") };
 }
 
@@ -135,7 +136,8 @@ pub(crate) fn run_group<R: Send + 'static>(
     let all_connected = Arc::new(Barrier::new(world_size as usize));
     run_ranks(world_size, move |rank, listener, peers| {
         let mut communicator = listener.connect(group_options(rank, world_size), &peers).unwrap();
-        // If a rank fails in its first call, the others must have formed the group already.
+        // Wait until all ranks have connected, so that a failure in a first call cannot disrupt
+        // another rank's setup.
         all_connected.wait();
         body(rank, &mut communicator)
     })

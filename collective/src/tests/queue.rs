@@ -39,8 +39,9 @@ fn queued_calls_run_in_order_and_return_their_buffers() {
                 unblock_sender.send(()).unwrap();
             }
             blocking_call.wait().unwrap();
+            // Field 0 of each result is the returned buffer. Take its last element.
             let sums: Vec<i64> =
-                reductions.into_iter().map(|work| work.wait().unwrap().0[999]).collect();
+                reductions.into_iter().map(|handle| handle.wait().unwrap().0[999]).collect();
 
             let mut communicator = queue.lock_when_idle();
             assert_eq!(communicator.rank(), Rank(rank));
@@ -96,8 +97,8 @@ fn panicking_call_fails_later_calls_and_peers() {
 
         let queue = CollectiveQueue::start(Box::new(group)).unwrap();
         if rank == 0 {
-            let work = queue.submit::<()>(|_| panic!("on purpose"));
-            work.wait().expect_err("it panicked");
+            let handle = queue.submit::<()>(|_| panic!("on purpose"));
+            handle.wait().expect_err("it panicked");
         }
         queue.lock_when_idle().barrier().expect_err("the group is aborted").to_string()
     });

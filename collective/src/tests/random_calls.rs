@@ -26,16 +26,16 @@ where
     for<'a> BufferMut<'a>: From<&'a mut Vec<T>>,
 {
     let world_size = communicator.world_size();
-    // Most buffers are small, and some span several segments.
+    // Most buffers are small. Some are large enough to be reduced in several segments.
     let max_len = [20, 3000, 40_000, 150_000][rng.below(4) as usize];
     let len = rng.below(max_len) as usize;
-    let salt = rng.below(1000) as u32 * 16;
+    let seed_offset = rng.below(1000) as u32 * 16;
     let operation = OPERATIONS[rng.below(6) as usize];
     let op = [ReduceOp::Sum, ReduceOp::Max, ReduceOp::Min][rng.below(3) as usize];
     let root = rng.below(u64::from(world_size)) as u32;
 
     let inputs_by_rank: Vec<Vec<T>> =
-        (0..world_size).map(|rank| rank_data(salt + rank, len)).collect();
+        (0..world_size).map(|rank| rank_data(seed_offset + rank, len)).collect();
     check_operation(communicator, operation, op, root, &inputs_by_rank);
 }
 
@@ -45,8 +45,8 @@ fn run_random_sequence(seed: u64) {
     run_group(world_size, move |_, communicator| {
         let mut rng = Random::new(seed);
         for _ in 0..CALLS_PER_SEQUENCE {
-            let element = ElementType::ALL[rng.below(7) as usize];
-            with_element!(element, T => check_random_call::<T>(&mut rng, communicator));
+            let element_type = ElementType::ALL[rng.below(7) as usize];
+            with_element!(element_type, T => check_random_call::<T>(&mut rng, communicator));
         }
     });
 }

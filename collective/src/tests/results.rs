@@ -17,8 +17,8 @@ use crate::{
 
 const POWERS_OF_TEN: [f64; 13] =
     [1e-6, 1e-5, 1e-4, 1e-3, 1e-2, 1e-1, 1.0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6];
-/// Covers empty buffers, fewer elements than ranks, uneven chunks, a block boundary, and a buffer
-/// too large for a single-step reduction.
+/// Covers empty buffers, fewer elements than ranks, uneven chunks, one element more than 4,096, and
+/// a buffer too large for a single-step reduction.
 const LENGTHS: [usize; 6] = [0, 1, 5, 1000, 4097, 33_001];
 pub(super) const SEED: u64 = 20_260_801;
 
@@ -101,6 +101,7 @@ pub(super) fn check_operation<T: Element + Send>(
     let local_input = &inputs_by_rank[rank as usize];
     let mut buffer = local_input.clone();
 
+    // The rank whose input `buffer` must hold afterwards.
     let source_rank = match operation {
         Operation::AllReduce => {
             let mut expected =
@@ -164,6 +165,7 @@ where
             (0..world_size).map(|rank| rank_data(rank, len)).collect();
         for op in ReduceOp::ALL {
             if op != ReduceOp::Avg || T::TYPE.is_float() {
+                // The root (0) is ignored by operations that have none, as is the reduce op below.
                 check_operation(communicator, Operation::AllReduce, op, 0, &inputs_by_rank);
             }
         }
@@ -184,6 +186,7 @@ where
 
 #[test]
 pub(super) fn all_operations_match_the_reference() {
+    // Groups of up to 3 ranks test every element type.
     check_every_world_size(3);
 }
 
@@ -235,6 +238,7 @@ where
 
 #[test]
 fn lane_sums_are_identical_for_any_world_size() {
+    // `false`: test long buffers for only a few world sizes.
     check_lanes(false);
 }
 
@@ -265,12 +269,14 @@ fn check_lanes(always_test_long_buffers: bool) {
                     assert_bitwise_eq(&output, &expected, &case);
                 }
 
-                // Sums of metrics are f64.
+                // Also check `f64`, in which training metrics are summed.
                 let lanes: Vec<Vec<f64>> = (0..lane_count).map(|lane| rank_data(lane, 3)).collect();
                 let local_partials = compute_partials(&tree, &lanes, rank, world_size);
                 let local_partials = as_partials(&local_partials);
                 let mut output = [0.0f64; 3];
                 communicator.reduce_lanes(&tree, &local_partials, (&mut output).into()).unwrap();
+                // Rank 0 of a single-rank group owns the whole tree, so its only partial is the
+                // total.
                 let expected = compute_partials(&tree, &lanes, 0, 1).remove(0).1;
                 assert_bitwise_eq(&output, &expected, "f64 lanes");
             });
@@ -293,7 +299,8 @@ fn reductions_preserve_negative_zero_and_nan() {
     }
 }
 
-/// Over shared memory, two ranks swap windows after every second piece.
+/// Over shared memory, a buffer passes in pieces through each rank's window (its region of the
+/// memory). Two ranks swap windows after every second piece, so the piece count matters.
 #[test]
 pub(super) fn two_rank_all_reduce_handles_any_piece_count_between_other_calls() {
     const PIECE_LEN: usize = 24 << 10;
@@ -312,6 +319,7 @@ pub(super) fn two_rank_all_reduce_handles_any_piece_count_between_other_calls() 
             }
         }
 
+        // The ranks contribute NaNs with different bits, and must still get identical results.
         let mut sums = vec![f32::from_bits(f32::NAN.to_bits() + rank); 3 * PIECE_LEN + 3];
         communicator.all_reduce((&mut sums).into(), ReduceOp::Sum).unwrap();
         let sums_by_rank = communicator.gather_bytes(bytemuck::cast_slice(&sums)).unwrap();
@@ -330,6 +338,7 @@ pub(super) fn gather_bytes_accepts_uneven_lengths_and_rejects_oversized_input() 
     });
 
     let results = run_group(4, |rank, communicator| {
+        // Rank 2 exceeds the 4 MiB limit by one byte.
         let input = vec![0; if rank == 2 { (4 << 20) + 1 } else { 1 }];
         expect_error(communicator.gather_bytes(&input))
     });

@@ -1,4 +1,4 @@
-//! Tests all-to-all, subgroups, and the progress that the flight recorder logs.
+//! Tests all-to-all, subgroups, and the flight recorder, which logs the progress of a rank's calls.
 
 use std::time::Instant;
 
@@ -67,6 +67,7 @@ pub(super) fn nested_subgroups_work_alongside_their_parents() {
                 assert!(buffer.iter().all(|value| *value == buffer[0]));
                 buffer[0]
             };
+            // Each expected value is the sum of the global ranks in that group.
             assert_eq!(sum(quarter_group.as_mut()), 2 * i64::from(rank % 4) + 4);
             assert_eq!(sum(half_group.as_mut()), 4 * i64::from(rank % 2) + 12);
             assert_eq!(sum(communicator), 28);
@@ -92,20 +93,21 @@ fn flight_log_shows_progress_of_a_blocked_call() {
         match rank {
             0 => communicator.set_recorder(recorder.clone()),
             // Rank 2 holds back until the log shows that rank 0 has received rank 1's whole chunk.
-            2 => loop {
-                let log = recorder.snapshot();
-                let state = FlightState::Moving;
-                let bytes = 4 * LEN as u64 / 3;
-                if log
-                    .entries
-                    .iter()
-                    .any(|entry| entry.state == state && entry.moved_bytes == bytes)
-                {
-                    break;
+            2 => {
+                loop {
+                    let log = recorder.snapshot();
+                    let expected_state = FlightState::Moving;
+                    // One of three chunks, at 4 bytes per element.
+                    let chunk_bytes = 4 * LEN as u64 / 3;
+                    if log.entries.iter().any(|entry| {
+                        entry.state == expected_state && entry.moved_bytes == chunk_bytes
+                    }) {
+                        break;
+                    }
+                    assert!(started_at.elapsed() < HANG_TIMEOUT, "{:?}", log.entries);
+                    std::thread::yield_now();
                 }
-                assert!(started_at.elapsed() < HANG_TIMEOUT, "{:?}", log.entries);
-                std::thread::yield_now();
-            },
+            }
             _ => {}
         }
 

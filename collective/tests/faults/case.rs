@@ -21,6 +21,7 @@ const ABORT_REASON: &str = "superseded by g2";
 /// The fault to inject into the victim rank.
 pub enum Fault {
     Kill,
+    /// Suspends the process with `SIGSTOP`.
     Stop,
     CutLink(VirtualNetwork),
 }
@@ -41,6 +42,7 @@ impl FaultCase {
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = Random::new(seed);
         let world_size = 2 + rng.below(u64::from(MAX_WORLD_SIZE) - 1) as u32;
+        // One extra index, past the last operation, selects the queued case.
         let operation_index = (seed % (OPERATIONS.len() as u64 + 1)) as usize;
         Self {
             seed,
@@ -57,6 +59,7 @@ impl FaultCase {
         println!("{self}");
         let mut timings = Timings::default();
         let mut gang = TestGang::start(self.world_size, transport, fault.network());
+        // The argument is the generation, which increases each time the ranks form a new group.
         gang.form_group(1);
 
         gang.members
@@ -84,13 +87,15 @@ impl FaultCase {
         gang.check_all_reduce();
 
         if fault.undo(self.victim_rank, &victim) {
-            // The restored victim must detect that it is stale, without affecting the other ranks.
+            // The restored victim must detect that its group no longer exists, without affecting
+            // the other ranks.
             let failure = victim.receive_failure();
             println!("  r{} came back to `{}`", self.victim_rank, failure.error);
             victim.assert_no_leaks();
             gang.check_all_reduce();
             if gang.members.len() > 1 {
                 gang.leave();
+                // Generation 3 forms while the victim still claims generation 1.
                 gang.form_group_rejecting_stale_rank(&mut victim, 3, 1);
                 gang.check_all_reduce();
                 victim.assert_no_leaks();
@@ -98,7 +103,7 @@ impl FaultCase {
         }
 
         gang.leave();
-        let segments = std::mem::take(&mut gang.segments);
+        let segments = std::mem::take(&mut gang.segment_inodes);
         drop((victim, gang));
         let mapping_processes = find_mapping_processes(&segments);
         assert!(

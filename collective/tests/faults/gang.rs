@@ -1,4 +1,5 @@
-//! Controls the rank processes of a group (the gang) from the test.
+//! Controls the rank processes of a group (the gang) from the test. Each group that they form has a
+//! new generation number.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,7 +16,7 @@ pub struct TestGang {
     /// Ordered by rank.
     pub members: Vec<RankProcess>,
     /// The shared memory inodes of all groups so far.
-    pub segments: BTreeSet<u64>,
+    pub segment_inodes: BTreeSet<u64>,
     transport: Transport,
     /// The most descriptors that any rank has needed for a group.
     max_descriptors: usize,
@@ -32,7 +33,7 @@ impl TestGang {
         };
         let mut members: Vec<RankProcess> = (0..world_size).map(start).collect();
         members.iter_mut().for_each(RankProcess::wait_until_ready);
-        Self { members, segments: BTreeSet::new(), transport, max_descriptors: 0 }
+        Self { members, segment_inodes: BTreeSet::new(), transport, max_descriptors: 0 }
     }
 
     /// Forms the next group; returns how long each rank took.
@@ -115,23 +116,24 @@ impl TestGang {
         let (expected_transport, expected_segments) = match (self.transport, self.members.len()) {
             (_, 1) | (Transport::Tcp, _) => ("tcp", 0),
             (Transport::Shared, _) | (Transport::Auto, 2) => ("shm", 1),
-            // Each host has one segment, even a host with a single rank.
+            // `Auto` simulates two ranks per host. Each host has one shared memory segment, even a
+            // host with a single rank.
             (Transport::Auto, ranks) => ("shm+tcp", ranks.div_ceil(2)),
         };
 
         let mut formation_times = Vec::new();
         for rank in &self.members {
             match rank.receive() {
-                RankReport::Formed { elapsed: took, transport } => {
+                RankReport::Formed { elapsed: formation_time, transport } => {
                     assert_eq!(transport, expected_transport);
-                    formation_times.push(took);
+                    formation_times.push(formation_time);
                 }
                 report => panic!("expected a group, found {report:?}"),
             }
         }
 
         let is_first_group = self.max_descriptors == 0;
-        let mut segments = BTreeSet::new();
+        let mut segment_inodes = BTreeSet::new();
         for rank in &mut self.members {
             let snapshot = rank.snapshot_resources();
             let descriptors = rank.group_descriptor_count(&snapshot);
@@ -140,12 +142,12 @@ impl TestGang {
                 "descriptors leak: {snapshot:?}"
             );
             self.max_descriptors = self.max_descriptors.max(descriptors);
-            segments.extend(snapshot.segments);
+            segment_inodes.extend(snapshot.segments);
         }
 
-        assert_eq!(segments.len(), expected_segments, "one piece of memory per host");
-        assert!(self.segments.is_disjoint(&segments), "a new group has new memory");
-        self.segments.extend(segments);
+        assert_eq!(segment_inodes.len(), expected_segments, "one piece of memory per host");
+        assert!(self.segment_inodes.is_disjoint(&segment_inodes), "a new group has new memory");
+        self.segment_inodes.extend(segment_inodes);
         formation_times
     }
 }

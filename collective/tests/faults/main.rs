@@ -34,9 +34,14 @@ use network::VirtualNetwork;
 use plan::{FAULT_LIMIT, MISMATCH_LIMIT, TestPlan, Timings};
 
 /// Runs a fault's cases over each transport. `Auto` simulates two ranks per host.
-fn run_on_all_transports(fault: &str, limit: Duration, case: impl Fn(u64, Transport) -> Timings) {
+fn run_on_all_transports(
+    fault_name: &str,
+    time_limit: Duration,
+    run_case: impl Fn(u64, Transport) -> Timings,
+) {
     for transport in [Transport::Shared, Transport::Tcp, Transport::Auto] {
-        TestPlan::from_environment().run(fault, transport, limit, |seed| case(seed, transport));
+        TestPlan::from_environment()
+            .run(fault_name, transport, time_limit, |seed| run_case(seed, transport));
     }
 }
 

@@ -13,9 +13,11 @@ use crate::resources::ResourceSnapshot;
 pub enum RankCommand {
     /// Binds a listener for the next group. The response is `Listening`.
     Listen { address: IpAddr },
-    /// Forms a group on that listener. The response is `Formed` or `FormFailed`.
+    /// Forms a group on that listener. `generation` increases with each new group. The response is
+    /// `Formed` or `FormFailed`.
     Form { generation: u64, rank: u32, peers: Vec<SocketAddr>, transport: String },
-    /// Repeats a case's operation until it fails. The responses are `Running`, then `Failed`.
+    /// Repeats the operation of the test case generated from `seed` until a call fails. The
+    /// responses are `Running`, then `Failed`.
     Repeat { seed: u64 },
     /// Makes this rank's calls in a mismatch case. The response is `Failed`.
     #[serde(rename = "Differ")]
@@ -68,6 +70,7 @@ pub struct CallFailure {
     /// When the call that failed returned.
     #[serde(rename = "at")]
     pub failed_at: Duration,
+    /// The rank that the error blames, if any.
     pub peer: Option<u32>,
     pub error: String,
 }

@@ -29,7 +29,8 @@ enum MismatchKind {
     Element,
     /// A different reduce op or root.
     OpOrRoot,
-    /// The next rank expects a message of another length; the others make no call.
+    /// The deviating rank sends a message to the next rank, which expects a different length. The
+    /// other ranks make no call.
     Message,
 }
 
@@ -114,11 +115,12 @@ impl MismatchCase {
 
     /// Runs and checks the case. Returns the timings for the caller to check.
     pub fn run(&self, transport: Transport) -> Timings {
-        let names = [self.deviating_calls[0].describe(), self.regular_calls[0].describe()];
+        let call_descriptions =
+            [self.deviating_calls[0].describe(), self.regular_calls[0].describe()];
         let Self { seed, world_size, kind, deviating_rank, .. } = self;
         println!(
             "seed {seed}: {kind:?} of r{deviating_rank} of {world_size} ranks: {}",
-            names.join(", ")
+            call_descriptions.join(", ")
         );
 
         let mut gang = TestGang::start(*world_size, transport, None);
@@ -129,12 +131,13 @@ impl MismatchCase {
         let failures: Vec<CallFailure> =
             gang.members.iter().map(|rank| rank.receive_failure()).collect();
 
+        // Latencies count from the moment when the last rank started its calls.
         let last_started_at =
             failures.iter().map(|failure| failure.started_at).max().unwrap_or_default();
         for (rank, failure) in failures.iter().enumerate() {
-            for name in &names {
-                let names_call = failure.error.contains(&format!("`{name}`"));
-                assert!(names_call, "r{rank} does not name `{name}`: {}", failure.error);
+            for name in &call_descriptions {
+                let mentions_call = failure.error.contains(&format!("`{name}`"));
+                assert!(mentions_call, "r{rank} does not name `{name}`: {}", failure.error);
             }
         }
 

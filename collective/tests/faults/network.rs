@@ -15,9 +15,9 @@ impl VirtualNetwork {
     /// # Errors
     /// If this process cannot create network namespaces.
     pub fn new(rank_count: u32) -> Result<Self, String> {
-        let name = format!("cohort-faults-{}", std::process::id());
+        let name_prefix = format!("cohort-faults-{}", std::process::id());
         // Construct the value first, so that `Drop` cleans up if a later step fails.
-        let network = Self { name, rank_count };
+        let network = Self { name: name_prefix, rank_count };
 
         let hub = network.hub_namespace();
         run_ip(&["netns", "add", &hub])?;

@@ -44,15 +44,16 @@ impl TestPlan {
         }
     }
 
-    /// Runs cases of a fault, prints a row of the table, and checks the times.
+    /// Runs the cases for one fault, prints their timings as a Markdown table row, and checks the
+    /// time limit.
     pub fn run(
         &self,
         fault: &str,
         transport: Transport,
-        limit: Duration,
-        case: impl Fn(u64) -> Timings,
+        time_limit: Duration,
+        run_case: impl Fn(u64) -> Timings,
     ) {
-        let timings = self.collect_timings(case);
+        let timings = self.collect_timings(run_case);
         let error_latencies = format_median_and_max(&timings.error_latencies);
         let formation_times = format_median_and_max(&timings.formation_times);
         println!(
@@ -60,14 +61,14 @@ impl TestPlan {
             transport_name(transport),
             self.case_count
         );
-        self.assert_within_limit("error", &timings.error_latencies, limit);
-        self.assert_within_limit("next group", &timings.formation_times, limit);
+        self.assert_within_limit("error", &timings.error_latencies, time_limit);
+        self.assert_within_limit("next group", &timings.formation_times, time_limit);
     }
 
-    fn collect_timings(&self, case: impl Fn(u64) -> Timings) -> Timings {
+    fn collect_timings(&self, run_case: impl Fn(u64) -> Timings) -> Timings {
         let mut all_timings = Timings::default();
         for seed in (0..self.case_count).map(|index| self.seed.wrapping_add(index)) {
-            let timings = case(seed);
+            let timings = run_case(seed);
             all_timings.error_latencies.extend(timings.error_latencies);
             all_timings.formation_times.extend(timings.formation_times);
         }
@@ -77,9 +78,12 @@ impl TestPlan {
         all_timings
     }
 
-    fn assert_within_limit(&self, label: &str, sorted_times: &[Duration], limit: Duration) {
+    fn assert_within_limit(&self, label: &str, sorted_times: &[Duration], time_limit: Duration) {
         let slowest = sorted_times.last().copied().unwrap_or_default();
-        assert!(!self.enforce_limits || slowest <= limit, "the slowest {label} took {slowest:?}");
+        assert!(
+            !self.enforce_limits || slowest <= time_limit,
+            "the slowest {label} took {slowest:?}"
+        );
     }
 }
 
@@ -88,6 +92,7 @@ pub fn transport_name(transport: Transport) -> &'static str {
     match transport {
         Transport::Shared => "shm",
         Transport::Tcp => "tcp",
+        // These tests use `Auto` to simulate several hosts.
         Transport::Auto => "hosts",
     }
 }

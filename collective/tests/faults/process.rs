@@ -15,7 +15,7 @@ use crate::message::{CallFailure, RankCommand, RankReport, monotonic_now};
 use crate::rank::{RANK_ENV_VAR, RANK_TEST_NAME};
 use crate::resources::ResourceSnapshot;
 
-/// Much longer than anything takes on a busy machine: a test that takes this long hangs.
+/// Much longer than anything takes on a busy machine. A rank that exceeds it is considered hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct RankProcess {
@@ -49,7 +49,7 @@ impl RankProcess {
 
         let (sender, reports) = mpsc::channel();
         thread::spawn(move || {
-            // Other lines come from the test framework.
+            // Lines that are not JSON reports come from the test harness, and are skipped.
             let lines = BufReader::new(output).lines().map_while(Result::ok);
             for report in lines.filter_map(|line| serde_json::from_str(&line).ok()) {
                 // The receiver is gone only if the test has failed.
@@ -127,6 +127,7 @@ impl RankProcess {
         snapshot.descriptors.len() - self.baseline.descriptors.len()
     }
 
+    /// Kills the process, and returns the monotonic time just before the kill.
     pub fn kill(&mut self) -> Duration {
         let killed_at = monotonic_now();
         self.child.kill().unwrap();

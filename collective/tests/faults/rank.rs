@@ -29,7 +29,7 @@ pub const RANK_ENV_VAR: &str = "COHORT_FAULTS_RANK";
 
 /// Long enough for any healthy group, and shorter than the test's hang timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Length of the checked all-reduce: more than a shared memory window holds.
+/// Element count of the checked all-reduce: too many to pass through shared memory in one piece.
 const SUM_LEN: usize = 100_000;
 const QUEUE_DEPTH: usize = 4;
 
@@ -66,6 +66,7 @@ impl RankState {
         let (sender, commands) = mpsc::channel();
         let abort = Arc::new(Mutex::new(None::<AbortHandle>));
 
+        // A separate thread reads the commands, so that an abort can interrupt a blocked call.
         let shared_abort = Arc::clone(&abort);
         thread::spawn(move || {
             for line in stdin().lines() {
@@ -98,7 +99,7 @@ impl RankState {
                 let listening_since = monotonic_now();
                 let listener = Listener::bind(address).unwrap();
                 let address = listener.address();
-                self.set_abort(Some(listener.abort_handle()));
+                self.set_abort_handle(Some(listener.abort_handle()));
                 self.listener = Some((listener, listening_since));
                 RankReport::Listening { address }
             }
@@ -113,7 +114,7 @@ impl RankState {
                         RankReport::Formed { elapsed: monotonic_now() - listening_since, transport }
                     }
                     Err(error) => {
-                        self.set_abort(None);
+                        self.set_abort_handle(None);
                         RankReport::FormFailed { error: error.to_string() }
                     }
                 }
@@ -135,7 +136,7 @@ impl RankState {
                 RankReport::Summed
             }
             RankCommand::Leave => {
-                self.set_abort(None);
+                self.set_abort_handle(None);
                 self.group = None;
                 RankReport::Left
             }
@@ -143,7 +144,7 @@ impl RankState {
         }
     }
 
-    fn set_abort(&self, handle: Option<AbortHandle>) {
+    fn set_abort_handle(&self, handle: Option<AbortHandle>) {
         *self.abort.lock().unwrap_or_else(PoisonError::into_inner) = handle;
     }
 
@@ -153,7 +154,7 @@ impl RankState {
         calls: impl FnOnce(ProcessGroup, &mut CallBuffers) -> CallFailure,
     ) -> RankReport {
         let failure = calls(self.group.take().unwrap(), &mut self.buffers);
-        self.set_abort(None);
+        self.set_abort_handle(None);
         RankReport::Failed(failure)
     }
 }
@@ -172,8 +173,8 @@ fn group_options(generation: u64, rank: u32, world_size: u32, transport: &str) -
         generation: Generation(generation),
         rank: Rank(rank),
         world_size,
-        // A real job has a new secret in each generation. Here, only the generation number excludes
-        // a stale rank.
+        // A real job gets a new secret with each generation (each new group of its ranks). Here,
+        // only the generation number excludes a stale rank.
         secret: Secret::new("correct horse battery staple"),
         connect_timeout: CONNECT_TIMEOUT,
         transport: match transport {
@@ -247,7 +248,7 @@ fn run_mismatch(mut group: ProcessGroup, buffers: &mut CallBuffers, seed: u64) -
     let started_at = monotonic_now();
     let mut calls = || {
         rank_calls.iter().try_for_each(|call| call.run(&mut group, buffers))?;
-        // A call may end before a peer finds the mismatch: the next one returns the error.
+        // A call may finish before a peer finds the mismatch. This barrier then returns the error.
         group.barrier()
     };
 

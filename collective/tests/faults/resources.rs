@@ -42,6 +42,7 @@ impl ResourceSnapshot {
 
 /// Extracts the inodes of the shared memory segments from a `/proc/*/maps` listing.
 fn segment_inodes(maps: &str) -> impl Iterator<Item = u64> {
+    // The inode is the fifth column.
     let inode = |line: &str| line.split_whitespace().nth(4).and_then(|inode| inode.parse().ok());
     maps.lines().filter(|line| line.contains(SEGMENT_MAPPING_NAME)).filter_map(inode)
 }

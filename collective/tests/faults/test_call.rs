@@ -9,14 +9,16 @@ use collective::{
 /// The largest group that a case uses.
 pub const MAX_WORLD_SIZE: u32 = 5;
 const MAX_SMALL_BYTES: u64 = 4 << 10;
-/// Large payloads exceed what shared memory windows and socket buffers hold.
+/// Large payloads exceed the capacity of both the shared memory and the socket buffers.
 const MIN_LARGE_BYTES: u64 = 256 << 10;
 const MAX_LARGE_BYTES: u64 = 8 << 20;
 /// Limit on one rank's input to `gather_bytes`.
 const MAX_GATHER_BYTES: usize = 4 << 20;
+/// Number of leaves in the reduction tree of a `reduce_lanes` call.
 const LANES: u32 = 8;
 
-/// All operations. Each `send` comes with a `recv`.
+/// All operations. `Recv` is not listed, because `run_collectively` pairs each `send` with a
+/// `recv`.
 pub const OPERATIONS: [Operation; 9] = [
     Operation::AllReduce,
     Operation::ReduceScatter,

@@ -1,4 +1,7 @@
 //! Checks that no NCCL failure leaves a rank hanging, or with a silently wrong result.
+//!
+//! `nccl.check` reports only the errors known to this rank. `nccl.confirm` also consults the other
+//! ranks, over a CPU process group.
 
 use std::sync::Barrier;
 use std::time::Duration;
@@ -81,7 +84,8 @@ fn timeout_unblocks_ranks_waiting_for_the_gpu_or_a_connection() {
         let nccl = member.open_nccl(if rank < 2 { Duration::from_secs(3) } else { HANG_TIMEOUT });
         let group = nccl.connect(&mut *member.new_cpu_group("data")).unwrap();
 
-        // Only r0 is connected with r2, which then makes no more calls.
+        // Rank 2 sends one message to rank 0 and then makes no more calls. Rank 0's second receive
+        // therefore stalls on the GPU, and rank 1 stalls while connecting to rank 2.
         let receive = || group.send_receive::<f32>(Vec::new(), &[(Rank(2), 1)]).map(drop);
         match rank {
             0 => receive().and_then(|()| receive()).unwrap(),
@@ -103,6 +107,7 @@ fn flight_log_tracks_gpu_progress_rather_than_host_progress() {
         let group = nccl.connect(&mut member.cpu_group).unwrap();
         count_ranks(&group, gpu).unwrap();
 
+        // The flight recorder logs the state of each call.
         let recorder = member.cpu_group.flight_recorder().0.clone();
         let wait_for = |expected: &[FlightState]| loop {
             let entries = recorder.snapshot().entries;

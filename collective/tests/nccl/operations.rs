@@ -21,6 +21,7 @@ fn read_result(pending: PendingExchange) -> Vec<f32> {
 
 #[test]
 fn ordered_sums_match_the_cpu_bitwise() {
+    // Lanes are the leaves of the reduction tree, which fixes the summation order.
     for (world_size, lanes) in [(1, 3), (2, 2), (3, 8), (4, 7)] {
         run_ranks(world_size, move |mut member| {
             let nccl = member.open_nccl(HANG_TIMEOUT);
@@ -64,6 +65,7 @@ fn a_sum_works_in_place_only_if_nothing_shares_its_input() {
         member.cpu_group.all_reduce((&mut expected).into(), ReduceOp::Sum).unwrap();
 
         let shared_buffer = member.gpu.upload(&local_values);
+        // `sum` adds in the same order as the CPU, whereas `all_reduce` leaves the order to NCCL.
         assert_eq!(read_result(group.sum(shared_buffer.view(1..300)).unwrap()), expected[1..]);
         let unordered_sum = read_result(group.all_reduce(shared_buffer.clone()).unwrap());
         assert_eq!(shared_buffer.read(), local_values);
@@ -90,6 +92,7 @@ fn gather_all_to_all_and_send_receive_deliver_buffers() {
         drop(group.all_gather(local_buffer.deep_copy()).unwrap());
         let all_values: Vec<f32> = (0..3).flat_map(|rank| test_values(rank, 6)).collect();
         assert_eq!(read_result(group.all_gather(local_buffer.clone()).unwrap()), all_values);
+        // This rank receives one 2-element part from each of the 3 ranks.
         let parts: Vec<_> = all_values.chunks(2).skip(rank as usize).step_by(3).collect();
         assert_eq!(read_result(group.all_to_all(local_buffer.clone()).unwrap()), parts.concat());
 

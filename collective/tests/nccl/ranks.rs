@@ -10,7 +10,7 @@ use collective::nccl::{Exchanges, Nccl};
 use collective::{Communicator, GroupOptions, Listener, ProcessGroup, SubgroupSpec, Transport};
 use cuda::{Gpu, Libraries};
 
-/// Much longer than any test takes on a busy machine: a test that takes this long hangs.
+/// Much longer than any test takes on a busy machine. A test that exceeds it is considered hung.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub static LIBRARIES: LazyLock<&Libraries> =
@@ -23,8 +23,8 @@ pub struct TestRank {
 }
 
 impl TestRank {
-    pub fn open_nccl(&self, deadline: Duration) -> Exchanges {
-        Exchanges::new(&Nccl::open(&LIBRARIES).unwrap(), self.gpu, deadline).unwrap()
+    pub fn open_nccl(&self, timeout: Duration) -> Exchanges {
+        Exchanges::new(&Nccl::open(&LIBRARIES).unwrap(), self.gpu, timeout).unwrap()
     }
 
     /// Creates an additional CPU group that contains all ranks.

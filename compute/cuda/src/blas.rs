@@ -65,7 +65,8 @@ impl CublasContext {
         let mut handle = null_mut();
         let workspace = gpu.alloc_uninit(WORKSPACE_BYTES);
 
-        // SAFETY: writes one handle, which is never destroyed. The stream comes first, because it resets the workspace.
+        // SAFETY: `cublasCreate` writes one handle, which is never destroyed. The stream is set
+        // before the workspace, because setting the stream resets the workspace.
         unsafe {
             check_status("cublasCreate", (cublas.cublasCreate_v2)(&mut handle))?;
             check_status(
@@ -117,7 +118,8 @@ impl Gpu {
             "{left:?} · {right:?} fits {out:?}"
         );
 
-        // The result must not depend on the offset at which sharding has placed a matrix.
+        // cuBLAS sums in a different order for unaligned matrices. Use aligned copies, so that the
+        // result does not depend on the offset at which sharding has placed a matrix.
         if !is_aligned(out) {
             let aligned_out =
                 if accumulate { out.deep_copy() } else { self.alloc_uninit(out.len()) };
@@ -144,8 +146,8 @@ impl Gpu {
         let alpha = 1f32;
         let beta = f32::from(accumulate);
         // cuBLAS is column-major, so it sees every matrix transposed and computes outᵀ = rightᵀ ·
-        // leftᵀ.
-        // SAFETY: each buffer holds its matrix, as checked.
+        // leftᵀ. The batch count is 1, so the batch strides are 0.
+        // SAFETY: each buffer holds its whole matrix, as the assertions above checked.
         #[rustfmt::skip]
         let code = unsafe {
             (self.libraries().cublas.cublasGemmStridedBatchedEx)(
@@ -173,6 +175,7 @@ fn device_pointer<T: Element>(buffer: &Buffer<T>) -> *mut c_void {
 fn check_status(call: &str, code: c_int) -> Result<(), Error> {
     let name = match code {
         0 => return Ok(()),
+        // CUBLAS_STATUS_ALLOC_FAILED
         3 => return Err(Error::OUT_OF_MEMORY),
         1 => "CUBLAS_STATUS_NOT_INITIALIZED",
         7 => "CUBLAS_STATUS_INVALID_VALUE",
@@ -197,6 +200,7 @@ mod tests {
         let buffer = gpu.upload(&[9f32, 1.0, 2.0, 3.0, 4.0, 10.0, 20.0, 9.0]);
         let [row, square] = [1..3, 1..5].map(|range| Matrix::new(buffer.view(range), 2));
 
+        // `true` adds the product to the output, and `false` below overwrites the output.
         gpu.matmul([&row, &square], &buffer.view(5..7), true);
         assert_eq!(buffer.read()[4..], [4.0, 17.0, 30.0, 9.0]);
 

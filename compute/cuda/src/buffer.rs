@@ -63,7 +63,7 @@ impl Gpu {
             unwrap_or_raise(self.enter());
             let libraries = self.libraries();
             let stream = self.compute_stream().handle.0;
-            // SAFETY: writes one address.
+            // SAFETY: the driver writes one device address to `address`.
             let code = unsafe {
                 (libraries.driver.cuMemAllocAsync)(&mut address, requested_bytes, stream)
             };

@@ -23,12 +23,13 @@ impl KernelCache {
         Some(Self(cache_root.join("cohort/kernels")))
     }
 
-    /// Returns the cached code if its checksum matches. The check matters because the driver trusts
-    /// the lengths inside a cubin.
+    /// Returns the cached code if its checksum matches. The check matters because the driver does
+    /// not validate the lengths inside a compiled kernel binary (cubin).
     pub(crate) fn read(&self, key: &Hash) -> Option<Vec<u8>> {
         let path = self.0.join(key.to_hex().as_str());
         let bytes = fs::read(&path).ok()?;
         let (stored_checksum, code) = bytes.split_at_checked(OUT_LEN)?;
+        // Eviction treats the modification time as the time of last use.
         let _ = File::open(path).and_then(|file| file.set_modified(SystemTime::now()));
         (checksum(key, code) == *stored_checksum).then(|| code.to_vec())
     }

@@ -14,6 +14,7 @@ use crate::library::{CUDA_13, LibraryInfo, find_compatible_library, preload_sibl
 use crate::search::LibrarySearchPath;
 use crate::source::Source;
 
+/// The helpers that are prepended to every kernel source file.
 const PRELUDE: &str = concat!(include_str!("prelude.cuh"), include_str!("tensor_cores.cuh"));
 /// `--fmad=false` ensures that multiply-adds are fused only where a kernel calls `fmaf`.
 const COMPILE_OPTIONS: [&str; 2] = ["--fmad=false", "--std=c++17"];
@@ -50,6 +51,7 @@ impl Compiler {
     /// # Errors
     /// If NVRTC is not found.
     pub fn from_environment() -> Result<Self, Error> {
+        // No driver is involved, so accept any version up to CUDA 13.
         Self::open(&LibrarySearchPath::from_environment().all_dirs, CUDA_13)
     }
 
@@ -59,19 +61,19 @@ impl Compiler {
 
         let mut major = 0;
         let mut minor = 0;
-        let mut count = 0;
+        let mut architecture_count = 0;
         // SAFETY: each out-pointer is valid, and the vector has the length that NVRTC reported.
         let architectures = unsafe {
             (nvrtc.nvrtcVersion)(&mut major, &mut minor);
-            (nvrtc.nvrtcGetNumSupportedArchs)(&mut count);
-            let mut architectures = vec![0u32; count as usize];
+            (nvrtc.nvrtcGetNumSupportedArchs)(&mut architecture_count);
+            let mut architectures = vec![0u32; architecture_count as usize];
             (nvrtc.nvrtcGetSupportedArchs)(architectures.as_mut_ptr().cast());
             architectures
         };
 
         let version = format!("{major}.{minor}");
-        // NVRTC loads its builtins library by name when it compiles, and not every wheel tells the
-        // loader where that is.
+        // NVRTC loads its builtins library by name when it compiles. Some of NVIDIA's Python wheels
+        // do not tell the dynamic loader where that library is, so load it now.
         preload_sibling(&library.path, &format!("libnvrtc-builtins.so.{version}"));
         let library_info = LibraryInfo { name: "NVRTC", version, path: library.path };
         Ok(Self { nvrtc, library_info, architectures })
@@ -87,8 +89,8 @@ impl Compiler {
         &self.architectures
     }
 
-    /// Picks the architecture to compile for. Falls back to the first one of the same major
-    /// version, whose code the GPU also runs.
+    /// Picks the architecture to compile for. If NVRTC does not know the GPU's own, falls back to
+    /// minor version 0 (sm_80 for sm_86), whose code the GPU also runs.
     pub(crate) fn target_architecture(&self, architecture: u32) -> Option<u32> {
         let candidates = [architecture, architecture / 10 * 10];
         candidates.into_iter().find(|candidate| self.architectures.contains(candidate))
@@ -154,6 +156,7 @@ impl Compiler {
         // use.
         let status = unsafe {
             let create = nvrtc.nvrtcCreateProgram;
+            // The last three arguments say that there are no header files.
             let mut status =
                 create(&mut program, full_source.as_ptr(), name.as_ptr(), 0, null(), null());
             if status == 0 {

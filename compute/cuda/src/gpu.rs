@@ -33,7 +33,7 @@ macro_rules! call {
     };
 }
 
-/// The oldest architecture that the kernels are written for.
+/// The oldest architecture that the kernels are written for. 70 means sm_70.
 const MIN_ARCHITECTURE: u32 = VOLTA.start;
 /// The first architecture with TF32 and bf16 matmuls.
 const AMPERE: u32 = 80;
@@ -46,6 +46,7 @@ pub(crate) struct GpuState {
     libraries: &'static Libraries,
     properties: GpuProperties,
     context: RawHandle<cu::CUctx_st>,
+    /// The compute stream, then the communication stream.
     streams: [RawHandle<cu::CUstream_st>; 2],
     pub modules: Mutex<LoadedModules>,
     pub staging: Mutex<StagingPool>,
@@ -148,12 +149,13 @@ impl Libraries {
         } else if VOLTA.contains(&gpu.architecture)
             && (!nvrtc_supports_gpu || self.cuda_version() >= CUDA_13)
         {
-            let [_, _, blas] = self.library_info();
+            let [_, _, cublas_info] = self.library_info();
+            // Any version below `CUDA_13` selects the advice for CUDA 12.
             let advice = install_advice(CUDA_13 - 1);
             format!(
                 "needs the libraries of CUDA 12, found NVRTC {} and cuBLAS {}: uninstall nvidia-nccl-cu13, then use the \
                  wheel's extra `cuda12`, or {advice}",
-                nvrtc.version, blas.version
+                nvrtc.version, cublas_info.version
             )
         } else if !nvrtc_supports_gpu {
             let version = &nvrtc.version;
@@ -203,7 +205,8 @@ impl Gpu {
             libraries,
             properties,
             context: RawHandle(context),
-            // Communication gets the higher priority, because other GPUs wait for it.
+            // Communication gets the higher priority (the lower number), because other GPUs wait
+            // for it.
             streams: [create_stream(0)?, create_stream(-1)?],
             modules: Mutex::default(),
             staging: Mutex::default(),
@@ -241,7 +244,7 @@ impl Gpu {
     pub fn memory_info(self) -> (usize, usize) {
         let mut free = 0;
         let mut total = 0;
-        // SAFETY: writes two numbers.
+        // SAFETY: the driver writes only to `free` and `total`.
         unwrap_or_raise(unsafe { driver!(self, cuMemGetInfo_v2(&mut free, &mut total)) });
         (free, total)
     }
@@ -294,6 +297,7 @@ pub(crate) struct LoadedModules(pub HashMap<&'static str, HashMap<&'static str, 
 
 pub(crate) struct LoadedKernel {
     pub(crate) function: RawHandle<cu::CUfunc_st>,
+    /// The C type of each parameter.
     pub(crate) parameters: Vec<String>,
 }
 

@@ -44,38 +44,41 @@ impl Grid {
 
     /// Creates a grid for a kernel that loops over `elements` with the prelude's `EACH` macro.
     pub fn elementwise(elements: usize) -> Self {
+        // 256 threads per block, and 4 elements per thread.
         Self::new(elements.div_ceil(4 * 256), 256)
     }
 }
 
 /// A kernel argument: a buffer, an optional buffer (`None` is a null pointer), or a scalar.
 pub trait Argument {
-    /// Encodes the value for the C type named by `parameter`. Returns `None` if it does not fit
-    /// that type.
-    fn bits(&self, parameter: &str) -> Option<u64>;
+    /// Encodes the value for the C type named by `parameter_type`. Returns `None` if the value does
+    /// not fit that type.
+    fn bits(&self, parameter_type: &str) -> Option<u64>;
 }
 
 impl<T: Element> Argument for Buffer<T> {
-    fn bits(&self, parameter: &str) -> Option<u64> {
-        [T::NAME, "void"].contains(&parameter.strip_suffix('*')?).then(|| self.address())
+    fn bits(&self, parameter_type: &str) -> Option<u64> {
+        [T::NAME, "void"].contains(&parameter_type.strip_suffix('*')?).then(|| self.address())
     }
 }
 
 impl<T: Element> Argument for Option<Buffer<T>> {
-    fn bits(&self, parameter: &str) -> Option<u64> {
-        self.as_ref().map_or(parameter.ends_with('*').then_some(0), |buffer| buffer.bits(parameter))
+    fn bits(&self, parameter_type: &str) -> Option<u64> {
+        self.as_ref().map_or(parameter_type.ends_with('*').then_some(0), |buffer| {
+            buffer.bits(parameter_type)
+        })
     }
 }
 
 impl Argument for f32 {
-    fn bits(&self, parameter: &str) -> Option<u64> {
-        (parameter == "float").then(|| self.to_bits().into())
+    fn bits(&self, parameter_type: &str) -> Option<u64> {
+        (parameter_type == "float").then(|| self.to_bits().into())
     }
 }
 
 impl Argument for f64 {
-    fn bits(&self, parameter: &str) -> Option<u64> {
-        (parameter == "double").then(|| self.to_bits())
+    fn bits(&self, parameter_type: &str) -> Option<u64> {
+        (parameter_type == "double").then(|| self.to_bits())
     }
 }
 
@@ -116,7 +119,7 @@ impl LoadedModules {
             for (name, parameters) in source.kernels() {
                 let mut function = null_mut();
                 let c_name = CString::new(name).expect("a name has no NUL");
-                // SAFETY: writes one handle.
+                // SAFETY: the driver writes only to `function`.
                 unsafe {
                     driver!(gpu, cuModuleGetFunction(&mut function, module, c_name.as_ptr()))
                 }?;
@@ -167,11 +170,12 @@ impl Stream {
         assert_eq!(arguments.len(), parameters.len(), "the arguments of {name}");
 
         let encode_argument =
-            |(index, (argument, parameter)): (usize, (&&dyn Argument, &String))| {
-                let message = || format!("argument {index} does not fit its type, {parameter}");
+            |(index, (argument, parameter_type)): (usize, (&&dyn Argument, &String))| {
+                let message =
+                    || format!("argument {index} does not fit its type, {parameter_type}");
                 unwrap_or_raise(
                     argument
-                        .bits(parameter)
+                        .bits(parameter_type)
                         .ok_or_else(|| Error::Failed { call: name.into(), message: message() }),
                 )
             };
@@ -181,7 +185,7 @@ impl Stream {
         let mut pointers: Vec<*mut c_void> =
             values.iter_mut().map(|value| std::ptr::from_mut(value).cast()).collect();
 
-        // The driver rejects an oversized grid.
+        // A block count that overflows becomes `u32::MAX`, which the driver rejects.
         let [x, y, z] = grid.blocks.map(|blocks| u32::try_from(blocks).unwrap_or(u32::MAX));
         let libraries = self.gpu.libraries();
         let function = function.0;
@@ -189,7 +193,8 @@ impl Stream {
         drop(modules);
 
         unwrap_or_raise(self.gpu.enter());
-        // SAFETY: one value of the right type for each parameter, as just checked. The driver copies them.
+        // SAFETY: there is one value of the right type for each parameter, as checked above. The
+        // driver copies the values.
         let code = unsafe {
             let launch = libraries.driver.cuLaunchKernel;
             launch(
@@ -197,6 +202,7 @@ impl Stream {
                 x,
                 y,
                 z,
+                // The block size along x, y and z, then the bytes of dynamic shared memory.
                 grid.threads as u32,
                 1,
                 1,

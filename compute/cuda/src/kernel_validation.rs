@@ -25,6 +25,7 @@ impl fmt::Display for RejectedKernel {
 struct ValidationResult {
     gpu: Gpu,
     kernel: &'static str,
+    /// `None` if the kernel passed.
     difference: Option<String>,
 }
 
@@ -64,6 +65,7 @@ impl Gpu {
             Err(other) => other.raise(),
         };
 
+        // Another thread may have stored a result in the meantime. The first result wins.
         let mut results = lock_validation_results();
         lookup(&results).unwrap_or_else(|| {
             if let Some(difference) = difference.clone() {

@@ -14,10 +14,10 @@ use crate::functions::{Cublas, Driver, ErrorStringFn};
 pub use crate::search::LIBRARY_DIRS_ENV_VAR;
 use crate::search::LibrarySearchPath;
 
-/// CUDA versions in the driver's encoding.
+/// CUDA versions in the driver's encoding: 1000 * major + 10 * minor.
 const CUDA_12: u32 = 12_000;
 pub(crate) const CUDA_13: u32 = 13_000;
-/// The V100's architectures, which the CUDA 13 libraries do not support.
+/// The Volta (V100) architectures, from sm_70, which the CUDA 13 libraries do not support.
 pub(crate) const VOLTA: std::ops::Range<u32> = 70..75;
 const DRIVER_ADVICE: &str = "install it, or start the container with its GPUs";
 
@@ -47,8 +47,9 @@ impl Library {
         for path in candidates.filter(|path| path.exists()).chain(names.iter().map(PathBuf::from)) {
             match Self::open(&path) {
                 Ok(library) => return Ok(library),
-                // The loader has no error code for "not found". Its message names the missing file,
-                // which may be a dependency.
+                // Skip a name that the system loader did not find. The loader has no error code for
+                // that, but its message starts with the missing file. If that file is a dependency
+                // instead, the next arm records the error.
                 Err(reason)
                     if reason.starts_with(&format!("{}: ", path.display()))
                         && path.is_relative() => {}
@@ -65,8 +66,8 @@ impl Library {
     }
 
     fn open(path: &Path) -> Result<Self, String> {
-        // cuBLAS needs the cuBLASLt from the same directory. Not every wheel declares that, and
-        // `LD_LIBRARY_PATH` may have a different one.
+        // cuBLAS needs the cuBLASLt from the same directory. Some of NVIDIA's Python wheels do not
+        // tell the loader to look there, and `LD_LIBRARY_PATH` may hold a different cuBLASLt.
         if let Some(major) = file_name(path).strip_prefix("libcublas.so.") {
             preload_sibling(path, &format!("libcublasLt.so.{major}"));
         }
@@ -121,8 +122,8 @@ fn find_mapped_path(name: &Path) -> Option<PathBuf> {
 
 /// Returns installation instructions for the given [`Libraries::cuda_version`].
 pub fn install_advice(cuda_version: u32) -> String {
-    // Name NVIDIA's packages, because Cohort is on no registry and may not have been installed as a
-    // wheel.
+    // Name NVIDIA's packages rather than an extra of Cohort's Python wheel: Cohort is not published
+    // on a package registry, and may not have been installed as a wheel.
     let (major, wheels) = match cuda_version {
         ..CUDA_13 => (12, "nvidia-cuda-nvrtc-cu12 nvidia-cublas-cu12"),
         _ => (13, "'nvidia-cuda-nvrtc<14' 'nvidia-cublas<14'"),
@@ -142,6 +143,7 @@ pub(crate) fn find_compatible_library(
 ) -> Result<Library, Error> {
     let names = [13, 12].map(|major| format!("{stem}.so.{major}"));
     let names = names.each_ref().map(String::as_str);
+    // Skip the first name (version 13) if only CUDA 12 is supported.
     let supported_names = &names[usize::from(cuda_version < CUDA_13)..];
     Library::find(display_name, supported_names, folders, &install_advice(cuda_version))
 }
@@ -166,6 +168,7 @@ pub struct Libraries {
     pub(crate) driver: Driver,
     pub(crate) compiler: Compiler,
     pub(crate) cublas: Cublas,
+    /// `cuGetErrorName` and `cuGetErrorString`.
     error_string_fns: [ErrorStringFn; 2],
 }
 
@@ -189,20 +192,25 @@ impl Libraries {
     }
 
     fn find_and_load(
-        LibrarySearchPath { explicit_dirs: named, all_dirs: folders }: LibrarySearchPath,
+        LibrarySearchPath { explicit_dirs: driver_dirs, all_dirs: folders }: LibrarySearchPath,
     ) -> Result<&'static Self, Error> {
-        let library = Library::find("NVIDIA's driver", &["libcuda.so.1"], &named, DRIVER_ADVICE)?;
+        let driver_library =
+            Library::find("NVIDIA's driver", &["libcuda.so.1"], &driver_dirs, DRIVER_ADVICE)?;
         // Check the version first, so that an old driver is reported as too old rather than as
         // lacking a function.
-        let driver_version = driver_cuda_version(&library)?;
-        let driver = Driver::load(&library)?;
+        let driver_version = driver_cuda_version(&driver_library)?;
+        let driver = Driver::load(&driver_library)?;
         // SAFETY: the signatures match cuda.h.
-        let error_string_fns =
-            unsafe { [library.function("cuGetErrorName")?, library.function("cuGetErrorString")?] };
+        let error_string_fns = unsafe {
+            [
+                driver_library.function("cuGetErrorName")?,
+                driver_library.function("cuGetErrorString")?,
+            ]
+        };
         // SAFETY: `cuInit` may be called any number of times, from any thread.
         check_init_status(unsafe { (driver.cuInit)(0) }, error_string_fns)?;
 
-        let open = |version: u32| -> Result<_, Error> {
+        let open_for_version = |version: u32| -> Result<_, Error> {
             let compiler = Compiler::open(&folders, version)?;
             Ok((
                 version,
@@ -210,20 +218,21 @@ impl Libraries {
                 find_compatible_library("cuBLAS", "libcublas", &folders, version)?,
             ))
         };
-        let (cuda_version, compiler, blas) =
+        let (cuda_version, compiler, cublas_library) =
             match driver_version >= CUDA_13 && has_volta_gpu(&driver) {
                 // Volta needs CUDA 12. If that is not installed, the other GPUs can still use the newer
                 // libraries.
-                true => open(CUDA_12).or_else(|error| open(driver_version).map_err(|_| error)),
-                false => open(driver_version),
+                true => open_for_version(CUDA_12)
+                    .or_else(|error| open_for_version(driver_version).map_err(|_| error)),
+                false => open_for_version(driver_version),
             }?;
-        let cublas = Cublas::load(&blas)?;
+        let cublas = Cublas::load(&cublas_library)?;
 
         let version_parts =
             [Property::MAJOR_VERSION, Property::MINOR_VERSION, Property::PATCH_LEVEL];
         let version_parts = version_parts.map(|part| {
             let mut number = 0;
-            // SAFETY: writes one number.
+            // SAFETY: the call writes only to `number`.
             unsafe { (cublas.cublasGetProperty)(part, &mut number) };
             number.to_string()
         });
@@ -231,10 +240,14 @@ impl Libraries {
             LibraryInfo {
                 name: "driver",
                 version: format_cuda_version(driver_version),
-                path: library.path,
+                path: driver_library.path,
             },
             compiler.library_info().clone(),
-            LibraryInfo { name: "cuBLAS", version: version_parts.join("."), path: blas.path },
+            LibraryInfo {
+                name: "cuBLAS",
+                version: version_parts.join("."),
+                path: cublas_library.path,
+            },
         ];
 
         let libraries = Self {
@@ -271,7 +284,7 @@ impl Libraries {
     /// If the driver fails.
     pub fn gpu_count(&self) -> Result<u32, Error> {
         let mut count = 0;
-        // SAFETY: writes one number.
+        // SAFETY: the call writes only to `count`.
         self.check("cuDeviceGetCount", unsafe { (self.driver.cuDeviceGetCount)(&mut count) })?;
         Ok(count as u32)
     }
@@ -281,8 +294,9 @@ impl Libraries {
         match code {
             0 => Ok(()),
             // Code 2 is out of memory. Contexts, streams and kernels need GPU memory too, so any
-            // call can return it.
+            // call can return it. For `cuMemHostAlloc`, it refers to host memory instead.
             2 if call != "cuMemHostAlloc" => Err(Error::OUT_OF_MEMORY),
+            // CUDA_ERROR_DEVICE_UNAVAILABLE
             46 => Err(Error::Unavailable(format!(
                 "the GPU is busy: {}; end the process that has it, or allow several with `nvidia-smi -c 0`",
                 describe_error(code, self.error_string_fns)
@@ -299,7 +313,7 @@ impl Libraries {
 /// recur when the GPU is opened.
 fn has_volta_gpu(driver: &Driver) -> bool {
     let mut count = 0;
-    // SAFETY: writes one number.
+    // SAFETY: the call writes only to `count`.
     unsafe { (driver.cuDeviceGetCount)(&mut count) };
 
     (0..count).any(|ordinal| {
@@ -307,7 +321,7 @@ fn has_volta_gpu(driver: &Driver) -> bool {
         let mut major = 0;
         let mut minor = 0;
         let get_attribute = driver.cuDeviceGetAttribute;
-        // SAFETY: each writes one number.
+        // SAFETY: each call writes one integer through its first argument.
         unsafe {
             (driver.cuDeviceGet)(&mut device, ordinal);
             get_attribute(
@@ -341,7 +355,7 @@ fn driver_cuda_version(driver: &Library) -> Result<u32, Error> {
             "NVIDIA's driver is too old: it supports CUDA {}, but 12.0 is needed; install driver 525 or newer",
             format_cuda_version(old_version)
         ))),
-        // The CUDA toolkit ships a stub with this name that is only meant for linking.
+        // The CUDA toolkit ships a stub of the driver library that is only meant for linking.
         _ => Err(Error::Unavailable(format!(
             "{} is not a working driver (error {code}): take the toolkit's folder `stubs` out of LD_LIBRARY_PATH, \
              or install NVIDIA's driver",
@@ -352,6 +366,8 @@ fn driver_cuda_version(driver: &Library) -> Result<u32, Error> {
 
 /// Converts a failed `cuInit` status into an error with advice.
 fn check_init_status(code: c_int, error_string_fns: [ErrorStringFn; 2]) -> Result<(), Error> {
+    // The `CUDA_ERROR_*` codes are NO_DEVICE (100), STUB_LIBRARY (34), SYSTEM_NOT_READY (802),
+    // SYSTEM_DRIVER_MISMATCH (803) and COMPAT_NOT_SUPPORTED_ON_DEVICE (804).
     let advice = match code {
         0 => return Ok(()),
         100 => return Err(no_gpu_error()),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// The environment variable that lists the directories to search first.
 pub const LIBRARY_DIRS_ENV_VAR: &str = "COHORT_CUDA_LIBRARIES";
 
-/// Subdirectories of `site-packages/nvidia`. The CUDA 13 wheels share one, except for NCCL.
+/// Subdirectories of `site-packages/nvidia`. All CUDA 13 wheels except NCCL install into `cu13`.
 const WHEEL_DIRS: [&str; 4] = ["cu13", "cuda_nvrtc", "cublas", "nccl"];
 /// The default prefix for the CUDA toolkit, and for pip outside a virtual environment.
 const SYSTEM_PREFIX: &str = "/usr/local";
@@ -15,8 +15,8 @@ const SYSTEM_PREFIX: &str = "/usr/local";
 /// The directories to search before falling back to the system loader.
 #[derive(Debug)]
 pub(crate) struct LibrarySearchPath {
-    /// Directories set by the user. Only these may supply the driver, which must match the kernel
-    /// module.
+    /// Directories set by the user. The driver library is never taken from a discovered directory,
+    /// because it must match the Linux kernel module.
     pub explicit_dirs: Vec<PathBuf>,
     /// The explicit directories, followed by the discovered ones.
     pub all_dirs: Vec<PathBuf>,
@@ -42,6 +42,7 @@ impl LibrarySearchPath {
         };
 
         let explicit_dirs = paths_from_env(LIBRARY_DIRS_ENV_VAR);
+        // The executable is `<prefix>/bin/<name>`.
         let install_prefix: Vec<PathBuf> =
             executable.ancestors().nth(2).map(Into::into).into_iter().collect();
         let mut all_dirs = explicit_dirs.clone();

@@ -12,7 +12,8 @@ pub struct Source {
 }
 
 impl Source {
-    /// Returns the type behind the `real` typedef, if the source has one.
+    /// Returns the type behind the `real` typedef, which the `source!` macro adds to compile a file
+    /// for `float` or `bf16`.
     pub fn real_type(&self) -> Option<&'static str> {
         Some(self.text.lines().next()?.strip_prefix("typedef ")?.split_once(" real;")?.0)
     }

@@ -28,7 +28,7 @@ impl StagingPool {
             if self.pages.first().is_some_and(is_reusable) {
                 start = self.pages.remove(0).start.0;
             } else {
-                // SAFETY: writes one address. The memory is never freed.
+                // SAFETY: the driver writes only to `start`. The memory is never freed.
                 unwrap_or_raise(unsafe { driver!(gpu, cuMemHostAlloc(&mut start, PAGE_BYTES, 0)) });
             }
             self.pages.push(PinnedPage {
@@ -75,6 +75,7 @@ impl<T: Element> Buffer<T> {
                     cuMemcpyHtoDAsync_v2(destination, source, bytes.len(), stream.handle.0)
                 ));
             }
+            // Keep the next upload 256-byte aligned.
             page.used_bytes += bytes.len().next_multiple_of(256);
             page.last_upload = Some(stream.record_event());
         }

@@ -49,7 +49,7 @@ impl Stream {
     fn record_with_flags(self, flags: cu::CUevent_flags) -> Event {
         let mut event = null_mut();
         let flags = flags as u32;
-        // SAFETY: writes one handle, which is destroyed once, in `Drop`.
+        // SAFETY: the driver writes only to `event`. The event is destroyed once, in `Drop`.
         unwrap_or_raise(unsafe { driver!(self.gpu, cuEventCreate(&mut event, flags)) });
         let event = Event { gpu: self.gpu, handle: RawHandle(event) };
         // SAFETY: the event and the stream belong to this context.

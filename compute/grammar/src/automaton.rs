@@ -1,5 +1,6 @@
-//! A lazily built DFA over regular expression derivatives. Every state except [`DEAD_STATE`] can
-//! still reach an accepting state.
+//! A lazily built DFA over regular expression derivatives. The derivative of an expression by a
+//! byte is the expression that the input after that byte must match. Every state except
+//! [`DEAD_STATE`] can still reach an accepting state.
 //!
 //! The DFA in the derivre crate is not used, because it has no time or memory limits.
 
@@ -16,7 +17,8 @@ pub(crate) type StateId = u32;
 pub(crate) const DEAD_STATE: StateId = 0;
 const UNCOMPUTED_STATE: StateId = StateId::MAX;
 
-/// The budget per token, in derivre's cost units. Other requests are blocked while it is spent.
+/// The work budget per token, in derivre's cost units. Other inference requests wait while this
+/// work runs.
 const MAX_WORK_PER_TOKEN: u64 = 1_000_000;
 /// Memory limit for the expressions of one response.
 const MAX_EXPRESSION_BYTES: usize = 64 << 20;
@@ -25,6 +27,7 @@ const MAX_CACHE_BYTES: usize = 32 << 20;
 
 pub(crate) struct Automaton {
     expressions: ExprSet,
+    /// Caches whether an expression can match any string.
     relevance: RelevanceCache,
     alphabet: AlphabetInfo,
     derivatives: DerivCache,

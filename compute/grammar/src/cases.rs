@@ -1,5 +1,6 @@
-//! Expands `$ref`, `allOf`, `anyOf` and `oneOf` into a list of alternative *cases*. A value is
-//! valid if, for some case, it satisfies the remaining keywords of all nodes in that case.
+//! Expands a JSON schema's `$ref`, `allOf`, `anyOf` and `oneOf` into a list of alternative *cases*.
+//! A case is a list of schema nodes. A value is valid if it matches any case, which means
+//! satisfying the other keywords of every node in that case.
 
 use std::collections::HashSet;
 
@@ -10,7 +11,7 @@ use crate::schema::{
     SchemaNode, TypeSet,
 };
 
-/// Limit on the nesting of these keywords for a single value.
+/// Limit on the nesting of `$ref`, `allOf`, `anyOf` and `oneOf` for a single value.
 const MAX_NESTING_DEPTH: usize = 32;
 /// How many object levels to search for a property that distinguishes two alternatives.
 const MAX_DISCRIMINATOR_DEPTH: usize = 3;
@@ -84,8 +85,8 @@ pub(crate) struct CaseResolver<'a> {
 }
 
 impl<'a> CaseResolver<'a> {
-    /// Returns the cases for a value that must satisfy all of `ids`. Treats `oneOf` as `anyOf`,
-    /// which [`Self::check_one_of`] makes safe.
+    /// Returns the cases for a value that must satisfy all of `ids`. Treats `oneOf` as `anyOf`. The
+    /// two are equivalent, because [`Self::check_one_of`] rejects overlapping alternatives.
     pub(crate) fn resolve(&mut self, ids: &[NodeId]) -> Result<Vec<SchemaCase<'a>>> {
         ids.iter().try_fold(vec![SchemaCase::default()], |cases, id| self.apply_node(cases, *id, 0))
     }
@@ -154,7 +155,7 @@ impl<'a> CaseResolver<'a> {
         &mut self,
         left_cases: &[SchemaCase<'a>],
         right_cases: &[SchemaCase<'a>],
-        depth: usize,
+        remaining_depth: usize,
     ) -> Result<bool> {
         for (left, right) in
             left_cases.iter().flat_map(|left| right_cases.iter().map(move |right| (left, right)))
@@ -165,10 +166,12 @@ impl<'a> CaseResolver<'a> {
             let enum_types = intersection.allowed_values().map(|values| {
                 values.iter().fold(0, |types, value| types | canonical_json_type(value))
             });
+            // Cases with no type in common are disjoint. If they share only objects, a required
+            // property may still tell them apart.
             let mut is_disjoint =
                 match intersection.allowed_types() & enum_types.unwrap_or(ALL_TYPES) {
                     0 => continue,
-                    OBJECT if depth > 0 => false,
+                    OBJECT if remaining_depth > 0 => false,
                     _ => return Ok(false),
                 };
 
@@ -176,7 +179,8 @@ impl<'a> CaseResolver<'a> {
                 if !is_disjoint {
                     let left_cases = self.resolve(&left.property_schemas(name))?;
                     let right_cases = self.resolve(&right.property_schemas(name))?;
-                    is_disjoint = self.are_disjoint(&left_cases, &right_cases, depth - 1)?;
+                    is_disjoint =
+                        self.are_disjoint(&left_cases, &right_cases, remaining_depth - 1)?;
                 }
             }
             if !is_disjoint {

@@ -1,5 +1,5 @@
-//! Validates a complete value against a schema. A grammar allows only one serialization of a value,
-//! whereas this accepts any.
+//! Validates a complete JSON value against a schema. A decoding grammar restricts how a value is
+//! written, whereas this validator accepts any formatting.
 
 use serde_json::Value;
 
@@ -14,8 +14,8 @@ use crate::schema::{
 /// Limit on the combined nesting of values and references.
 const MAX_DEPTH: usize = 256;
 
-/// Returns whether the JSON string `value` satisfies `schema`. Also returns `false` if deciding
-/// would exceed one grammar's work budget.
+/// Returns whether the JSON string `value` satisfies `schema`. Also returns `false` if the check
+/// takes more work than compiling a grammar is allowed to.
 pub fn satisfies_schema(schema: &str, value: &str) -> bool {
     let nodes = schema::parse(schema, formats::lenient_pattern);
     let value = serde_json::from_str(value);

@@ -1,5 +1,5 @@
-//! Regular expressions for JSON Schema's string `format` values. The strict patterns allow the
-//! common spellings, and only valid ones.
+//! Regular expressions for JSON Schema's string `format` values. The strict patterns constrain
+//! generation. They allow the common spellings of a format, and never an invalid value.
 
 pub(crate) const SUPPORTED_FORMATS: &str =
     "date, time, date-time, duration, email, hostname, ipv4, ipv6, uri, uri-reference and uuid";
@@ -48,6 +48,7 @@ pub(crate) fn strict_pattern(format: &str) -> Option<String> {
         // Pydantic includes the UUID version in the format name.
         "uuid" | "uuid1" | "uuid3" | "uuid4" | "uuid5" | "uuid6" | "uuid7" | "uuid8" => {
             let version = if format == "uuid" { "1-8" } else { &format[4..] };
+            // `#` stands for a hex digit.
             format!("#{{8}}-#{{4}}-[{version}]#{{3}}-[89abAB]#{{3}}-#{{12}}")
                 .replace('#', "[0-9a-fA-F]")
         }

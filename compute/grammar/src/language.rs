@@ -1,4 +1,5 @@
-//! Builds byte-level regular expressions with the derivre crate, within a work budget.
+//! Builds byte-level regular expressions with the derivre crate, within a work budget. A *language*
+//! is the set of strings that an expression matches.
 
 use derivre::raw::{DerivCache, ExprSet, RelevanceCache};
 use derivre::{AlphabetInfo, ExprRef};
@@ -16,6 +17,7 @@ const MAX_WORK_PER_GRAMMAR: u64 = 4_000_000;
 
 pub(crate) struct ExprBuilder {
     pub(crate) expressions: ExprSet,
+    /// Caches whether an expression can match any string.
     pub(crate) relevance: RelevanceCache,
     derivatives: DerivCache,
     /// Work that derivre does not count.
@@ -24,8 +26,8 @@ pub(crate) struct ExprBuilder {
 
 impl ExprBuilder {
     pub(crate) fn new() -> Self {
-        // This disables derivre's merging of alternatives, which panics if two of them match the
-        // same string.
+        // Passing the set through `from_exprset` disables derivre's merging of alternatives, which
+        // panics if two alternatives match the same string. The alphabet is the 256 byte values.
         let (_, expressions, _) = AlphabetInfo::from_exprset(ExprSet::new(256), &[EMPTY_STRING]);
         Self {
             expressions,
@@ -94,6 +96,7 @@ impl ExprBuilder {
             language = self.derivatives.derivative(&mut self.expressions, language, byte);
             self.charge_work(1)?;
         }
+        // An expression is nullable if it matches the empty string.
         Ok(self.expressions.is_nullable(language))
     }
 }

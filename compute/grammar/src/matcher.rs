@@ -62,6 +62,7 @@ impl Matcher {
             let mut allowed_tokens = self.vocabulary.trie.alloc_token_set();
             let start = self.automaton.start_token(self.remaining_expr);
             let mut walker = TrieWalker { automaton: &mut self.automaton, path: vec![start] };
+            // Despite its name, `add_bias` marks every token whose bytes the walker accepts.
             self.vocabulary.trie.add_bias(&mut walker, &mut allowed_tokens, &[]);
             if self.is_unconstrained(start) {
                 allowed_tokens.or(&self.vocabulary.empty_tokens);
@@ -80,11 +81,13 @@ impl Matcher {
             return Err(Error::new("the model has no token with which the answer could go on"));
         }
 
+        // Save the EOS logits, because the mask below may overwrite them.
         let eos_logits = eos_tokens
             .iter()
             .filter_map(|eos_token| Some((*eos_token as usize, *logits.get(*eos_token as usize)?)));
         let eos_logits: Vec<_> = eos_logits.collect();
 
+        // The mask has one bit per token, in 32-bit words. Tokens beyond its end are disallowed.
         let mask_words = allowed_tokens.as_slice().iter().chain(std::iter::repeat(&0));
         for (logits, word) in logits.chunks_mut(32).zip(mask_words) {
             if *word == 0 {
@@ -136,7 +139,8 @@ impl Matcher {
         state != DEAD_STATE
     }
 
-    /// Detects unconstrained text, the only place where the non-UTF-8 byte 0xFF is allowed.
+    /// Returns whether `state` is in unconstrained text. Only such text allows the byte 0xFF, which
+    /// is never valid UTF-8.
     fn is_unconstrained(&mut self, state: StateId) -> bool {
         self.automaton.transition(state, u8::MAX) != DEAD_STATE
     }

@@ -27,8 +27,8 @@ pub(crate) struct MultipleOf {
 }
 
 impl MultipleOf {
-    /// Describes the valid values for error messages. The limit exists because derivre computes
-    /// remainders in 32 bits.
+    /// Describes the valid values for error messages. The limit exists because derivre, the regex
+    /// engine, computes remainders in 32 bits.
     pub(crate) const EXPECTED_VALUE: &str = "a positive number with at most 8 digits";
 
     pub(crate) fn new(value: &Number) -> Option<Self> {
@@ -100,12 +100,14 @@ impl ExprBuilder {
         let mut constraints = Vec::new();
         for bound in bounds {
             let bound_text = format_decimal(&bound.value);
-            // Raise the digit limit only for a bound that excludes the shorter numbers.
+            // Raise the digit limit only for a bound that forces numbers away from zero: a positive
+            // lower bound or a negative upper bound.
             if bound.is_lower != bound_text.starts_with('-') {
                 max_integer_digits = max_integer_digits.max(split_decimal(&bound_text).0.len() + 1);
             }
             max_fraction_digits = max_fraction_digits.max(split_decimal(&bound_text).1.len() + 1);
             let (limit, is_inclusive) = bound.decimal_limit(is_integer);
+            // An upper bound is the complement of "greater than", so its inclusiveness flips.
             let above_limit = self.greater_than(&limit, is_inclusive == bound.is_lower)?;
             constraints.push(if bound.is_lower { above_limit } else { self.not(above_limit) });
         }
@@ -150,6 +152,8 @@ impl ExprBuilder {
         let digit = self.parse_regex("[0-9]")?;
         let point = self.literal(".");
 
+        // Build the expression from the last digit to the first. `suffix` matches what may follow
+        // when all digits so far equal those of the limit.
         let mut suffix = if or_equal { ANY_BYTES } else { self.parse_regex("0*[1-9][0-9]*")? };
         for limit_digit in fraction.bytes().rev() {
             suffix = self.branch_on_digit(limit_digit, suffix, ANY_BYTES);
@@ -170,6 +174,7 @@ impl ExprBuilder {
         Ok(self.any_of(&[suffix, longer_numbers]))
     }
 
+    /// Matches `digit` followed by `if_equal`, or a greater digit followed by `if_greater`.
     fn branch_on_digit(&mut self, digit: u8, if_equal: ExprRef, if_greater: ExprRef) -> ExprRef {
         let greater_digits: Vec<_> =
             (digit + 1..=b'9').map(|it| self.expressions.mk_byte(it)).collect();

@@ -17,7 +17,7 @@ pub(crate) enum Pattern {
     /// A pattern with its minimum and maximum repeat counts. Never contains an anchor or a
     /// lookahead.
     Repeat(Box<Pattern>, u32, u32),
-    /// `^`. Nothing before it can match a character.
+    /// `^`. The parser only accepts it where no character can have been matched yet.
     Start,
     End,
     Lookahead {
@@ -54,6 +54,7 @@ fn parse_rust_class(class: &str) -> Result<ClassUnicode> {
 
 struct PatternParser<'a> {
     remaining: &'a str,
+    /// True while nothing parsed so far can match a character, so that `^` is still allowed.
     is_at_start: bool,
     /// Number of anchors and lookaheads parsed so far.
     assertion_count: usize,
@@ -139,7 +140,8 @@ impl<'a> PatternParser<'a> {
                 self.assertion_count += 1;
                 return Ok(if anchor == '^' { Pattern::Start } else { Pattern::End });
             }
-            // Dialects disagree on `{,3}`.
+            // Reject malformed repetitions such as `{,3}`, which regex dialects interpret
+            // differently.
             '{' if self.remaining.starts_with(|it: char| it == ',' || it.is_ascii_digit()) => {
                 return Err("a `{` does not start a valid repetition such as `a{0,3}`".into());
             }
@@ -158,6 +160,7 @@ impl<'a> PatternParser<'a> {
         let was_at_start = self.is_at_start;
         let is_negative = self.eat("?!");
         let is_lookahead = is_negative || self.eat("?=");
+        // The only other supported `(?` form is a named group. Its name is skipped.
         if !is_lookahead && !self.eat("?:") && self.eat("?") {
             if !(self.eat("<") || self.eat("P<")) || self.remaining.starts_with(['=', '!']) {
                 return Err("lookbehinds and flags are not supported".into());

@@ -32,6 +32,7 @@ pub(crate) type TypeSet = u8;
 pub(crate) const NULL: TypeSet = 1;
 pub(crate) const BOOLEAN: TypeSet = 2;
 pub(crate) const INTEGER: TypeSet = 4;
+/// Integers and fractional numbers. The bit with value 8 stands for the fractional ones.
 pub(crate) const NUMBER: TypeSet = INTEGER | 8;
 pub(crate) const STRING: TypeSet = 16;
 pub(crate) const ARRAY: TypeSet = 32;
@@ -108,6 +109,7 @@ pub(crate) fn parse(text: &str, lookup_format: FormatLookup) -> Result<Vec<Schem
     };
     parser.intern(&root, "#".into());
 
+    // The first node is `ONLY_NULL`. Parsing a node appends its subschemas to the work list.
     let mut nodes = vec![SchemaNode { excluded_types: ALL_TYPES & !NULL, ..SchemaNode::default() }];
     while let Some((json, location)) = parser.subschemas.get(nodes.len() - ROOT).cloned() {
         if parser.subschemas.len() > MAX_NODES {
@@ -123,6 +125,7 @@ pub(crate) fn parse(text: &str, lookup_format: FormatLookup) -> Result<Vec<Schem
 struct SchemaParser<'a> {
     root: &'a Json,
     ids: HashMap<*const Json, NodeId>,
+    /// Each subschema found so far, with its location.
     subschemas: Vec<(&'a Json, String)>,
     pattern_bytes: usize,
     lookup_format: FormatLookup,
@@ -131,6 +134,7 @@ struct SchemaParser<'a> {
 type ParseResult<T> = std::result::Result<T, String>;
 
 impl<'a> SchemaParser<'a> {
+    /// Returns the node ID of a subschema, and queues the subschema for parsing if it is new.
     fn intern(&mut self, json: &'a Json, location: String) -> NodeId {
         *self.ids.entry(json).or_insert_with(|| {
             self.subschemas.push((json, location));
@@ -166,7 +170,7 @@ impl<'a> SchemaParser<'a> {
     ) -> ParseResult<TypeSet> {
         let location = format!("{}/{key}", node.location);
         let is_true = |key| schema.get(key).is_some_and(|it| *it.as_scalar() == true);
-        let has_tuple = || matches!(schema.get("items"), Some(Json::Array(_)));
+        let items_is_list = || matches!(schema.get("items"), Some(Json::Array(_)));
 
         match key {
             "type" => node.excluded_types |= ALL_TYPES & !parse_types(value)?,
@@ -177,7 +181,7 @@ impl<'a> SchemaParser<'a> {
             "allOf" => node.all_of.extend(self.intern_alternatives(value, &location)?),
             "anyOf" => node.any_of = self.intern_alternatives(value, &location)?,
             "oneOf" => node.one_of = self.intern_alternatives(value, &location)?,
-            // zod writes this for a value that cannot exist.
+            // The zod library emits `"not": {}` for a value that cannot exist.
             "not" if matches!(value, Json::Object(it) if it.is_empty()) => {
                 node.excluded_types = ALL_TYPES
             }
@@ -185,6 +189,7 @@ impl<'a> SchemaParser<'a> {
             "exclusiveMinimum" | "exclusiveMaximum" if value.as_scalar().is_boolean() => {}
             "minimum" | "maximum" | "exclusiveMinimum" | "exclusiveMaximum" => {
                 let value = value.as_scalar().as_number().ok_or("must be a number")?.clone();
+                // Matches both `minimum` and `exclusiveMinimum`.
                 let is_lower = key.ends_with("inimum");
                 let flag = if is_lower { "exclusiveMinimum" } else { "exclusiveMaximum" };
                 let is_exclusive = key == flag || is_true(flag);
@@ -215,12 +220,12 @@ impl<'a> SchemaParser<'a> {
             }
             "minItems" => node.item_count.min = parse_count(value)?,
             "maxItems" => node.item_count.max = parse_count(value)?,
-            "prefixItems" if !has_tuple() => {
+            "prefixItems" if !items_is_list() => {
                 node.prefix_items = self.intern_list(value, &location)?
             }
-            "items" if has_tuple() => node.prefix_items = self.intern_list(value, &location)?,
+            "items" if items_is_list() => node.prefix_items = self.intern_list(value, &location)?,
             "items" => node.items = Some(self.intern(value, location)),
-            "additionalItems" if has_tuple() => node.items = Some(self.intern(value, location)),
+            "additionalItems" if items_is_list() => node.items = Some(self.intern(value, location)),
             "properties" => {
                 let Json::Object(entries) = value else { return Err("must be an object".into()) };
                 node.property_order = Some(entries.iter().map(|(name, _)| name.clone()).collect());
@@ -358,6 +363,7 @@ fn parse_pattern(text: &str) -> ParseResult<Pattern> {
     Pattern::parse(text).map_err(|reason| format!("cannot be used: {reason}"))
 }
 
+/// Records a `format` in `node`. Returns the types that it constrains, or 0 for none.
 fn apply_format(
     node: &mut SchemaNode,
     name: &str,

@@ -69,6 +69,7 @@ impl OutputShape {
             parts.iter().map(|part| part.compile(builder)).collect()
         };
 
+        // The flag of `compile_schema` says whether properties must appear in the schema's order.
         Ok(match self {
             Self::Object => values::compile_schema(builder, r#"{"type": "object"}"#, true)?,
             Self::Schema(text) => values::compile_schema(builder, text, true)?,
@@ -100,6 +101,7 @@ pub struct Grammar(pub(crate) Arc<CompiledGrammar>);
 pub(crate) struct CompiledGrammar {
     shape: OutputShape,
     pub(crate) expressions: ExprSet,
+    /// Caches whether an expression can match any string.
     pub(crate) relevance: RelevanceCache,
     pub(crate) alphabet: AlphabetInfo,
     pub(crate) start: ExprRef,

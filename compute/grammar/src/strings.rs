@@ -13,8 +13,8 @@ const CHARACTER: &str = concat!(
     r#"[^"\\\x00-\x1f]|\\(["\\/bfnrt]|u([0-9a-cA-CefEF][0-9a-fA-F]{3}|[dD]([0-7][0-9a-fA-F]{2}|"#,
     r"[89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2})))"
 );
-/// Matches a single character in its unique encoding without `\u`. Uniqueness means that escapes
-/// cannot be used to smuggle in a forbidden pattern or name.
+/// Matches a single character, but not a `\u` escape. Each character then has only one encoding, so
+/// a forbidden pattern or name cannot get through by being escaped.
 const PLAIN_CHARACTER: &str = r#"[^"\\\x00-\x1f]|\\["\\bfnrt]"#;
 /// Above this many combinations of pattern branches, [`ExprBuilder::intersection`] uses complements
 /// to avoid enumerating them.
@@ -31,8 +31,8 @@ struct PatternContext {
 
 /// Estimates how many ways a search for the pattern can continue after one character.
 fn estimate_branches(pattern: &Pattern) -> u64 {
-    /// Returns the number of forks in the pattern itself and the number of combinations of its
-    /// lookaheads.
+    /// Returns two counts: the forks (alternatives and repeats) in the pattern itself, and the
+    /// product of its lookaheads' branch estimates.
     fn count_forks(pattern: &Pattern) -> (u64, u64) {
         let count_parts = |parts: &[Pattern], forks: u64| {
             let combine = |a: (u64, u64), b: (u64, u64)| (a.0 + b.0, a.1.saturating_mul(b.1));
@@ -85,8 +85,9 @@ impl ExprBuilder {
         Ok(self.intersection(&constraints, context))
     }
 
-    /// Intersects `parts`, using De Morgan's law if they have many branches. derivre multiplies out
-    /// the branches before checking its work limit, which can take forever. A complement has more
+    /// Intersects `parts`. For a direct intersection, the regex engine (derivre) enumerates all
+    /// combinations of branches before checking its work limit, which can take forever. With many
+    /// branches, this therefore computes `not(not(a) or not(b))` instead. A complement has more
     /// states, but at most one branch per byte.
     fn intersection(&mut self, parts: &[ExprRef], context: PatternContext) -> ExprRef {
         if !context.has_many_branches {

@@ -25,6 +25,7 @@ fn accepts(grammar: &Grammar, text: &str) -> bool {
 
 #[test]
 fn grammar_accepts_valid_values_and_rejects_invalid_ones() {
+    // (schema, accepted values, rejected values)
     let cases: &[(&str, &[&str], &[&str])] = &[
         (
             r#"{"properties": {"z": {"type": "null"}, "a": {}, "m": true}, "required": ["a"]}"#,
@@ -99,11 +100,12 @@ fn bounds_agree_with_arithmetic() {
     ];
 
     for (keyword, compare) in keywords {
-        for (bound, kind) in points.iter().flat_map(|it| [(it, "number"), (it, "integer")]) {
-            let schema = format!(r#"{{"type": "{kind}", "{keyword}": {bound}}}"#);
+        for (bound, json_type) in points.iter().flat_map(|it| [(it, "number"), (it, "integer")]) {
+            let schema = format!(r#"{{"type": "{json_type}", "{keyword}": {bound}}}"#);
             let grammar = compile_schema(&schema);
             for point in &points {
-                let is_valid = compare(point, bound) && (kind == "number" || point.fract() == 0.0);
+                let is_valid =
+                    compare(point, bound) && (json_type == "number" || point.fract() == 0.0);
                 assert_eq!(
                     accepts(&grammar, &point.to_string()),
                     is_valid,
@@ -117,7 +119,7 @@ fn bounds_agree_with_arithmetic() {
                 let accepts_padded = accepts(&grammar, &format!("{point:.3}"));
                 assert_eq!(
                     accepts_padded,
-                    is_valid && kind == "number",
+                    is_valid && json_type == "number",
                     "{point:.3} {keyword} {bound}"
                 );
             }
@@ -188,6 +190,7 @@ fn schema_errors_report_location_and_cause() {
 
 #[test]
 fn validation_accepts_any_json_encoding_of_a_value() {
+    // (schema, valid values, invalid values)
     let cases: &[(&str, &[&str], &[&str])] = &[
         (
             r#"{"properties": {"z": {"type": "null"}, "a": {"type": "integer"}}, "required": ["a"]}"#,
@@ -235,6 +238,8 @@ fn unordered_properties_come_once_each_in_any_order() {
     let schema = r#"{"properties": {"a": {"const": 1}, "b": {"const": 1}, "c": {"const": 1}, "d": false}, "required": ["b"]}"#;
     let grammar = Grammar::new(&OutputShape::UnorderedSchema(schema.into())).unwrap();
 
+    // Try every sequence of up to four properties. Each base-5 digit picks one of the four names,
+    // or none.
     for number in 0..625 {
         let digits = [1, 5, 25, 125].map(|unit| number / unit % 5);
         let members = digits.iter().filter_map(|index| ["a", "b", "c", "d"].get(*index));
@@ -259,7 +264,8 @@ fn free_text_ends_at_the_first_trigger() {
         assert_eq!(accepts(&grammar, text), is_valid, "{text}");
     }
 
-    // A token with no text is allowed only in free text, and does not interrupt a trigger.
+    // A token with no text is allowed only in free text. It may come in the middle of the trigger,
+    // the delimiter `<<a` that ends the free text.
     let mut matcher = Matcher::new(&grammar, VOCABULARY.clone());
     let tokens = [b'<'.into(), END_TOKEN, b'<'.into(), b'a'.into(), END_TOKEN];
     assert_eq!(tokens.map(|token| matcher.advance(token).is_ok()), [true, true, true, true, false]);
@@ -303,6 +309,7 @@ fn sampling_allowed_tokens_always_produces_valid_output() {
                 (allowed_tokens == [END_TOKEN], allowed_tokens.contains(&END_TOKEN))
             );
 
+            // A linear congruential generator.
             rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let token = allowed_tokens[(rng_state >> 33) as usize % allowed_tokens.len()];
             if token == END_TOKEN {

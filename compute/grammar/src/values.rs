@@ -28,46 +28,48 @@ const WHITESPACE: &str = r"( |\n( {0,80}|\t{1,20}))?";
 /// Compiles a JSON Schema. Unless `is_ordered`, a small object with an optional property accepts
 /// its properties in any order.
 pub(crate) fn compile_schema(
-    languages: &mut ExprBuilder,
+    builder: &mut ExprBuilder,
     text: &str,
     is_ordered: bool,
 ) -> Result<ExprRef> {
     let nodes = schema::parse(text, crate::formats::strict_pattern)?;
-    let space = languages.parse_regex(WHITESPACE)?;
-    let comma = languages.parse_regex(&format!(",{WHITESPACE}"))?;
-    let colon = languages.parse_regex(": ?")?;
+    let space = builder.parse_regex(WHITESPACE)?;
+    let comma = builder.parse_regex(&format!(",{WHITESPACE}"))?;
+    let colon = builder.parse_regex(": ?")?;
 
-    let mut cases = CaseResolver { nodes: &nodes, builder: languages };
-    cases.check_one_of()?;
-    ValueCompiler { cases, space, comma, colon, is_ordered, cache: HashMap::new() }
+    let mut case_resolver = CaseResolver { nodes: &nodes, builder };
+    case_resolver.check_one_of()?;
+    ValueCompiler { case_resolver, space, comma, colon, is_ordered, cache: HashMap::new() }
         .compile_value(&[ROOT], MAX_DEPTH)
 }
 
 struct ValueCompiler<'a> {
-    cases: CaseResolver<'a>,
+    case_resolver: CaseResolver<'a>,
     space: ExprRef,
     comma: ExprRef,
     colon: ExprRef,
     is_ordered: bool,
+    /// The results of `compile_value`, keyed by its arguments.
     cache: HashMap<(Vec<NodeId>, usize), Result<ExprRef>>,
 }
 
 impl<'a> ValueCompiler<'a> {
     fn builder(&mut self) -> &mut ExprBuilder {
-        self.cases.builder
+        self.case_resolver.builder
     }
 
-    /// Matches the values that satisfy all of `ids` within `depth` nesting levels. Fails if there
-    /// are none.
-    fn compile_value(&mut self, ids: &[NodeId], depth: usize) -> Result<ExprRef> {
-        let key = (ids.to_vec(), depth);
+    /// Matches the values that satisfy all of `ids` within `remaining_depth` nesting levels. Fails
+    /// if there are none.
+    fn compile_value(&mut self, ids: &[NodeId], remaining_depth: usize) -> Result<ExprRef> {
+        let key = (ids.to_vec(), remaining_depth);
         if let Some(cached_result) = self.cache.get(&key) {
             return cached_result.clone();
         }
 
-        let cases = self.cases.resolve(ids)?;
-        let value = self
-            .compile_union(cases, |compiler, case| compiler.compile_case(&case, ALL_TYPES, depth));
+        let cases = self.case_resolver.resolve(ids)?;
+        let value = self.compile_union(cases, |compiler, case| {
+            compiler.compile_case(&case, ALL_TYPES, remaining_depth)
+        });
         self.cache.insert(key, value.clone());
         value
     }
@@ -96,7 +98,7 @@ impl<'a> ValueCompiler<'a> {
         &mut self,
         case: &SchemaCase<'a>,
         allowed_types: TypeSet,
-        depth: usize,
+        remaining_depth: usize,
     ) -> Result<ExprRef> {
         self.builder().charge_work(case.traversal_cost())?;
         let types = case.allowed_types() & allowed_types;
@@ -116,15 +118,19 @@ impl<'a> ValueCompiler<'a> {
                 } else {
                     types
                 },
-                depth,
+                remaining_depth,
             );
         };
 
+        // Keep only the `enum` and `const` values that also satisfy the other keywords.
         self.builder().charge_work(values.iter().map(|value| value.len()).sum::<usize>() / 4)?;
         values.retain(|value| canonical_json_type(value) & types != 0);
         let mut allowed_values = Vec::new();
-        let constraint_language =
-            allow_unsatisfiable(self.compile_types(case, types & constrained_types, depth))?;
+        let constraint_language = allow_unsatisfiable(self.compile_types(
+            case,
+            types & constrained_types,
+            remaining_depth,
+        ))?;
         for value in values {
             if canonical_json_type(value) & constrained_types == 0
                 || self.builder().matches(constraint_language, value)?
@@ -146,18 +152,19 @@ impl<'a> ValueCompiler<'a> {
         &mut self,
         case: &SchemaCase<'a>,
         types: TypeSet,
-        depth: usize,
+        remaining_depth: usize,
     ) -> Result<ExprRef> {
+        // `NUMBER` includes the `INTEGER` bit, so the `INTEGER` arm compiles all numbers.
         let all_types = [OBJECT, ARRAY, STRING, INTEGER, BOOLEAN, NULL];
         let selected_types =
             all_types.into_iter().filter(|json_type| types & json_type != 0).collect();
         self.compile_union(selected_types, |compiler, json_type| match json_type {
-            OBJECT | ARRAY if depth == 0 => Err(Error::unsatisfiable(
+            OBJECT | ARRAY if remaining_depth == 0 => Err(Error::unsatisfiable(
                 case.location(),
                 format!("it needs more than {MAX_DEPTH} levels"),
             )),
-            OBJECT => compiler.compile_object(case, depth - 1),
-            ARRAY => compiler.compile_array(case, depth - 1),
+            OBJECT => compiler.compile_object(case, remaining_depth - 1),
+            ARRAY => compiler.compile_array(case, remaining_depth - 1),
             STRING => compiler.compile_string(case),
             INTEGER => compiler.compile_number(case, types & NUMBER == INTEGER),
             BOOLEAN => compiler.builder().parse_regex("true|false"),
@@ -221,7 +228,7 @@ impl<'a> ValueCompiler<'a> {
         builder.sequence(&[open, space, suffix])
     }
 
-    fn compile_array(&mut self, case: &SchemaCase<'a>, depth: usize) -> Result<ExprRef> {
+    fn compile_array(&mut self, case: &SchemaCase<'a>, remaining_depth: usize) -> Result<ExprRef> {
         let CountRange { min, max } = case
             .nodes
             .iter()
@@ -238,7 +245,7 @@ impl<'a> ValueCompiler<'a> {
                 node.prefix_items.get(index as usize).copied().or(node.items)
             });
             compiler.builder().charge_work(case.nodes.len())?;
-            let item = compiler.compile_value(&ids, depth);
+            let item = compiler.compile_value(&ids, remaining_depth);
             if index < min { item } else { allow_unsatisfiable(item) }
         };
 
@@ -265,7 +272,7 @@ impl<'a> ValueCompiler<'a> {
         Ok(self.wrap_in_brackets(["[", "]"], contents, min == 0))
     }
 
-    fn compile_object(&mut self, case: &SchemaCase<'a>, depth: usize) -> Result<ExprRef> {
+    fn compile_object(&mut self, case: &SchemaCase<'a>, remaining_depth: usize) -> Result<ExprRef> {
         let required: HashSet<_> = case.required_properties().collect();
         let declared_names = case.collect_keyword(|node| node.property_order.as_ref());
         let mut seen_names = HashSet::new();
@@ -277,10 +284,12 @@ impl<'a> ValueCompiler<'a> {
             .chain(case.required_properties());
         let names: Vec<_> = names.filter(|name| seen_names.insert(*name)).collect();
 
-        let keys = self.cases.resolve(&case.collect_keyword(|node| node.key_schema))?;
-        let keys = allow_unsatisfiable(
-            self.compile_union(keys, |compiler, case| compiler.compile_case(&case, STRING, 0)),
-        )?;
+        let key_cases =
+            self.case_resolver.resolve(&case.collect_keyword(|node| node.key_schema))?;
+        let allowed_keys =
+            allow_unsatisfiable(self.compile_union(key_cases, |compiler, case| {
+                compiler.compile_case(&case, STRING, 0)
+            }))?;
         let comma = self.comma;
         let colon = self.colon;
 
@@ -294,15 +303,16 @@ impl<'a> ValueCompiler<'a> {
             builder.any_of(&[continuation, if may_end { EMPTY_STRING } else { NO_MATCH }])
         };
 
-        // Models invent properties whenever they can, so a schema that declares properties must
-        // allow extra ones explicitly.
+        // Models invent properties whenever they can. If a schema declares properties, extra ones
+        // are therefore only generated if `additionalProperties` allows them explicitly.
         let additional_schemas = case.collect_keyword(|node| node.additional_properties);
         if declared_names.is_empty() || !additional_schemas.is_empty() {
-            let value = allow_unsatisfiable(self.compile_value(&additional_schemas, depth))?;
+            let value =
+                allow_unsatisfiable(self.compile_value(&additional_schemas, remaining_depth))?;
             let builder = self.builder();
             let undeclared_keys =
                 if value == NO_MATCH { NO_MATCH } else { builder.strings_except(&names)? };
-            let key = builder.all_of(&[keys, undeclared_keys]);
+            let key = builder.all_of(&[allowed_keys, undeclared_keys]);
             if !builder.matches_nothing(key)? {
                 let member = builder.sequence(&[key, colon, value]);
                 let extra_members = builder.sequence(&[comma, member]);
@@ -312,16 +322,18 @@ impl<'a> ValueCompiler<'a> {
         }
 
         let has_key_rules = case.nodes.iter().any(|node| node.key_schema.is_some());
+        // (expression for the member, whether it is required), last member first.
         let mut members = Vec::new();
         for name in names.into_iter().rev() {
-            let value =
-                match !has_key_rules || self.builder().matches(keys, &quote_json_string(name))? {
-                    true => self.compile_value(&case.property_schemas(name), depth),
-                    false => Err(Error::unsatisfiable(
-                        case.location(),
-                        format!("`propertyNames` forbids `{}`", truncate_for_message(name)),
-                    )),
-                };
+            let value = match !has_key_rules
+                || self.builder().matches(allowed_keys, &quote_json_string(name))?
+            {
+                true => self.compile_value(&case.property_schemas(name), remaining_depth),
+                false => Err(Error::unsatisfiable(
+                    case.location(),
+                    format!("`propertyNames` forbids `{}`", truncate_for_message(name)),
+                )),
+            };
             let is_required = required.contains(name);
             let value = if is_required { value? } else { allow_unsatisfiable(value)? };
             let builder = self.builder();

@@ -1,8 +1,11 @@
 //! Causal attention over the paged KV cache.
 //!
-//! Queries of the same or adjacent tokens that share a KV head form a *tile*, which reads the keys
-//! and values only once. Scores are always summed in feature order and outputs in token order, so
-//! results are bit-identical for any tiling.
+//! Queries that share a KV head and belong to the same or adjacent tokens form a *tile*, which
+//! reads the keys and values only once. Scores are always summed in feature order and outputs in
+//! token order, so results are bit-identical for any tiling.
+//!
+//! A *chunk* holds the tokens that one sequence contributes to a step, with one *row* per token. A
+//! cache page holds `LANES` tokens, one per SIMD lane.
 
 #![expect(clippy::needless_range_loop, reason = "loops of constant length become registers")]
 
@@ -93,9 +96,9 @@ impl Attention {
         attending_rows: impl Fn(&SequenceChunk<'_>) -> usize,
         threads: usize,
     ) {
-        let HeadLayout { query_heads: queries, kv_heads: keys, head_dim } = self.heads;
-        let group_size = queries / keys;
-        let total_queries = chunks.iter().map(&attending_rows).sum::<usize>() * queries;
+        let HeadLayout { query_heads, kv_heads, head_dim } = self.heads;
+        let group_size = query_heads / kv_heads;
+        let total_queries = chunks.iter().map(&attending_rows).sum::<usize>() * query_heads;
         let max_tile_size = total_queries.div_ceil(threads).clamp(1, TILE_SIZE);
 
         self.tiles.clear();
@@ -107,20 +110,21 @@ impl Attention {
             let skipped_rows = chunk.tokens.len() - attending_rows(chunk);
             let query_count = attending_rows(chunk) * group_size;
             let tile_count = query_count.div_ceil(max_tile_size);
-            for (kv_head, part) in
-                (0..keys).flat_map(|kv_head| (0..tile_count).map(move |part| (kv_head, part)))
+            for (kv_head, tile_index) in (0..kv_heads)
+                .flat_map(|kv_head| (0..tile_count).map(move |tile_index| (kv_head, tile_index)))
             {
                 let mut tile = Tile {
                     chunk_index: index,
                     kv_head,
-                    needs_prefetch: part == 0,
+                    needs_prefetch: tile_index == 0,
                     ..Tile::default()
                 };
-                for query in query_count * part / tile_count..query_count * (part + 1) / tile_count
+                for query in query_count * tile_index / tile_count
+                    ..query_count * (tile_index + 1) / tile_count
                 {
                     let row = query / group_size;
                     let query_head = kv_head * group_size + query % group_size;
-                    self.output_slots[first_slot + row * queries + query_head] =
+                    self.output_slots[first_slot + row * query_heads + query_head] =
                         self.tiles.len() * TILE_SIZE + tile.query_count;
                     tile.query_offsets[tile.query_count] = (first_row + skipped_rows + row)
                         * self.heads.qkv_width()
@@ -131,7 +135,7 @@ impl Attention {
                 self.tiles.push(tile);
             }
             first_row += chunk.tokens.len();
-            first_slot += query_count * keys;
+            first_slot += query_count * kv_heads;
         }
 
         self.outputs.resize(
@@ -151,39 +155,42 @@ impl Attention {
         qkv: &[f32],
         out: &mut [f32],
     ) {
-        let HeadLayout { query_heads: queries, head_dim, .. } = self.heads;
-        let blocks = head_dim.div_ceil(LANES);
+        let HeadLayout { query_heads, head_dim, .. } = self.heads;
+        let vectors_per_head = head_dim.div_ceil(LANES);
 
-        pool.for_each_chunk(&mut self.outputs, TILE_SIZE * blocks, |index, out| {
+        pool.for_each_chunk(&mut self.outputs, TILE_SIZE * vectors_per_head, |index, out| {
             let tile = &self.tiles[index];
             let pages = &chunks[tile.chunk_index].pages
                 [..tile.visible_tokens[tile.query_count - 1].div_ceil(LANES)];
             let task = TileTask { tile, cache, layer, pages, qkv, head_dim };
             let mut scratch = SCRATCH.take();
-            with_lanes!(self.instruction_set, |lanes| match tile.query_count {
-                // Small tiles process several vectors at once to hide the latency of the
+            with_lanes!(self.instruction_set, |simd| match tile.query_count {
+                // The two constants are the query count and the number of vectors processed at
+                // once. Small tiles process several vectors at once to hide the latency of the
                 // accumulation.
-                1 => task.run::<_, 1, 4>(lanes, &mut scratch, out),
-                2 => task.run::<_, 2, 2>(lanes, &mut scratch, out),
-                3 => task.run::<_, 3, 2>(lanes, &mut scratch, out),
-                4 => task.run::<_, 4, 1>(lanes, &mut scratch, out),
-                5 => task.run::<_, 5, 1>(lanes, &mut scratch, out),
-                _ => task.run::<_, TILE_SIZE, 1>(lanes, &mut scratch, out),
+                1 => task.run::<_, 1, 4>(simd, &mut scratch, out),
+                2 => task.run::<_, 2, 2>(simd, &mut scratch, out),
+                3 => task.run::<_, 3, 2>(simd, &mut scratch, out),
+                4 => task.run::<_, 4, 1>(simd, &mut scratch, out),
+                5 => task.run::<_, 5, 1>(simd, &mut scratch, out),
+                _ => task.run::<_, TILE_SIZE, 1>(simd, &mut scratch, out),
             });
             SCRATCH.set(scratch);
         });
 
-        par_for_each_row(pool, out, queries * head_dim, |row, out| {
+        par_for_each_row(pool, out, query_heads * head_dim, |row, out| {
             for (head, slot) in
-                out.chunks_exact_mut(head_dim).zip(&self.output_slots[row * queries..])
+                out.chunks_exact_mut(head_dim).zip(&self.output_slots[row * query_heads..])
             {
-                let vectors = &self.outputs[slot * blocks..][..blocks];
+                let vectors = &self.outputs[slot * vectors_per_head..][..vectors_per_head];
                 let (full_blocks, tail) = head.as_chunks_mut();
                 full_blocks
                     .iter_mut()
                     .zip(vectors)
                     .for_each(|(features, vector)| *features = vector.0);
-                tail.iter_mut().zip(vectors[blocks - 1].0).for_each(|(feature, x)| *feature = x);
+                tail.iter_mut()
+                    .zip(vectors[vectors_per_head - 1].0)
+                    .for_each(|(feature, x)| *feature = x);
             }
         });
     }
@@ -203,7 +210,7 @@ impl<T: CacheElement> TileTask<'_, T> {
     /// Computes `Q` queries, with `N` vectors of keys or values at a time.
     fn run<L: SimdLanes, const Q: usize, const N: usize>(
         &self,
-        lanes: L,
+        simd: L,
         TileScratch { queries, scores }: &mut TileScratch,
         out: &mut [AlignedVector<f32>],
     ) {
@@ -218,30 +225,30 @@ impl<T: CacheElement> TileTask<'_, T> {
         }
 
         let scores = scratch_slice(scores, self.pages.len() * Q).as_chunks_mut::<Q>().0;
-        lanes.with_target_features(
+        simd.with_target_features(
             #[inline(always)]
-            || self.compute_scores::<L, Q, N>(lanes, queries, scores),
+            || self.compute_scores::<L, Q, N>(simd, queries, scores),
         );
 
         let mut inverse_sums = [0.0; Q];
         for query in 0..Q {
             let scores = &mut scores.as_flattened_mut()[query..];
             inverse_sums[query] =
-                unnormalized_softmax(lanes, scores, Q, self.tile.visible_tokens[query]);
+                unnormalized_softmax(simd, scores, Q, self.tile.visible_tokens[query]);
         }
 
-        lanes.with_target_features(
+        simd.with_target_features(
             #[inline(always)]
-            || self.accumulate_values::<L, Q, N>(lanes, scores, out),
+            || self.accumulate_values::<L, Q, N>(simd, scores, out),
         );
 
         let weights = scores.as_flattened();
         let out = out.chunks_mut(self.head_dim.div_ceil(LANES));
-        lanes.with_target_features(
+        simd.with_target_features(
             #[inline(always)]
             || {
                 for ((query, inverse_sum), out) in inverse_sums.into_iter().enumerate().zip(out) {
-                    self.finish_query(lanes, query, inverse_sum, weights, out);
+                    self.finish_query(simd, query, inverse_sum, weights, out);
                 }
             },
         );
@@ -261,7 +268,7 @@ impl<T: CacheElement> TileTask<'_, T> {
     #[inline(always)]
     fn compute_scores<L: SimdLanes, const Q: usize, const N: usize>(
         &self,
-        lanes: L,
+        simd: L,
         queries: &[[f32; Q]],
         scores: &mut [[AlignedVector<f32>; Q]],
     ) {
@@ -273,17 +280,18 @@ impl<T: CacheElement> TileTask<'_, T> {
                 next_pages[n] = self.page_kv((index + 1) * N + n).0.as_ptr().cast::<u8>();
             }
 
-            let mut sums = Accumulators::<L, Q, N>::zero(lanes);
+            let mut sums = Accumulators::<L, Q, N>::zero(simd);
             if self.tile.needs_prefetch {
                 for feature in 0..queries.len() {
-                    // Pages are not contiguous, so the hardware prefetcher cannot predict them. A
-                    // page's values are stored after its keys.
+                    // Pages are not contiguous, so the hardware prefetcher cannot predict them.
+                    // Prefetch two vectors per feature, to also cover the values that follow a
+                    // page's keys. Two f32 vectors span two 64-byte cache lines.
                     for n in 0..N {
                         let prefetch_address =
                             next_pages[n].wrapping_add(2 * feature * size_of::<AlignedVector<T>>());
-                        lanes.prefetch(prefetch_address);
+                        simd.prefetch(prefetch_address);
                         if size_of::<AlignedVector<T>>() > 32 {
-                            lanes.prefetch(prefetch_address.wrapping_add(64));
+                            simd.prefetch(prefetch_address.wrapping_add(64));
                         }
                     }
                     sums.add(queries[feature], &keys, feature);
@@ -307,19 +315,20 @@ impl<T: CacheElement> TileTask<'_, T> {
     #[inline(always)]
     fn accumulate_values<L: SimdLanes, const Q: usize, const N: usize>(
         &self,
-        lanes: L,
+        simd: L,
         weights: &[[AlignedVector<f32>; Q]],
         out: &mut [AlignedVector<f32>],
     ) {
-        let blocks = self.head_dim.div_ceil(LANES);
+        let vectors_per_head = self.head_dim.div_ceil(LANES);
         let visible_tokens = self.tile.visible_tokens[0];
-        for first_block in (0..blocks).step_by(N) {
-            let mut sums = Accumulators::<L, Q, N>::zero(lanes);
+        for first_block in (0..vectors_per_head).step_by(N) {
+            let mut sums = Accumulators::<L, Q, N>::zero(simd);
             for (page, weights) in weights[..visible_tokens.div_ceil(LANES)].iter().enumerate() {
                 let page_values = self.page_kv(page).1;
                 let mut values = [&[][..]; N];
                 for n in 0..N {
-                    values[n] = &page_values[(first_block + n).min(blocks - 1) * LANES..][..LANES];
+                    values[n] = &page_values[(first_block + n).min(vectors_per_head - 1) * LANES..]
+                        [..LANES];
                 }
                 for slot in 0..(visible_tokens - page * LANES).min(LANES) {
                     sums.add(gather_lane(weights, slot), &values, slot);
@@ -331,7 +340,8 @@ impl<T: CacheElement> TileTask<'_, T> {
                     sums.store(
                         query,
                         n,
-                        &mut out[query * blocks + (first_block + n).min(blocks - 1)],
+                        &mut out[query * vectors_per_head
+                            + (first_block + n).min(vectors_per_head - 1)],
                     );
                 }
             }
@@ -339,12 +349,12 @@ impl<T: CacheElement> TileTask<'_, T> {
     }
 
     /// Adds the tokens that `query` sees but the tile's first query does not, then scales by
-    /// `factor`. Masking them with a zero weight for the other queries would not work, because a
-    /// value may be NaN.
+    /// `factor`. These tokens cannot be added for the whole tile with a zero weight as the mask,
+    /// because a value may be NaN, and zero times NaN is NaN.
     #[inline(always)]
     fn finish_query<L: SimdLanes>(
         &self,
-        lanes: L,
+        simd: L,
         query: usize,
         factor: f32,
         weights: &[AlignedVector<f32>],
@@ -353,12 +363,12 @@ impl<T: CacheElement> TileTask<'_, T> {
         for token in self.tile.visible_tokens[0]..self.tile.visible_tokens[query] {
             let page = token / LANES;
             let slot = token % LANES;
-            let weight = lanes.splat(weights[page * self.tile.query_count + query].0[slot]);
+            let weight = simd.splat(weights[page * self.tile.query_count + query].0[slot]);
             for (sums, values) in out.iter_mut().zip(self.page_kv(page).1.chunks(LANES)) {
                 for part in 0..L::PARTS {
-                    let value = T::load(lanes, &values[slot], part);
-                    let sum = lanes.load(&sums.0, part);
-                    lanes.store(lanes.mul_add(value, weight, sum), &mut sums.0, part);
+                    let value = T::load(simd, &values[slot], part);
+                    let sum = simd.load(&sums.0, part);
+                    simd.store(simd.mul_add(value, weight, sum), &mut sums.0, part);
                 }
             }
         }
@@ -380,7 +390,7 @@ fn gather_lane<const Q: usize>(vectors: &[AlignedVector<f32>; Q], lane: usize) -
 /// Returns the reciprocal of the denominator.
 #[inline(never)]
 fn unnormalized_softmax<L: SimdLanes>(
-    lanes: L,
+    simd: L,
     scores: &mut [AlignedVector<f32>],
     stride: usize,
     visible_tokens: usize,
@@ -389,7 +399,7 @@ fn unnormalized_softmax<L: SimdLanes>(
     scores[scores.len() - 1].0[(visible_tokens - 1) % LANES + 1..].fill(f32::NEG_INFINITY);
 
     let max = |a: f32, b: f32| if a > b { a } else { b };
-    lanes.with_target_features(
+    simd.with_target_features(
         #[inline(always)]
         || {
             let mut lane_max = [f32::NEG_INFINITY; LANES];
@@ -415,13 +425,14 @@ fn unnormalized_softmax<L: SimdLanes>(
 /// `N` vectors for each of `Q` queries, in registers.
 struct Accumulators<L: SimdLanes, const Q: usize, const N: usize> {
     lanes: L,
+    /// Each vector takes one or two registers (`L::PARTS`).
     sums: [[[L::Floats; 2]; N]; Q],
 }
 
 impl<L: SimdLanes, const Q: usize, const N: usize> Accumulators<L, Q, N> {
     #[inline(always)]
-    fn zero(lanes: L) -> Self {
-        Self { lanes, sums: [[[lanes.splat(0.0); 2]; N]; Q] }
+    fn zero(simd: L) -> Self {
+        Self { lanes: simd, sums: [[[simd.splat(0.0); 2]; N]; Q] }
     }
 
     /// Adds vector `index` of each list, scaled by each query's factor.
@@ -432,16 +443,16 @@ impl<L: SimdLanes, const Q: usize, const N: usize> Accumulators<L, Q, N> {
         lists: &[&[AlignedVector<T>]; N],
         index: usize,
     ) {
-        let lanes = self.lanes;
+        let simd = self.lanes;
         for n in 0..N {
-            let mut parts = [lanes.splat(0.0); 2];
+            let mut parts = [simd.splat(0.0); 2];
             for part in 0..L::PARTS {
-                parts[part] = T::load(lanes, &lists[n][index], part);
+                parts[part] = T::load(simd, &lists[n][index], part);
             }
             for query in 0..Q {
                 for part in 0..L::PARTS {
                     let sum = &mut self.sums[query][n][part];
-                    *sum = lanes.mul_add(parts[part], lanes.splat(factors[query]), *sum);
+                    *sum = simd.mul_add(parts[part], simd.splat(factors[query]), *sum);
                 }
             }
         }

@@ -12,7 +12,7 @@ pub struct SequenceChunk<'a> {
     pub position: usize,
     /// The sequence's page table, from its start through the page of the last token.
     pub pages: &'a [u32],
-    /// The index of the model's adapter; `None` is the base model.
+    /// The index of the LoRA adapter to apply. `None` selects the base model.
     pub adapter: Option<usize>,
     /// Number of trailing tokens that need logits.
     pub logit_rows: usize,
@@ -33,8 +33,8 @@ impl SequenceChunk<'_> {
 pub struct CacheBudget {
     /// All memory not needed for a step's activations.
     pub max_bytes: usize,
-    /// Half of what remains of `max_bytes` after setting aside the weights of the next model
-    /// version, if they fit.
+    /// Half of `max_bytes`, after first subtracting room for a second copy of the weights if one
+    /// fits. That room lets the next model version load.
     pub recommended_bytes: usize,
 }
 

@@ -67,6 +67,7 @@ impl SharedBytes {
         length: usize,
         fill: impl FnOnce(&mut [u8]) -> Result<(), E>,
     ) -> Result<Self, E> {
+        // Over-allocate, then start at the first 64-byte boundary.
         let mut bytes = vec![0; length + 63];
         let start = bytes.as_ptr().addr().wrapping_neg() % 64;
         fill(&mut bytes[start..start + length])?;
@@ -109,7 +110,8 @@ impl Deref for SharedBytes {
     fn deref(&self) -> &[u8] {
         let buffer = match &*self.storage {
             Storage::Owned(bytes) => bytes,
-            // SAFETY: the mapping lives as long as `self`, and the caller of `map` leaves the file as it is.
+            // SAFETY: the mapping lives as long as `self`, and `map_file` requires that the file is
+            // never modified.
             Storage::Mapped(mapping) => unsafe {
                 slice::from_raw_parts(mapping.start, mapping.length)
             },

@@ -1,8 +1,9 @@
 //! The KV cache, in pages of [`PAGE_TOKENS`] tokens.
 //!
 //! Each page covers all layers and heads. A head's keys are stored as one SIMD vector per feature,
-//! with one token per lane. Its values follow, as one vector per token for every 16 features. With
-//! this layout, attention never sums across lanes.
+//! with one token per lane. The head's values follow. Their features are split into blocks of 16,
+//! and each block is stored as one vector per token. With this layout, attention never sums across
+//! lanes.
 
 use std::ops::Range;
 
@@ -22,6 +23,7 @@ pub(crate) trait CacheElement: Copy + Default + Send + Sync {
     /// Converts up to [`LANES`] values to this type, padding with zeros.
     fn pack_vector(values: &[f32]) -> AlignedVector<Self>;
 
+    /// Loads one register-sized part of a vector as `f32`.
     fn load<L: SimdLanes>(lanes: L, vector: &AlignedVector<Self>, part: usize) -> L::Floats;
 }
 
@@ -77,6 +79,7 @@ struct PageWrite<T> {
 
 /// Returns the number of vectors that a head occupies in a page.
 fn vectors_per_head(heads: HeadLayout) -> usize {
+    // The keys, then the values.
     heads.head_dim + heads.head_dim.next_multiple_of(LANES)
 }
 
@@ -153,6 +156,8 @@ impl<T: CacheElement> KvCache<T> {
         self.swap_pages();
     }
 
+    /// Moves the pages to be written into `writes`, so that each thread owns its page. A second
+    /// call moves them back.
     fn swap_pages(&mut self) {
         for write in &mut self.writes {
             std::mem::swap(&mut write.memory, &mut self.pages[write.page]);

@@ -182,6 +182,8 @@ impl WeightFormat {
                     block.map(|value| ((value * inverse_scale).round() as i8).cast_unsigned()),
                 );
             }),
+            // Q4_0 is the only encodable format left. The weight with the largest magnitude maps to
+            // -8, and 8.5 is the zero point plus 0.5 for rounding.
             _ => blocks.for_each(|block| {
                 let inverse_scale = push_scale(max_by_magnitude(block) / -8.0, &mut bytes);
                 let nibbles = block.map(|value| ((value * inverse_scale + 8.5) as u8).min(15));
@@ -222,6 +224,8 @@ fn unpack_nibbles(bytes: &[u8]) -> impl Iterator<Item = u8> {
 fn decode_q4_q5_k_block(block: &[u8], values: &mut Vec<f32>) {
     let scale = read_f16(block, 0);
     let min_scale = read_f16(block, 2);
+    // Two f16 scales are followed by 12 bytes of group scales and minimums, the high bits (Q5_K
+    // only) and 128 bytes of low nibbles.
     let (packed_scales, rest) = block[4..].split_at(12);
     let (high_bits, nibbles) = rest.split_at(rest.len() - 128);
 
@@ -245,6 +249,8 @@ fn decode_q4_q5_k_block(block: &[u8], values: &mut Vec<f32>) {
 
 /// Decodes 256 6-bit weights. Each group of 16 has its own scale.
 fn decode_q6_k_block(block: &[u8], values: &mut Vec<f32>) {
+    // The block holds the low 4 bits of each weight, the high 2 bits, 16 group scales, and an f16
+    // scale.
     let (low, rest) = block.split_at(128);
     let (high, rest) = rest.split_at(64);
     let scale = read_f16(rest, 16);

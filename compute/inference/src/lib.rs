@@ -1,9 +1,9 @@
 //! Runs language model inference on the CPU or a GPU.
 //!
 //! Requests share one batch (`scheduler.rs`), and common prefixes share 16-token KV cache pages
-//! (`pages.rs`). No reduction crosses rows, so a token's results are bit-identical in any batch.
-//! Importing a model writes its weights in the panel layout of `matrix.rs`, and replicas memory-map
-//! that file.
+//! (`pages.rs`). Each token is a row of the batch and no sum mixes rows, so a token's results are
+//! bit-identical in any batch. Importing a model writes its weights to a file in the packed layout
+//! of `matrix.rs`. Serving processes memory-map that file.
 
 mod attention;
 mod backend;

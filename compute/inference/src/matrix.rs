@@ -100,6 +100,7 @@ impl Matrix {
     pub fn from_columns(shape: [usize; 2], columns: &[u8]) -> Result<Self, MatrixError> {
         checked_row_bytes(WeightFormat::F32, shape, columns)?;
         Self::from_panel_fn(WeightFormat::F32, shape, |first_output, panel| {
+            // Each f32 weight takes 4 bytes.
             let length = 4 * PANEL_WIDTH.min(shape[0] - first_output);
             for (destination, column) in
                 panel.chunks_mut(4 * PANEL_WIDTH).zip(columns.chunks(4 * shape[0]))
@@ -182,6 +183,7 @@ impl Matrix {
 
     /// Decodes `rows`, which must lie in one panel. Rows past the end of the matrix are skipped.
     fn decode_rows(&self, rows: Range<usize>) -> Vec<f32> {
+        // The offset just past the last input is the size of a panel.
         let panel_bytes = self.input_offset(self.inputs);
         let first_lane = rows.start % PANEL_WIDTH;
         let lanes = first_lane..first_lane + rows.end.min(self.outputs) - rows.start;

@@ -100,8 +100,8 @@ impl Model {
                     add_scaled(row, 1.0, &table[position * width..][..width])
                 }
                 PositionEncoding::Rotary(frequencies) => {
-                    // Multiply in f32 like `transformers`, so that the angles also match at large
-                    // positions.
+                    // Multiply in f32, as Hugging Face's `transformers` does, so that the angles
+                    // match its rounding even at large positions.
                     let position_angles =
                         frequencies.iter().map(|frequency| f64::from(frequency * position as f32));
                     angles.extend(position_angles.clone().map(|angle| libm::cos(angle) as f32));

@@ -112,6 +112,7 @@ impl<T: CacheElement> CpuBackend<T> {
                     .take(heads.query_heads + heads.kv_heads);
                 for (head_index, head) in query_and_key_heads.enumerate() {
                     if let Some(norms) = head_norms {
+                        // `norms` is [query norm, key norm].
                         norms[usize::from(head_index >= heads.query_heads)].apply(head);
                     }
                     if !angles.is_empty() {
@@ -239,14 +240,14 @@ impl ActiveBatch {
         out: &mut Vec<f32>,
         hidden_state: &mut [f32],
     ) {
-        let branch = &*self.apply_dense(dense, rows, out);
+        let dense_output = &*self.apply_dense(dense, rows, out);
         let width = dense.outputs();
         par_for_each_row(
             &self.pool,
-            &mut hidden_state[..branch.len()],
+            &mut hidden_state[..dense_output.len()],
             width,
             |row, hidden_state| {
-                add_scaled(hidden_state, 1.0, &branch[row * width..]);
+                add_scaled(hidden_state, 1.0, &dense_output[row * width..]);
             },
         );
     }
@@ -289,6 +290,7 @@ impl<T: CacheElement> Backend for CpuBackend<T> {
 
         for layer_index in 0..self.model.layers.len() {
             self.project_and_cache_qkv(layer_index);
+            // Once the last layer's keys and values are cached, only rows that need logits matter.
             if layer_index + 1 == self.model.layers.len() {
                 self.retain_logit_rows(chunks);
             }

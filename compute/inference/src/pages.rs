@@ -11,10 +11,10 @@ use crate::backend::PAGE_TOKENS;
 /// A page's predecessor in its sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum PageParent {
-    /// The page starts a sequence that uses this adapter.
+    /// The page starts a sequence that uses this LoRA adapter, or the base model if `None`.
     Start(Option<usize>),
-    /// The previous page. A sequence that references a page also references its parent and releases
-    /// the parent later, so a page is evicted only after its descendants.
+    /// The previous page. A sequence releases its pages from last to first, and pages are evicted
+    /// in the order of release. A page is therefore evicted only after its descendants.
     Page(u32),
 }
 
@@ -57,9 +57,9 @@ impl PageAllocator {
         self.pages_by_prefix.get(prefix_key).copied()
     }
 
-    /// Returns a writable page. Grows beyond `budget` pages only if all existing pages are in use.
-    pub(crate) fn allocate(&mut self, budget: usize) -> u32 {
-        let is_full = self.pages.len() >= budget;
+    /// Returns a writable page. Grows beyond `max_pages` only if all existing pages are in use.
+    pub(crate) fn allocate(&mut self, max_pages: usize) -> u32 {
+        let is_full = self.pages.len() >= max_pages;
         let page = self.free_pages.pop().or_else(|| is_full.then(|| self.evict_oldest())?);
         let page = page.unwrap_or_else(|| {
             self.pages.push(PageState::default());

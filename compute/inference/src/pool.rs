@@ -1,8 +1,9 @@
 //! A thread pool for parallel regions that last a few microseconds.
 //!
-//! The calling thread participates, and each thread claims one task at a time. A region finishes as
-//! soon as its tasks do, so it does not wait for idle threads that are asleep or descheduled.
-//! Threads spin between the regions of a token and sleep when there is no work.
+//! A region is one call of `ThreadPool::run`. The calling thread participates, and each thread
+//! claims one task at a time. A region finishes as soon as its tasks do, so it does not wait for
+//! idle threads that are asleep or descheduled. Computing a token takes many regions. Threads spin
+//! between them, and sleep when there is no work.
 
 #![allow(unsafe_code, reason = "the threads borrow the caller's task")]
 
@@ -183,7 +184,8 @@ impl SpinSignal {
     }
 
     fn sleep(&self, is_ready: &dyn Fn() -> bool) {
-        // Either `wake` sees this sleeper, or the sleeper sees the change that came before `wake`.
+        // No wakeup is lost: either `wake` sees this thread in `sleepers`, or `is_ready` sees the
+        // change that was made before `wake` was called.
         let guard = self.lock.lock();
         self.sleepers.fetch_add(1, SeqCst);
         if !is_ready() {
@@ -194,6 +196,7 @@ impl SpinSignal {
 
     fn wake(&self) {
         if self.sleepers.load(SeqCst) > 0 {
+            // Taking the lock waits until a counted sleeper is actually waiting on the condvar.
             drop(self.lock.lock());
             self.condvar.notify_all();
         }

@@ -119,6 +119,7 @@ impl RandomModelSpec {
             positions,
             layers: layers.into(),
             final_norm: self.build_norm(rng, width),
+            // Three uneven matrices whose outputs add up to `VOCAB_SIZE`.
             lm_head: [16, 23, 25].map(|outputs| self.build_matrix(rng, outputs, width)).into(),
         }
     }
@@ -143,6 +144,7 @@ impl RandomModelSpec {
     }
 
     fn build_dense(self, rng: &mut DeterministicRng, outputs: usize, inputs: usize) -> Dense {
+        // (first column, LoRA rank). Each adapter updates all but 8 of the outputs.
         let adapters = [(0, 2), (8, 5)].map(|(column, rank)| {
             let a = vec![rng.next_matrix(WeightFormat::F32, rank, inputs)];
             let b = vec![rng.next_matrix(WeightFormat::F32, outputs - 8, rank)];

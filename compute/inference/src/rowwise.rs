@@ -19,7 +19,7 @@ pub(crate) fn scratch_slice<T: Clone + Default>(buffer: &mut Vec<T>, length: usi
 }
 
 /// Calls `update_row` in parallel with each row's index and values. Mark the closure
-/// `#[inline(always)]`.
+/// `#[inline(always)]`, so that it is compiled for the CPU's best instruction set.
 pub(crate) fn par_for_each_row(
     pool: &ThreadPool,
     rows: &mut [f32],
@@ -73,8 +73,10 @@ pub(crate) fn exp(x: f32) -> f32 {
     let x = if x > 60.0 { 60.0 } else { x };
     let rounded = x.mul_add(std::f32::consts::LOG2_E, ROUNDING_BIAS);
     let exponent = rounded - ROUNDING_BIAS;
+    // Subtract `exponent · ln 2`, with ln 2 split into two constants for precision.
     let remainder = exponent.mul_add(2.121_944_4e-4, exponent.mul_add(-0.693_359_4, x));
 
+    // Approximate e^remainder with a polynomial, then multiply by 2^exponent.
     let mut power = 1.987_569_2e-4_f32;
     for coefficient in [1.398_2e-3, 8.333_452e-3, 4.166_579_6e-2, 1.666_666_5e-1, 0.5, 1.0, 1.0] {
         power = power.mul_add(remainder, coefficient);
@@ -145,6 +147,7 @@ impl Activation {
         match self {
             Self::Gelu => {
                 for (y, x) in out.iter_mut().zip(row) {
+                    // The tanh form, rewritten as a sigmoid. 1.595769 is 2·√(2/π).
                     *y = x / (1.0 + exp(-1.595_769 * (x + 0.044_715 * x * x * x)));
                 }
             }

@@ -66,7 +66,7 @@ impl Sampler {
     }
 
     /// Samples the next token, given a `uniform` random number in (0, 1]. Never picks a token whose
-    /// logit is negative infinity, and returns `None` if there is no other.
+    /// logit is negative infinity. Returns `None` if all logits are negative infinity.
     pub fn sample(&mut self, logits: &[f32], uniform: f64) -> Option<u32> {
         let top_token = top_tokens(logits, 1).pop()?;
         let is_greedy = self.params.temperature == 0.0 || self.params.top_k == 1;
@@ -99,8 +99,9 @@ impl Sampler {
 
         if top_p < 1.0 {
             let total = sum(&weights);
-            // Tokens below this weight cannot be in the nucleus: together they weigh less than the
-            // mass it excludes.
+            // Skip tokens that cannot be in the top-p nucleus: even all together, tokens this light
+            // weigh less than the excluded share `1 - top_p`. The top token has weight 1, so
+            // `min_p` applies to the weights directly.
             let min_weight = ((1.0 - top_p) * total / weights.len() as f64 / 2.0).max(min_p);
             let candidates =
                 weights.iter().enumerate().filter(|(_, weight)| **weight >= min_weight);
@@ -108,6 +109,7 @@ impl Sampler {
             let mut candidates =
                 Vec::from_iter(candidates.map(|(index, weight)| (rank_at(index), *weight)));
 
+            // The first selection finds the nucleus. The second ends at the drawn token.
             let (count, nucleus_weight) = select_by_weight(&mut candidates, top_p * total);
             let (count, _) = select_by_weight(&mut candidates[..count], uniform * nucleus_weight);
             return Some(candidates[count.checked_sub(1)?].0.token());
@@ -155,7 +157,7 @@ pub fn top_tokens(logits: &[f32], count: usize) -> Vec<u32> {
     }
 
     let mut ranks: Vec<TokenRank> = Vec::new();
-    // A later token must beat this.
+    // A token must exceed this key to be a candidate. The threshold rises as candidates accumulate.
     let mut threshold = total_order_key(f32::NEG_INFINITY);
     for (first_index, block) in (0..).step_by(BLOCK_LEN).zip(logits.chunks(BLOCK_LEN)) {
         // Unlike `any`, this fold is branch-free and gets vectorised.
@@ -252,6 +254,7 @@ fn exp(x: f64) -> f64 {
         terms.fold(1.0 / FACTORIALS[first_index + 10], |sum, term| sum * square + term)
     };
 
+    // Build 2^n from its bits. 1023 is the exponent bias of an f64.
     let power = f64::from_bits(rounded.to_bits().wrapping_add(1023) << 52);
     let value = (series(0) + series(1) * remainder) * power;
     if x < -700.0 { 0.0 } else { value }
@@ -272,8 +275,8 @@ mod tests {
         logit_bias: Vec::new(),
     };
 
-    /// Samples by the textbook definition. Without `min_p`, this is also the token that earlier
-    /// releases pick.
+    /// Samples by the textbook definition. Without `min_p`, earlier Cohort releases pick the same
+    /// token.
     fn sample_by_sorting(logits: &[f32], params: &SamplingParams, uniform: f64) -> u32 {
         let mut tokens: Vec<usize> = (0..logits.len()).collect();
         tokens.sort_by(|a, b| logits[*b].total_cmp(&logits[*a]));
@@ -320,7 +323,8 @@ mod tests {
                 ..DEFAULT_PARAMS
             };
 
-            // With few levels, many logits are equal.
+            // `levels` is the number of distinct logit values. With few levels, many logits are
+            // equal.
             let length = pick(&[1.0, 5.0, 33.0, 700.0]);
             let levels = pick(&[3.0, 1e6]);
             let spread = pick(&[0.1, 8.0, 2000.0]);

@@ -17,13 +17,14 @@ use crate::backend::{Backend, PAGE_TOKENS, SequenceChunk};
 use crate::pages::PageAllocator;
 use sequence::Sequence;
 
-/// Prompt tokens per step. Halved while any sequence is decoding, because it has to wait for the
-/// whole step.
+/// Limit on the prompt tokens per step. It is halved while any sequence is decoding, because that
+/// sequence waits for the whole step to get its next token.
 const MAX_PREFILL_ROWS: usize = 192;
 /// A prompt with more than this many tokens remaining leaves half of the prefill budget to the
 /// prompts behind it.
 const LONG_PROMPT_TOKENS: usize = 1024;
-/// Prompt tokens per step that may have logits computed. Each takes up to a megabyte.
+/// Limit on the prompt tokens per step that are scored, meaning that their logits are computed. One
+/// token's logits take up to a megabyte.
 const MAX_SCORED_ROWS: usize = 32;
 
 /// Limits on the running batch.
@@ -152,7 +153,8 @@ impl Scheduler {
         }
     }
 
-    /// Restarts a sequence that has just finished with different tokens, ahead of all queued jobs.
+    /// Restarts a sequence that has just finished, using the tokens in `request`. The sequence goes
+    /// ahead of all queued jobs.
     pub fn resume(&mut self, id: SequenceId, request: SequenceRequest) {
         self.preempted.push_front(Sequence::new(id, request));
     }
@@ -190,7 +192,7 @@ impl Scheduler {
         while !self.running.is_empty() {
             self.preempt_newest();
         }
-        // The failed step published pages that it never wrote.
+        // Clear the prefix cache: the failed step had added pages to it that were never written.
         self.pages = PageAllocator::default();
         failed_job
     }
@@ -262,7 +264,8 @@ impl Scheduler {
         let mut scoring_budget = MAX_SCORED_ROWS;
         let mut token_counts = Vec::new();
 
-        // Only a sequence that is not planned yet is preempted, so every published page is written.
+        // Planning a sequence adds its full pages to the prefix cache before they are written. A
+        // planned sequence must therefore run, and only unplanned ones may be preempted.
         while token_counts.len() < self.running.len() || (prefill_budget > 0 && self.admit_next()) {
             let index = token_counts.len();
             let last_index = self.running.len() - 1;

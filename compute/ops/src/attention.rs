@@ -176,11 +176,13 @@ impl FusedOp<1> for CpuAttention {
             let mut rows: Vec<&mut [f32]> = out.chunks_exact_mut(width).collect();
             let heads = split_columns(&mut rows, head_dim).into_par_iter().enumerate();
             heads.for_each(|(head, mut out)| {
-                let kv_head = query_heads + head / self.heads.group_size();
+                // The index of the key head among all heads. The value head is `kv_heads` further
+                // on.
+                let key_head = query_heads + head / self.heads.group_size();
                 let head_keys =
-                    RightOperand::prepacked(self.head_matrix(sequence, kv_head).transposed());
+                    RightOperand::prepacked(self.head_matrix(sequence, key_head).transposed());
                 let head_values =
-                    RightOperand::prepacked(self.head_matrix(sequence, kv_head + kv_heads));
+                    RightOperand::prepacked(self.head_matrix(sequence, key_head + kv_heads));
                 let queries = self.head_matrix(sequence, head);
 
                 let mut weights = vec![0f32; BLOCK_ROWS * sequence.len()];

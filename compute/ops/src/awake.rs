@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A thread that finds no task for this long may sleep, since the step must be waiting for
-/// something else.
+/// A thread that finds no task for this long may go to sleep. After such a pause, the training step
+/// must be waiting for something other than computation.
 const IDLE_TIMEOUT: Duration = Duration::from_micros(500);
 
 /// While this guard exists, idle pool threads poll for tasks, yielding to any other thread that
@@ -36,8 +36,8 @@ impl KeepAwakeGuard {
             }
         });
 
-        // Run this thread's copy of the broadcast now. Otherwise copies would pile up on a thread
-        // that never waits.
+        // The broadcast also queues a task for this thread. Run it now, because such tasks would
+        // pile up on a thread that is never idle.
         rayon::yield_local();
         Self { _token: token }
     }

@@ -16,8 +16,8 @@ use crate::gpu::{self, convolution::MAX_PATCH_VALUES};
 use crate::matmul::{BLOCK_DEPTH, Matrix, multiply_into, task_size};
 use crate::parallel::{add_partial_sums, build_in_chunks, rows_per_chunk, uninitialized_vec};
 
-/// Approximate limit on the pixel blocks in a weight gradient task, so that they stay in the CPU
-/// cache.
+/// The weight gradient is summed in blocks of `BLOCK_DEPTH` pixels. This is the approximate limit
+/// on the blocks per task, chosen so that they stay in the CPU cache.
 const MAX_BLOCKS_PER_TASK: usize = 3;
 
 /// The dimensions of a convolution with a square kernel and zero padding.
@@ -98,17 +98,17 @@ impl<'a> PaddedImages<'a> {
     }
 
     /// Returns a view with one row per patch. Each image has a `[rows, columns]` grid of patches,
-    /// `step` pixels apart. A row holds the channels of the pixels at the relative positions
-    /// `taps`.
+    /// `step` pixels apart. `taps` lists the `[y, x]` positions within a patch. A row holds the
+    /// channels of the pixel at each tap.
     fn patches(&self, [rows, columns]: [usize; 2], step: usize, taps: &[[usize; 2]]) -> Matrix<'_> {
         let mut row_offsets = Vec::with_capacity(self.batch * rows * columns);
         for y in 0..rows {
             row_offsets.extend((0..columns).map(|x| self.pixel_offset(y * step, x * step)));
         }
-        for image_len in 1..self.batch {
+        for image_index in 1..self.batch {
             row_offsets.extend_from_within(..rows * columns);
-            let image_offset = self.pixel_offset(image_len * self.height, 0);
-            row_offsets[image_len * rows * columns..]
+            let image_offset = self.pixel_offset(image_index * self.height, 0);
+            row_offsets[image_index * rows * columns..]
                 .iter_mut()
                 .for_each(|pixel| *pixel += image_offset);
         }
@@ -138,7 +138,7 @@ impl ConvolutionShape {
         PaddedImages::new(x, shape, self.padding, self.padding)
     }
 
-    /// Returns the patch matrix, `[batch · height' · width', kernel_size² · channels]`.
+    /// Returns the patch matrix, `[batch · output height · output width, kernel_size² · channels]`.
     fn patches<'a>(&self, x: &'a PaddedImages<'_>) -> Matrix<'a> {
         let (height, width) = self.output_size();
         let taps: Vec<_> = (0..self.kernel_size * self.kernel_size)
@@ -180,9 +180,10 @@ impl ConvolutionShape {
         let image_len = self.height * self.width * self.channels;
         let patch_len = self.kernel_size * self.kernel_size * self.channels;
 
-        // The matmul accumulates in blocks, so each task can compute the block sums of its own
-        // images with bit-identical results. This moves less data between cores, unless a partial
-        // sum is larger than its inputs.
+        // The matmul adds up blocks of `BLOCK_DEPTH` pixels anyway. Each task can therefore compute
+        // the block sums of its own images, and the total stays bit-identical. That moves less data
+        // between cores, but only if a block's sum is smaller than its inputs. Otherwise one task
+        // covers all rows.
         let mut block_rows = rows;
         let mut task_rows = rows;
         if patch_len * self.out_channels <= BLOCK_DEPTH * (self.channels + self.out_channels) / 2 {
@@ -299,7 +300,7 @@ impl ConvolutionShape {
 
 /// Convolves `x`, which holds `batch · height · width · channels` elements in any matrix shape.
 /// `weight` is a flattened `[kernel_size, kernel_size, channels, out_channels]`. The result is
-/// `[batch · height' · width', out_channels]`.
+/// `[batch · output height · output width, out_channels]`.
 pub fn convolution(x: Tensor<2>, weight: Tensor<1>, sizes: ConvolutionShape) -> Tensor<2> {
     convolve(x, weight, sizes, ImageLayout::ChannelsLast, MAX_PATCH_VALUES)
 }

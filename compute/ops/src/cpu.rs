@@ -11,6 +11,7 @@ const NO_AVX512_ENV: &str = "COHORT_NO_AVX512";
 pub(crate) fn arch() -> Arch {
     static DETECTED_ARCH: LazyLock<Arch> = LazyLock::new(|| {
         let avx512_disabled = std::env::var_os(NO_AVX512_ENV).is_some_and(|value| value == "1");
+        // In pulp, `V4` is AVX-512 and `V3` is AVX2.
         match Arch::new() {
             #[cfg(target_arch = "x86_64")]
             Arch::V4(simd) if avx512_disabled => Arch::V3(*simd),
@@ -20,7 +21,8 @@ pub(crate) fn arch() -> Arch {
     *DETECTED_ARCH
 }
 
-/// Returns the instruction set's name for the numeric fingerprint.
+/// Returns the instruction set's name for a job's numeric fingerprint, which records what can
+/// affect the exact bits of its results.
 pub fn instruction_set() -> &'static str {
     match arch() {
         #[cfg(target_arch = "x86_64")]

@@ -71,6 +71,7 @@ fn reduce_maxima(
     let mut correct_count = 0;
     let row_max = |(row, &target): (usize, &usize)| {
         let rank_entry = |rank: usize| &all_maxima[rank * local_maxima.len() + 2 * row..][..2];
+        // `max_by` returns the last maximum, so reversing makes ties go to the first rank.
         let ranks = (0..group.rank_count()).rev();
         let best_rank =
             ranks.max_by(|a, b| rank_entry(*a)[0].total_cmp(&rank_entry(*b)[0])).unwrap_or(0);
@@ -117,6 +118,7 @@ impl FusedOp<1> for CrossEntropy {
             self.group.all_reduce(local_sums.collect::<Vec<_>>().into_flattened().into());
         let global_sums = global_sums.read();
 
+        // Each row is [sum of exponentials, target logit minus the maximum].
         let loss = |row: &[f32]| libm::log(row[0].into()) - f64::from(row[1]);
         let sum: f64 = global_sums.chunks_exact(2).map(loss).sum();
         let exp_sums = global_sums.iter().step_by(2).copied().collect();

@@ -10,9 +10,10 @@ pub enum Device {
 }
 
 impl Device {
-    /// Returns the version of the device's arithmetic, which is part of a job's numeric
-    /// fingerprint. Increment it whenever a change alters any bit of any job's results.
-    /// `tests/cluster/losses.rs` has the CPU digests.
+    /// Returns the version of the device's arithmetic. It is part of a job's numeric fingerprint,
+    /// which records what can affect the exact bits of the results. Increment the version whenever
+    /// a change alters any bit of any job's results. `tests/cluster/losses.rs` holds the expected
+    /// digests for the CPU.
     pub fn numerics_version(&self) -> u32 {
         match self {
             Self::Cpu => 1,

@@ -47,6 +47,7 @@ impl DropoutMask {
         let seed_parts = [&key.seed.to_le_bytes()[..], &step, &microbatch, layer_name.as_bytes()];
         Self {
             seed: random::derive_rng("cohort dropout mask", &seed_parts).get_seed(),
+            // The rate as a fraction of 2³².
             drop_threshold: (f64::from(rate) * 4_294_967_296.0) as u64,
             scale: 1.0 / (1.0 - rate),
         }

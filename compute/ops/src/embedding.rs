@@ -31,6 +31,7 @@ pub fn embedding(
     let ids = class_ids(&tokens.reshape([batch * sequence_len]));
     let table_rows = table.dims()[0] / width;
     let local_rows = ids.into_iter().map(|id| group.local_index(id, table_rows));
+    // Sum over the ranks. Each contributes zeros for the tokens outside its shard.
     let rows = leave_tensor_parallel(gather_rows(table, width, local_rows), group);
 
     let Some((positions, sequences)) = positions else { return rows };
@@ -80,7 +81,7 @@ impl FusedOp<1> for Embedding {
         let Self { table_rows, width, .. } = *self;
         let mut table_gradient = vec![0f32; table_rows * width];
 
-        // Accumulate sequentially, so that the summation order follows the data.
+        // Accumulate sequentially, so that the gradients are always summed in token order.
         vectorized!(for (row, row_gradient) in
             self.rows.iter().zip(as_slice(&gradient).chunks_exact(width))
         {

@@ -1,7 +1,7 @@
 //! A flat f32 buffer in CPU or GPU memory, used for weights, gradients and optimiser state.
 //!
-//! Clones, views and tensors share memory, with copy-on-write. Operations work on slices on the
-//! CPU, and run as kernels on a GPU without going through the host. On a GPU, the values may be
+//! Clones, views and tensors share memory, with copy-on-write. On the CPU, operations work on
+//! slices. On a GPU, they run as kernels without going through the host, and the values may be
 //! stored as bf16.
 
 use std::borrow::Cow;

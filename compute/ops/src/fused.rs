@@ -43,13 +43,15 @@ pub(crate) trait FusedOp<const N: usize>: Clone + Debug + Send + 'static {
         needs_gradient: [bool; N],
     ) -> [Option<FlexTensor>; N];
 
-    /// Returns the saved weight matrix, if any. Only the gradients of the other inputs may read it.
+    /// Returns the saved weight matrix, if any. `backward` must not read it to compute the weight's
+    /// own gradient, because the matrix is released when that gradient is deferred.
     fn saved_weight(_saved: &mut Self::Saved) -> Option<&mut FlexTensor> {
         None
     }
 
-    /// Returns a slot for the gradient that the first input has accumulated so far on a GPU, if
-    /// `backward` can add it to its result.
+    /// Returns a slot that receives the GPU gradient that the first input has accumulated so far.
+    /// An operation that provides the slot must add its contents to that input's gradient in
+    /// `backward`.
     fn accumulated_gradient(_saved: &mut Self::Saved) -> Option<&mut Option<FlexTensor>> {
         None
     }
@@ -89,7 +91,8 @@ pub(crate) fn op_input<const D: usize>(tensor: Tensor<D>) -> OpInput {
     }
 }
 
-/// An operation in the autodiff graph, with a gradient flag for each input that is on a GPU.
+/// An operation in the autodiff graph. Each input on a GPU has a flag that says whether it has
+/// received a gradient yet.
 #[derive(Debug)]
 struct FusedNode<O>(O, Vec<Option<GradientFlag>>);
 
@@ -112,6 +115,7 @@ impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for FusedNode<O> {
         }
         op.prepare_backward(&mut saved, &mut gradient);
 
+        // For each deferred weight, store a closure that computes its gradient later.
         let mut needs_gradient = ops.parents.each_ref().map(Option::is_some);
         for (index, parent) in ops.parents.iter().enumerate() {
             let Some(parent) = parent.as_ref().filter(|parent| is_deferred(parent.id)) else {
@@ -135,6 +139,7 @@ impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for FusedNode<O> {
             return;
         }
 
+        // If the first input already has a gradient and is not a leaf, let the operation add to it.
         let mut is_accumulated = [false; N];
         if let (Some(accumulated_slot), Some(parent)) =
             (O::accumulated_gradient(&mut saved), &ops.parents[0])
@@ -154,8 +159,9 @@ impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for FusedNode<O> {
             else {
                 continue;
             };
-            // Sum the gradients here, because burn would do it on the host. Leaves are excluded,
-            // since burn does not release their gradients.
+            // If the input already has a gradient, add the two on the GPU, because burn would add
+            // them on the host. This cannot be done for a leaf, whose gradient burn keeps even
+            // after `consume`.
             if gradient_flags[index].as_ref().is_some_and(GradientFlag::test_and_set)
                 && !parent.parents.is_empty()
                 && !is_accumulated[index]
@@ -172,7 +178,7 @@ fn release_tensor(matrix: &mut FlexTensor) {
     *matrix = from_vec(Vec::new(), &[0]);
 }
 
-/// Runs `op` and, when an input is tracked, records it.
+/// Runs `op`, and adds it to the autodiff graph if any input is tracked.
 pub(crate) fn apply_op<O: FusedOp<N>, const N: usize, const D: usize>(
     op: O,
     inputs: [OpInput; N],
@@ -212,6 +218,7 @@ pub(crate) fn apply_op<O: FusedOp<N>, const N: usize, const D: usize>(
     Tensor::from_primitive::<Autodiff<Flex>>(match prepared_node {
         OpsKind::Tracked(node) => {
             let (output, mut saved) = op.forward(&primitives, true);
+            // A lent weight is supplied again for the backward pass, so do not hold on to it.
             O::saved_weight(&mut saved)
                 .filter(|_| has_lent_weight)
                 .into_iter()

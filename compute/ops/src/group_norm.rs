@@ -125,6 +125,8 @@ impl<const N: usize> FusedOp<N> for GroupNormShape {
 
         let (out, statistics) =
             build_rows(source.len() / image_len, image_len, |first_image, out| {
+                // Start the output from the shortcut, to which the normalised values are added
+                // below.
                 if let Some(shortcut) = shortcut {
                     out.copy_from_slice(&shortcut[first_image * image_len..][..out.len()]);
                 } else {
@@ -151,6 +153,7 @@ impl<const N: usize> FusedOp<N> for GroupNormShape {
                                 y.iter_mut().zip(x).zip(constants)
                             {
                                 let v = (x - mean) * scale + shift + *y;
+                                // ReLU. `0.0 * v` preserves NaN.
                                 *y = if v > 0.0 { v } else { 0.0 * v };
                             }
                         }
@@ -233,6 +236,7 @@ impl<const N: usize> FusedOp<N> for GroupNormShape {
         let mut dw = add_partial_sums(partial_gradients.collect());
         let db = dw.split_off(channels);
         let shape = [source.len() / channels, channels];
+        // The ReLU mask was applied to `gradient` in place, which makes it the shortcut's gradient.
         let mut gradients =
             [from_vec(dx, &shape), from_vec(dw, &[channels]), from_vec(db, &[channels]), gradient]
                 .into_iter();

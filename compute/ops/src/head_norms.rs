@@ -100,8 +100,8 @@ impl<N: FusedOp<2>> FusedOp<3> for HeadNorms<N> {
             return [qkv, None, None];
         }
 
-        // Use a single all-reduce for both weights. With two, burn would choose the order, which
-        // must be the same on all ranks.
+        // Use a single all-reduce for both weights. All ranks must make their all-reduces in the
+        // same order, and with two separate operations that order would be up to burn.
         let sums =
             self.group.all_reduce(FlatBuffer::concat([query_weight, key_weight].map(to_flat)));
         let head_dim = self.heads.head_dim;

@@ -1,9 +1,11 @@
 //! The differentiable tensor operations that models are built from.
 //!
 //! Each has a hand-written gradient registered with burn's autodiff. An operation loops over slices
-//! on the CPU, or launches a kernel if any input is on a GPU (see [`gpu`]). To keep results
-//! independent of the cluster, sums have a fixed order, nothing depends on the thread count, and
-//! the only global state that affects results is [`enable_bf16`].
+//! on the CPU, or launches a kernel if any input is on a GPU (see [`gpu`]).
+//!
+//! Results must not depend on the cluster that computes them. Sums therefore have a fixed order,
+//! and nothing depends on the thread count. The only global state that affects results is
+//! [`enable_bf16`].
 
 mod attention;
 mod awake;

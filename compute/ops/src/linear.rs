@@ -93,8 +93,8 @@ fn gelu(x: f32, sigmoid: f32) -> [f32; 2] {
 }
 
 impl Activation {
-    /// Applies the activation to `sums`. Also returns the derivatives if `save_for_backward` is
-    /// set.
+    /// Applies the activation to `sums`, the matmul result. Also returns the derivatives if
+    /// `save_for_backward` is set.
     pub(crate) fn apply(
         self,
         mut sums: Vec<f32>,
@@ -149,11 +149,11 @@ impl Linear {
     }
 
     /// Returns the weight as `[inputs, outputs]`.
-    fn weight_matrix<'a>(&self, weight: &'a FlexTensor, inputs: usize) -> Matrix<'a> {
+    fn weight_matrix<'a>(&self, weight: &'a FlexTensor, input_width: usize) -> Matrix<'a> {
         let weight = as_slice(weight);
         match self.is_transposed {
-            true => Matrix::dense(weight, inputs).transposed(),
-            false => Matrix::dense(weight, weight.len() / inputs),
+            true => Matrix::dense(weight, input_width).transposed(),
+            false => Matrix::dense(weight, weight.len() / input_width),
         }
     }
 }
@@ -171,22 +171,23 @@ impl<const N: usize> FusedOp<N> for Linear {
         let weight = &inputs[1];
         let bias = inputs.get(2).map(as_slice);
         let rows = x.layout().shape()[0];
-        let inputs = x.layout().shape()[1];
-        let outputs = as_slice(weight).len() / inputs;
+        let input_width = x.layout().shape()[1];
+        let output_width = as_slice(weight).len() / input_width;
 
         let mut out;
         if rows <= row::MAX_ROWS && !is_bf16_enabled() {
-            out = multiply_few_rows(as_slice(x), inputs, as_slice(weight), self.is_transposed);
+            out = multiply_few_rows(as_slice(x), input_width, as_slice(weight), self.is_transposed);
             if let Some(bias) = bias {
-                out.chunks_exact_mut(outputs).for_each(|row| add_rows(row, bias));
+                out.chunks_exact_mut(output_width).for_each(|row| add_rows(row, bias));
             }
         } else {
-            let x = Matrix::dense(as_slice(x), inputs);
-            let weight = self.weight_matrix(weight, inputs);
+            let x = Matrix::dense(as_slice(x), input_width);
+            let weight = self.weight_matrix(weight, input_width);
             out = product(&x, &weight, bias);
         }
 
-        let (out, derivatives) = self.activation.apply(out, [rows, outputs], save_for_backward);
+        let (out, derivatives) =
+            self.activation.apply(out, [rows, output_width], save_for_backward);
         (out, LinearState { x: x.clone(), weight: weight.clone(), derivatives })
     }
 
@@ -196,25 +197,25 @@ impl<const N: usize> FusedOp<N> for Linear {
         gradient: FlexTensor,
         needs_gradient: [bool; N],
     ) -> [Option<FlexTensor>; N] {
-        let [rows, inputs] = [0, 1].map(|i| saved.x.layout().shape()[i]);
-        let outputs = gradient.layout().shape()[1];
-        let gradient = Matrix::dense(as_slice(&gradient), outputs);
-        let x = Matrix::dense(as_slice(&saved.x), inputs);
+        let [rows, input_width] = [0, 1].map(|i| saved.x.layout().shape()[i]);
+        let output_width = gradient.layout().shape()[1];
+        let gradient = Matrix::dense(as_slice(&gradient), output_width);
+        let x = Matrix::dense(as_slice(&saved.x), input_width);
 
         std::array::from_fn(|input| {
             needs_gradient[input].then(|| match input {
                 0 => {
-                    let weight = self.weight_matrix(&saved.weight, inputs).transposed();
-                    from_vec(product(&gradient, &weight, None), &[rows, inputs])
+                    let weight = self.weight_matrix(&saved.weight, input_width).transposed();
+                    from_vec(product(&gradient, &weight, None), &[rows, input_width])
                 }
                 1 => {
                     let product = match self.is_transposed {
                         true => product(&gradient.clone().transposed(), &x, None),
                         false => product(&x.clone().transposed(), &gradient, None),
                     };
-                    from_vec(product, &[inputs * outputs])
+                    from_vec(product, &[input_width * output_width])
                 }
-                _ => from_vec(column_sums(gradient.values(), outputs), &[outputs]),
+                _ => from_vec(column_sums(gradient.values(), output_width), &[output_width]),
             })
         })
     }

@@ -52,8 +52,8 @@ impl LoraPair {
     }
 }
 
-/// Computes [`linear`] with up to three LoRA updates added before the activation. If there are any,
-/// the weight and bias get no gradient.
+/// Computes [`linear`] with up to three LoRA updates added before the activation. With at least one
+/// update, the weight and bias are frozen and get no gradient.
 pub fn lora_linear(
     x: Tensor<2>,
     (weight, bias): (Tensor<1>, Option<Tensor<1>>),
@@ -80,6 +80,7 @@ pub fn lora_linear(
     let op = LoraLinear { weight, bias, activation, updates };
     let factors = pairs.into_iter().flat_map(|pair| pair.factors).map(op_input);
     let inputs: Vec<OpInput> = [op_input(x)].into_iter().chain(factors).collect();
+    // The inputs are `x` and two factors per update.
     match inputs.len() {
         3 => op.run::<3>(inputs),
         5 => op.run::<5>(inputs),

@@ -48,8 +48,8 @@ pub(crate) fn is_bf16_enabled() -> bool {
     BF16_ENABLED.load(Ordering::Relaxed)
 }
 
-/// Returns the name of the instruction set that this CPU uses for bf16 products. Each instruction
-/// set rounds differently.
+/// Returns the name of the instruction set that this CPU uses for bf16 products, or `bf16` if it
+/// has no bf16 instructions. Each instruction set rounds differently.
 pub fn bf16_instructions() -> &'static str {
     #[cfg(target_arch = "x86_64")]
     if amx::Amx::new().is_some() {

@@ -1,12 +1,11 @@
 //! A registry through which the training engine changes how operations treat a model block's weight
 //! matrices.
 //!
-//! - A **lent** matrix is in memory only while a pass runs through its block. The autodiff graph
-//!   holds
+//! A **lent** matrix is in memory only while a pass runs through its block. The autodiff graph
+//! holds a placeholder without storage, and operations read the values from the registry.
 //!
-//! a placeholder without storage, and operations read the values from the registry.
-//! - A **deferred** gradient is computed later: the operation stores a closure for it in the
-//!   registry.
+//! A **deferred** gradient is computed later: the operation stores a closure for it in the
+//! registry.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};

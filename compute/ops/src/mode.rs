@@ -1,13 +1,14 @@
 //! The mode of a forward pass, and the key that seeds its random numbers.
 
-/// Seeds the random numbers of one forward pass. The rank is deliberately not part of the key.
+/// Seeds the random numbers of one forward pass. The key omits the rank, so that the numbers do not
+/// depend on which rank runs the microbatch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StepKey {
     /// The job's seed.
     pub seed: u64,
     /// The optimiser step.
     pub step: u64,
-    /// The microbatch's index within the step, counted across all data-parallel lanes.
+    /// The microbatch's index within the step, counted across the whole global batch.
     pub microbatch: u64,
 }
 

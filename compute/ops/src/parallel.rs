@@ -14,7 +14,7 @@ use crate::vectorized;
 /// The number of elements in a chunk, large enough to amortize the cost of starting a thread.
 const CHUNK_ELEMENTS: usize = 1 << 14;
 
-/// A task sums up a multiple of this many columns.
+/// Each task of `column_sums` handles a multiple of this many columns.
 const COLUMN_ALIGNMENT: usize = 256;
 
 /// Returns the number of rows that one task processes.

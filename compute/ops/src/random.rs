@@ -17,5 +17,6 @@ pub fn derive_rng(domain: &str, parts: &[&[u8]]) -> ChaCha8Rng {
 
 /// Samples a multiple of 2^-53 uniformly from (0, 1].
 pub fn sample_unit_interval(rng: &mut ChaCha8Rng) -> f64 {
+    // The divisor is 2^53.
     ((rng.next_u64() >> 11) + 1) as f64 / 9_007_199_254_740_992.0
 }

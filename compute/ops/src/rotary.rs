@@ -17,7 +17,7 @@ use crate::parallel::map_row_chunks;
 use crate::sequences::Sequences;
 use crate::{gpu, vectorized};
 
-/// The cosine and sine of each rotation angle, with `head_size / 2` angles per position. Clones
+/// The cosine and sine of each rotation angle, with `head_dim / 2` angles per position. Clones
 /// share one table, which is uploaded to a GPU only once.
 #[derive(Clone, Debug)]
 pub struct RotaryAngles {
@@ -93,10 +93,10 @@ struct Rotary {
 impl Rotary {
     /// Rotates queries and keys in place. `direction` is 1, or -1 for the inverse rotation.
     fn rotate(&self, qkv: &mut FlexTensor, direction: f32) {
-        let HeadLayout { query_heads: queries, kv_heads: keys, head_dim: size } = self.heads;
-        let rotated_width = (queries + keys) * size;
-        let half_head = size / 2;
-        let width = rotated_width + keys * size;
+        let HeadLayout { query_heads, kv_heads, head_dim } = self.heads;
+        let rotated_width = (query_heads + kv_heads) * head_dim;
+        let half_head = head_dim / 2;
+        let width = rotated_width + kv_heads * head_dim;
         let positions: Option<Vec<usize>> =
             self.angles.sequences().map(|sequences| sequences.positions().collect());
 
@@ -108,7 +108,7 @@ impl Rotary {
                         None => (first_row + row) * half_head % self.angles.len(),
                     };
                     let angles = &self.angles[start..][..half_head];
-                    for head in values[..rotated_width].chunks_exact_mut(size) {
+                    for head in values[..rotated_width].chunks_exact_mut(head_dim) {
                         let (first_half, second_half) = head.split_at_mut(half_head);
                         for ((a, b), &[cosine, sine]) in
                             first_half.iter_mut().zip(second_half).zip(angles)

@@ -11,7 +11,8 @@ use crate::matmul::{BLOCK_DEPTH, split_columns};
 /// Above this many rows, [`crate::matmul::product`] is just as fast.
 pub(crate) const MAX_ROWS: usize = 20;
 
-/// A single thread reads a smaller matrix in less time than another thread needs to start.
+/// Smaller matrices use one thread, which reads them in less time than a second thread needs to
+/// start.
 const MIN_PARALLEL_ELEMENTS: usize = 1 << 17;
 /// Limits a task's output elements so that they fit in the cache.
 const MAX_TASK_ELEMENTS: usize = 1 << 14;
@@ -55,6 +56,7 @@ impl WithSimd for ColumnTask<'_, '_> {
 
     #[inline(always)]
     fn with_simd<S: Simd>(self, simd: S) {
+        // The constant is the number of registers that hold 16 partial sums.
         match S::F32_LANES {
             _ if !self.is_transposed => self.sum_scaled_rows(simd),
             16 => self.compute_dot_products::<S, 1>(simd),

@@ -11,8 +11,8 @@ pub fn add(a: Tensor<2>, b: Tensor<2>) -> Tensor<2> {
     add_branch(a, b, None, None)
 }
 
-/// Computes the residual sum `x + dropout(branch + bias)`. `dropout` holds the arguments of
-/// [`crate::dropout()`]. Without dropout, a GPU needs only one kernel launch.
+/// Computes the residual sum `x + dropout(branch + bias)`. `dropout` holds the rate, the layer name
+/// and the mode for [`crate::dropout()`]. Without dropout, a GPU needs only one kernel launch.
 pub fn add_branch(
     x: Tensor<2>,
     branch: Tensor<2>,

@@ -28,6 +28,7 @@ pub fn tensor_into_vec<const D: usize>(tensor: Tensor<D>) -> Vec<f32> {
 /// Reading a GPU tensor blocks the host.
 pub fn with_slice<const D: usize, R>(tensor: Tensor<D>, read: impl FnOnce(&[f32]) -> R) -> R {
     let tensor = if tensor.is_autodiff() { tensor.inner() } else { tensor };
+    // Flex is burn's CPU backend. This crate also wraps GPU buffers as Flex tensors.
     if tensor.dtype() == DType::F32 && tensor.device() == Device::flex() {
         let primitive =
             tensor.try_into_primitive::<Flex>().expect("on the flex device, as checked");

@@ -42,8 +42,8 @@ impl<R, F: FnOnce() -> R> pulp::WithSimd for SimdClosure<F> {
     }
 }
 
-/// Starts loading `values` into the cache. The hardware prefetcher does so only for long contiguous
-/// ranges.
+/// Starts loading `values` into the cache. Use this for short ranges, because the hardware
+/// prefetcher only recognizes long contiguous ones.
 #[inline(always)]
 pub fn prefetch(values: &[f32]) {
     values.chunks(LANES).for_each(|line| prefetch_line(line.as_ptr()));
@@ -163,6 +163,7 @@ pub fn exp(x: f32) -> f32 {
     p = p * r + 5e-1;
 
     let mantissa = p * (r * r) + r + 1.0;
+    // Build 2^n from its bits. 127 is the exponent bias of an f32.
     let exponent =
         rounded.to_bits().wrapping_sub(ROUNDING_OFFSET.to_bits()).wrapping_add(127) << 23;
     mantissa * f32::from_bits(exponent)

@@ -1,11 +1,14 @@
 //! Selects the records that may be archived from Raft to the object store. Archiving takes three
 //! steps:
 //!
-//! 1. The records are written to the store as a segment, which nobody reads until step 2.
-//! 2. [`Record`](crate::records::ArchiveUpdate::CommitSegments) adds the segment to the archive head. Every
-//!    coordinator loads it into its index.
-//! 3. [`Evict`](crate::records::ArchiveUpdate::Evict) removes the records from Raft, unless they have
-//!    changed meanwhile.
+//! First, the records are written to the store as a file called a segment, which nobody reads yet.
+//!
+//! Second, [`CommitSegments`](crate::records::ArchiveUpdate::CommitSegments) adds the segment to
+//! the archive head, the list of committed segments. Every coordinator loads the segment into its
+//! index.
+//!
+//! Third, [`Evict`](crate::records::ArchiveUpdate::Evict) removes the records from Raft, unless
+//! they have changed meanwhile.
 //!
 //! If the leader is lost between steps, the records are still in Raft, and the next leader starts
 //! over.
@@ -25,9 +28,9 @@ use crate::transaction::{MAX_TRANSACTION_BYTES, RecordKey};
 /// writes them back in one transaction.
 const MAX_CHECKPOINT_RECORD_BYTES: usize = MAX_TRANSACTION_BYTES / 4;
 
-/// Returns the records that were last written at or before `version` and may be archived: ended
-/// records, records of kinds that are archived when idle, their checkpoints, unused names, and
-/// tombstones.
+/// Returns the records that were last written at or before `version` and may be archived. These are
+/// ended records, records whose kind (record type) is archived when idle, the checkpoints of
+/// archivable jobs, unused names, usage records, and tombstones.
 ///
 /// This parses every record in Raft, so do not call it from the leader's loop.
 pub fn archivable_records(records: &Records, version: u64) -> Vec<(RecordKey, VersionedRecord)> {
@@ -42,18 +45,21 @@ pub fn archivable_records(records: &Records, version: u64) -> Vec<(RecordKey, Ve
             _ if entry.is_tombstone() => true,
             Some(kind) => {
                 let record = serde_json::from_slice::<Record<IgnoredAny, IgnoredAny>>(&entry.json);
-                let has_ended =
+                // A record stays in Raft while it is being deleted, or if its parent's kind retains
+                // it.
+                let is_inactive =
                     record.as_ref().is_ok_and(|it| it.desired_state != DesiredState::Deleted)
-                        && !record
-                            .as_ref()
-                            .is_ok_and(|it| kinds::parent_hooks(it.parent.as_ref()).keeps_command)
+                        && !record.as_ref().is_ok_and(|it| {
+                            kinds::parent_hooks(it.parent.as_ref()).preserves_child_command
+                        })
                         && (kind.is_archived_when_idle()
                             || kind.row(&entry.json).is_ok_and(|row| row.ended_ms.is_some()));
-                if !(has_ended && is_old) && WorkloadSpec::KINDS.contains(&kind.name()) {
+                // A workload that stays in Raft keeps its checkpoints and its name there too.
+                if !(is_inactive && is_old) && WorkloadSpec::KINDS.contains(&kind.name()) {
                     retained_jobs.insert(key.id.as_str());
                     retained_names.extend(record.map(|record| record.name.to_string()));
                 }
-                has_ended
+                is_inactive
             }
             None if key.kind == KIND_CHECKPOINT => {
                 *checkpoint_bytes.entry(checkpoint_job_id(key)).or_default() +=

@@ -1,9 +1,11 @@
 //! The autoscaler: decides which machines of a pool to start, drain and stop, so that the workers
-//! match the queue. `cluster capacity` gets the current state from the leader and from the pool's
-//! *hook*, which lists, starts and stops machines, and then carries out the actions.
+//! match the queue. The `cluster capacity` command fetches the current state and carries out the
+//! actions. It talks to the leader and to the pool's *hook*, which lists, starts and stops
+//! machines.
 //!
 //! Invariants: a pool never has more than `max` machines, and a worker with tasks is never stopped.
-//! Only timestamps are remembered, so a new process continues where the previous one left off.
+//! The autoscaler remembers only timestamps and reads everything else afresh, so a new process can
+//! take over from the previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +33,7 @@ pub struct MachinePool {
     pub min: usize,
     /// The maximum number of machines.
     pub max: usize,
-    /// The slots per machine.
+    /// The number of tasks that each machine can run at once.
     pub slots: u32,
     /// The resources per machine.
     pub host: HostResources,
@@ -57,6 +59,7 @@ struct Machine {
     /// When this process started the machine.
     started_at: Option<Millis>,
     stopped_at: Option<Millis>,
+    /// Whether the machine's worker has ever been usable.
     has_joined: bool,
     /// Since when the machine has had no usable worker.
     absent_since: Option<Millis>,
@@ -84,18 +87,20 @@ struct FreeCapacity<'a> {
     cpus: f64,
     memory: u64,
     gpus: u32,
+    /// Whether queued work has been placed here.
     is_needed: bool,
 }
 
 impl<'a> FreeCapacity<'a> {
     fn new(name: Option<&'a Name>, slots: u32, host: &'a HostResources) -> Self {
+        // A host that reports 0 CPUs or 0 memory counts as unlimited.
         let cpus = if host.cpus == 0 { f64::INFINITY } else { f64::from(host.cpus) };
         let memory = if host.memory.0 == 0 { u64::MAX } else { host.memory.0 };
         Self { name, host, slots, cpus, memory, gpus: host.gpus.len() as u32, is_needed: false }
     }
 
-    /// The leader does not report the resources that a busy worker's tasks use, so only its free
-    /// slots count.
+    /// Returns a worker's free capacity. The leader does not report what a busy worker's tasks use,
+    /// so such a worker offers only its free slots, and no CPUs, memory or GPUs.
     fn from_worker(worker: &'a WorkerView) -> Self {
         let slots = worker.slots.saturating_sub(worker.used_slots);
         let capacity = Self::new(Some(&worker.name), slots, &worker.resources);
@@ -126,13 +131,13 @@ impl<'a> FreeCapacity<'a> {
     }
 }
 
-/// Places the workloads that wait for capacity, using first fit. A gang that does not fit as a
-/// whole reserves nothing.
+/// Places the workloads that wait for capacity, using first fit. A workload whose tasks must run
+/// together reserves nothing unless they all fit.
 fn pack_first_fit(capacities: &mut [FreeCapacity<'_>], queue: &[QueueEntry]) {
     for workload in queue.iter().filter(|workload| workload.cause == WaitCause::Capacity) {
         let fitting_total: u64 =
             capacities.iter().map(|capacity| u64::from(capacity.fitting_tasks(workload))).sum();
-        // Each replica is useful on its own.
+        // Serving replicas are the exception, because each is useful on its own.
         if fitting_total >= u64::from(workload.tasks) || workload.kind == KIND_REPLICAS {
             let mut remaining_tasks = workload.tasks;
             for capacity in &mut *capacities {
@@ -177,8 +182,8 @@ impl Autoscaler {
         self.back_off(now);
     }
 
-    /// Records that the leader did not respond. Workers keep running without one, and need time to
-    /// find the next.
+    /// Records that the leader did not respond, and restarts the timers of absent workers. Workers
+    /// keep running without a leader, and need time to find the next one.
     pub fn record_leader_failure(&mut self) {
         self.machines.values_mut().for_each(|machine| machine.absent_since = None);
     }
@@ -212,7 +217,7 @@ impl Autoscaler {
         let is_active =
             |(name, machine): &(&Name, &Machine)| machine.stopped_at.is_none() && !is_leaving(name);
         let mut active_count = self.machines.iter().filter(is_active).count();
-        let mut has_failed = false;
+        let mut has_start_failed = false;
 
         let mut actions = Vec::new();
         for (name, machine) in &mut self.machines {
@@ -222,7 +227,7 @@ impl Autoscaler {
             machine.idle_since = (!is_needed).then(|| machine.idle_since.unwrap_or(now));
             let has_elapsed =
                 |since: Option<Millis>, ms| since.is_some_and(|it| now.since(it) >= ms);
-            let is_spare = has_elapsed(machine.idle_since, self.pool.idle_timeout_ms)
+            let is_surplus = has_elapsed(machine.idle_since, self.pool.idle_timeout_ms)
                 && active_count > self.pool.min;
 
             let stop_reason = match worker.map(|worker| worker.state) {
@@ -233,17 +238,17 @@ impl Autoscaler {
                 _ if machine.stopped_at.is_some() => continue,
                 Some(WorkerState::Drained) => "its worker is drained",
                 _ if has_elapsed(machine.absent_since, self.pool.start_timeout_ms) => {
-                    has_failed |= !machine.has_joined;
+                    has_start_failed |= !machine.has_joined;
                     "it has had no usable worker for too long"
                 }
-                _ if !is_spare || is_leaving(name) => continue,
+                _ if !is_surplus || is_leaving(name) => continue,
                 Some(WorkerState::Attached | WorkerState::Avoided) => {
                     active_count -= 1;
                     actions.push(ScalingAction::Drain(name.clone()));
                     continue;
                 }
-                // Only a machine that never joined: a worker that is merely reconnecting may have
-                // tasks.
+                // Stop a machine without a worker only if it never joined. Otherwise its worker may
+                // merely be reconnecting, and still have tasks.
                 None if machine.started_at.is_some() && !machine.has_joined => {
                     "it is no longer needed"
                 }
@@ -255,7 +260,7 @@ impl Autoscaler {
             actions.push(ScalingAction::Stop(name.clone(), stop_reason));
         }
 
-        if has_failed {
+        if has_start_failed {
             self.back_off(now);
         }
 
@@ -263,6 +268,7 @@ impl Autoscaler {
         let start_count =
             required_starts.max(self.pool.min.saturating_sub(active_count)).min(headroom);
         for _ in 0..if now < self.backoff_until { 0 } else { start_count } {
+            // Numbering by the clock keeps names unique across restarts of this process.
             self.last_machine_number = now.0.max(self.last_machine_number + 1);
             let name =
                 format!("{}-{:0NAME_SUFFIX_DIGITS$x}", self.pool.name, self.last_machine_number)
@@ -289,17 +295,17 @@ impl Autoscaler {
             }
         }
 
-        let mut has_failed = false;
+        let mut has_start_failed = false;
         self.machines.retain(|name, machine| {
-            let is_expected = !machine.has_joined && machine.stopped_at.is_none();
-            let is_new = is_expected
+            let is_expected_to_join = !machine.has_joined && machine.stopped_at.is_none();
+            let is_new = is_expected_to_join
                 && machine
                     .started_at
                     .is_some_and(|start_time| now.since(start_time) < LISTING_LAG_MS);
             let is_connected = machine.stopped_at.is_none()
                 && workers.get(name).is_some_and(|worker| worker.is_connected);
             let exists = listed_machines.contains(name) || is_new || is_connected;
-            has_failed |= !exists && is_expected;
+            has_start_failed |= !exists && is_expected_to_join;
             exists
         });
 
@@ -309,13 +315,13 @@ impl Autoscaler {
             let Some(worker) = worker.filter(|_| !machine.has_joined) else { continue };
             machine.has_joined = true;
             self.failures = 0;
-            // Adopt the real worker's resources: if the user described them wrongly, more machines
-            // would not help.
+            // Replace the configured resources with the real worker's. If the user described them
+            // wrongly, the pool would otherwise keep starting machines that cannot run the work.
             self.pool.slots = worker.slots;
             self.pool.host = worker.resources.clone();
         }
 
-        if has_failed {
+        if has_start_failed {
             self.back_off(now);
         }
     }
@@ -333,7 +339,8 @@ impl Autoscaler {
             .filter(|it| is_usable(it))
             .map(|it| FreeCapacity::from_worker(it))
             .collect();
-        // The pool's workers come last, so that they are the ones that become idle.
+        // Fill workers outside the pool first, so that the pool's own workers become idle and can
+        // be released.
         capacities.sort_by_key(|capacity| {
             capacity.name.is_some_and(|name| self.machines.contains_key(name))
         });

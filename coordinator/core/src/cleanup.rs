@@ -1,9 +1,10 @@
-//! Finds the old runs and models that their projects' cleanup rules delete or move.
+//! Finds the old runs and models that their projects' cleanup rules delete or move to another
+//! storage class. A record is kept while another record refers to it.
 //!
 //! A record *refers* to another if it contains the other's name or id as a word anywhere, even in a
-//! path or a command line. New kinds and fields therefore need no changes here, and any mistake
-//! errs on the side of keeping too much. A *family* is the ended runs and model versions that share
-//! a name.
+//! path or a command line. New kinds (record types) and fields therefore need no changes here, and
+//! any mistake errs on the side of keeping too much. A *family* is the ended runs and model
+//! versions that share a name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +31,8 @@ pub struct ExpiredRecord {
     pub item: CleanupCandidate,
     /// The folder with the record's files, if it is a model.
     pub model_folder: Option<String>,
-    /// Whether nothing refers to the record now. Otherwise it is kept, or waits until the rules
-    /// have deleted its referrers.
+    /// Whether nothing refers to the record now. A referenced record is only cleaned up after the
+    /// rules have deleted all its referrers.
     pub is_unreferenced: bool,
     name: String,
     /// The words that count as references to this record.
@@ -56,9 +57,9 @@ impl ExpiredRecord {
     fn is_referenced_by(&self, referrer: &Referrer<'_>) -> bool {
         let mentions_any =
             |words: &[String]| words.iter().any(|word| referrer.words.contains(word));
-        let is_family = referrer.family.as_ref() == Some(&self.name);
+        let is_same_family = referrer.family.as_ref() == Some(&self.name);
         !self.has_key(referrer.key)
-            && (mentions_any(&self.words) || !is_family && mentions_any(&self.family_words))
+            && (mentions_any(&self.words) || !is_same_family && mentions_any(&self.family_words))
     }
 
     /// Returns whether the record is unchanged since `version`, and nothing written since then
@@ -117,6 +118,7 @@ pub fn find_candidates(
     let mut due_for_deletion = BTreeMap::new();
     let mut due_referrers = BTreeMap::<usize, BTreeSet<usize>>::new();
     for (index, candidate) in candidates.iter().enumerate() {
+        // A candidate without a target storage class is to be deleted.
         if candidate.item.storage_class.is_none() {
             due_for_deletion
                 .insert(RecordKey::new(&candidate.item.kind, &candidate.item.id), index);
@@ -206,6 +208,7 @@ fn parse_candidate(
     }
 
     let name = record.name.to_string();
+    // A bare name refers only to the newest record with that name.
     let newest = names::locate_record(records, &key.kind, &name).filter(|newest| newest == key);
     let mut words = vec![key.id.clone()];
     let mut family_words = Vec::new();
@@ -224,7 +227,7 @@ fn parse_candidate(
             model::state(&model_record),
             &model_record.spec.job,
             &model_record.spec.from,
-            model::has_approval(&model_record),
+            model::has_approval_status(&model_record),
         ) else {
             return Ok(None);
         };
@@ -275,7 +278,8 @@ fn group_word(name: &str) -> String {
     format!("@{name}")
 }
 
-/// Returns the word that refers to a run's models, which their folder `jobs/RUN/model` also yields.
+/// Returns the word that refers to a run's models. `collect_words` extracts the same word from the
+/// path of their folder, `jobs/RUN/model`.
 fn models_word(run: &str) -> String {
     format!("{run}:model")
 }
@@ -287,19 +291,22 @@ fn parse_referrer<'a>(key: &'a RecordKey, json: &[u8]) -> serde_json::Result<Opt
 
     let mut record = serde_json::from_slice::<AnyRecord>(json)?;
     let mut words = BTreeSet::new();
-    let mut is_family = key.kind == KIND_MODEL;
-    if is_family {
-        // The model versions of one run do not protect each other.
+    let mut belongs_to_family = key.kind == KIND_MODEL;
+    if belongs_to_family {
+        // Ignore the path of the model's own files. It names the run, so the model versions of one
+        // run would protect each other.
         record.spec.pointer_mut("/files/fact/key").map(Value::take);
     }
 
     if WorkloadSpec::KINDS.contains(&key.kind.as_str()) {
-        is_family = !record.status["ended_ms"].is_null();
-        // The endpoint record already names the models that it can roll back to.
-        if key.kind == KIND_REPLICAS && is_family {
+        belongs_to_family = !record.status["ended_ms"].is_null();
+        // Ended serving replicas protect nothing: their endpoint's record already names the models
+        // that it can roll back to.
+        if key.kind == KIND_REPLICAS && belongs_to_family {
             return Ok(None);
         }
-        // `cluster tag NAME` tags the run, whose model has the same name.
+        // A run and its model have the same name, and `cluster tag NAME` tags only the run. A keep
+        // tag on the run therefore also protects its models.
         words.extend(record.tags.contains_key(KEEP_TAG).then(|| models_word(&key.id)));
         // The status names the model that the run produced. Neither that nor the run's own name is
         // a reference.
@@ -311,7 +318,7 @@ fn parse_referrer<'a>(key: &'a RecordKey, json: &[u8]) -> serde_json::Result<Opt
     for part in [&record.spec, &record.status, &serde_json::json!(record.tags)] {
         collect_words(part, &mut words);
     }
-    Ok(Some(Referrer { key, family: is_family.then(|| record.name.to_string()), words }))
+    Ok(Some(Referrer { key, family: belongs_to_family.then(|| record.name.to_string()), words }))
 }
 
 /// Collects the names and `NAME:VERSION` pairs in a value, including `NAME/VERSION` in MLflow URIs.

@@ -77,6 +77,7 @@ impl ResourceUsage {
     /// Returns the usage of a workload's current gang (all its placed ranks) over `milliseconds`.
     pub(crate) fn from_gang(status: &JobStatus, milliseconds: u64) -> Self {
         let mut cost = Cost::default();
+        // Adds the price of that time to `cost`.
         status.charge_gang(&mut cost, milliseconds);
         let gpus: usize = status.gang.iter().map(|placement| placement.gpus.len()).sum();
         Self { cost, gpu_ms: milliseconds.saturating_mul(gpus as u64) }
@@ -102,8 +103,8 @@ impl ResourceUsage {
     }
 }
 
-/// The totals needed to enforce a project's budget. These stay in Raft, so the budget is enforced
-/// even while the archive is unreadable.
+/// The totals needed to enforce a project's budget. They stay in Raft instead of moving to the
+/// archive in the object store, so the budget is enforced even while the archive is unreadable.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProjectSpending {

@@ -1,7 +1,8 @@
 //! The inputs and outputs of the leader's pure decision core. The behaviour is in `leader.rs`.
 //!
 //! The *shell* is the code around the core that does all I/O: it feeds in inputs, commits
-//! transactions and runs effects.
+//! transactions and runs effects. A *generation* is one numbered set of a job's ranks. A *heavy*
+//! task is background work that runs in its own process.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -49,7 +50,7 @@ impl fmt::Display for SessionId {
 pub struct LeaderOptions {
     /// Time without a message from a worker after which its tasks count as lost.
     pub lease_ms: u64,
-    /// Time that a new leader waits for the workers that it only knows from records.
+    /// Time that a new leader waits for the workers named in the records to reconnect.
     pub grace_ms: u64,
     /// The cluster's id. Workers of another cluster are rejected.
     pub cluster_id: String,
@@ -99,7 +100,8 @@ pub enum LeaderInput {
         /// The ended session.
         session: SessionId,
     },
-    /// The result of [`Effect::Adopt`].
+    /// The checkpoints that an ended generation left in the store, in response to
+    /// [`Effect::Adopt`].
     Adopted {
         /// The job.
         job: Name,
@@ -117,13 +119,13 @@ pub enum LeaderInput {
         generation: Generation,
         /// The rank that the others wait for, if there is one.
         suspect: Option<Rank>,
-        /// A human-readable summary of the flight logs.
+        /// A human-readable summary of the flight logs (each rank's recent collective calls).
         text: String,
     },
     /// A heavy task is ready for an attempt. The leader responds with [`Effect::PlaceTask`] or
     /// [`Effect::CancelTask`].
     TaskReady {
-        /// The task.
+        /// The task's id.
         ticket: u64,
         /// The workers that can run it.
         workers: EligibleWorkers,
@@ -132,12 +134,13 @@ pub enum LeaderInput {
     },
     /// The result of [`Effect::StartTask`].
     TaskEnded {
-        /// The task.
+        /// The task's id.
         ticket: u64,
         /// The task's output, or why it failed permanently.
         result: Result<Value, String>,
     },
-    /// A gateway or a queue has requests for replicas, or no longer has any.
+    /// A gateway or a request queue reports its current load for serving replicas, which may be
+    /// zero.
     Demand {
         /// The reporter. Reports from different sources are summed.
         source: String,
@@ -171,7 +174,7 @@ pub struct BackgroundTask {
     pub input: Value,
     /// The URIs and paths that the input refers to.
     pub addresses: Vec<api::spec::address::SpecAddress>,
-    /// The project to which the task is confined, if roles are enabled.
+    /// The project to which the task is confined, if role-based access control is enabled.
     pub tenant: Option<Box<api::protocol::tenant::Tenant>>,
 }
 
@@ -226,7 +229,7 @@ pub struct Decision {
     /// fresh one.
     pub transaction: Option<Transaction>,
     /// The effects to run in order after the commit, or at once if there is no transaction. If the
-    /// commit fails, they are dropped and so is the [`crate::Leader`].
+    /// commit fails, the shell discards both the effects and the [`crate::Leader`].
     pub effects: Vec<Effect>,
     /// For a client's input, the record to return after the commit, or the rejection. Workers have
     /// no record, so after a drain or undrain the key only names the worker.
@@ -263,7 +266,8 @@ pub enum Rejection {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// Send a message to a worker. `Assignment::Train` carries an empty secret, which the shell
-    /// replaces with the one it keeps in memory for (job, generation) and generates on first use.
+    /// fills in. The shell generates one secret per job and generation on first use, and keeps it
+    /// in memory.
     Send {
         /// The worker's session.
         session: SessionId,
@@ -301,8 +305,9 @@ pub enum Effect {
         /// The generation that hangs.
         generation: Generation,
     },
-    /// List the job's checkpoints in the store and delete those that [`crate::CheckpointRetention`] no longer
-    /// retains, as read after the commit. May be done late, twice, or in part.
+    /// List the job's checkpoints in the store and delete those that [`crate::CheckpointRetention`]
+    /// no longer retains. The retention is read after the commit. May be done late, twice, or in
+    /// part.
     CollectGarbage {
         /// The job.
         job: Name,
@@ -330,14 +335,14 @@ pub enum Effect {
     },
     /// The response to [`LeaderInput::TaskReady`].
     PlaceTask {
-        /// The task.
+        /// The task's id.
         ticket: u64,
         /// Where this attempt runs.
         placement: TaskPlacement,
     },
     /// The work is no longer needed.
     CancelTask {
-        /// The task.
+        /// The task's id.
         ticket: u64,
     },
     /// The generation is over: forget its secret.

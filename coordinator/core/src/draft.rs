@@ -1,4 +1,5 @@
-//! Builds up a decision: at most one transaction, and the effects that follow its commit.
+//! Builds up the leader's decision for one input: at most one transaction, and the effects that
+//! follow its commit.
 
 use api::ids::{Generation, Name, Rank, TaskId};
 use api::protocol::events::JobEvent;
@@ -15,7 +16,7 @@ pub(crate) struct DecisionBuilder {
     effects: Vec<Effect>,
     reply: Option<Result<RecordKey, Rejection>>,
     reason: Option<String>,
-    has_decided: bool,
+    has_decision_reason: bool,
 }
 
 impl DecisionBuilder {
@@ -62,7 +63,8 @@ impl DecisionBuilder {
         })
     }
 
-    /// Requests a garbage collection while ranks may still be writing.
+    /// Requests the deletion of old checkpoints. Incomplete ones are left alone, because ranks may
+    /// still be writing them.
     pub(crate) fn collect_garbage(&mut self, job: &Name) {
         self.push_effect(Effect::CollectGarbage { job: job.clone(), ended_generation: None });
     }
@@ -75,6 +77,7 @@ impl DecisionBuilder {
         self.push_effect(Effect::Send { session, message });
     }
 
+    /// Sends an order to a rank through its worker's session.
     pub(crate) fn deliver(&mut self, session: SessionId, task: &TaskId, order: RankOrder) {
         self.send(session, CoordinatorMessage::Deliver { task: task.clone(), order });
     }
@@ -114,16 +117,16 @@ impl DecisionBuilder {
     /// Records why something is written. This overrides any reason for inaction, and the first such
     /// reason wins.
     pub(crate) fn explain_decision(&mut self, reason: impl Into<String>) {
-        if !self.has_decided {
-            self.has_decided = true;
+        if !self.has_decision_reason {
+            self.has_decision_reason = true;
             self.reason = Some(reason.into());
         }
     }
 
     pub(crate) fn finish(self) -> Decision {
         let Self { transaction, effects, reply, reason, .. } = self;
-        // A request that changed nothing is still recorded, because a later retry might otherwise
-        // change something.
+        // Commit a successful request even if it wrote nothing. Its retries are then recognized,
+        // instead of running again at a time when they might change something.
         let is_empty = transaction.writes.is_empty() && transaction.subject.is_none();
         let transaction = (!is_empty).then_some(transaction);
         Decision { transaction, effects, reply, reason }

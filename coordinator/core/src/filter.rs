@@ -1,5 +1,6 @@
-//! Validates and evaluates filter conditions. The index applies them to lists, and triggers apply
-//! them to single records. A *cell* is the value of one field of a record.
+//! Validates and evaluates filter conditions. The search index applies them to lists of records,
+//! and event triggers apply them to single records. A *cell* is the value of one field of a record,
+//! and a *kind* is a record type.
 
 mod cell;
 mod error;
@@ -23,7 +24,7 @@ pub const MAX_VALUES: usize = 4_000;
 const STATES: [&str; 7] =
     ["queued", "starting", "running", "stopping", "stopped", "succeeded", "failed"];
 const APPROVALS: [&str; 3] = ["pending", "approved", "rejected"];
-/// The field prefixes that a bare name may belong to.
+/// The prefixes that a user may have left out of a field name, as in `loss` for `metrics.loss`.
 pub const BARE_NAME_PREFIXES: [&str; 2] = ["metrics.", "hyperparameters."];
 /// Like metrics, these fields never hold a string.
 const NUMERIC_FIELDS: [&str; 4] = ["cost", "duration", "model_version", "ranks"];
@@ -148,8 +149,9 @@ pub fn check_size(filter: &[Condition]) -> Result<(), FilterError> {
     Ok(())
 }
 
-/// Returns whether the bytes are UTF-8 and contain `substring`. This lives here because the search
-/// is ten times slower in a crate optimised for size.
+/// Returns whether the bytes are UTF-8 and contain `substring`. This function lives in this crate,
+/// and is never inlined, because the search is ten times slower when compiled in a crate that is
+/// optimised for size.
 #[inline(never)]
 pub fn contains(text: &[u8], substring: &str) -> bool {
     str::from_utf8(text).is_ok_and(|text| text.contains(substring))
@@ -176,7 +178,8 @@ fn unknown_field_error(field: &str, known_fields: &[&str]) -> String {
     let (prefixes, plain_fields): (Vec<&str>, Vec<&str>) =
         known_fields.iter().partition(|it| it.ends_with('.'));
 
-    // Suggest `metrics.loss` for `metric.loss`, but not `cost` for `loss`.
+    // A suggestion must start with the same letter: suggest `metrics.loss` for `metric.loss`, but
+    // not `cost` for `loss`.
     let (prefix, name) =
         field.split_at(field.find('.').map_or(field.len(), |dot_index| dot_index + 1));
     let prefix =
@@ -219,6 +222,7 @@ fn compile_condition(
         }
     };
 
+    // This flag counts as true when its cell is present, so the condition tests for presence.
     if field == "discarded" {
         let is_set = match value.as_str().map_or(value.as_bool(), |text| text.parse().ok()) {
             _ if !matches!(operator, Operator::Equal | Operator::NotEqual) => None,
@@ -262,6 +266,7 @@ fn compile_condition(
         CellKey::NaN => Err(mismatch_error("a number; only = and != find NaN")),
         key => Ok(Predicate::Comparison(symbol, key)),
     };
+    // A date without a time, such as `2026-01-31` (10 characters), stands for the whole day.
     let day_range = |value: &Value| {
         let is_day = |text: &&str| text.len() == 10 && ["created", "ended"].contains(&&**field);
         parse_timestamp_ms(value.as_str().filter(is_day)?).map(|first| (first, first + DAY_MS - 1))
@@ -301,6 +306,7 @@ fn compile_condition(
         (Operator::Contains, ..) => return Err(mismatch_error("a text")),
     };
 
+    // `= null` means "not present", so a null value flips the negation.
     let is_negated = matches!(operator, Operator::NotEqual | Operator::NotIn) != value.is_null();
     Ok(FieldFilter { field: field.clone(), predicate, is_negated })
 }

@@ -2,9 +2,10 @@
 //! ranks: which ranks wait in which call and for whom, which calls differ, and which ranks have no
 //! log.
 //!
-//! Collective calls are compared by group and number, messages by the two ranks, direction and number.
-//! Groups with the same name but different members are different groups. All times are relative to the
-//! time at which the log was read, so that the clocks of the hosts need not agree.
+//! Collective calls are matched by group and sequence number. Point-to-point messages are matched
+//! by their two ranks, direction and sequence number. Groups with the same name but different
+//! members are different groups. A generation is one numbered set of the job's ranks. All times are
+//! relative to the time at which the log was read, so that the clocks of the hosts need not agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +19,9 @@ use api::{Generation, Rank};
 pub fn compare_logs(generation: Generation, ranks: &[RankFlight]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut logs = BTreeMap::new();
-    for RankFlight { rank, missing_reason: absent, log, .. } in ranks {
+    for RankFlight { rank, missing_reason, log, .. } in ranks {
         match log {
-            None => findings.push(Finding::Silent { rank: *rank, reason: absent.clone() }),
+            None => findings.push(Finding::Silent { rank: *rank, reason: missing_reason.clone() }),
             Some(log) if log.generation != generation => {
                 let actual_generation = log.generation;
                 let expected = generation;
@@ -66,6 +67,7 @@ pub fn find_suspect(findings: &[Finding]) -> Option<Rank> {
 
     let mismatched_rank = findings.iter().find_map(|finding| match finding {
         Finding::Mismatch { calls, .. } => {
+            // Suspect the minority.
             calls.iter().min_by_key(|call| call.ranks.len())?.ranks.first().copied()
         }
         _ => None,
@@ -83,6 +85,8 @@ pub fn find_suspect(findings: &[Finding]) -> Option<Rank> {
         }
     }
 
+    // Prefer a rank that is in no collective, then one in no call at all, then one from an earlier
+    // finding, then the one with the fewest completed calls.
     let furthest_behind = lagging_ranks.into_iter().min_by_key(|(index, lagging)| {
         (
             in_collective.contains(&lagging.rank),
@@ -125,6 +129,7 @@ struct ProcessGroup<'a, 'g> {
 /// The state of one member.
 struct MemberState<'a> {
     log: &'a FlightLog,
+    /// The sequence number of the last completed call. `completed_ns` is when it completed.
     completed: Option<u64>,
     completed_ns: Option<u64>,
     /// The group's collective call that the member is in, or that failed.
@@ -159,6 +164,7 @@ impl<'a> GenerationLogs<'a> {
     }
 
     fn members(&self, group: &FlightGroup) -> Vec<Rank> {
+        // An empty member list stands for all ranks.
         if group.members.is_empty() { self.all_ranks.clone() } else { group.members.clone() }
     }
 
@@ -173,7 +179,7 @@ impl<'a> GenerationLogs<'a> {
             .entries
             .iter()
             .filter(|entry| {
-                group.is_some() && self.belongs_to_group(entry, name) && !entry.is_message()
+                group.is_some() && self.belongs_to_group(entry, name) && !entry.is_point_to_point()
             })
             .collect();
 
@@ -371,7 +377,7 @@ impl ProcessGroup<'_, '_> {
     }
 }
 
-/// One end of the messages between two ranks in one direction.
+/// The sending or receiving side of the messages from one rank to another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ChannelEnd<'a> {
     group: &'a str,
@@ -428,9 +434,9 @@ impl MessageIndex<'_> {
                 let sequence = message.entry.sequence;
                 let counterpart =
                     peer_messages.and_then(|peer_messages| peer_messages.get(&sequence));
-                let is_done = peer_last_sequence.is_some_and(|last| last > sequence)
+                let peer_has_finished = peer_last_sequence.is_some_and(|last| last > sequence)
                     || counterpart.is_some_and(|other| other.entry.state == FlightState::Completed);
-                let is_late = !is_done && counterpart.is_none();
+                let peer_is_behind = !peer_has_finished && counterpart.is_none();
 
                 findings.push(Finding::Waiting {
                     group: entry.group.clone(),
@@ -439,11 +445,11 @@ impl MessageIndex<'_> {
                     ranks: vec![end.rank],
                     state: entry.state,
                     nanoseconds: time_in_call_ns(generation_logs.logs[&end.rank], entry),
-                    behind: is_late
+                    behind: peer_is_behind
                         .then(|| generation_logs.describe_lagging_rank(end.peer, None))
                         .into_iter()
                         .collect(),
-                    done: is_done.then_some(end.peer).into_iter().collect(),
+                    done: peer_has_finished.then_some(end.peer).into_iter().collect(),
                 });
             }
         }
@@ -476,5 +482,5 @@ impl PeerMessage<'_> {
 
 /// Returns how long a rank has been, or was, in a call.
 fn time_in_call_ns(log: &FlightLog, entry: &FlightEntry) -> u64 {
-    entry.ended_ns.unwrap_or(log.snapshot_ns).saturating_sub(entry.since_ns())
+    entry.ended_ns.unwrap_or(log.snapshot_ns).saturating_sub(entry.started_or_queued_ns())
 }

@@ -1,8 +1,9 @@
 //! A record whose name is already used in another project gets a *full name*: `NAME--in-PROJECT`.
 //!
 //! The full name is the record's name and id, so tasks, store folders and routes stay unique in the
-//! cluster. Only user input is translated: requests by `permissions/name_resolution.rs`, and references by the
-//! per-project view of the records.
+//! cluster. Users can still write the short name. `permissions/name_resolution.rs` translates the
+//! names in requests, and the per-project view of the records translates references between
+//! records.
 
 use api::protocol::query::{Condition, Operator};
 use api::records::KIND_MODEL;
@@ -12,13 +13,13 @@ use crate::records::{RecordOwner, Records};
 
 /// The separator between the name and the project.
 pub const PROJECT_SEPARATOR: &str = "--in-";
-/// The list fields that hold a record's name.
+/// The filterable fields that hold a record's name.
 const NAME_FIELDS: [&str; 6] = ["name", "id", "parent", "pipeline", "endpoint", "monitor"];
 
 /// Returns a name without its project suffix, as the project's users write it.
 pub fn strip_project<'a>(name: &'a str, project: &str) -> &'a str {
     name.strip_suffix(project)
-        .and_then(|suffix| suffix.strip_suffix(PROJECT_SEPARATOR))
+        .and_then(|without_project| without_project.strip_suffix(PROJECT_SEPARATOR))
         .unwrap_or(name)
 }
 
@@ -41,7 +42,8 @@ pub fn qualify(kind: &str, text: &str, project: &str) -> String {
     format!("{}{PROJECT_SEPARATOR}{project}{suffix}", strip_project(name, project))
 }
 
-/// Converts a short name to a full name, or the reverse. Returns `None` if the string is an id.
+/// Converts a short name to a full name, or the reverse. Returns `None` if the string is an id,
+/// written as `@ID`.
 pub(crate) fn alternate_form(kind: &str, text: &str, project: &str) -> Option<String> {
     let (name, suffix) = split_version(kind, text);
     match strip_project(name, project) {
@@ -72,6 +74,7 @@ pub(crate) fn widen_condition(condition: &mut Condition, project: &str) {
         _ => return,
     };
 
+    // The kind (record type) is left empty, so no model version suffix is split off.
     let full_names =
         names.iter().filter_map(|name| Some(Value::from(qualify("", name.as_str()?, project))));
     condition.value = names.iter().cloned().chain(full_names).collect();

@@ -1,9 +1,9 @@
 //! Protects Hugging Face Hub tokens in the environment of a job or model. Programs and the
 //! SageMaker SDK pass them as plain variables.
 //!
-//! When roles are enabled, the leader encrypts (*seals*) each token in place before handling a
-//! request. The token then travels wherever its variable does, such as from a job to its model, and
-//! becomes a task secret only when the task starts.
+//! With role-based access control enabled, the leader encrypts (*seals*) each token in place before
+//! handling a request. The sealed value stays in its variable, and is copied with it, such as from
+//! a job to its model. When a task starts, the value is added to the task's secrets.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,8 @@ fn visit_tokens(document: &mut Value, visit: &mut dyn FnMut(&str, &mut String)) 
     }
 }
 
-/// Calls `visit` for each unencrypted token. Pipeline and search placeholders are skipped.
+/// Calls `visit` for each unencrypted token. A value with characters that no token has is skipped,
+/// such as a placeholder that a pipeline or a hyperparameter search fills in later.
 pub fn visit_plaintext_tokens(document: &mut Value, mut visit: impl FnMut(&str, &mut String)) {
     let is_token_char = |c: char| c.is_ascii_alphanumeric() || "_-.+/=".contains(c);
     visit_tokens(document, &mut |name, value| {
@@ -72,7 +73,8 @@ fn sealed_tokens(variables: &BTreeMap<String, String>) -> Vec<(String, String)> 
         .collect()
 }
 
-/// Adds the encrypted tokens to a task's secrets, which shadow the variables for its programs.
+/// Adds the encrypted tokens to a task's secrets. A secret overrides the environment variable of
+/// the same name.
 pub fn add_secrets(assignment: &mut Assignment) {
     match assignment {
         Assignment::Train(_) => {}

@@ -9,8 +9,10 @@
 //! leader can therefore continue from the records and the workers' hello messages, and duplicate
 //! messages are harmless.
 //!
-//! A workload is a training job, a command or a set of endpoint replicas. Its gang is the group of
-//! tasks that are scheduled together, and each placement of the gang is a new generation.
+//! A *workload* is a training job, a command (a user program) or a set of endpoint replicas. Its
+//! *gang* is the group of tasks that are scheduled together, and each placement of the gang is a
+//! new *generation*. A `draft` is a decision that is still being built. The *archive* holds ended
+//! records that have moved from Raft to the object store.
 //!
 //! The state is split into components whose fields are private to their modules. Decisions that
 //! involve several components are methods of [`Leader`] in the other files of `leader/`.
@@ -116,7 +118,7 @@ pub struct Leader {
     workers: WorkerRegistry,
     scheduler: Scheduler,
     retention: RetentionManager,
-    owners: ReconcileTracker,
+    reconcile_tracker: ReconcileTracker,
     ledger: UsageLedger,
     watches: TriggerWatches,
 }
@@ -125,8 +127,11 @@ impl Leader {
     /// Creates the leader state for the coordinator `node`, with no workers connected yet.
     pub fn new(options: LeaderOptions, node: NodeId, records: &Records, now: Millis) -> Self {
         let mut index = WorkloadIndex::new(records);
-        let mut owners = ReconcileTracker::new(records);
-        index.take_unpublished().into_iter().for_each(|command| owners.mark_due(command));
+        let mut reconcile_tracker = ReconcileTracker::new(records);
+        index
+            .take_unpublished()
+            .into_iter()
+            .for_each(|command| reconcile_tracker.mark_due(command));
 
         Self {
             leadership: LeaderTerm::new(node, now),
@@ -140,7 +145,7 @@ impl Leader {
             options,
             now,
             index,
-            owners,
+            reconcile_tracker,
         }
     }
 
@@ -160,6 +165,7 @@ impl Leader {
         let mut decision = self.handle_input(records, input);
 
         if let Some(error) = records.take_archive_error() {
+            // The writes may be based on missing records, so discard them.
             if decision.transaction.take().is_some_and(|it| !it.writes.is_empty()) {
                 self.leadership.record_archive_error(error);
                 return Decision::default();
@@ -173,12 +179,12 @@ impl Leader {
         if let Some(transaction) = &mut decision.transaction {
             self.watches.add_events(
                 records,
-                &mut self.owners,
+                &mut self.reconcile_tracker,
                 &mut transaction.writes,
                 is_request,
                 now,
             );
-            self.owners.records_written(&transaction.writes);
+            self.reconcile_tracker.on_records_written(&transaction.writes);
             self.scheduler.on_records_written(&transaction.writes);
             records.convert_deletes_to_tombstones(&mut transaction.writes);
         }
@@ -250,8 +256,8 @@ impl Leader {
                 self.workers.detach(&mut draft, session);
                 scope = if self.has_many_workloads() { ChangeScope::Workload } else { scope };
             }
-            LeaderInput::Adopted { job, generation, checkpoints: facts } => {
-                self.adopt_checkpoints(&mut draft, records, &job, generation, facts);
+            LeaderInput::Adopted { job, generation, checkpoints } => {
+                self.adopt_checkpoints(&mut draft, records, &job, generation, checkpoints);
             }
             LeaderInput::Diagnosed { job, generation, suspect, text } => {
                 self.handle_diagnosis(&mut draft, &job, generation, suspect, text);
@@ -261,14 +267,14 @@ impl Leader {
                 scope = ChangeScope::Workload;
             }
             LeaderInput::TaskEnded { ticket, result } => {
-                self.owners.task_ended(ticket, result);
+                self.reconcile_tracker.record_task_result(ticket, result);
                 scope = ChangeScope::Workload;
             }
             LeaderInput::Demand { source, demands } => {
                 self.record_demand_reports(records, &source, demands);
                 scope = ChangeScope::Workload;
             }
-            LeaderInput::Tick => self.owners.fire_timers(self.now),
+            LeaderInput::Tick => self.reconcile_tracker.fire_timers(self.now),
             LeaderInput::Committed => scope = ChangeScope::Slots,
         }
 
@@ -317,7 +323,7 @@ impl Leader {
         let now = self.now;
         if scope == ChangeScope::Cluster {
             self.work_queue.extend(self.index.placed().map(|workload| workload.id.clone()));
-            self.scheduler.reset_starting(self.work_queue.due().clone());
+            self.scheduler.set_starting_workloads(self.work_queue.due().clone());
             debug_assert_eq!(
                 *self.scheduler.usage(),
                 usage::UsageTracker::new(self.index.placed())

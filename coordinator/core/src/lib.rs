@@ -1,13 +1,14 @@
 //! The coordinator's decision core: the replicated records and the leader's decisions, with no I/O.
 //!
-//! Nothing here uses sockets, threads, clocks or random numbers: the time comes in as [`Millis`],
-//! everything else as an [`LeaderInput`], and the result is a [`Decision`]. The same inputs therefore give the
-//! same decisions, which the golden scripts in `tests/decisions/scripts` show. The `clippy.toml` of this
-//! crate forbids the calls that would break this.
+//! Nothing here uses sockets, threads, clocks or random numbers. The time comes in as [`Millis`],
+//! everything else as a [`LeaderInput`], and the result is a [`Decision`]. The same inputs
+//! therefore give the same decisions, as the golden scripts in `tests/decisions/scripts` verify.
+//! This crate's `clippy.toml` forbids nondeterministic calls.
 //!
-//! Jobs, commands and replicas (together, workloads) share one engine (`leader/engine.rs`). A new
-//! kind of workload needs a variant of `Spec`, a branch in each function of `leader/policy.rs`, a
-//! program that the worker starts, and a review of the other code that checks the kind.
+//! Training jobs, commands (users' command lines) and serving replicas are all workloads, and share
+//! one engine (`leader/engine.rs`). A new kind of workload needs a variant of `WorkloadSpec`, a
+//! branch in each function of `leader/policy.rs`, a program that the worker starts, and a review of
+//! the other code that checks the kind.
 //!
 //! Several design choices keep transactions small:
 //! - A run stores only its experiment's id, so renaming the experiment rewrites no runs.
@@ -15,8 +16,9 @@
 //! - An event is recorded only if a trigger waits for it.
 //! - Replica load and gateway demand stay in the leader's memory.
 //!
-//! Registering, approving, deploying and rolling back are each one `Apply`, so a pipeline does them
-//! once. Rules are sent separately from a job's specification, so they affect no checkpoint.
+//! Registering, approving, deploying or rolling back a model takes a single `Apply` request, so a
+//! pipeline can perform each exactly once. Monitoring rules are sent separately from a job's
+//! specification, so they do not affect its checkpoints.
 
 #![forbid(unsafe_code)]
 #![warn(clippy::disallowed_methods)]

@@ -14,8 +14,8 @@ use crate::decision::Rejection;
 use crate::records::Records;
 use crate::transaction::{RecordKey, RecordWrite, Transaction};
 
-/// The kind of the single membership record. A cluster has none until its members change or it is
-/// restored.
+/// The record kind under which the membership is stored. The record is first written when the
+/// members change or the cluster is restored.
 pub const KIND_MEMBERS: &str = "members";
 const MEMBERSHIP_ID: &str = "group";
 /// Maximum number of coordinators: seven, plus one that is replacing another.
@@ -69,7 +69,7 @@ pub struct MemberReport {
     pub supports_membership_changes: bool,
     /// Whether the coordinator has no log and is waiting to be added.
     pub is_waiting_to_join: bool,
-    /// Whether the coordinator knows the current members and has loaded the archive.
+    /// Whether the coordinator knows the current members and has loaded the archive of old records.
     pub is_ready: bool,
     /// The last log entry that the coordinator applied.
     pub applied_index: u64,
@@ -132,7 +132,7 @@ impl RaftMembership {
     }
 
     /// Returns whether the cluster has ever had a second coordinator.
-    pub fn has_peers(&self) -> bool {
+    pub fn has_ever_had_peers(&self) -> bool {
         self.members.len() > 1 || !self.removed_ids.is_empty()
     }
 
@@ -207,7 +207,7 @@ impl RaftMembership {
             return Err(Rejection::Conflict(message));
         }
 
-        let Some(new_report) = reports.get(node) else {
+        let Some(new_member_report) = reports.get(node) else {
             return Ok(MembershipStep::Unreachable(format!(
                 "no coordinator {node} of this cluster answers at {address}: start `cluster coordinator --join` \
                  there, with the same cluster.id, token and certificate authority"
@@ -219,13 +219,15 @@ impl RaftMembership {
         next_membership.members.push(RaftMember {
             node: *node,
             address: address.clone(),
+            // The first step adds the coordinator as a non-voter, and the second promotes it.
             is_voter: existing_member.is_some(),
         });
         next_membership.members.sort_by_key(|member| member.node);
-        let leader_applied_index = reports.get(&leader).map_or(0, |leader| leader.applied_index);
+        let leader_applied_index =
+            reports.get(&leader).map_or(0, |leader_report| leader_report.applied_index);
 
         match existing_member {
-            None if new_report.is_waiting_to_join => {
+            None if new_member_report.is_waiting_to_join => {
                 Ok(MembershipStep::Commit(next_membership, format!("{node} receives the records")))
             }
             None => Err(Rejection::Conflict(format!(
@@ -233,8 +235,9 @@ impl RaftMembership {
                  and start it with --join"
             ))),
             Some(_)
-                if new_report.is_ready
-                    && new_report.applied_index + MAX_PROMOTION_LAG >= leader_applied_index =>
+                if new_member_report.is_ready
+                    && new_member_report.applied_index + MAX_PROMOTION_LAG
+                        >= leader_applied_index =>
             {
                 Ok(MembershipStep::Commit(next_membership, format!("{node} votes")))
             }
@@ -366,6 +369,7 @@ mod tests {
 
         let mut members = three_members();
         let running_nodes = [1, 2, 3];
+        // Removing n3 a second time takes no steps.
         for (node, expected) in [(3, "n3 is removed"), (3, ""), (2, "n2 is removed")] {
             assert_eq!(run_change(&mut members, None, Some(node), &running_nodes), expected);
         }
@@ -379,38 +383,39 @@ mod tests {
     #[test]
     fn only_an_empty_coordinator_joins_and_it_votes_when_it_has_caught_up() {
         let change = MembershipChange { add: Some(member(2)), remove: None };
-        let leader = MemberReport {
+        let ready_report = MemberReport {
             supports_membership_changes: true,
             is_waiting_to_join: false,
             is_ready: true,
             applied_index: 5_000,
         };
-        let step = |members: &RaftMembership, report| {
+        let next_step = |members: &RaftMembership, report| {
             members.next_step(
                 &change,
                 NodeId(1),
-                &[(NodeId(1), leader), (NodeId(2), report)].into(),
+                &[(NodeId(1), ready_report), (NodeId(2), report)].into(),
             )
         };
 
         let single_member = RaftMembership::bootstrap(&[member(1)]);
-        let rejection = |report| step(&single_member, report).expect_err("refused").to_string();
-        assert!(rejection(leader).contains("a cluster of its own"));
+        let rejection =
+            |report| next_step(&single_member, report).expect_err("refused").to_string();
+        assert!(rejection(ready_report).contains("a cluster of its own"));
         assert!(
             rejection(MemberReport { is_waiting_to_join: true, ..MemberReport::default() })
                 .contains("earlier release")
         );
 
         let Ok(MembershipStep::Commit(two_members, _)) =
-            step(&single_member, MemberReport { is_waiting_to_join: true, ..leader })
+            next_step(&single_member, MemberReport { is_waiting_to_join: true, ..ready_report })
         else {
             panic!("not added");
         };
         for lagging_report in [
-            MemberReport { applied_index: 10, ..leader },
-            MemberReport { is_ready: false, ..leader },
+            MemberReport { applied_index: 10, ..ready_report },
+            MemberReport { is_ready: false, ..ready_report },
         ] {
-            assert!(matches!(step(&two_members, lagging_report), Ok(MembershipStep::Wait(_))));
+            assert!(matches!(next_step(&two_members, lagging_report), Ok(MembershipStep::Wait(_))));
         }
     }
 }

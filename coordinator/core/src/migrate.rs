@@ -12,8 +12,8 @@ use crate::kinds::{self, KINDS};
 use crate::records::{ARCHIVE_HEAD_ID, ArchiveHead, KIND_ARCHIVE, RecordError, Records};
 use crate::transaction::{MAX_TRANSACTION_BYTES, RecordKey, RecordWrite, Transaction};
 
-/// Returns the writes that migrate one record. The records already include the results of all
-/// earlier steps.
+/// Returns the writes that migrate one record, given all records, its key and its JSON. The
+/// `Records` argument already includes the results of all earlier steps.
 type MigrationStep = fn(&Records, &RecordKey, &[u8]) -> serde_json::Result<Vec<RecordWrite>>;
 
 /// The migrations for records that change kind or id, in order, as `(kind, id prefix, step)`.
@@ -33,7 +33,9 @@ const MIGRATION_STEPS: &[(&str, &str, MigrationStep)] = &[
 /// # Errors
 /// If a record is damaged, or a newer release wrote it.
 pub fn migrate(records: &Records) -> Result<(Vec<Transaction>, Records), RecordError> {
+    // Fail early if this release cannot parse the archive's head record.
     records.read::<ArchiveHead>(KIND_ARCHIVE, ARCHIVE_HEAD_ID)?;
+    // First upgrade the format of every record. The empty id prefix matches all ids.
     let format_upgrades =
         KINDS.iter().map(|kind| (kind.name(), "", upgrade_format as MigrationStep));
     let mut records = records.clone();

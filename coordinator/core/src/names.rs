@@ -1,10 +1,13 @@
 //! Resolves the names that users type to record ids, and assigns ids to workloads (jobs, commands
 //! and replicas).
 //!
-//! A name refers to the newest workload of its kind with that name. Older workloads are found by
-//! id, and `@ID` always refers to an id. Ids are never reused, even after a deletion, so that no
-//! task or stored object is attributed to the wrong workload. For this reason a name that ends with
-//! a number is never used as an id, and name records are never deleted.
+//! A name refers to the newest workload of its kind (record type) with that name. A *name record*
+//! stores this mapping. Older workloads are found by id, and `@ID` always refers to an id.
+//!
+//! Ids are never reused, even after a deletion, so that no task or stored object is attributed to
+//! the wrong workload. An id is either the name itself or the name plus a number. A name that ends
+//! with a number could collide with the second form, so it is never used as an id. Name records are
+//! never deleted, because they show which names have been used.
 
 mod projects;
 
@@ -42,8 +45,8 @@ use crate::transaction::RecordKey;
 /// version, a run by id or alias, an experiment by id or title, and anything else by id.
 ///
 /// # Errors
-/// Returns `NotFound` with a similar name, or `Unavailable` if the record may be in the unreadable
-/// archive.
+/// Returns `NotFound`, suggesting a similar name. Returns `Unavailable` if the record may be in the
+/// archive of finished records and the archive cannot be read.
 pub fn find_record(records: &Records, kind: &str, reference: &str) -> Result<RecordKey, Rejection> {
     let located_key = locate_record(records, kind, reference);
     records.check_archive_reads()?;
@@ -60,6 +63,7 @@ pub fn locate_record(records: &Records, kind: &str, reference: &str) -> Option<R
 }
 
 fn locate_exact(records: &Records, kind: &str, reference: &str) -> Option<RecordKey> {
+    // `None` means that the reference itself is tried as the id.
     let id = match kind {
         KIND_MODEL => resolve_model_id(records, reference),
         _ if WorkloadSpec::KINDS.contains(&kind) => {
@@ -92,7 +96,8 @@ fn resolve_model_id(records: &Records, reference: &str) -> Option<String> {
         return Some(id.to_string());
     }
 
-    // A name may have very many versions, and the latest is nearly always the right one.
+    // Try the latest version before listing all of them: there may be very many, and the latest is
+    // nearly always the result. The version counter is in the job's name record.
     let latest_id =
         format!("{}:{}", id.name, read_name_record(records, KIND_JOB, id.name.as_str()).versions);
     let latest_version =
@@ -109,7 +114,8 @@ fn resolve_model_id(records: &Records, reference: &str) -> Option<String> {
         if record["desired"] == "deleted" {
             continue;
         }
-        // A version whose data has not been read yet does not hide older versions.
+        // A null fingerprint marks a SageMaker model whose data has not been read yet. Unless it is
+        // registered, it is chosen only if there is no other version.
         if record.pointer("/spec/source/fingerprint") != Some(&Value::Null)
             || record["spec"]["is_registered"] == true
         {
@@ -148,7 +154,8 @@ pub(crate) fn can_be_id(records: &Records, name: &Name) -> bool {
     let suffix = name.as_str().rsplit('-').next().unwrap_or_default();
     let looks_like_id =
         suffix.bytes().all(|byte| byte.is_ascii_digit()) || run::is_external_run_id(name.as_str());
-    // After a restore, the store can hold files of workloads that are missing from the backup.
+    // After a restore, the store can hold files of workloads that are missing from the backup, so
+    // any name may already have been used as an id.
     let is_restored =
         || RaftMembership::from_records(records).is_some_and(|it| !it.restored_from.is_empty());
     !(looks_like_id
@@ -157,8 +164,8 @@ pub(crate) fn can_be_id(records: &Records, name: &Name) -> bool {
         || is_restored())
 }
 
-/// Chooses a new workload's id. `number` must be unused. `is_claimed` means that no other cluster
-/// can use the name as an id.
+/// Chooses a new workload's id. `number` must be unused. `is_claimed` means that this cluster has
+/// reserved the name in the object store, which other clusters may share.
 pub(crate) fn new_workload_id(
     records: &Records,
     name: &Name,
@@ -201,7 +208,8 @@ pub(crate) fn version_counter_update(records: &Records, id: &ModelId) -> (Record
     )
 }
 
-/// Returns the finished workloads in Raft, ordered by end time. Empty if records never expire.
+/// Returns the end time and id of each finished workload that has not been archived. Empty if
+/// records never expire.
 pub(crate) fn finished_workloads(
     records: &Records,
     is_expiry_enabled: bool,
@@ -305,10 +313,12 @@ fn explain_invalid_reference(records: &Records, kind: &str, reference: &str) -> 
         return Some(format!("model `{name}` has no alias {}: {hint}", quoted(alias)));
     }
 
+    // Truncate the reference, because it is repeated in the message.
     let reference: String = reference.chars().take(80).collect();
     let kind_noun = kind_display_name(kind);
-    let exists = |other_kind: &&&str| {
-        // A name outlives its workload, which still explains why there is no model.
+    let exists_as_other_kind = |other_kind: &&&str| {
+        // The name record remains after its workload is deleted, and is enough to explain the
+        // missing model.
         let once_existed = || {
             kind == KIND_MODEL
                 && !read_name_record(records, other_kind, &reference).newest_id.is_empty()
@@ -317,7 +327,7 @@ fn explain_invalid_reference(records: &Records, kind: &str, reference: &str) -> 
             && (locate_record(records, other_kind, &reference).is_some() || once_existed())
     };
 
-    let other_kind = WorkloadSpec::KINDS.iter().find(exists)?;
+    let other_kind = WorkloadSpec::KINDS.iter().find(exists_as_other_kind)?;
     Some(match kind {
         KIND_MODEL => {
             format!("no model `{reference}`: {}", explain_missing_model(records, &reference))
@@ -331,7 +341,8 @@ fn explain_invalid_reference(records: &Records, kind: &str, reference: &str) -> 
 
 /// Builds the message for a reference that matches no record.
 pub fn not_found_hint(records: &Records, kind: &str, reference: &str) -> NotFoundHint {
-    // Suggestions may be incomplete, so use a clone that hides archive errors from the caller.
+    // Use a clone, which tracks archive read errors separately. An unreadable archive then only
+    // makes the suggestions incomplete, and does not fail the caller.
     let records = &records.clone();
     if let Some(message) = explain_invalid_reference(records, kind, reference) {
         return NotFoundHint { message, suggestion: None };
@@ -348,7 +359,7 @@ pub fn not_found_hint(records: &Records, kind: &str, reference: &str) -> NotFoun
     let lowercase = reference.to_lowercase();
     let has_record = |other_kind: &&str| {
         let record = records.read::<Record<IgnoredAny, IgnoredAny>>(other_kind, &lowercase);
-        // A pipeline copy shares its run's id.
+        // A pipeline run's copy of its definition has the same id as the run. Suggest only the run.
         let is_copy = *other_kind == KIND_PIPELINE_COPY;
         matches!(record, Ok(Some(_)))
             && !is_copy
@@ -367,6 +378,7 @@ pub fn not_found_hint(records: &Records, kind: &str, reference: &str) -> NotFoun
 
     // For a checkpoint, suggest only checkpoints of the same job.
     let job_prefix = reference.split_once('/').map_or("", |(job_prefix, _)| job_prefix);
+    // Consider at most 100 archived and 1,000 live records.
     let archived = records.list_archived(kind, job_prefix, 100);
     let keys = records.list_live(kind, job_prefix).take(1_000).map(|(key, _)| key);
     let mut known_names: Vec<&str> = (keys.chain(archived.iter().map(|(key, _)| key)))

@@ -1,9 +1,12 @@
 //! Separates the objects of clusters that share an object store.
 //!
-//! - An id that is a plain name, such as `digits`, is used only after the cluster has claimed it in the store.
-//! - Every other key that two clusters could both choose contains the cluster's *tag*, as in `digits-3fa9c1d2-57`. So a
-//!   numbered id needs no request, and jobs can be submitted while the store is down.
-//! - The store's first cluster has an empty tag, and thus the keys of earlier releases.
+//! - An id that is a plain name, such as `digits`, is used only after the cluster has claimed it in
+//!   the store.
+//! - Every other key that two clusters could both choose contains the cluster's *tag*, as in
+//!   `digits-3fa9c1d2-57`. Such an id needs no claim, so jobs can be submitted while the store is
+//!   down.
+//! - The store's first cluster has an empty tag, so its keys have the same form as in earlier
+//!   releases.
 
 use api::ids::Name;
 use api::spec::prefix;
@@ -26,8 +29,8 @@ pub struct StoreOwnership {
     /// The random string that identifies the cluster.
     #[serde(rename = "mark")]
     pub marker: String,
-    /// The store that was checked. Empty if it did not respond, in which case the next leader
-    /// retries.
+    /// The URI of the store whose ownership was checked. Empty if the store did not respond, in
+    /// which case the next leader retries the check.
     pub store_uri: String,
     /// Whether this cluster was the first to use the store.
     #[serde(rename = "is_first")]
@@ -92,8 +95,9 @@ pub(crate) fn numbered_id(records: &Records, name: &Name, number: u64) -> Name {
     }
 }
 
-/// Returns the id for an adopted run. Its files are copied before it has a record, so a leading
-/// zero keeps it distinct from numbered ids.
+/// Returns the id for a run adopted (taken over) from another cluster. The run's files are copied
+/// before a record reserves the id, so the number gets a leading zero to avoid colliding with
+/// `numbered_id`.
 pub fn adopted_id(name: &Name, marker: &str, number: u64) -> Name {
     with_suffix(name, &format!("-{}-0{number}", tag_from_marker(marker)))
 }

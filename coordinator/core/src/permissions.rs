@@ -78,7 +78,8 @@ pub struct Permissions {
     pub expires_ms: Option<u64>,
     /// Whether role-based access control is enabled.
     pub are_roles_on: bool,
-    /// Whether roles are enforced in strict mode.
+    /// Whether roles are enforced in strict mode, which drops the exceptions kept for compatibility
+    /// with earlier releases.
     pub are_roles_strict: bool,
     /// The store's URI. Only set in `Whoami` responses.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -90,8 +91,8 @@ pub struct Permissions {
     /// The [tag](crate::ownership) in this cluster's keys. Only set in `Whoami` responses.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster_tag: String,
-    /// This cluster's marker in the store. Only set in `Whoami` responses, and not by earlier
-    /// releases.
+    /// The random string that identifies this cluster in the store. Only set in `Whoami` responses.
+    /// Earlier releases omit it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "cluster_mark")]
     pub cluster_marker: Option<String>,
@@ -155,6 +156,7 @@ impl Permissions {
             AuthMethod::Key(id) => permissions.load_key_permissions(records, id, now)?,
             AuthMethod::Session { since_ms } => {
                 let user = team::read::<User>(records, &caller.user);
+                // A user created after the session started only shares the name of a removed user.
                 let user = user.filter(|user| user.created_ms <= *since_ms);
                 let user_removed_error = || {
                     AccessDenied::unauthenticated(
@@ -241,6 +243,7 @@ impl Permissions {
                 }
                 self.authorize(records, AccessRequest::Invoke(endpoint.as_str()))?;
             }
+            // An endpoint key gets none of its user's roles.
             self.set_roles(UserSpec::default());
             self.endpoint = Some(endpoint);
         }
@@ -263,11 +266,12 @@ impl Permissions {
         let running_workload = WorkloadSpec::KINDS.into_iter().find_map(|kind| {
             let workload: Workload<IgnoredAny> =
                 serde_json::from_slice(&records.get_live(kind, id)?.json).ok()?;
-            // Ranks and replicas outlive the generation in which they started.
-            let is_plain =
+            // A plain command's processes exit when its next generation (restart) begins. Ranks and
+            // replicas can keep running across generations.
+            let is_plain_command =
                 kind == KIND_COMMAND && workload.status.process_mode == ProcessMode::Plain;
             let has_exited = workload.status.phase.is_terminal()
-                || (is_plain && workload.status.generation > task.generation);
+                || (is_plain_command && workload.status.generation > task.generation);
             (!has_exited).then_some(workload)
         });
 
@@ -293,8 +297,8 @@ impl Permissions {
     /// Returns the project for the caller's new records: the selected one, else the only one it can
     /// write to, else the default.
     pub fn project(&self) -> &str {
-        // For a read-only caller, pick a project that it knows, so that the denial names that
-        // project.
+        // A read-only caller cannot create records anywhere. Pick a project that it can view, so
+        // that the error names a project it knows.
         let is_viewer_only =
             !self.is_administrator && self.roles.values().all(|role| *role == Role::Viewer);
         let mut candidates =
@@ -470,6 +474,8 @@ impl Permissions {
         }
 
         let user = Vec::from_iter(self.authenticated_user());
+        // For each cluster-wide kind: the field to filter on, and the values that the caller may
+        // see.
         let shared_kind_filters = [
             (User::NAME, "id", user.clone()),
             (ApiKey::NAME, "user", user),
@@ -487,8 +493,8 @@ impl Permissions {
             }
         }
 
-        // Name checks and unlimited name listings would both reveal other projects' metric and tag
-        // names.
+        // Validating the query's field names, or listing field names without a limit, would reveal
+        // other projects' metric and tag names.
         query.validate_names = false;
         if query.projection == QueryProjection::FieldNames {
             query.limit.get_or_insert(MAX_PAGE_RECORDS);

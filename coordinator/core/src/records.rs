@@ -1,7 +1,8 @@
 //! The replicated state: the cluster's records and the results of recent requests.
 //!
-//! Records are JSON documents that this module does not interpret. Invariant: applying the same
-//! transactions at the same log indexes always produces the same records.
+//! Records are JSON documents that this module does not interpret, keyed by kind (record type) and
+//! id. Invariant: applying the same transactions at the same log indexes always produces the same
+//! records.
 //!
 //! Finished records move from Raft to the *archive* in the object store. `records/tiers.rs` reads
 //! both.
@@ -33,7 +34,8 @@ use crate::transaction::{
 /// Minimum number of request results retained for deduplication. Clients retry within seconds.
 pub const MIN_REMEMBERED_REQUESTS: usize = 10_000;
 
-/// Number of requests in one shared segment. At most one segment is copied when the records are cloned.
+/// Number of request results per segment. Clones of the records share segments, so a write after a
+/// clone copies at most one segment.
 const REQUESTS_PER_SEGMENT: usize = 250;
 
 /// Maximum size of a snapshot.
@@ -164,15 +166,15 @@ impl Records {
         );
         self.applied_index = index;
 
-        let id = &transaction.request_id;
-        if id.len() > MAX_REQUEST_ID_BYTES {
+        let request_id = &transaction.request_id;
+        if request_id.len() > MAX_REQUEST_ID_BYTES {
             return TransactionOutcome::Conflict {
-                key: RecordKey::new("request", id.chars().take(32).collect::<String>()),
+                key: RecordKey::new("request", request_id.chars().take(32).collect::<String>()),
                 expected: format!("a request id of at most {MAX_REQUEST_ID_BYTES} bytes"),
-                found: format!("{} bytes", id.len()),
+                found: format!("{} bytes", request_id.len()),
             };
         }
-        if let Some(outcome) = self.request_outcome(id) {
+        if let Some(outcome) = self.request_outcome(request_id) {
             return outcome.clone();
         }
 
@@ -185,8 +187,9 @@ impl Records {
             TransactionOutcome::Committed
         });
 
-        if !id.is_empty() {
-            self.requests.remember(id.clone(), (outcome.clone(), transaction.subject.clone()));
+        if !request_id.is_empty() {
+            self.requests
+                .remember(request_id.clone(), (outcome.clone(), transaction.subject.clone()));
         }
         outcome
     }
@@ -275,7 +278,8 @@ impl Records {
             RecordWrite::Delete { key } | RecordWrite::Evict { key } => {
                 if let Some(records) = self.kinds.get_mut(&key.kind) {
                     Arc::make_mut(records).remove(key.id.as_str());
-                    // Drop empty kinds, so that the state equals a restored snapshot of it.
+                    // Drop empty kinds. Snapshots omit them, and a restored state must equal the
+                    // original.
                     if records.is_empty() {
                         self.kinds.remove(&key.kind);
                     }
@@ -291,7 +295,8 @@ impl Records {
 
     pub(crate) fn insert(&mut self, key: RecordKey, record: VersionedRecord) {
         if key.kind == KIND_ARCHIVE {
-            // `migrate` rejects an unreadable archive head.
+            // Ignoring a parse error is safe, because `migrate` reports it before a leader decides
+            // anything.
             self.head = Arc::new(serde_json::from_slice(&record.json).unwrap_or_default());
         }
         let records = Arc::make_mut(self.kinds.entry(key.kind.clone()).or_default());
@@ -313,8 +318,8 @@ impl Records {
         for (key, VersionedRecord { version, json }) in self.entries() {
             encode_into(key, &mut bytes);
             encode_into(version, &mut bytes);
-            // The encoding limits the size of a `Vec`. A record fits, because it is never larger
-            // than a transaction.
+            // Encode each record separately, because the encoding limits the size of one value. A
+            // record fits, because it is never larger than a transaction.
             encode_into(&json.to_vec(), &mut bytes);
         }
         for segment in &self.requests.segments {

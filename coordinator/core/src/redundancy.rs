@@ -15,13 +15,15 @@ pub(crate) fn state_survives(
     let is_sharded = parallel.pipeline.get() > 1 || parallel.tensor.get() > 1 || parallel.zero > 0;
     let Some(&first_rank) = leaving_ranks.first().filter(|_| is_sharded) else { return true };
 
-    // A shard's copy is offset by the number of ranks on the largest host.
-    let is_one_host = leaving_ranks
+    // A shard's backup copy is N ranks further on, where N is the number of ranks on the largest
+    // host. The copies of consecutive ranks on one host are therefore elsewhere, provided that the
+    // host has at most half of all ranks.
+    let are_consecutive_on_one_host = leaving_ranks
         .iter()
         .enumerate()
         .all(|(offset, &rank)| rank == first_rank + offset && hosts[rank] == hosts[first_rank]);
     let ranks_on_host = hosts.iter().filter(|host| **host == hosts[first_rank]).count();
-    let has_copies_elsewhere = is_one_host && 2 * ranks_on_host <= hosts.len();
+    let has_copies_elsewhere = are_consecutive_on_one_host && 2 * ranks_on_host <= hosts.len();
     parallel.copies && (leaving_ranks.len() == 1 || has_copies_elsewhere)
 }
 

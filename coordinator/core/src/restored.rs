@@ -1,5 +1,6 @@
-//! Finishes a restore on the cluster's first leader. All coordinators must restore identical bytes,
-//! so `cluster restore` cannot read the clock, and leaves a marker record instead.
+//! Finishes a restore from a backup. All coordinators must restore identical bytes, so
+//! `cluster restore` cannot make changes that depend on the clock. It leaves a marker record, and
+//! the first leader makes those changes.
 
 use api::records::AnyRecord;
 use api::spec::WorkloadSpec;
@@ -43,7 +44,8 @@ impl RestoreMarker {
     }
 
     /// Advances the workloads' timestamps, so that the time since the backup is neither charged nor
-    /// counted as running or waiting. No timestamp passes `now`, so a later leader can repeat this.
+    /// counted as running or waiting. Timestamps are capped at `now`, so a later leader can safely
+    /// repeat this.
     pub fn skip_time_since_backup(&self, records: &Records, now: Millis) -> Vec<RecordWrite> {
         let skipped_ms = now.since(Millis(self.created_ms));
         let workloads = WorkloadSpec::KINDS.iter().flat_map(|kind| records.list_live(kind, ""));

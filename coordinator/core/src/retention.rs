@@ -1,5 +1,8 @@
-//! Decides which checkpoints in the store can be deleted: those that are not recorded, are not being written,
-//! and will never be recorded.
+//! Decides which checkpoints in the store can be deleted: those that are not recorded, are not
+//! being written, and will never be recorded.
+//!
+//! A generation is one incarnation of a job's ranks, and is *open* while its checkpoints may still
+//! be recorded. A command is a workload that runs a user's command line.
 //!
 //! Invariant: a deletable checkpoint stays deletable, whatever is committed later. So nothing is
 //! lost if a previous leader deletes checkpoints based on stale records.
@@ -34,7 +37,7 @@ pub(crate) fn oldest_open_generation(spec: &WorkloadSpec, status: &JobStatus) ->
     let start_generations =
         status.gang.iter().filter_map(|placement| Some(placement.started_as?.generation));
     match spec {
-        // All checkpoints of the last generation are already recorded.
+        // The placements are cleared only once all checkpoints of the last generation are recorded.
         _ if status.gang.is_empty() => status.generation.next(),
         WorkloadSpec::Command(_) => start_generations.min().unwrap_or(status.generation),
         _ => status.generation,
@@ -88,7 +91,7 @@ impl CheckpointRetention {
     /// # Errors
     /// If one of its records cannot be read. Then nothing can be deleted.
     pub fn for_job(records: &Records, job: &Name) -> Result<Option<Self>, RecordError> {
-        // A clone tracks its own archive errors.
+        // Use a clone, so that `check_archive_reads` below reports only this function's reads.
         let records = &records.clone();
         let workload = match records.read::<Workload<WorkloadSpec>>(KIND_JOB, job.as_str())? {
             None => records.read(KIND_COMMAND, job.as_str())?,
@@ -103,25 +106,26 @@ impl CheckpointRetention {
 
         let mut recorded_checkpoints = BTreeMap::new();
         let mut intact_checkpoints = BTreeSet::new();
-        let entry = |fact: &CheckpointInfo| {
+        let manifest_entry = |checkpoint: &CheckpointInfo| {
             (
-                (fact.step, fact.generation),
-                (fact.manifest_key.clone(), fact.manifest_digest.clone()),
+                (checkpoint.step, checkpoint.generation),
+                (checkpoint.manifest_key.clone(), checkpoint.manifest_digest.clone()),
             )
         };
         for (key, _) in records.list(KIND_CHECKPOINT, &format!("{job}/")) {
-            if let Some((_, CheckpointRecord { fact, damage_reason: damaged, .. })) =
+            if let Some((_, CheckpointRecord { fact, damage_reason, .. })) =
                 records.read(KIND_CHECKPOINT, &key.id)?
             {
-                recorded_checkpoints.extend([entry(&fact)]);
-                if damaged.is_none() {
+                recorded_checkpoints.extend([manifest_entry(&fact)]);
+                if damage_reason.is_none() {
                     intact_checkpoints.insert((fact.step, fact.generation));
                 }
             }
         }
 
-        recorded_checkpoints.extend(status.checkpoint.as_ref().map(entry));
-        intact_checkpoints.extend(status.checkpoint.map(|fact| (fact.step, fact.generation)));
+        recorded_checkpoints.extend(status.checkpoint.as_ref().map(manifest_entry));
+        intact_checkpoints
+            .extend(status.checkpoint.map(|checkpoint| (checkpoint.step, checkpoint.generation)));
         let keep_count = checkpoint_policy(&spec).keep.get() as usize;
         let oldest_retained = intact_checkpoints.iter().rev().take(keep_count).next_back().copied();
         let newest_intact = intact_checkpoints.last().copied();
@@ -129,8 +133,8 @@ impl CheckpointRetention {
 
         let mut model_folders: BTreeSet<String> =
             status.model.map(|model| model.key).into_iter().collect();
-        // The name may have very many versions. Skip reading them if the status already names every
-        // model that could be deleted.
+        // Listing a name's model versions can be expensive. Skip it if no generation is closed, or
+        // if there was only one generation and the status already names its model.
         let may_have_other_models = is_job
             && closed_through
                 > Generation(u64::from(latest_generation.0 == 1 && !model_folders.is_empty()));
@@ -196,8 +200,8 @@ impl CheckpointRetention {
         };
         // Checkpoints before the oldest retained one were recorded and then dropped.
         let is_dropped = is_before(self.oldest_retained.as_ref());
-        // Once a generation's ranks have exited, only a complete and newer checkpoint can still be
-        // recorded.
+        // Once a generation's ranks have exited, its checkpoint can still be recorded only if it is
+        // complete and not older than the newest intact one.
         let is_left_over = exited_generation
             .is_some_and(|exited_generation| generation <= exited_generation)
             && (!is_complete || is_before(self.newest_intact.as_ref()));

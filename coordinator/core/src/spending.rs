@@ -1,9 +1,9 @@
 //! Ledger records of project spending, and the reports built from them. `leader/ledger.rs` writes
 //! the records.
 //!
-//! Invariant: the ledger holds a workload's usage up to its `accounted_ms`, and later usage is
-//! derived from the workload record. Each millisecond therefore counts once, even after the
-//! workload is deleted.
+//! Invariant: the ledger holds a workload's usage up to the timestamp `status.accounted_ms`, and
+//! later usage is derived from the workload record. Each millisecond therefore counts once, even
+//! after the workload is deleted.
 
 use std::collections::BTreeMap;
 
@@ -116,6 +116,7 @@ fn validate_request(
         )));
     }
 
+    // Validate the dimensions by looking each one up in a dummy entry.
     let account = CostAccount {
         project: String::new(),
         user: String::new(),
@@ -170,6 +171,7 @@ pub fn build_report(
         }
     };
 
+    // Entry ids start with the date, so one prefix listing covers a month.
     let days = (from.0..=to.0).map(UtcDay);
     for month in days.filter(|day| *day == from || *day == day.first_of_month()) {
         for (key, record) in records.list(KIND_USAGE, &month.month_label()) {
@@ -199,6 +201,7 @@ pub fn build_report(
 
     let mut lines: Vec<SpendingLine> =
         groups.into_iter().map(|(group, usage)| usage.to_report_line(group)).collect();
+    // Keep reports by date in chronological order, and sort the others by descending cost.
     if dimensions[0] != "day" && dimensions[0] != "month" {
         let sort_key = |line: &SpendingLine| (line.cost.unwrap_or(0.0), line.slot_seconds);
         lines.sort_by(|a, b| {

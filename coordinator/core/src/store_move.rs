@@ -1,11 +1,12 @@
 //! Rewrites the URIs in records when a cluster is restored to another store, or its store is moved
 //! by hand.
 //!
-//! Records hold store URIs in full, because programs read them that way and all releases have
-//! written them that way. [`StoreBase`] says which store they refer to. After a move, live records
-//! are rewritten immediately, while each archive segment notes the move and has its records
-//! rewritten on read. Every string is examined regardless of its key, so that no new field is
-//! missed.
+//! Records hold absolute store URIs, because programs expect them and all releases have written
+//! them. [`StoreBase`] says which store the URIs refer to. After a move, live records are rewritten
+//! immediately. Archive segments only note the move, and their records are rewritten on read. Every
+//! string is examined regardless of its key, so that no new field is missed.
+//!
+//! The previous store is then *closed*, meaning that no project may access it.
 
 use std::cmp::Reverse;
 
@@ -203,8 +204,8 @@ impl UriRewriter {
         (rewritten != original).then(|| rewritten.to_string().into_bytes())
     }
 
-    /// Rewrites a record. Skips access-control records, which name host locations, and records
-    /// without a registered kind, which hold only keys.
+    /// Rewrites a record. Skips access-control records, which name locations on hosts, and records
+    /// without a registered kind, which hold only store-relative keys.
     pub fn rewrite_record(&self, kind: &str, json: &[u8]) -> Option<Vec<u8>> {
         kinds::by_name(kind).filter(|_| !team::is_access_control_kind(kind))?;
         self.rewrite_document(json)
@@ -214,14 +215,14 @@ impl UriRewriter {
 /// Resets a trigger whose watched object keys changed, since it would otherwise treat all objects
 /// as new. Returns `None` if no reset is needed.
 fn reset_trigger(original: &[u8], rewritten: &[u8]) -> Option<Vec<u8>> {
-    let key = |record: &Value| {
+    let watched_key = |record: &Value| {
         let uri = record["spec"]["source"]["objects"]["uri"].as_str()?;
         bucket_and_key(uri).map(|(_, key)| key.to_owned())
     };
 
     let original: Value = serde_json::from_slice(original).ok()?;
     let mut rewritten: Value = serde_json::from_slice(rewritten).ok()?;
-    if key(&original) == key(&rewritten) || original["status"]["seen"].is_null() {
+    if watched_key(&original) == watched_key(&rewritten) || original["status"]["seen"].is_null() {
         return None;
     }
 
@@ -230,9 +231,13 @@ fn reset_trigger(original: &[u8], rewritten: &[u8]) -> Option<Vec<u8>> {
     Some(rewritten.to_string().into_bytes())
 }
 
-/// Returns the writes that leave `store` as the only open store, by closing those named in the
-/// records and the `other` location.
-pub fn close_other_stores(records: &Records, store: &str, other: Option<&str>) -> Vec<RecordWrite> {
+/// Returns the writes that leave `store` as the only open store. They close `extra_location` and
+/// any other store that the records name.
+pub fn close_other_stores(
+    records: &Records,
+    store: &str,
+    extra_location: Option<&str>,
+) -> Vec<RecordWrite> {
     let store = store.trim_end_matches('/');
     let mut record =
         team::read::<ClosedLocations>(records, ClosedLocations::ID).unwrap_or_else(|| {
@@ -248,8 +253,9 @@ pub fn close_other_stores(records: &Records, store: &str, other: Option<&str>) -
     let closed_locations = &mut record.spec.closed;
     let recorded_store = team::store_uri(records);
     let previously_closed = closed_locations.clone();
-    let base = StoreBase::from_records(records).map(|base| base.uri).unwrap_or_default();
-    for uri in [other.unwrap_or_default(), base.as_str(), recorded_store.as_str()] {
+    let base_uri =
+        StoreBase::from_records(records).map(|base_uri| base_uri.uri).unwrap_or_default();
+    for uri in [extra_location.unwrap_or_default(), base_uri.as_str(), recorded_store.as_str()] {
         // A previous store's URI may now point to the projects' files, which must stay open.
         if !uri.is_empty()
             && uri != store
@@ -268,6 +274,7 @@ pub fn close_other_stores(records: &Records, store: &str, other: Option<&str>) -
     if let Some(mut roles) =
         team::read::<Roles>(records, Roles::ID).filter(|_| recorded_store != store)
     {
+        // The status of the roles record is the store's URI.
         store.clone_into(&mut roles.status);
         writes.push(put_record(Roles::NAME, Roles::ID, &roles));
     }
@@ -356,6 +363,7 @@ mod tests {
 
     #[test]
     fn only_uris_in_the_previous_store_change() {
+        // An empty `expected` means that the text is unchanged.
         for (from, to, text, expected) in [
             ("s3://a/c/", "s3://b", "s3://a/c/files/x", "s3://b/files/x"),
             ("s3://a/c", "s3://b", "--in=s3://a/c/x 's3://a/c'", "--in=s3://b/x 's3://b'"),
@@ -375,7 +383,8 @@ mod tests {
             let rewriter = rewriter(from, to);
             let expected = if expected.is_empty() { text } else { expected };
             assert_eq!(rewriter.rewrite_string(text), expected, "from {from} to {to}");
-            // Each coordinator's restore rewrites the open requests in the store.
+            // Rewriting must be idempotent, because each coordinator's restore rewrites the same
+            // pending requests in the store.
             assert_eq!(rewriter.rewrite_string(expected), expected, "again from {from} to {to}");
         }
         assert_eq!(StoreMove::between("s3://a/c/", "s3://a/c"), None);
@@ -386,8 +395,10 @@ mod tests {
         let forward = rewriter("s3://a/c", "s3://b");
         let backward = rewriter("s3://b", "s3://a/c");
         let parts = ["s3://a/c", "s3://a", "/", "c", " ", "=", "\"", "é", "\\", "files"];
-        for seed in 0..10_000_usize {
-            let text: String = [1, 10, 100, 1_000].map(|unit| parts[seed / unit % 10]).concat();
+        for combination in 0..10_000_usize {
+            // Each of the four decimal digits selects one part.
+            let text: String =
+                [1, 10, 100, 1_000].map(|unit| parts[combination / unit % 10]).concat();
             assert_eq!(backward.rewrite_string(&forward.rewrite_string(&text)), text);
         }
     }
@@ -451,14 +462,15 @@ mod tests {
             StoreBase::from_records(&records),
             Some(StoreBase { uri: "s3://b/c".into(), marker: "m".into() })
         );
-        // No roles record may be written: an earlier release would treat one that it cannot read as
-        // enabled.
+        // No roles record may be written. An earlier release that cannot parse the record would
+        // assume that roles are enabled.
         assert_eq!(records.count(Roles::NAME), 0);
     }
 
     #[test]
     fn correcting_a_wrong_store_uri_reopens_the_original_store() {
         let mut records = Records::default();
+        // Returns the number of writes and the closed locations afterwards.
         let mut commit = |decide: &dyn Fn(&Records) -> Vec<RecordWrite>| {
             let transaction = Transaction { writes: decide(&records), ..Transaction::default() };
             records.apply(records.applied_index() + 1, &transaction);

@@ -61,8 +61,8 @@ pub fn needs_description(spec: &WorkloadSpec) -> bool {
     }
 }
 
-/// Returns the short name under which a run is stored. The full name would depend on the other
-/// projects in its cluster.
+/// Returns the name under which a run is stored, without any project suffix. Whether a name has
+/// that suffix depends on the other projects in its cluster.
 pub fn stored_name(run: &Workload<WorkloadSpec>) -> Name {
     let short_name = full_name::strip_project(run.name.as_str(), run.project());
     short_name.parse().unwrap_or_else(|_| run.name.clone())
@@ -137,6 +137,7 @@ pub fn keeps_old_checkpoints(spec: &WorkloadSpec) -> bool {
 fn is_secret_variable(name: &str, value: &str) -> bool {
     let name = name.to_uppercase();
     let ends_with_any = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
+    // Detect URLs of the form `scheme://user:password@host`.
     let authority = value.split_once("://").and_then(|(_, rest)| rest.split('/').next());
     let user_info = authority.and_then(|authority| authority.rsplit_once('@'));
 
@@ -146,7 +147,8 @@ fn is_secret_variable(name: &str, value: &str) -> bool {
         || user_info.is_some_and(|(user, _)| user.contains(':'))
 }
 
-/// Removes the secrets, and returns their names. Even encrypted ones are useless without the cluster's keys.
+/// Removes the secrets, and returns their names. Encrypted secrets are removed too, because another
+/// cluster could not decrypt them.
 fn remove_secrets(spec: &mut WorkloadSpec) -> BTreeSet<String> {
     match spec {
         WorkloadSpec::Command(command) => return remove_command_secrets(command),
@@ -193,8 +195,8 @@ pub fn adoption_candidates(mut runs: Vec<StoredRun>) -> Vec<StoredRun> {
     runs.retain(|run| seen_origins.insert((run.cluster.clone(), run.project.clone())));
     runs.retain(|run| !continued_ids.contains(run.id.as_str()));
 
-    // By adopting one run, a user has chosen it over the older ones. Another adoption of the same
-    // run remains a candidate.
+    // If the newest run is an adoption, the user has already chosen its source over the project's
+    // older runs. Drop those, but keep other adoptions of the same source.
     let adopted_id = runs.first().and_then(|newest| newest.tags.get(ADOPTED_FROM_TAG)).cloned();
     if let Some(adopted_id) = adopted_id {
         let project = runs[0].project.clone();
@@ -223,14 +225,14 @@ pub fn latest_continuation(mut runs: Vec<StoredRun>, id: &Name) -> Option<Stored
 /// Describes each changed setting that would make a continued run a mixture of two configurations.
 pub fn changed_settings(previous: &WorkloadSpec, current: &WorkloadSpec) -> Vec<String> {
     let pointers: Vec<String> = match (previous, current) {
-        (WorkloadSpec::Job(_), WorkloadSpec::Job(job)) => job_settings(job),
+        (WorkloadSpec::Job(_), WorkloadSpec::Job(job)) => job_setting_pointers(job),
         (WorkloadSpec::Command(_), WorkloadSpec::Command(_)) => {
             COMMAND_SETTINGS.map(str::to_owned).into()
         }
         _ => return vec![format!("it was a {}, and is a {} now", previous.kind(), current.kind())],
     };
 
-    let without_secrets = |spec: &WorkloadSpec| {
+    let to_comparable_json = |spec: &WorkloadSpec| {
         let mut spec = spec.clone();
         remove_secrets(&mut spec);
         if let WorkloadSpec::Command(command) = &mut spec {
@@ -238,8 +240,8 @@ pub fn changed_settings(previous: &WorkloadSpec, current: &WorkloadSpec) -> Vec<
         }
         json!(spec)
     };
-    let previous = without_secrets(previous);
-    let current = without_secrets(current);
+    let previous = to_comparable_json(previous);
+    let current = to_comparable_json(current);
 
     let mut changes = Vec::new();
     for pointer in &pointers {
@@ -251,7 +253,7 @@ pub fn changed_settings(previous: &WorkloadSpec, current: &WorkloadSpec) -> Vec<
     changes
 }
 
-fn job_settings(job: &JobSpec) -> Vec<String> {
+fn job_setting_pointers(job: &JobSpec) -> Vec<String> {
     let mut pointers = Vec::from(JOB_SETTINGS.map(str::to_owned));
     pointers.extend(job.channels.keys().map(|name| format!("/channels/{name}/content_type")));
     if job.parallel.determinism == Determinism::Strict {
@@ -268,7 +270,7 @@ fn collect_changes(path: &str, previous: &Value, current: &Value, changes: &mut 
             collect_changes(&format!("{path}.{key}"), &previous[key], &current[key], changes);
         }
     } else if previous != current && path.starts_with("environment.") {
-        // The values may be secrets that were not recognised.
+        // Omit the values, because they may be secrets that were not recognised.
         changes.push(format!("{path} has changed"));
     } else if previous != current {
         let format_value = |value: &Value| match value {

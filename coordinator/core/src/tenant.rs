@@ -13,8 +13,8 @@ use crate::records::Records;
 /// task gets no access.
 const NO_ACCESS_PROJECT: &str = "_none";
 
-/// Returns a workload's tenant, or `None` while roles are disabled. `url` returns the URL of the
-/// HTTP port.
+/// Returns a workload's tenant, or `None` while role-based access control is disabled. `url`
+/// returns the URL of the cluster's HTTP port.
 pub fn for_workload(
     records: &Records,
     workload: &Name,
@@ -34,9 +34,11 @@ pub fn for_workload(
 pub(crate) fn for_project(records: &Records, project: &str) -> Tenant {
     let mut tenant = Tenant {
         project: project.to_owned(),
+        // Deleted buckets count as belonging to other projects.
         other_buckets: tombstones::names(records, team::Bucket::NAME),
         denied_uris: closed_locations::list(records),
         is_strict: team::is_strict(records),
+        // When an earlier project with the same name was removed, or 0 if there was none.
         removed_ms: tombstones::read(records, team::Project::NAME, project)
             .map_or(0, |it| it.removed_ms),
         ..Tenant::default()

@@ -9,7 +9,8 @@ use std::ops::RangeInclusive;
 use api::records::RecordRef;
 use bincode::{Decode, Encode};
 
-/// Largest encoded transaction. Its largest part is a job file, which has at most 1 MiB.
+/// Maximum size of an encoded transaction. The largest item that a transaction holds is a job file,
+/// of at most 1 MiB.
 pub const MAX_TRANSACTION_BYTES: usize = 4 << 20;
 
 /// Longest request id, in bytes.
@@ -17,8 +18,8 @@ pub const MAX_REQUEST_ID_BYTES: usize = 128;
 
 /// First byte of an encoded transaction, and of a snapshot.
 pub const ENCODING_VERSION: u8 = 3;
-/// Version 2 has the same encoding. The version was raised so that the older release, which would
-/// miss archived records, rejects our data.
+/// The versions that can be decoded. Versions 2 and 3 have the same encoding. The number was raised
+/// so that older releases, which cannot see archived records, reject our data.
 pub const SUPPORTED_VERSIONS: RangeInclusive<u8> = 2..=ENCODING_VERSION;
 
 /// The key of a record.
@@ -265,6 +266,7 @@ mod tests {
     fn encoding_round_trips() {
         let bytes = sample_transaction().encode();
         assert_eq!(Transaction::decode(&bytes), Ok(sample_transaction()));
+        // Version 2 is accepted too.
         assert_eq!(Transaction::decode(&[&[2], &bytes[1..]].concat()), Ok(sample_transaction()));
     }
 
@@ -292,7 +294,8 @@ mod tests {
 
     #[test]
     fn a_wrong_length_is_an_error() {
-        // Version, empty request id, no subject, then "2^63 preconditions".
+        // Version, empty request id, no subject, then a precondition count of 2^63. 253 is
+        // bincode's prefix for a 64-bit integer.
         let mut bytes = vec![ENCODING_VERSION, 0, 0, 253];
         bytes.extend((1u64 << 63).to_le_bytes());
         assert!(matches!(Transaction::decode(&bytes), Err(DecodeError::Malformed { .. })));

@@ -1,10 +1,10 @@
-//! Translates the snapshot and the log of release ffd6ef9 (folder format 1), and checks that records can be read.
+//! Translates the Raft snapshot and log of release ffd6ef9 (data folder format 1) to the current
+//! format, and checks that records can be read.
 //!
-//! Each coordinator translates its own folder, and their snapshots are at different log entries.
-//! Invariant: translating the records after entry `i` gives exactly the same records, versions
-//! included, as translating an earlier snapshot and applying the translated entries up to `i`. A
-//! translated record therefore depends only on legacy records, and takes the highest of their
-//! versions.
+//! Each coordinator translates its own data folder, and their snapshots may be at different log
+//! entries. Invariant: the resulting records and versions do not depend on where the snapshot was
+//! taken. To ensure this, a translated record is computed only from legacy records, and its version
+//! is the highest of their versions.
 //!
 //! Request ids are dropped: clients of that release cannot talk to this one, so they cannot repeat a request.
 
@@ -159,6 +159,8 @@ fn affected_keys(
 ) -> Result<BTreeSet<RecordKey>, RecordError> {
     let mut keys: BTreeSet<RecordKey> = writes.iter().map(|write| write.key().clone()).collect();
     for RecordKey { kind, id } in writes.iter().map(RecordWrite::key) {
+        // An endpoint's translation depends on the job with the same name and on the model that it
+        // serves. A job's translation depends on its model.
         if kind == KIND_JOB {
             keys.insert(RecordKey::new(KIND_ENDPOINT, id));
         } else if kind == KIND_MODEL {
@@ -239,6 +241,7 @@ fn translate_job(
     translated: &mut TranslatedRecords,
 ) -> serde_json::Result<()> {
     let LegacyJob { mut spec, status } = serde_json::from_slice(&stored_record.json)?;
+    // Remove the settings that no longer exist.
     for (section, key) in [("parallel", "reduction"), ("recovery", "join_behind_above")] {
         if let Some(section) = spec.get_mut(section).and_then(Value::as_object_mut) {
             section.remove(key);
@@ -249,7 +252,7 @@ fn translate_job(
     for (name, value) in added_hyperparameters(&job.spec.algorithm) {
         job.spec.hyperparameters.insert(name.into(), value);
     }
-    // Logs are listed for this many ranks.
+    // `peak_ranks` determines how many ranks' logs are listed, so assume the maximum.
     job.status.peak_ranks = job.spec.resources.ranks.max();
     job.status.model_version = job.status.model.as_ref().map(|_| 1);
     insert_record(translated, KIND_JOB, job.id.to_string(), stored_record.version, &job)?;

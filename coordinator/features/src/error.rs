@@ -67,7 +67,7 @@ impl From<StoreError> for FeatureStoreError {
 }
 
 /// Runs `work` on a separate thread if `is_long`, and inline otherwise.
-pub(crate) async fn offload_if<T: Send + 'static>(
+pub(crate) async fn run_on_thread_if<T: Send + 'static>(
     is_long: bool,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {

@@ -1,8 +1,9 @@
-//! Turns the journal steps before a *cut* (a flush boundary) into Parquet files and a checkpoint,
-//! and then deletes those steps.
+//! Turns a feature group's journal steps (its numbered log entries) before a *cut* (a flush
+//! boundary) into Parquet files and a checkpoint, and then deletes those steps. A checkpoint
+//! consists of *parts*: objects with the edits that rebuild the online store.
 //!
-//! Each cut gets one checkpoint, which is written only if absent, so a deposed leader can do no
-//! harm here.
+//! Each cut gets one checkpoint, which is written only if absent, so a deposed leader cannot
+//! overwrite its successor's checkpoint.
 
 use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
@@ -15,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::error::{FeatureStoreError, Result, run_on_thread_if};
 use crate::journal::{
     CHECKPOINTS_FOLDER, Journal, JournalCheckpoint, OnlineEdit, PARTS_FOLDER, STEPS_FOLDER,
     encode_object, online_edits, to_bincode,
@@ -31,9 +32,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The target size of a checkpoint part. New edits are merged into the last part while it is below
 /// a quarter of this size.
 const PART_BYTES: usize = if cfg!(test) { 2 << 10 } else { 4 << 20 };
-/// The parts are rewritten once they exceed twice their size at the last rewrite by this many
-/// bytes.
-const SLACK_BYTES: u64 = 4 * PART_BYTES as u64;
+/// All parts are rewritten once their total size exceeds
+/// `2 * size after the last rewrite + REWRITE_SLACK_BYTES`.
+const REWRITE_SLACK_BYTES: u64 = 4 * PART_BYTES as u64;
 /// The number of records read from the online store at a time.
 const SCAN_PAGE_SIZE: usize = 256;
 
@@ -106,7 +107,9 @@ impl Flusher {
         let mut checkpoint = batch.checkpoint.clone();
         let total_bytes =
             |parts: &[(String, u64)]| parts.iter().map(|(_, bytes)| bytes).sum::<u64>();
-        if total_bytes(&self.checkpoint.parts) > 2 * self.checkpoint.base_bytes + SLACK_BYTES {
+        if total_bytes(&self.checkpoint.parts)
+            > 2 * self.checkpoint.base_bytes + REWRITE_SLACK_BYTES
+        {
             checkpoint.parts = self.rewrite_all_parts(position).await?;
             checkpoint.base_bytes = total_bytes(&checkpoint.parts);
         } else {
@@ -117,7 +120,8 @@ impl Flusher {
         let key = self.journal.key(CHECKPOINTS_FOLDER, position);
         let was_created =
             self.journal.store.put_if_absent(&key, encode_object(&checkpoint).into()).await?;
-        // The key is also free if a later leader has written and then deleted this checkpoint.
+        // Creating the object does not prove that this is still the leader. A later leader may have
+        // written this checkpoint and already deleted it, so check that no newer one exists.
         match was_created && self.journal.latest_checkpoint_position().await? == position {
             true => Ok(checkpoint),
             false => Err(FeatureStoreError::leader_replaced()),
@@ -126,10 +130,10 @@ impl Flusher {
 
     /// Writes a batch's edits, and returns the last checkpoint's parts together with the new ones.
     async fn write_incremental_parts(&self, batch: &Arc<FlushBatch>) -> Result<Vec<(String, u64)>> {
-        let mut parts = PartWriter::new(&self.journal, batch.checkpoint.position);
-        parts.written_parts.clone_from(&self.checkpoint.parts);
+        let mut part_writer = PartWriter::new(&self.journal, batch.checkpoint.position);
+        part_writer.written_parts.clone_from(&self.checkpoint.parts);
         let small_last_part =
-            parts.written_parts.pop_if(|(_, bytes)| *bytes < PART_BYTES as u64 / 4);
+            part_writer.written_parts.pop_if(|(_, bytes)| *bytes < PART_BYTES as u64 / 4);
         let earlier_edits: Vec<OnlineEdit> = match small_last_part {
             Some((key, _)) => self.journal.read(key).await?,
             None => Vec::new(),
@@ -141,16 +145,17 @@ impl Flusher {
             latest_by_id.extend(earlier_edits.into_iter().chain(online_edits(&batch.changes)));
             latest_by_id
         };
-        for edit in offload_if(true, merge).await {
-            parts.add(edit).await?;
+        // `true`: always merge on a separate thread, because a batch can be large.
+        for edit in run_on_thread_if(true, merge).await {
+            part_writer.add(edit).await?;
         }
-        parts.finish().await
+        part_writer.finish().await
     }
 
     /// Writes the whole online store as new parts. Concurrent changes are harmless, because
     /// recovery replays the later steps anyway.
     async fn rewrite_all_parts(&self, position: u64) -> Result<Vec<(String, u64)>> {
-        let mut parts = PartWriter::new(&self.journal, position);
+        let mut part_writer = PartWriter::new(&self.journal, position);
         let mut cursor = None;
         loop {
             let (entries, next_cursor) = self.session.online.scan(cursor, SCAN_PAGE_SIZE).await?;
@@ -159,7 +164,7 @@ impl Flusher {
             for (id, entry) in entries {
                 match entry.has_expired(now_ms) {
                     true => expired_ids.push(id),
-                    false => parts.add((id, Some(to_bincode(&entry)))).await?,
+                    false => part_writer.add((id, Some(to_bincode(&entry)))).await?,
                 }
             }
 
@@ -172,7 +177,7 @@ impl Flusher {
             }
             cursor = next_cursor;
             if cursor.is_none() {
-                return parts.finish().await;
+                return part_writer.finish().await;
             }
         }
     }
@@ -181,6 +186,8 @@ impl Flusher {
     async fn collect_garbage(&self) -> Result<()> {
         let JournalCheckpoint { position, parts, fences, .. } = &self.checkpoint;
         let mut needed_keys: HashSet<String> = parts.iter().map(|(key, _)| key.clone()).collect();
+        // A fence is the step that a new leader writes to block its predecessor's next write, so it
+        // must never be deleted.
         needed_keys.extend(fences.iter().map(|fence| self.journal.key(STEPS_FOLDER, *fence)));
         needed_keys.insert(self.journal.key(CHECKPOINTS_FOLDER, *position));
 
@@ -200,6 +207,7 @@ impl Flusher {
 struct PartWriter<'a> {
     journal: &'a Journal,
     position: u64,
+    /// The key and size of each part.
     written_parts: Vec<(String, u64)>,
     edits: Vec<OnlineEdit>,
     buffered_bytes: usize,
@@ -220,7 +228,7 @@ impl<'a> PartWriter<'a> {
     async fn write_part(&mut self) -> Result<()> {
         let edits = std::mem::take(&mut self.edits);
         self.buffered_bytes = 0;
-        let object = offload_if(true, move || encode_object(&edits)).await;
+        let object = run_on_thread_if(true, move || encode_object(&edits)).await;
         let key = format!("{}-{}", self.journal.key(PARTS_FOLDER, self.position), store::nonce());
         self.written_parts.push((key.clone(), object.len() as u64));
         Ok(self.journal.store.put(&key, object.into()).await?)

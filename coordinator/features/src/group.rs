@@ -1,4 +1,7 @@
 //! Keeps one feature group open during a leader's term, and reopens it after a failure.
+//!
+//! Opening a group replays its journal (a log of numbered steps in the object store) and appends a
+//! *fence*: a step that occupies the position where the previous leader would write next.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::error::{FeatureStoreError, Result, run_on_thread_if};
 use crate::flusher::Flusher;
 use crate::journal::{
     CHECKPOINTS_FOLDER, Journal, JournalCheckpoint, JournalStep, STEPS_FOLDER, encode_object,
@@ -42,14 +45,14 @@ pub(crate) struct GroupHandle {
 
 impl GroupHandle {
     pub(crate) fn start(
-        options: Arc<FeatureStoreConfig>,
+        config: Arc<FeatureStoreConfig>,
         schema: GroupSchema,
         stop: CancellationToken,
     ) -> Self {
         let (schema, schema_receiver) = watch::channel(Arc::new(schema));
         let (state_sender, state) = watch::channel(None);
         tokio::spawn(stop.clone().run_until_cancelled_owned(keep_open(
-            options,
+            config,
             schema_receiver,
             state_sender,
         )));
@@ -86,13 +89,13 @@ impl GroupHandle {
 }
 
 async fn keep_open(
-    options: Arc<FeatureStoreConfig>,
+    config: Arc<FeatureStoreConfig>,
     schema: watch::Receiver<Arc<GroupSchema>>,
     state: watch::Sender<SessionState>,
 ) {
     let mut reopen_delay = INITIAL_REOPEN_DELAY;
     loop {
-        let error = match open_session(&options, schema.clone()).await {
+        let error = match open_session(&config, schema.clone()).await {
             Ok((writer, flusher, mut failures)) => {
                 reopen_delay = INITIAL_REOPEN_DELAY;
                 state.send_replace(Some(Ok(Arc::clone(&writer.session))));
@@ -116,26 +119,28 @@ async fn keep_open(
 }
 
 async fn open_session(
-    options: &FeatureStoreConfig,
+    config: &FeatureStoreConfig,
     schema: watch::Receiver<Arc<GroupSchema>>,
 ) -> Result<(JournalWriter, Flusher, mpsc::Receiver<FeatureStoreError>)> {
     let initial_schema = Arc::clone(&schema.borrow());
-    let journal = Journal { store: options.store.clone(), folder: initial_schema.folder() };
-    let (online, online_position) = OnlineStore::open(options, &initial_schema).await?;
+    let journal = Journal { store: config.store.clone(), folder: initial_schema.folder() };
+    let (online, online_position) = OnlineStore::open(config, &initial_schema).await?;
 
     let checkpoint_position = journal.latest_checkpoint_position().await?;
     let recovery = recover(&journal, checkpoint_position, &online, online_position).await;
-    // The previous leader may have deleted steps in the meantime, so the fence could be at a
-    // deleted step's position.
+    // If the previous leader wrote a checkpoint during recovery, it also deleted steps. Our fence
+    // may then have taken a deleted step's position, where it blocks nothing.
     if journal.latest_checkpoint_position().await? != checkpoint_position {
         return Err(FeatureStoreError::leader_replaced());
     }
     let (checkpoint, tail, fenced_at) = recovery?;
     online.apply(Vec::new(), tail.position).await?;
 
-    let had_leader = options.has_peers && tail.position > 1;
-    let writable_at =
-        Instant::now() + if had_leader { READ_LEASE + LEASE_MARGIN } else { Duration::ZERO };
+    // Position 1 is the first leader's fence. If there was an earlier leader, wait for its read
+    // lease to expire before writing.
+    let had_previous_leader = config.has_peers && tail.position > 1;
+    let writable_at = Instant::now()
+        + if had_previous_leader { READ_LEASE + LEASE_MARGIN } else { Duration::ZERO };
     let (job_sender, job_receiver) = mpsc::channel(JOB_QUEUE_CAPACITY);
     let (failure_sender, failure_receiver) = mpsc::channel(1);
     let lease_confirmed_at = watch::Sender::new(fenced_at);
@@ -145,7 +150,7 @@ async fn open_session(
         online,
         tail: Mutex::new(tail),
         jobs: job_sender,
-        lease_confirmed_at: options.has_peers.then(|| lease_confirmed_at.subscribe()),
+        lease_confirmed_at: config.has_peers.then(|| lease_confirmed_at.subscribe()),
         progress: progress.subscribe(),
         writer_error: Mutex::default(),
         failures: failure_sender,
@@ -157,7 +162,7 @@ async fn open_session(
     let flusher = Flusher {
         session: Arc::clone(&session),
         journal: journal.clone(),
-        objects: options.objects.clone(),
+        objects: config.objects.clone(),
         schema,
         progress,
         checkpoint,
@@ -169,8 +174,9 @@ async fn open_session(
     ))
 }
 
-/// Replays the journal into the online store from `online_position` to the end, and appends a fence
-/// that blocks the previous leader's writes. The returned instant precedes the fence.
+/// Replays the journal into the online store from `online_position` to the end, and appends a
+/// fence. The returned instant, taken just before the fence was written, is the start of the read
+/// lease.
 async fn recover(
     journal: &Journal,
     checkpoint_position: u64,
@@ -188,9 +194,12 @@ async fn recover(
         .map_or(0, |(position, _)| *position)
         .max(checkpoint_position);
 
+    // Rebuild the online store from the checkpoint if it is new, behind the checkpoint or ahead of
+    // the journal.
     if !(checkpoint_position.max(1)..=last_position).contains(&online_position) {
         online.clear().await?;
         for (key, _) in &checkpoint.parts {
+            // Stay at position 0 (invalid) until all parts are applied.
             online.apply(journal.read(key.clone()).await?, 0).await?;
         }
         online_position = checkpoint_position;
@@ -216,6 +225,7 @@ async fn recover(
             tail.push_step(JournalStep::Fence);
             return Ok((checkpoint, tail, started_at));
         }
+        // The previous leader wrote this position first. Replay its step and try the next position.
         replay_step(&mut tail, journal.read(key).await?, online, online_position).await?;
     }
 }
@@ -229,8 +239,9 @@ async fn replay_step(
     if tail.position >= online_position
         && let JournalStep::Writes { changes, receipts } = step
     {
-        let is_long = changes.len() > MAX_INLINE_RECORDS;
-        let (edits, changes) = offload_if(is_long, move || (online_edits(&changes), changes)).await;
+        let should_offload = changes.len() > MAX_INLINE_RECORDS;
+        let (edits, changes) =
+            run_on_thread_if(should_offload, move || (online_edits(&changes), changes)).await;
         online.apply(edits, tail.position + 1).await?;
         step = JournalStep::Writes { changes, receipts };
     }

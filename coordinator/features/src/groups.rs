@@ -18,15 +18,15 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::error::{FeatureStoreError, Result, run_on_thread_if};
 use crate::group::GroupHandle;
 use crate::online::{MAX_INLINE_RECORDS, OnlineStore};
 use crate::options::FeatureStoreConfig;
 use crate::schema::GroupSchema;
 use crate::values::display_value;
 
-/// The request timeout. It is shorter than the timeout for forwarded calls, so that the reason
-/// reaches the client.
+/// The request timeout. It is shorter than the timeout for calls forwarded to the leader, so the
+/// client gets this service's explanation instead of a generic timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The feature groups of one leader term. No background work runs while there are no groups.
@@ -42,11 +42,16 @@ impl FeatureGroups {
     /// Creates the service. `records` returns the leader's latest records. All work stops when
     /// `term_ended` is cancelled.
     pub fn new(
-        options: Arc<FeatureStoreConfig>,
+        config: Arc<FeatureStoreConfig>,
         records: impl Fn() -> Arc<Records> + Send + Sync + 'static,
         term_ended: CancellationToken,
     ) -> Self {
-        Self { options, records: Box::new(records), term_ended, open_groups: Mutex::default() }
+        Self {
+            options: config,
+            records: Box::new(records),
+            term_ended,
+            open_groups: Mutex::default(),
+        }
     }
 
     /// Starts loading all groups and flushing what the previous leader left. Otherwise each group
@@ -58,8 +63,8 @@ impl FeatureGroups {
         }
     }
 
-    /// Returns a group and its schema, opening the group if needed. The group is found only if its
-    /// deletion state equals `is_deleted`.
+    /// Returns a group and its schema, opening the group if needed. With `is_deleted`, finds only a
+    /// group that is being deleted. Otherwise finds only a group that is not.
     fn get_or_open(
         &self,
         title: &str,
@@ -149,13 +154,15 @@ impl FeatureGroups {
         let stored_record = records.get_live(FeatureGroup::NAME, name);
         let record = stored_record
             .and_then(|stored_record| serde_json::from_slice(&stored_record.json).ok());
+        // The record version (0) is not used here.
         let schema = record.map(|record| GroupSchema::new(0, record));
         let Some(schema) = schema.filter(|it| it.group.desired_state == DesiredState::Deleted)
         else {
             return Ok(());
         };
 
-        // The remains of a partly deleted journal must not be flushed.
+        // The marker means that an earlier attempt has started deleting the journal. Skip the flush
+        // then, because the journal is incomplete.
         let folder = schema.folder();
         let erased_marker = format!("{}/erased", schema.folder());
         match store.size(&erased_marker).await {
@@ -184,6 +191,7 @@ impl FeatureGroups {
     async fn flush_remaining(&self, name: &str) -> Result<()> {
         let (group, _) = self.get_or_open(name, true)?;
         let session = group.session().await?;
+        // `through` is set for as long as the flush is unfinished.
         while session.flush(None).await?.through.is_some() {}
         Ok(())
     }
@@ -221,7 +229,7 @@ async fn dispatch_request(
             let record_count = writes.put.len() + writes.update.len() + writes.delete.len();
             let check_only = writes.check_only;
             let validation_schema = Arc::clone(&schema);
-            let validated_writes = offload_if(record_count > MAX_INLINE_RECORDS, move || {
+            let validated_writes = run_on_thread_if(record_count > MAX_INLINE_RECORDS, move || {
                 validation_schema.validate_writes(writes)
             })
             .await?;

@@ -10,7 +10,7 @@ use bincode::{Decode, Encode};
 use serde::Deserialize;
 use store::{Store, with_retries};
 
-use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::error::{FeatureStoreError, Result, run_on_thread_if};
 
 /// The first bytes of every object. The last byte is the format version.
 const MAGIC: &[u8] = b"CFEA\x01";
@@ -51,6 +51,7 @@ pub(crate) fn damaged_record_error(error: serde_json::Error) -> FeatureStoreErro
 /// The effect of a write on the online store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum OnlineEffect {
+    /// Leaves the online record unchanged.
     Keep,
     Set,
     Remove,
@@ -98,6 +99,7 @@ pub(crate) type RequestDigest = [u8; 16];
 pub(crate) struct WriteReceipt {
     pub(crate) key: RequestDigest,
     pub(crate) time_ms: i64,
+    /// The number of the request's records that were too old to change the online store.
     pub(crate) historic_count: u64,
 }
 
@@ -107,7 +109,8 @@ pub(crate) enum JournalStep {
     /// Marks the start of a new leader. A fence is never deleted, because the previous leader may
     /// try to write to its position at any time.
     Fence,
-    /// The changes since the last cut go to the offline store, with this `write_time`.
+    /// A flush boundary. The changes since the previous cut go to the offline store, with `time_us`
+    /// in their `write_time` column.
     Cut {
         time_us: i64,
     },
@@ -128,7 +131,9 @@ pub(crate) struct JournalCheckpoint {
     /// The total size of the parts when they were last rewritten.
     pub(crate) base_bytes: u64,
     pub(crate) receipts: Vec<WriteReceipt>,
+    /// The positions of all fence steps so far.
     pub(crate) fences: Vec<u64>,
+    /// The latest timestamp given to an offline row or a cut.
     pub(crate) clock_us: i64,
 }
 
@@ -185,7 +190,7 @@ impl Journal {
 
     pub(crate) async fn read<T: Decode<()> + Send + 'static>(&self, key: String) -> Result<T> {
         let bytes = with_retries(|| self.store.get(&key)).await?;
-        offload_if(bytes.len() > MAX_INLINE_DECODE_BYTES, move || decode_object(&bytes)).await.ok_or_else(|| {
+        run_on_thread_if(bytes.len() > MAX_INLINE_DECODE_BYTES, move || decode_object(&bytes)).await.ok_or_else(|| {
             FeatureStoreError::Broken(format!(
                 "`{key}` in the store is damaged, or a newer release wrote it: restore it, or delete the feature group"
             ))

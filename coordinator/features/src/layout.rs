@@ -25,12 +25,12 @@ struct LayoutField {
 
 impl RowLayout {
     pub(crate) fn new(features: &[Feature]) -> Self {
-        let field = |(column, Feature { name, .. }): (usize, &Feature)| LayoutField {
+        let to_layout_field = |(column, Feature { name, .. }): (usize, &Feature)| LayoutField {
             name: name.clone(),
             json_key: format!("{}:", json!(name)),
             column,
         };
-        let mut fields = Vec::from_iter(features.iter().enumerate().map(field));
+        let mut fields = Vec::from_iter(features.iter().enumerate().map(to_layout_field));
         fields.sort_by(|left, right| left.name.cmp(&right.name));
         Self(fields)
     }
@@ -53,6 +53,7 @@ impl RowLayout {
 
     /// Serializes a row to the same JSON that a map of its values would produce.
     pub(crate) fn to_json(&self, row: &FeatureRow) -> String {
+        // Estimate 32 bytes per value.
         let mut buffer = Vec::with_capacity(32 * row.iter().flatten().count());
         buffer.push(b'{');
         for field in &self.0 {
@@ -85,9 +86,9 @@ impl<'de> Visitor<'de> for &RowLayout {
         let mut expected_fields = self.0.iter();
         while let Some((FeatureName(name), value)) = map.next_entry::<FeatureName<'_>, Value>()? {
             // Stored and bulk-loaded records have sorted keys, so try the next field first.
-            let guess =
+            let expected_column =
                 expected_fields.next().filter(|field| field.name == name).map(|field| field.column);
-            match guess.or_else(|| self.column_of(&name)) {
+            match expected_column.or_else(|| self.column_of(&name)) {
                 Some(column) => row[column] = Some(value),
                 None => unknown_name = unknown_name.or_else(|| Some(name.into_owned())),
             }

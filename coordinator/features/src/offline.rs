@@ -18,7 +18,7 @@ use parquet::schema::types::Type;
 use serde_json::Value;
 use store::objects::ObjectClient;
 
-use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::error::{FeatureStoreError, Result, run_on_thread_if};
 use crate::journal::damaged_record_error;
 use crate::schema::GroupSchema;
 use crate::tail::FlushBatch;
@@ -54,8 +54,9 @@ pub(crate) async fn write_batch(
         let batch = Arc::clone(&batch);
         async move {
             let uri = format!("{folder}/{}", file_path(&batch, &rows));
+            // `true`: always encode on a separate thread.
             let bytes =
-                offload_if(true, move || encode_parquet_file(&schema, &batch, &rows)).await?;
+                run_on_thread_if(true, move || encode_parquet_file(&schema, &batch, &rows)).await?;
             let content = stream::iter([Ok(bytes.into())]).boxed();
             objects.put(&uri, None, content).await.map_err(FeatureStoreError::from)
         }
@@ -101,7 +102,8 @@ fn encode_parquet_file(
             (0..column_count).map(|_| ColumnBuffer::default()).collect();
         for change in rows.iter().map(|row| &batch.changes[*row]) {
             let row = schema.layout.parse(&change.entry.values).map_err(damaged_record_error)?;
-            // A record with an unknown feature was written by a later leader.
+            // Only a later leader, with a newer schema, can have written a feature that this schema
+            // lacks.
             let feature_values = row.map_err(|_| FeatureStoreError::leader_replaced())?.into_iter();
             let metadata_values: [Value; 3] =
                 [batch.time_us.into(), change.offline_us.into(), change.entry.is_deleted.into()];
@@ -154,6 +156,7 @@ fn parquet_schema(features: &[Feature]) -> Result<Arc<Type>, ParquetError> {
 
     let [write_time, invocation_time, is_deleted] = OFFLINE_COLUMNS;
     for name in [write_time, invocation_time] {
+        // `false` is Parquet's `isAdjustedToUTC`.
         let time = LogicalType::timestamp(false, TimeUnit::MICROS);
         columns.push(scalar_column(name, Physical::INT64, Some(time))?);
     }
@@ -172,6 +175,8 @@ struct ColumnBuffer {
 
 impl ColumnBuffer {
     fn add(&mut self, value: Option<Value>) {
+        // Definition levels: 0 is null, 1 is a scalar or an empty list, and 3 is a list element.
+        // Repetition level 1 continues the current list.
         match value {
             None => self.push_levels(0, 0),
             Some(Value::Array(elements)) if elements.is_empty() => self.push_levels(1, 0),

@@ -1,5 +1,5 @@
-//! A feature group's online store: a map from ids to records. The store is only a copy of the
-//! journal, so it is reopened after any error.
+//! A feature group's online store: a map from ids to records. It can be rebuilt from the group's
+//! journal (its write log in the object store), so any error is handled by reopening it.
 
 mod embedded;
 mod resp;
@@ -22,29 +22,29 @@ pub(crate) enum OnlineStore {
 }
 
 fn valkey_address<'a>(
-    options: &'a FeatureStoreConfig,
+    config: &'a FeatureStoreConfig,
     schema: &GroupSchema,
 ) -> Option<&'a ValkeyAddress> {
-    options.valkey.as_ref().filter(|_| schema.group.spec.online)
+    config.valkey.as_ref().filter(|_| schema.group.spec.online)
 }
 
 impl OnlineStore {
     /// Opens the store, and also returns the journal position that it has reached. If that is 0,
     /// the caller must clear the store.
     pub(crate) async fn open(
-        options: &FeatureStoreConfig,
+        config: &FeatureStoreConfig,
         schema: &GroupSchema,
     ) -> Result<(Self, u64)> {
-        let Some(address) = valkey_address(options, schema) else {
-            return Ok((Self::Embedded(SqliteStore::create(options.folder.clone()).await?), 0));
+        let Some(address) = valkey_address(config, schema) else {
+            return Ok((Self::Embedded(SqliteStore::create(config.folder.clone()).await?), 0));
         };
         let valkey = ValkeyStore::new(address.clone(), &schema.folder());
         let position = valkey.claim().await?;
         Ok((Self::Valkey(valkey), position))
     }
 
-    pub(crate) async fn erase(options: &FeatureStoreConfig, schema: &GroupSchema) -> Result<()> {
-        match valkey_address(options, schema) {
+    pub(crate) async fn erase(config: &FeatureStoreConfig, schema: &GroupSchema) -> Result<()> {
+        match valkey_address(config, schema) {
             Some(address) => ValkeyStore::new(address.clone(), &schema.folder()).erase().await,
             None => Ok(()),
         }

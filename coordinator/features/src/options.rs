@@ -18,6 +18,6 @@ pub struct FeatureStoreConfig {
     pub folder: PathBuf,
     /// A Valkey server to use instead of the embedded online store.
     pub valkey: Option<ValkeyAddress>,
-    /// Whether another coordinator can lead.
+    /// Whether the cluster has other coordinators that could become the leader.
     pub has_peers: bool,
 }

@@ -10,13 +10,13 @@ use crate::journal::{FeatureRecord, OnlineEffect, RecordChange};
 use crate::schema::{GroupSchema, ValidatedWrites, WriteOperation, with_row_number};
 use crate::values::display_value;
 
-/// The next journal step, while it is being assembled.
+/// Assembles the next step (entry) of the feature group's journal.
 pub(crate) struct StepBuilder {
     /// The online records after this step, for the ids in the requests.
     pub(crate) entries: HashMap<String, Option<FeatureRecord>>,
     pub(crate) changes: Vec<RecordChange>,
-    /// The last row's timestamp. It increases with each row, so that the offline store breaks
-    /// event-time ties as the online store does.
+    /// The write timestamp of the last row. It increases with each row, so that the later write
+    /// wins a tie between event times in the offline store, as it does online.
     pub(crate) clock_us: i64,
     pub(crate) now_ms: i64,
 }
@@ -83,11 +83,12 @@ fn apply_operation(
             Some(current) if current.event_ns > entry.event_ns => Ok((entry, OnlineEffect::Keep)),
             _ => Ok((entry, OnlineEffect::Set)),
         },
-        WriteOperation::Delete { tombstone: marker, is_hard } => {
-            match (current.is_none_or(|it| it.event_ns < marker.event_ns), is_hard) {
-                (true, true) => Ok((marker, OnlineEffect::Remove)),
-                (true, false) => Ok((marker, OnlineEffect::Set)),
-                (false, false) => Ok((marker, OnlineEffect::Keep)),
+        WriteOperation::Delete { tombstone: deletion_record, is_hard } => {
+            // The tuple is (the deletion is newer than the current record, it is a hard delete).
+            match (current.is_none_or(|it| it.event_ns < deletion_record.event_ns), is_hard) {
+                (true, true) => Ok((deletion_record, OnlineEffect::Remove)),
+                (true, false) => Ok((deletion_record, OnlineEffect::Set)),
+                (false, false) => Ok((deletion_record, OnlineEffect::Keep)),
                 (false, true) => Err(FeatureStoreError::Invalid(format!(
                     "{} was not deleted: the event time must be later than the record's",
                     record_label()
@@ -112,6 +113,8 @@ fn apply_operation(
                 )));
             }
 
+            // Expiry is relative to the event time. Without a new TTL, shift it along with the
+            // event time.
             let time_shift_ms = ((entry.event_ns - current.event_ns) / 1_000_000) as i64;
             entry.expires_ms = entry.expires_ms.or(current.expires_ms.map(|it| it + time_shift_ms));
             Ok((entry, OnlineEffect::Set))

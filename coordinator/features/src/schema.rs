@@ -33,7 +33,9 @@ pub(crate) struct ValidatedWrites {
     pub(crate) operations: Vec<(String, WriteOperation)>,
     pub(crate) is_online: bool,
     pub(crate) is_offline: bool,
+    /// Identifies a repeated request. Set only if the request has an idempotency key.
     pub(crate) key: Option<RequestDigest>,
+    /// The number that error messages give to the first row. With `None`, they name no row.
     pub(crate) first_row: Option<u64>,
 }
 
@@ -216,8 +218,8 @@ impl GroupSchema {
         let count = puts.len() + writes.update.len() + writes.delete.len();
         let first_row = writes.first_row.or((count > 1).then_some(1));
 
-        // Every release derives the key from this same JSON, so that the next leader recognises a
-        // repeated request.
+        // The request digest is a hash of this JSON. Its form must be the same in every release, so
+        // that a leader on another release still recognises a repeated request.
         let mut canonical_json = WRITES_JSON_PREFIX.to_vec();
         let mut operations = Vec::with_capacity(count);
         canonical_json.reserve(puts.iter().map(|json| json.get().len() + 1).sum::<usize>() + 256);
@@ -229,15 +231,16 @@ impl GroupSchema {
             operations.push((id, WriteOperation::Put(entry)));
         }
 
-        let key = writes.idempotency_key.is_some().then(|| {
+        let request_digest = writes.idempotency_key.is_some().then(|| {
+            // `writes.put` is empty by now, so this supplies the JSON that follows the puts.
             let rest = serde_json::to_vec(&writes).expect("writing to memory cannot fail");
             canonical_json.extend_from_slice(&rest[WRITES_JSON_PREFIX.len()..]);
-            let mut key = RequestDigest::default();
-            blake3::Hasher::new().update(&canonical_json).finalize_xof().fill(&mut key);
-            key
+            let mut digest = RequestDigest::default();
+            blake3::Hasher::new().update(&canonical_json).finalize_xof().fill(&mut digest);
+            digest
         });
 
-        let WriteBatch { update, delete, target_store: only, ttl_seconds, .. } = writes;
+        let WriteBatch { update, delete, target_store: only_store, ttl_seconds, .. } = writes;
         let update = update.into_iter().map(|mut values| -> Result<_> {
             if ttl_seconds.is_some() {
                 require_value(values.get(&spec.event_time), "event time", &spec.event_time)?;
@@ -263,9 +266,9 @@ impl GroupSchema {
 
         Ok(ValidatedWrites {
             operations,
-            is_online: spec.online && only != Some(TargetStore::Offline),
-            is_offline: spec.offline.is_some() && only != Some(TargetStore::Online),
-            key,
+            is_online: spec.online && only_store != Some(TargetStore::Offline),
+            is_offline: spec.offline.is_some() && only_store != Some(TargetStore::Online),
+            key: request_digest,
             first_row,
         })
     }

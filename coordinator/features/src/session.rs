@@ -1,5 +1,5 @@
-//! A feature group session, which serves requests from the moment this leader fences the journal
-//! until something fails.
+//! A feature group session, which serves requests until something fails. It starts when this leader
+//! appends a *fence* to the group's journal: a step that blocks the previous leader's writes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -29,10 +29,11 @@ pub(crate) struct GroupSession {
     pub(crate) online: OnlineStore,
     pub(crate) tail: Mutex<JournalTail>,
     pub(crate) jobs: mpsc::Sender<WriterJob>,
-    /// The last time at which no other leader had started. `None` if there is no other coordinator.
+    /// When this leader last confirmed that no other leader had taken over. `None` if there is no
+    /// other coordinator.
     pub(crate) lease_confirmed_at: Option<watch::Receiver<Instant>>,
     pub(crate) progress: watch::Receiver<FlushState>,
-    /// The error that keeps the writer waiting for the store.
+    /// The store error that the writer is currently retrying, if any.
     pub(crate) writer_error: Mutex<Option<FeatureStoreError>>,
     /// Receives online store errors, which end the session.
     pub(crate) failures: mpsc::Sender<FeatureStoreError>,
@@ -89,8 +90,9 @@ impl GroupSession {
             .send(WriterJob::Write { schema, request, reply })
             .await
             .map_err(|_| FeatureStoreError::leader_replaced())?;
-        let historic_count = response.await.map_err(|_| FeatureStoreError::leader_replaced())??;
-        Ok(WriteSummary { records, superseded_records: historic_count })
+        let superseded_count =
+            response.await.map_err(|_| FeatureStoreError::leader_replaced())??;
+        Ok(WriteSummary { records, superseded_records: superseded_count })
     }
 
     /// Returns the records as JSON. They are stored as JSON, so most need no parsing.
@@ -145,6 +147,8 @@ impl GroupSession {
         Ok(IdPage { ids: ids.collect(), cursor })
     }
 
+    /// Flushes the rows up to journal position `through` (by default, all current rows) to the
+    /// offline store. If that takes too long, the result holds the position to poll again with.
     pub(crate) async fn flush(&self, through: Option<u64>) -> Result<FlushProgress> {
         self.confirm_lease().await?;
         let through = through.unwrap_or_else(|| lock(&self.tail).last_offline_position);
@@ -154,10 +158,10 @@ impl GroupSession {
             while progress.borrow_and_update().flushed_position < through {
                 self.flush_requested.notify_one();
                 progress.changed().await.map_err(|_| FeatureStoreError::leader_replaced())?;
-                let FlushState { flushed_position, last_error: problem } =
+                let FlushState { flushed_position, last_error: flush_error } =
                     progress.borrow().clone();
-                if let Some(problem) = problem.filter(|_| flushed_position < through) {
-                    return Err(problem);
+                if let Some(flush_error) = flush_error.filter(|_| flushed_position < through) {
+                    return Err(flush_error);
                 }
             }
             Ok(FlushProgress { through: None })
@@ -168,9 +172,10 @@ impl GroupSession {
     }
 
     pub(crate) fn backlog(&self) -> OfflineBacklog {
-        let FlushState { flushed_position, last_error: problem } = self.progress.borrow().clone();
+        let FlushState { flushed_position, last_error: flush_error } =
+            self.progress.borrow().clone();
         let rows = lock(&self.tail).rows_after(flushed_position);
-        OfflineBacklog { rows, problem: problem.map(|error| error.to_string()) }
+        OfflineBacklog { rows, problem: flush_error.map(|error| error.to_string()) }
     }
 }
 
@@ -194,13 +199,10 @@ pub(crate) type WriteReplySender = oneshot::Sender<Result<u64>>;
 
 pub(crate) enum WriterJob {
     /// The reply is the number of records that were too old for the online store.
-    Write {
-        schema: Arc<GroupSchema>,
-        request: ValidatedWrites,
-        reply: WriteReplySender,
-    },
+    Write { schema: Arc<GroupSchema>, request: ValidatedWrites, reply: WriteReplySender },
     /// Removes these records, if they have expired.
     Purge(Vec<String>),
+    /// Appends a flush boundary to the journal, and replies once it is written.
     Cut(oneshot::Sender<()>),
 }
 

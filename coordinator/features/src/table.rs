@@ -20,8 +20,8 @@ use crate::error::{FeatureStoreError, Result};
 use crate::schema::{GroupSchema, with_row_number};
 
 const MAX_THREADS: usize = 4;
-/// The number of parallel upload streams. The leader validates one lane's request while it writes
-/// the other's.
+/// The number of lanes (parallel upload streams). With two, the leader can validate one lane's
+/// request while it writes the other's.
 const UPLOAD_LANES: usize = 2;
 /// A table with fewer rows uses one lane.
 const MIN_ROWS_FOR_LANES: i64 = 20_000;
@@ -37,6 +37,7 @@ pub fn split_table(
     feature_names: &[String],
     table: &Path,
 ) -> Result<Vec<Vec<PathBuf>>> {
+    // The record version (0) is not used here.
     let schema = &GroupSchema::new(0, group);
     let reader = open_table(table)?;
     let feature_indices =
@@ -62,7 +63,7 @@ pub fn split_table(
         };
         let handles = Vec::from_iter((0..threads).map(spawn_part));
         let rethrow = |panic| std::panic::resume_unwind(panic);
-        handles.into_iter().try_for_each(|part| part.join().unwrap_or_else(rethrow))
+        handles.into_iter().try_for_each(|handle| handle.join().unwrap_or_else(rethrow))
     })?;
 
     Ok((0..lane_count).map(|lane| (0..threads).map(|part| path(lane, part)).collect()).collect())
@@ -90,29 +91,30 @@ fn convert_row_groups(
         paths.iter().map(create).collect::<Result<Vec<_>, _>>().map_err(table_error)?;
 
     let reader = open_table(table)?;
-    for group in row_groups {
-        let group = reader.get_row_group(group)?;
-        if group.num_columns() != feature_indices.len() + 1 {
+    for row_group_index in row_groups {
+        let row_group = reader.get_row_group(row_group_index)?;
+        // Column 0 holds the row numbers, and the features follow.
+        if row_group.num_columns() != feature_indices.len() + 1 {
             return Err(table_error("the table has other columns than its features"));
         }
 
-        let mut rows = vec![schema.layout.empty_row(); group.metadata().num_rows() as usize];
+        let mut rows = vec![schema.layout.empty_row(); row_group.metadata().num_rows() as usize];
         for (column_index, &feature_index) in feature_indices.iter().enumerate() {
             let is_list = schema.group.spec.features[feature_index].collection.is_some();
             let values =
-                read_column(group.get_column_reader(column_index + 1)?, rows.len(), is_list)?;
+                read_column(row_group.get_column_reader(column_index + 1)?, rows.len(), is_list)?;
             rows.iter_mut().zip(values).for_each(|(row, value)| row[feature_index] = value);
         }
 
-        let row_numbers = read_column(group.get_column_reader(0)?, rows.len(), false)?;
+        let row_numbers = read_column(row_group.get_column_reader(0)?, rows.len(), false)?;
         for (row_number, row) in row_numbers.into_iter().zip(rows) {
             let row_number = row_number.and_then(|it| it.as_u64());
             let row_number = row_number.ok_or_else(|| table_error("a row has no number"))?;
             let (id, entry) = schema
                 .record_from_row(row, None)
                 .map_err(|it| with_row_number(it, Some(row_number), 0))?;
-            let lane = BuildHasherDefault::<DefaultHasher>::default().hash_one(id) as usize;
-            writeln!(lane_writers[lane % paths.len()], "[{row_number},{}]", entry.values)
+            let id_hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(id) as usize;
+            writeln!(lane_writers[id_hash % paths.len()], "[{row_number},{}]", entry.values)
                 .map_err(table_error)?;
         }
     }

@@ -1,5 +1,6 @@
-//! The in-memory state of the journal steps after the last checkpoint. A *cut* step closes a batch
-//! for flushing. This module does no I/O.
+//! The in-memory state of a feature group's journal steps (log entries) after the last checkpoint.
+//! A *cut* step closes a batch for flushing, and a *fence* step marks a new leader. A *receipt* is
+//! the remembered response to a request. This module does no I/O.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -37,6 +38,7 @@ pub(crate) struct JournalTail {
     pub(crate) position: u64,
     /// The position of the last step that has a row for the offline store.
     pub(crate) last_offline_position: u64,
+    /// The latest timestamp given to an offline row or a cut.
     pub(crate) clock_us: i64,
     /// The closed batches, oldest first.
     pub(crate) batches: VecDeque<Arc<FlushBatch>>,
@@ -106,8 +108,8 @@ impl JournalTail {
         }
     }
 
-    /// Returns the remembered response (the number of historic records) if this request was already
-    /// written.
+    /// Returns the remembered response if this request was already written. The response is the
+    /// number of records that were too old for the online store.
     pub(crate) fn remembered_response(&self, key: &RequestDigest) -> Option<u64> {
         self.responses.get(key).copied()
     }

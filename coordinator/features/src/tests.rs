@@ -30,6 +30,8 @@ impl Drop for TestLeader {
 }
 
 impl TestLeader {
+    /// Starts a leader with one feature group, `g`, whose desired state is `desired`. `has_peers`
+    /// enables read leases.
     fn new(folder: &Path, has_peers: bool, desired: &str) -> Self {
         let features = json!([
             { "name": "id", "type": "integer" },
@@ -98,6 +100,7 @@ fn offline_rows(folder: &Path) -> Vec<(i64, Option<i64>)> {
     for path in list_files(&folder.join("buckets/b")) {
         for row in SerializedFileReader::new(File::open(path).expect("a file")).expect("Parquet") {
             let row = row.expect("a row");
+            // Columns: 0 is `id`, 2 is `n`, 5 is `api_invocation_time` and 6 is `is_deleted`.
             assert_eq!(row.get_bool(6).expect("is_deleted"), row.get_long(2).is_err());
             let time = row.get_timestamp_micros(5).expect("a time");
             rows.push((time, row.get_long(0).expect("an id"), row.get_long(2).ok()));
@@ -114,6 +117,7 @@ async fn both_stores_match_a_reference_model_across_random_failovers() {
     let mut rng = ChaCha8Rng::seed_from_u64(39);
     let mut random_below = |end: u64| rng.next_u64() % end;
     let mut leader = TestLeader::new(folder.path(), false, "running");
+    // Maps each id to its event time and `n`. A soft-deleted record has no `n`.
     let mut expected_online = BTreeMap::<u64, (u64, Option<i64>)>::new();
     let mut expected_offline = Vec::new();
 
@@ -239,6 +243,7 @@ async fn writes_are_atomic_and_errors_name_the_row() {
     leader.write(json!({ "put": [valid_row], "only": "offline" })).await.expect("written");
     assert_eq!(leader.read(2).await, Ok(Value::Null));
 
+    // The TTL counts from the event time, so this record has already expired.
     leader
         .write(json!({ "put": [valid_row], "only": "online", "ttl_seconds": 1 }))
         .await
@@ -264,6 +269,7 @@ async fn a_damaged_or_missing_step_is_never_skipped() {
     bytes[60] ^= 1;
     fs::write(&step, bytes).expect("changed");
 
+    // The step is damaged in the first iteration and missing in the second.
     for _ in 0..2 {
         let result = TestLeader::new(folder.path(), false, "running").read(2).await;
         assert!(

@@ -112,10 +112,12 @@ pub(crate) fn parse_event_time_ns(value: &Value) -> Result<i128, String> {
 /// Returns whether `text` has the one ISO 8601 form that every reader of the offline store
 /// understands.
 fn is_portable_timestamp(text: &str) -> bool {
+    // Replace every digit with 0, to compare only the format.
     let shape = text.bytes().map(|it| if it.is_ascii_digit() { b'0' } else { it }).collect();
     let shape = String::from_utf8(shape).unwrap_or_default();
     let Some(rest) = shape.strip_prefix("0000-00-00T00:00:00") else { return false };
     let zone = rest.strip_prefix(".0").map_or(rest, |digits| digits.trim_start_matches('0'));
+    // Bytes 17 and 18 are the seconds. Reject leap seconds.
     matches!(zone, "Z" | "+00:00" | "-00:00") && &text[17..19] != "60"
 }
 

@@ -1,4 +1,5 @@
-//! The only task that appends steps to a feature group's journal and changes its online store.
+//! The only task that appends steps (log entries) to a feature group's journal and changes its
+//! online store.
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -12,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::bytes::Bytes;
 use tracing::warn;
 
-use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::error::{FeatureStoreError, Result, run_on_thread_if};
 use crate::journal::{
     Journal, JournalStep, OnlineEffect, RecordChange, STEPS_FOLDER, WriteReceipt, encode_object,
     online_edits,
@@ -43,6 +44,7 @@ pub(crate) struct JournalWriter {
 struct JobBatch {
     writes: Vec<(Arc<GroupSchema>, ValidatedWrites, WriteReplySender)>,
     ids_to_purge: Vec<String>,
+    /// The reply channel of each request for a cut (a flush boundary).
     cuts: Vec<oneshot::Sender<()>>,
     record_count: usize,
 }
@@ -55,9 +57,9 @@ impl JournalWriter {
             tokio::select! {
                 Some(job) = self.jobs.recv() => {
                     let mut batch = self.collect_batch(job);
-                    let cuts = std::mem::take(&mut batch.cuts);
+                    let cut_replies = std::mem::take(&mut batch.cuts);
                     self.write_batch(batch).await?;
-                    for cut in cuts {
+                    for cut in cut_replies {
                         let time_us = lock(&session.tail).clock_us.max(now_ms() * 1_000);
                         self.commit_step(JournalStep::Cut { time_us }, false).await?;
                         let _ = cut.send(());
@@ -104,21 +106,22 @@ impl JournalWriter {
             online_writes.flat_map(|(_, request, _)| request.operations.iter().map(|(id, _)| id));
         let ids: HashSet<&String> = ids.chain(&batch.ids_to_purge).collect();
         let mut ids: Vec<String> = ids.into_iter().cloned().collect();
-        // Adjacent ids share pages in the online store.
+        // Sorted lookups are faster, because adjacent ids share pages in the online store.
         ids.sort_unstable();
         let entries = self.session.online.get(ids.clone()).await?;
 
         let session = Arc::clone(&self.session);
-        let is_long = batch.record_count > MAX_INLINE_RECORDS;
+        let should_offload = batch.record_count > MAX_INLINE_RECORDS;
         let clock_us = lock(&session.tail).clock_us;
         let entries = ids.into_iter().zip(entries).collect();
         let builder = StepBuilder { entries, changes: Vec::new(), clock_us, now_ms: now_ms() };
         let (step, responses) =
-            offload_if(is_long, move || build_step(&session, batch, builder)).await;
+            run_on_thread_if(should_offload, move || build_step(&session, batch, builder)).await;
 
         match step {
-            Some(step) => self.commit_step(step, is_long).await?,
-            // Even a rejection must not come from a deposed leader.
+            Some(step) => self.commit_step(step, should_offload).await?,
+            // Nothing is written, but the responses may be based on stale data if this leader was
+            // deposed. Confirm the lease first.
             None if !responses.is_empty() => self.renew_lease().await?,
             None => {}
         }
@@ -134,7 +137,9 @@ impl JournalWriter {
         (position, self.journal.key(STEPS_FOLDER, position))
     }
 
-    async fn commit_step(&self, step: JournalStep, is_long: bool) -> Result<()> {
+    /// Appends a step to the journal and applies it to the online store. `should_offload` moves the
+    /// encoding to a separate thread.
+    async fn commit_step(&self, step: JournalStep, should_offload: bool) -> Result<()> {
         let prepare = move || {
             let edits = match &step {
                 JournalStep::Writes { changes, .. } => online_edits(changes),
@@ -142,7 +147,7 @@ impl JournalWriter {
             };
             (Bytes::from(encode_object(&step)), edits, step)
         };
-        let (bytes, edits, step) = offload_if(is_long, prepare).await;
+        let (bytes, edits, step) = run_on_thread_if(should_offload, prepare).await;
 
         let (position, key) = self.next_key();
         self.verify_next_position(|| self.journal.store.put_if_absent(&key, bytes.clone())).await?;
@@ -157,6 +162,8 @@ impl JournalWriter {
         Ok(())
     }
 
+    /// Confirms that the next journal position is still free, which means that no new leader has
+    /// taken over.
     async fn renew_lease(&self) -> Result<()> {
         let (_, key) = self.next_key();
         self.verify_next_position(|| async {
@@ -169,7 +176,8 @@ impl JournalWriter {
     }
 
     /// Retries `probe` until the store says whether the next journal position belongs to this
-    /// leader. A failed write may still arrive, so nothing else can be written at that position.
+    /// leader. Giving up is not safe: a write that seemed to fail may still arrive, so the position
+    /// cannot be used for another step.
     async fn verify_next_position<F: Future<Output = Result<bool, StoreError>>>(
         &self,
         probe: impl Fn() -> F,
@@ -211,8 +219,8 @@ fn build_step(
                 .copied()
                 .or_else(|| lock(&session.tail).remembered_response(&key))
         };
-        if let Some(historic_count) = key.and_then(earlier_response) {
-            responses.push((reply, Ok(historic_count)));
+        if let Some(superseded_count) = key.and_then(earlier_response) {
+            responses.push((reply, Ok(superseded_count)));
             continue;
         }
 

@@ -18,7 +18,7 @@ pub struct AuthorizedRequest {
     pub(crate) gate: AccessGate,
     /// The caller as its credentials describe it.
     pub(crate) presented_caller: Caller,
-    pub(crate) grant: Arc<CachedPermissions>,
+    pub(crate) cached_permissions: Arc<CachedPermissions>,
     /// The request's action, for the audit log.
     pub(crate) audit_action: String,
 }
@@ -27,7 +27,7 @@ pub struct AuthorizedRequest {
 impl AuthorizedRequest {
     /// Returns the permissions with which the request was admitted.
     pub fn permissions(&self) -> &Permissions {
-        &self.grant.permissions
+        &self.cached_permissions.permissions
     }
 
     /// Returns the caller, with its user resolved.
@@ -52,9 +52,9 @@ impl AuthorizedRequest {
         }
 
         let evaluate = || {
-            let grant = self.gate.permissions_for(&self.presented_caller)?;
+            let cached_permissions = self.gate.permissions_for(&self.presented_caller)?;
             let records = self.records();
-            let decision = rule(&grant.permissions, &records);
+            let decision = rule(&cached_permissions.permissions, &records);
             records
                 .check_archive_reads()
                 .map_err(|error| AccessError::unavailable(Rejection::from(error).to_string()))?;
@@ -120,10 +120,10 @@ impl AuthorizedRequest {
         input_uri: Option<&str>,
     ) -> Result<(), AccessError> {
         let is_already_allowed = self.permissions().is_administrator
-            || lock(&self.grant.allowed_endpoints).contains(name);
+            || lock(&self.cached_permissions.allowed_endpoints).contains(name);
         if !is_already_allowed {
             self.authorize_endpoint(Role::Member, name).await?;
-            lock(&self.grant.allowed_endpoints).insert(name.to_owned());
+            lock(&self.cached_permissions.allowed_endpoints).insert(name.to_owned());
         }
 
         match input_uri.filter(|uri| !uri.is_empty()) {
@@ -144,7 +144,8 @@ impl AuthorizedRequest {
                 }
                 (false, true) => Ok(permissions
                     .authorize(records, AccessRequest::Record(role, KIND_ENDPOINT, name))?),
-                // The gateway also finds the workload of a variant by its name.
+                // There is no such endpoint, but the gateway also accepts the name of a variant's
+                // replicas workload.
                 (false, false) => {
                     let workload =
                         find_record(records, KIND_REPLICAS, name).map_err(|_| not_found())?;
@@ -183,7 +184,8 @@ impl AuthorizedRequest {
     /// Returns the caller for the audit log, with the target's project or else the caller's own.
     fn audit_actor(&self, target: &str) -> AuditActor {
         let permissions = self.permissions();
-        // This coordinator may not know the owner of a new bucket yet.
+        // This coordinator may not know a new bucket's owner yet, so trust the target's project
+        // only if the caller can write to it.
         let target_project = project_of_target(&self.records(), target);
         let target_project =
             target_project.filter(|project| permissions.has_role(Role::Member, project));

@@ -34,8 +34,11 @@ impl AccessError {
 }
 
 impl From<AccessDenied> for AccessError {
-    fn from(AccessDenied { message, is_unauthenticated: is_unknown }: AccessDenied) -> Self {
-        let status = if is_unknown { StatusCode::UNAUTHORIZED } else { StatusCode::FORBIDDEN };
+    fn from(
+        AccessDenied { message, is_unauthenticated: lacks_valid_credentials }: AccessDenied,
+    ) -> Self {
+        let status =
+            if lacks_valid_credentials { StatusCode::UNAUTHORIZED } else { StatusCode::FORBIDDEN };
         Self { status, message }
     }
 }

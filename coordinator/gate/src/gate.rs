@@ -64,7 +64,7 @@ pub(crate) struct CachedPermissions {
 struct PermissionCache {
     applied_index: u64,
     callers: HashMap<Caller, Arc<CachedPermissions>>,
-    /// For each kind, names that only one project has.
+    /// For each record kind, the names that are known to be used by only one project.
     unshared_names: HashMap<&'static str, HashSet<String>>,
 }
 
@@ -89,7 +89,8 @@ struct GateState {
     rate_limiter: Mutex<RateLimiter>,
 }
 
-/// Authenticates and authorizes one coordinator's HTTP requests. Cheap to clone.
+/// Authenticates and authorizes one coordinator's HTTP requests. Cheap to clone. The second field
+/// is set if the request's port accepts only user keys and job credentials.
 #[derive(Clone)]
 pub struct AccessGate(Arc<GateState>, Option<KeysOnly>);
 
@@ -189,7 +190,7 @@ impl AccessGate {
             .list_live(kind, &format!("{name}{}", full_name::PROJECT_SEPARATOR))
             .next()
             .is_some();
-        // Cache only names that exist, because anybody can make up names.
+        // Cache only names that exist, so that requests for made-up names cannot grow the cache.
         if !is_shared && records.get_live(kind, name).is_some() {
             let mut cache = lock(&self.0.cache);
             cache
@@ -218,10 +219,10 @@ impl AccessGate {
     /// `run/ID` or empty.
     pub fn audit_worker_access(&self, worker: api::Name, action: &str, target: &str) {
         let project = project_of_target(&self.records().live_only(), target).unwrap_or_default();
-        let proof = AuthMethod::Worker(worker);
-        let front = Frontend::Cluster;
+        let auth_method = AuthMethod::Worker(worker);
+        let frontend = Frontend::Cluster;
         self.0.audit.record_frequent_change(
-            &Caller { auth_method: proof, frontend: front, project, ..Caller::default() },
+            &Caller { auth_method, frontend, project, ..Caller::default() },
             action,
             target,
         );
@@ -248,20 +249,20 @@ impl AccessGate {
         if caller.auth_method != AuthMethod::Token {
             self.wait_until_ready().await?;
         }
-        let grant = self.retry_if_stale(|| self.permissions_for(&caller)).await;
-        let grant =
-            grant.map_err(|rejection| self.audit_rejection(&caller, action, "", rejection))?;
+        let access = self.retry_if_stale(|| self.permissions_for(&caller)).await;
+        let access =
+            access.map_err(|rejection| self.audit_rejection(&caller, action, "", rejection))?;
 
         // A key may have been revoked while this coordinator was cut off. Jobs and metrics are
         // exempt: running jobs need no leader, and monitoring must be able to see that the leader
         // is lost.
         let is_revocable = !matches!(caller.auth_method, AuthMethod::Token | AuthMethod::Job(_));
-        if is_revocable && grant.permissions.are_roles_on && caller.frontend != Frontend::Metrics {
+        if is_revocable && access.permissions.are_roles_on && caller.frontend != Frontend::Metrics {
             self.check_leader()?;
         }
 
         if let (Some(rate), AuthMethod::Key(key)) =
-            (grant.permissions.rate_limit, &caller.auth_method)
+            (access.permissions.rate_limit, &caller.auth_method)
         {
             let is_within_limit =
                 lock(&self.0.rate_limiter).try_acquire(key, rate, self.0.started_at.elapsed());
@@ -271,14 +272,19 @@ impl AccessGate {
                     api::format_count(rate, "request")
                 );
                 let rejection = AccessError { status: StatusCode::TOO_MANY_REQUESTS, message };
-                return Err(self.audit_rejection(&grant.permissions.caller, action, "", rejection));
+                return Err(self.audit_rejection(
+                    &access.permissions.caller,
+                    action,
+                    "",
+                    rejection,
+                ));
             }
         }
 
         Ok(AuthorizedRequest {
             gate: self.clone(),
             presented_caller: caller,
-            grant,
+            cached_permissions: access,
             audit_action: action.to_owned(),
         })
     }
@@ -309,25 +315,25 @@ impl AccessGate {
     ) -> Result<Arc<CachedPermissions>, AccessError> {
         let applied_index = self.0.source.applied_index();
         let now = api::now_ms();
-        let cached_grant = {
+        let cached_access = {
             let cache = lock(&self.0.cache);
             cache.callers.get(caller).filter(|_| cache.applied_index == applied_index).cloned()
         };
-        if let Some(cached_grant) =
-            cached_grant.filter(|it| it.permissions.expires_ms.is_none_or(|end| now < end))
+        if let Some(cached_access) = cached_access
+            .filter(|it| it.permissions.expires_ms.is_none_or(|expires_ms| now < expires_ms))
         {
-            return Ok(cached_grant);
+            return Ok(cached_access);
         }
 
         let records = self.records();
         let permissions = Permissions::for_caller(&records, caller, Millis(now))?;
-        let grant =
+        let access =
             Arc::new(CachedPermissions { permissions, allowed_endpoints: Mutex::default() });
         lock(&self.0.cache)
             .refresh_for(&records)
             .callers
-            .insert(caller.clone(), Arc::clone(&grant));
-        Ok(grant)
+            .insert(caller.clone(), Arc::clone(&access));
+        Ok(access)
     }
 
     pub(crate) async fn retry_if_stale<T>(
@@ -354,7 +360,8 @@ impl AccessGate {
                 actor.user = key.spec.user;
             }
 
-            // Anybody can cause a rejection, so logging it must not read the archive.
+            // Archive reads are expensive and anybody can cause a rejection, so use only the live
+            // records.
             if let Some(project) = project_of_target(&self.records().live_only(), target) {
                 actor.project = project;
             }
@@ -368,9 +375,9 @@ impl AccessGate {
     }
 }
 
-/// Retries a denial while newer records may be on their way. A lagging follower, or a leader that
-/// was deposed during a pause, must not deny what the leader has acknowledged, because clients do
-/// not retry denials.
+/// Calls `decide`, and retries a denial while newer records may be on their way. This coordinator's
+/// records can be stale if it is a lagging follower or a deposed leader. It must not deny access
+/// that the leader has already granted, because clients do not retry denials.
 async fn retry_if_stale<T>(
     source: &dyn RecordSource,
     decide: impl Fn() -> Result<T, AccessError>,
@@ -380,12 +387,12 @@ async fn retry_if_stale<T>(
     let mut decision = decide();
     while decision.is_err() {
         if waited >= REPLICATION_GRACE || source.is_leader() {
-            let is_current = source.is_cut_off()
+            let is_denial_final = source.is_cut_off()
                 || timeout(CATCH_UP_TIMEOUT, source.catch_up()).await == Ok(true);
             let stale_error =
                 || AccessError::unavailable("this coordinator is behind the leader: try again");
             return decide()
-                .map_err(|rejection| if is_current { rejection } else { stale_error() });
+                .map_err(|rejection| if is_denial_final { rejection } else { stale_error() });
         }
 
         sleep(POLL_INTERVAL).await;
@@ -451,6 +458,8 @@ mod tests {
         };
 
         for leads in [false, true] {
+            // Access that exists after catching up, access that does not exist, and a failure to
+            // catch up.
             let statuses = tokio::join!(
                 status(leads, true, true),
                 status(leads, true, false),

@@ -7,23 +7,24 @@ const SECOND: Duration = Duration::from_secs(1);
 /// With more keys than this, the idle ones are forgotten.
 const MAX_TRACKED_KEYS: usize = 4_096;
 
-/// For each key, the time by which its rate will have covered all its past requests.
+/// For each key, the time at which its full burst is available again. Each request moves that time
+/// forward by `1 / rate` seconds.
 #[derive(Default)]
 pub(crate) struct RateLimiter(HashMap<String, Duration>);
 
 impl RateLimiter {
     /// Counts a request and returns `true`, unless it would exceed the limit.
     pub(crate) fn try_acquire(&mut self, key: &str, rate: u32, now: Duration) -> bool {
-        let covered_at =
-            self.0.get(key).map_or(now, |covered_at| now.max(*covered_at)) + SECOND / rate.max(1);
-        if covered_at > now + SECOND {
+        let refilled_at =
+            self.0.get(key).map_or(now, |refilled_at| now.max(*refilled_at)) + SECOND / rate.max(1);
+        if refilled_at > now + SECOND {
             return false;
         }
 
         if self.0.len() >= MAX_TRACKED_KEYS {
-            self.0.retain(|_, covered_at| *covered_at > now);
+            self.0.retain(|_, refilled_at| *refilled_at > now);
         }
-        self.0.insert(key.to_owned(), covered_at);
+        self.0.insert(key.to_owned(), refilled_at);
         true
     }
 }
@@ -41,6 +42,7 @@ mod tests {
                     .filter(|ms| limiter.try_acquire(key, rate, Duration::from_millis(*ms)))
                     .count()
             };
+            // Ten seconds at the rate, plus the initial burst.
             assert_eq!(count_allowed("a", 0..10_001), 11 * rate as usize, "{rate}");
             assert_eq!(count_allowed("b", 10_000..10_001), 1);
 

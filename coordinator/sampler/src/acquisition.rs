@@ -9,9 +9,9 @@ use crate::cube::{UnitCube, point_key};
 use crate::gaussian_process::GaussianProcess;
 use crate::random::SplitMix64;
 
-/// A Gaussian process is least certain at the edges, but users centre their ranges on the values
-/// that they expect to be good. Edges are therefore penalised at first, and the trials soon
-/// outweigh the penalty.
+/// A Gaussian process is least certain at the edges and would favour them, but users centre their
+/// ranges on the values that they expect to be good. Edges therefore get this penalty, divided by
+/// the number of trials so that it fades.
 const EDGE_PENALTY: f64 = 20.0;
 
 /// Scores random points and neighbours of the best trials, and hill-climbs from the best of both.
@@ -21,8 +21,8 @@ pub fn maximize(
     tried_points: &BTreeSet<Vec<u64>>,
     rng: &mut SplitMix64,
 ) -> Vec<f64> {
-    // Use predicted losses: they are noise-free, and also exist for the valid points nearest to
-    // trials from other searches.
+    // Rank the trials by predicted rather than observed loss. Predictions are noise-free. They also
+    // work for trials from other searches, which must first be moved to the nearest valid point.
     let valid_points = process.points().iter().map(|point| cube.snapped_point(|axis| point[axis]));
     let ranked_points =
         sort_best_first(valid_points.map(|point| (-process.mean(&point), point)).collect());
@@ -41,6 +41,7 @@ pub fn maximize(
 
     let global_candidates =
         sort_best_first((0..300).map(|_| score(cube.random_point(rng))).collect());
+    // Perturb one of the five best trials, with a log-uniform radius between 0.003 and 0.3.
     let mut neighbour = || {
         let centre = &ranked_points[rng.below(ranked_points.len().min(5))].1;
         let radius = 0.3 * 0.01_f64.powf(rng.uniform());
@@ -58,6 +59,7 @@ pub fn maximize(
         .1
 }
 
+/// A score (higher is better) and its point.
 type ScoredPoint = (f64, Vec<f64>);
 
 fn sort_best_first(mut points: Vec<ScoredPoint>) -> Vec<ScoredPoint> {
@@ -73,12 +75,14 @@ fn hill_climb(
     rng: &mut SplitMix64,
 ) -> ScoredPoint {
     let mut steps = vec![0.05_f64; cube.axes.len()];
+    // Aim for about 600 evaluations, in 8 to 24 sweeps over the axes.
     for _ in 0..(600 / cube.axes.len()).clamp(8, 24) {
         for (axis, step) in steps.iter_mut().enumerate() {
             let current = best.1[axis];
             let mut point = best.1.clone();
             point[axis] = match cube.axes[axis] {
                 ParameterRange::Categories(_) => cube.snap(axis, rng.uniform()),
+                // If the step is too small to change an integer, move to the adjacent integer.
                 ParameterRange::Numbers(range)
                     if range.is_integer && cube.snap(axis, current + *step) == current =>
                 {
@@ -106,6 +110,7 @@ fn log_expected_improvement(z: f64) -> f64 {
     let log_density = -0.5 * (z * z + TAU.ln());
     match z > -25.0 {
         true => (log_density.exp() + 0.5 * z * libm::erfc(-z / SQRT_2)).ln(),
+        // An asymptotic approximation for very negative `z`.
         false => log_density - (z * z + 3.0).ln(),
     }
 }

@@ -52,7 +52,7 @@ impl Cholesky {
     }
 }
 
-/// Returns the dot product. Several accumulators let the compiler use vector instructions.
+/// Returns the dot product. Four independent sums let the compiler use SIMD instructions.
 pub fn dot(a: &[f64], b: &[f64]) -> f64 {
     let (a, a_rest) = a.as_chunks::<4>();
     let (b, b_rest) = b.as_chunks::<4>();

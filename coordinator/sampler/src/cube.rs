@@ -40,6 +40,7 @@ impl<'a> UnitCube<'a> {
             ParameterRange::Numbers(_) => position.clamp(0.0, 1.0),
             ParameterRange::Categories(values) => {
                 let count = values.len() as f64;
+                // Each category is represented by the centre of its equal slice of the axis.
                 ((position * count).floor().clamp(0.0, count - 1.0) + 0.5) / count
             }
         }
@@ -57,13 +58,13 @@ impl<'a> UnitCube<'a> {
     /// Returns the `index`th combination in a space without continuous parameters. The last
     /// parameter changes fastest.
     pub fn nth_combination(&self, mut index: u64) -> ParameterValues {
-        let digit = |(name, range): (&String, &ParameterRange)| {
+        let next_value = |(name, range): (&String, &ParameterRange)| {
             let count = range.value_count().unwrap_or(1);
             let value = range.nth(index % count);
             index /= count;
             (name.clone(), value)
         };
-        self.space.ranges().iter().rev().map(digit).collect()
+        self.space.ranges().iter().rev().map(next_value).collect()
     }
 
     pub fn to_parameters(&self, point: &[f64]) -> ParameterValues {
@@ -80,7 +81,11 @@ impl<'a> UnitCube<'a> {
             let position = values.get(name).and_then(|value| range.position(value));
             is_foreign |= position.is_none();
             is_inside &= position.is_some_and(|position| self.snap(axis, position) == position);
+            // For a missing or unknown value, -1 matches no category, and 0.5 is the middle of a
+            // numeric range.
             let fallback_position = if self.is_categorical(axis) { -1.0 } else { 0.5 };
+            // Values from another search may lie outside [0, 1]. Allow up to two range widths on
+            // each side.
             point.push(position.unwrap_or(fallback_position).clamp(-2.0, 3.0));
         }
 
@@ -107,5 +112,6 @@ pub fn finite_loss(trial: &SampledTrial) -> Option<f64> {
 
 /// Converts a point to a key for use in a set.
 pub fn point_key(point: &[f64]) -> Vec<u64> {
+    // Adding 0.0 turns -0.0 into 0.0, so that both have the same bits.
     point.iter().map(|position| (position + 0.0).to_bits()).collect()
 }

@@ -7,7 +7,8 @@ use crate::cholesky::{Cholesky, dot};
 use crate::cube::{Observation, UnitCube};
 use crate::warp::{self, WarpedLosses};
 
-/// A fit takes cubic time, so TPE takes over after this many samples.
+/// A fit takes cubic time, so tree-structured Parzen estimators (`tpe.rs`) take over after this
+/// many samples.
 pub const MAX_GP_SAMPLES: usize = 150;
 /// The minimum noise, as a fraction of the variance. Less would make the covariance matrix
 /// singular.
@@ -64,14 +65,17 @@ impl GaussianProcess {
     pub fn fit(cube: &UnitCube, samples: &[Observation]) -> Self {
         let warps = warp::candidates(&samples.iter().map(|it| it.loss).collect::<Vec<_>>());
 
-        // The mean and standard deviation of a normal prior for each log parameter.
+        // The `(mean, standard deviation)` of a normal prior for each log parameter: a length scale
+        // per axis, one for the coordinate that marks trials from other searches, and finally the
+        // noise.
         let log_length_prior = (0.2 * (cube.axes.len() as f64).sqrt()).ln();
         let prior =
             |axis| if cube.is_categorical(axis) { (0.7, 0.7) } else { (log_length_prior, 0.5) };
         let priors: Vec<_> = (0..=cube.axes.len()).map(prior).chain([(-9.0, 4.0)]).collect();
         let mut log_params: Vec<_> = priors.iter().map(|&(mean, _)| mean).collect();
 
-        // Rprop: a step grows while the slope keeps its sign.
+        // Maximize the posterior with 16 rounds of Rprop, in which a step grows while the slope
+        // keeps its sign.
         let mut steps: Vec<f64> = priors.iter().map(|&(_, deviation)| 0.3 * deviation).collect();
         for round in 0..16 {
             let gradient = Self::new(Kernel::new(cube, &log_params), samples, &warps)
@@ -91,17 +95,22 @@ impl GaussianProcess {
         Self::new(Kernel::new(cube, &log_params), samples, &warps)
     }
 
+    /// Builds the process for a fixed kernel, using the warp (monotone transformation of the
+    /// losses) with the highest likelihood.
     fn new(kernel: Kernel, samples: &[Observation], warps: &[WarpedLosses]) -> Self {
         let mut process =
             Self { kernel, points: Vec::new(), factor: Cholesky::default(), weights: Vec::new() };
         samples.iter().for_each(|sample| process.push(&sample.point, process.kernel.noise));
 
         let count = samples.len() as f64;
-        let ones = process.factor.solve(vec![1.0; samples.len()]);
+        let whitened_ones = process.factor.solve(vec![1.0; samples.len()]);
         let score_warp = |warped: &WarpedLosses| {
             let mut residuals = process.factor.solve(warped.losses.clone());
-            let mean = dot(&ones, &residuals) / dot(&ones, &ones);
-            residuals.iter_mut().zip(&ones).for_each(|(residual, one)| *residual -= mean * one);
+            let mean = dot(&whitened_ones, &residuals) / dot(&whitened_ones, &whitened_ones);
+            residuals
+                .iter_mut()
+                .zip(&whitened_ones)
+                .for_each(|(residual, one)| *residual -= mean * one);
             let deviation = (dot(&residuals, &residuals) / count).sqrt();
             residuals.iter_mut().for_each(|residual| *residual /= deviation);
             (warped.log_jacobian - count * deviation.ln(), residuals)
@@ -125,6 +134,8 @@ impl GaussianProcess {
         let mut gradient = vec![0.0; self.kernel.weights.len()];
         let mut noise_gradient = 0.0;
         for (i, row) in self.factor.inverse().iter().enumerate() {
+            // Entry (i, j) of `ααᵀ - K⁻¹`, where `α` is `self.weights` and `K` is the covariance
+            // matrix.
             let excess = |j: usize| self.weights[i] * self.weights[j] - row[j];
             noise_gradient += 0.5 * excess(i) * self.kernel.noise;
             for j in 0..i {
@@ -148,7 +159,8 @@ impl GaussianProcess {
         self.points.iter().map(|other| self.kernel.correlation(point, other)).collect()
     }
 
-    /// Assumes that a pending trial gets the predicted loss. That leaves no uncertainty there, and changes no mean.
+    /// Adds a pending trial as if it had returned the predicted loss. This removes the uncertainty
+    /// at that point without changing any predicted mean.
     pub fn add_pending(&mut self, point: &[f64]) {
         self.push(point, self.kernel.noise.min(1e-6));
         self.weights.push(0.0);
@@ -171,7 +183,7 @@ impl GaussianProcess {
     pub fn predict(&self, point: &[f64]) -> (f64, f64) {
         let correlations = self.correlations(point);
         let mean = dot(&correlations, &self.weights);
-        let explained = self.factor.solve(correlations);
-        (mean, (1.0 - dot(&explained, &explained)).max(1e-16).sqrt())
+        let whitened_correlations = self.factor.solve(correlations);
+        (mean, (1.0 - dot(&whitened_correlations, &whitened_correlations)).max(1e-16).sqrt())
     }
 }

@@ -17,7 +17,8 @@ pub fn importance(space: &SearchSpace, trials: &[SampledTrial]) -> Vec<(String, 
     let mut rng = SplitMix64::new(0, 0);
 
     let mut samples: Vec<_> = trials.iter().filter_map(|trial| cube.observation(trial)).collect();
-    // The first trials cover the space best.
+    // If there are too many samples, keep the earliest ones, which cover the space best, and a
+    // random subset of the rest.
     if let Some(later_samples) = samples.get_mut(MAX_GP_SAMPLES / 2..) {
         rng.shuffle(later_samples);
     }
@@ -28,6 +29,7 @@ pub fn importance(space: &SearchSpace, trials: &[SampledTrial]) -> Vec<(String, 
 
     let process = GaussianProcess::fit(&cube, &samples);
     let mut effects = vec![0.0; cube.axes.len()];
+    // Aim for about 4,000 evaluations, from 100 to 500 random points.
     for _ in 0..(4000 / effects.len().max(1)).clamp(100, 500) {
         let point = cube.random_point(&mut rng);
         let mean = process.mean(&point);

@@ -1,7 +1,8 @@
 //! Proposes the hyperparameters of the next trials. All functions are pure.
 //!
-//! A Bayesian search starts with a Latin hypercube, continues with a Gaussian process, and changes to
-//! tree-structured Parzen estimators (TPE) when there are too many trials for that.
+//! A Bayesian search starts with a Latin hypercube (its *initial design*) and continues with a
+//! Gaussian process. Once there are too many trials to fit one, it switches to tree-structured
+//! Parzen estimators (TPE).
 
 #![forbid(unsafe_code)]
 
@@ -57,7 +58,8 @@ fn choose_space(studies: &[Study], method: SamplingMethod, rng: &mut SplitMix64)
     in_initial_design.min_by_key(|&i| studies[i].trial_count()).or_else(|| {
         rng.shuffle(&mut candidates);
         candidates.sort_by(|&a, &b| studies[a].best_loss().total_cmp(&studies[b].best_loss()));
-        let share = rng.uniform() * (1.0 - 0.5_f64.powi(candidates.len() as i32));
-        candidates.get(-(1.0 - share).log2() as usize).or(candidates.last()).copied()
+        // Sample an index from a truncated geometric distribution, by inverting its CDF.
+        let quantile = rng.uniform() * (1.0 - 0.5_f64.powi(candidates.len() as i32));
+        candidates.get(-(1.0 - quantile).log2() as usize).or(candidates.last()).copied()
     })
 }

@@ -33,12 +33,14 @@ impl<'a> Study<'a> {
         space: &'a SearchSpace,
         trials: impl Iterator<Item = &'t SampledTrial> + Clone,
         seed: u64,
-        index: usize,
+        space_index: usize,
     ) -> Self {
         let mut study = Self {
             cube: UnitCube::new(space),
             size: space.point_count().ok(),
-            seed: SplitMix64::new(seed, !(index as u64)).next_u64(),
+            // Invert the index, so that this stream differs from the per-trial streams 0, 1, 2 and
+            // so on.
+            seed: SplitMix64::new(seed, !(space_index as u64)).next_u64(),
             samples: Vec::new(),
             pending: Vec::new(),
             tried_points: BTreeSet::new(),
@@ -94,6 +96,7 @@ impl<'a> Study<'a> {
         let untried_draw = draws.into_iter().flatten().find(|values| self.is_new(values));
         let values = untried_draw.unwrap_or_else(|| self.first_untried());
 
+        // `false`: the point is not transferred from another search.
         let point = self.mark_tried(&values, false);
         if let Some(process) = &mut self.process {
             process.add_pending(&point);
@@ -144,7 +147,8 @@ impl<'a> Study<'a> {
     fn first_untried(&mut self) -> ParameterValues {
         loop {
             let values = self.cube.nth_combination(self.next_combination);
-            // A continuous range can be so narrow that all its numbers have been tried.
+            // Stop at the end even without a new point. A continuous range can be so narrow that
+            // all its values have been tried.
             if self.is_new(&values) || self.next_combination >= self.size.unwrap_or(0) {
                 return values;
             }

@@ -71,7 +71,7 @@ fn a_minimum_in_a_corner_is_reached() {
 
 #[test]
 fn a_search_leaves_a_local_minimum_once_it_has_converged() {
-    let well = |values: &ParameterValues, centre: f64, width: f64| {
+    let gaussian_well = |values: &ParameterValues, centre: f64, width: f64| {
         let offset = |name| (numeric_value(values, name) - centre) / width;
         (-offset("x").powi(2) - offset("y").powi(2)).exp()
     };
@@ -80,7 +80,7 @@ fn a_search_leaves_a_local_minimum_once_it_has_converged() {
         let mut search =
             SearchState { seed, ..new_search(SamplingMethod::Bayesian, &[&["x=0..1", "y=0..1"]]) };
         run_trials(&mut search, 60, 1, |it| {
-            -well(&it.values, 0.35, 0.25) - 2.0 * well(&it.values, 0.85, 0.08)
+            -gaussian_well(&it.values, 0.35, 0.25) - 2.0 * gaussian_well(&it.values, 0.85, 0.08)
         });
         assert!(best_loss(&search.trials) < -1.9, "{seed}: {}", best_loss(&search.trials));
     }
@@ -134,6 +134,7 @@ fn every_point_of_finite_spaces_is_proposed_once_whatever_the_results() {
         run_trials(&mut search, 100, 1 + seed % 4, |_| edge_case_losses[rng.below(1 + seed / 2)]);
 
         let points: BTreeSet<_> = search.trials.iter().map(|it| (it.space, &it.values)).collect();
+        // The three spaces have 27, 5 and 1 points.
         assert_eq!((search.trials.len(), points.len()), (33, 33), "{seed}");
         assert!(
             importance(&search.spaces[0], &search.trials).iter().all(|(_, share)| *share <= 1.0)

@@ -19,8 +19,8 @@ pub fn propose(
     rng: &mut SplitMix64,
 ) -> Vec<f64> {
     let mut ranked_samples: Vec<_> = samples.iter().collect();
-    // Losses on other data are not comparable, so foreign trials count only until this search has
-    // enough of its own.
+    // A foreign trial comes from another search, and has a nonzero last coordinate. Its loss may
+    // not be comparable, so it counts only until this search has enough trials of its own.
     let is_foreign = |sample: &Observation| sample.point.last() != Some(&0.0);
     if ranked_samples.iter().filter(|sample| !is_foreign(sample)).count() >= MAX_GOOD_TRIALS {
         ranked_samples.retain(|sample| !is_foreign(sample));
@@ -35,7 +35,7 @@ pub fn propose(
     let mut best_score = f64::NEG_INFINITY;
     let mut best_point = cube.random_point(rng);
     for _ in 0..CANDIDATE_COUNT {
-        // Better trials are chosen more often.
+        // Taking the smaller of two random indexes favours better trials.
         let centre = good_points[rng.below(good_points.len()).min(rng.below(good_points.len()))];
         let point = kernel.draw(centre, rng);
         let score =
@@ -60,22 +60,25 @@ struct ParzenKernel<'a> {
 impl<'a> ParzenKernel<'a> {
     fn fit(cube: &'a UnitCube<'a>, good_points: &[&Vec<f64>]) -> Self {
         let count = good_points.len() as f64;
-        let axes = cube.axes.len() as f64;
+        let axis_count = cube.axes.len() as f64;
         let width = |axis: usize| {
             if cube.is_categorical(axis) {
-                return 1.0 / (axes + 1.0);
+                return 1.0 / (axis_count + 1.0);
             }
             let mean = good_points.iter().map(|point| point[axis]).sum::<f64>() / count;
             let squares = good_points.iter().map(|point| (point[axis] - mean).powi(2)).sum::<f64>();
             let min_width = cube.axes[axis].value_count().map_or(0.0, |count| 0.4 / count as f64);
             // Scott's rule.
-            ((squares / count).sqrt() * count.powf(-1.0 / (axes + 4.0))).max(min_width).max(0.01)
+            ((squares / count).sqrt() * count.powf(-1.0 / (axis_count + 4.0)))
+                .max(min_width)
+                .max(0.01)
         };
         Self { cube, widths: (0..cube.axes.len()).map(width).collect() }
     }
 
     fn draw(&self, centre: &[f64], rng: &mut SplitMix64) -> Vec<f64> {
         self.cube.snapped_point(|axis| match self.cube.is_categorical(axis) {
+            // A negative position means that the trial has no valid category on this axis.
             true if centre[axis] < 0.0 || rng.uniform() < self.widths[axis] => rng.uniform(),
             true => centre[axis],
             false => centre[axis] + self.widths[axis] * rng.normal(),
@@ -86,7 +89,8 @@ impl<'a> ParzenKernel<'a> {
     /// centre.
     fn log_density(&self, centres: &[&Vec<f64>], point: &[f64]) -> f64 {
         let axes = self.widths.iter().enumerate();
-        // For each axis: the height of the kernel at its centre, and at another category.
+        // For each axis: the log height of the kernel at its centre and, if the axis is
+        // categorical, at any other category.
         let heights: Vec<_> = axes
             .map(|(axis, width)| match self.cube.axes[axis].value_count() {
                 Some(count) if self.cube.is_categorical(axis) => {
@@ -96,7 +100,7 @@ impl<'a> ParzenKernel<'a> {
             })
             .collect();
 
-        let term = |centre: &&Vec<f64>| {
+        let density_from_centre = |centre: &&Vec<f64>| {
             let axis_log_density =
                 |(axis, &(peak_height, mismatch_height)): (usize, &(f64, Option<f64>))| {
                     match mismatch_height {
@@ -109,6 +113,6 @@ impl<'a> ParzenKernel<'a> {
                 };
             heights.iter().enumerate().map(axis_log_density).sum::<f64>().exp()
         };
-        centres.iter().map(term).sum::<f64>().ln_1p()
+        centres.iter().map(density_from_centre).sum::<f64>().ln_1p()
     }
 }

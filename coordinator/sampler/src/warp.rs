@@ -8,8 +8,9 @@ pub struct WarpedLosses {
     pub log_jacobian: f64,
 }
 
-/// Returns the scaled losses, and the logarithms of their distances to bounds below and above them.
-/// The losses must not all be equal.
+/// Returns the candidate transformations. One only scales the losses to [0, 1]. Each of the others
+/// takes the logarithm of their distance to a bound just below or above that range. The losses must
+/// not all be equal.
 pub fn candidates(losses: &[f64]) -> Vec<WarpedLosses> {
     let best = losses.iter().copied().fold(f64::INFINITY, f64::min);
     let worst = losses.iter().copied().fold(f64::NEG_INFINITY, f64::max);
@@ -19,6 +20,7 @@ pub fn candidates(losses: &[f64]) -> Vec<WarpedLosses> {
     gaps.sort_by(f64::total_cmp);
     let median_gap = gaps.get(gaps.len() / 2).map_or(1.0, |gap| gap.max(1e-100));
 
+    // `sign` is 1 for a bound `offset` below `bound`, and -1 for a bound `offset` above it.
     let log_warp = |sign: f64, bound: f64, offset: f64| {
         let logarithms = scaled_losses.iter().map(|loss| (sign * (loss - bound) + offset).ln());
         WarpedLosses {

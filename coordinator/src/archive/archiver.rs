@@ -1,8 +1,9 @@
 //! Moves ended records to the archive, and keeps the number of segments low. The archiver runs
 //! alongside the leader, for one term.
 //!
-//! Only this task changes the archive's *head* (its list of segments), one change at a time.
-//! Segments are rewritten from other segments, never from the index.
+//! The archive consists of *segments* (objects in the store), which each coordinator loads into a
+//! local *index*. Only this task changes the archive's *head* (its list of segments), one change at
+//! a time. Segments are rewritten from other segments, never from the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -26,8 +27,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the archiver checks whether the index has loaded a segment.
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// After this many transactions, or this many additional records and tombstones in Raft, archiving
-/// does not wait for `archive_after`.
+/// A round starts without waiting for `archive_after` once there have been this many transactions
+/// since the last round, or Raft has gained this many entries.
 const EARLY_ARCHIVE_THRESHOLD: u64 = 5_000;
 /// How long the other coordinators get to load a batch before it leaves Raft, so that a new leader
 /// already has it.
@@ -77,17 +78,19 @@ impl Archiver {
                 continue;
             }
 
+            // Normally archive only records that have not changed since the previous round started.
             let version = if is_over_threshold { recent_index } else { last_round_index };
             last_round_at = Instant::now();
             last_round_index = applied_index();
             let round_result = self.archive_round(leadership, version).await;
-            // Only archiving is retried soon. Extra rounds after a failed merge would add segments
-            // that cannot be merged.
+            // Retry early only if archiving failed, not if maintenance did. While merging fails,
+            // extra rounds would just add more unmerged segments.
             needs_retry = round_result.is_err();
             count_after_last_round = self.raft.records().count_all();
 
             let maintenance_interval =
                 self.archive_after.saturating_mul(MAINTENANCE_INTERVAL_FACTOR);
+            // `Ok(false)` means that the round wrote no segment.
             if matches!(round_result, Ok(false))
                 && maintained_at.is_some_and(|time| time.elapsed() < maintenance_interval)
             {
@@ -177,6 +180,7 @@ impl Archiver {
         if !self.loader.index.has_disk_space() {
             return Err(ArchiveError::other("the disk has no room for the index"));
         }
+        // Each peer writes a witness object to prove that it uses the same store.
         for node in self.peer_ids() {
             self.segments().check_witness(node).await?;
         }
@@ -262,10 +266,10 @@ impl Archiver {
             latest_entries.extend(entries.into_iter().map(|entry| (entry_key(&entry), entry)));
         }
 
-        let deleted_ms =
+        let earliest_tombstone_ms =
             head.segments[range.clone()].iter().filter_map(|it| it.oldest_tombstone_ms).min();
         let template = ArchiveSegment {
-            oldest_tombstone_ms: deleted_ms,
+            oldest_tombstone_ms: earliest_tombstone_ms,
             ..head.segments[range.end - 1].clone()
         };
         self.segments().write(head, &template, latest_entries.into_values().collect()).await

@@ -1,4 +1,5 @@
-//! Gives a stopped cluster a long history without running its jobs, for benchmarks.
+//! Fills a stopped cluster's archive with records of jobs that never ran, so that benchmarks can
+//! simulate a long history.
 
 mod error;
 
@@ -14,8 +15,8 @@ pub use self::error::FillArchiveError;
 use super::segments::{SegmentStore, next_batch};
 use crate::raft_node::RaftHandle;
 
-/// The number of batches per segment. In a real history, the leader would have merged this many
-/// long ago.
+/// The number of batches per segment. This imitates a real archive, whose old batches have been
+/// merged.
 const BATCHES_PER_SEGMENT: usize = 3;
 
 /// Archives the records in `lines`, which use the segment line format, and returns their number.

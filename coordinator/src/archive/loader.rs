@@ -1,5 +1,8 @@
-//! Loads the segments listed in the archive's head into this coordinator's index, and serves the
+//! Loads the archive of finished records into this coordinator's local index, and serves the
 //! decision core's archive reads from that index.
+//!
+//! The archive's *head* lists its *segments*, which are objects holding numbered batches of
+//! records. The index's *position* is the last batch that it has loaded.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -66,9 +69,10 @@ impl ArchiveLoader {
         shutdown: CancellationToken,
     ) {
         let write_witness = async {
-            // A coordinator that waits to be added knows no members.
+            // The only coordinator of a cluster needs no witness. A coordinator that is waiting to
+            // be added has an empty member list, and does write one.
             let _ = raft.watch_members().wait_for(|members| members.members.len() != 1).await;
-            // The leader reports it if this never succeeds.
+            // Errors are not logged here, because the leader reports a missing witness.
             while writes_witness && self.segments.write_witness(raft.status().node).await.is_err() {
                 tokio::time::sleep(10 * RETRY_DELAY).await;
             }
@@ -94,15 +98,16 @@ impl ArchiveLoader {
             }
 
             let result = self.load_next(&head).await;
-            // A segment that was merged in the meantime is not really missing.
+            // If the head has changed, the segment may just have been merged away. Retry with the
+            // new head.
             if result.is_err() && *raft.records().archive_head() != head {
                 continue;
             }
 
             let failure = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
             let previous_failure = std::mem::replace(&mut *lock(&self.last_error), failure.clone());
-            // A starting coordinator has an old head at first, whose segments may have been merged
-            // since.
+            // Warn only about persistent errors. A starting coordinator has an old head at first,
+            // and fails to read segments that have since been merged.
             let status = raft.status();
             let is_persistent =
                 status.is_leader || (previous_failure == failure && status.leader.is_some());
@@ -117,8 +122,8 @@ impl ArchiveLoader {
             match result {
                 Ok(true) if behind_since.is_some() => {
                     let position = self.index.position();
-                    let last = head.last_batch();
-                    info!("building the index: batch {position} of {last}");
+                    let last_batch_number = head.last_batch();
+                    info!("building the index: batch {position} of {last_batch_number}");
                 }
                 Ok(true) => {}
                 Ok(false) => tokio::time::sleep(POLL_INTERVAL).await,
@@ -129,6 +134,7 @@ impl ArchiveLoader {
 
     /// Loads the next segment. Returns `false` if there is nothing to load.
     async fn load_next(self: &Arc<Self>, head: &Arc<ArchiveHead>) -> Result<bool, ArchiveError> {
+        // `false`: this coordinator's head may be outdated.
         if !self.verify_index(head, false).await? {
             return Ok(false);
         }
@@ -151,11 +157,12 @@ impl ArchiveLoader {
     fn load_segment(
         &self,
         from_position: u64,
-        ArchiveSegment { last_batch: last, origin_nonce, .. }: ArchiveSegment,
+        ArchiveSegment { last_batch: last_batch_number, origin_nonce, .. }: ArchiveSegment,
         &ArchiveHead { purged_through, move_count, .. }: &ArchiveHead,
         entries: Vec<RecordEntry>,
     ) -> Result<(), ArchiveError> {
-        // An index from before the last purge would keep records whose tombstones are gone.
+        // A purge removes deleted records and their tombstones from the segments. An index that was
+        // partly loaded before the purge would never see those tombstones, so rebuild it.
         if (1..purged_through).contains(&from_position)
             && self.load_state().is_none_or(|it| it.purged_through != purged_through)
         {
@@ -164,7 +171,7 @@ impl ArchiveLoader {
 
         let json = serde_json::to_vec(&LoadState { origin_nonce, purged_through, move_count })
             .map_err(ArchiveError::other)?;
-        let state_record = VersionedRecord { version: last, json: json.into() };
+        let state_record = VersionedRecord { version: last_batch_number, json: json.into() };
         let entries = entries.into_iter().map(|RecordEntry { kind, id, version, record }| {
             let record =
                 record.map(|it| VersionedRecord { version, json: it.get().as_bytes().into() });
@@ -172,20 +179,22 @@ impl ArchiveLoader {
         });
         let entries =
             entries.chain([(RecordKey::new(KIND_ARCHIVE, LOAD_STATE_ID), Some(state_record))]);
-        self.index.load(from_position, last, entries).map_err(ArchiveError::other)
+        self.index.load(from_position, last_batch_number, entries).map_err(ArchiveError::other)
     }
 
     fn load_state(&self) -> Option<LoadState> {
         serde_json::from_slice(&self.index.get(KIND_ARCHIVE, LOAD_STATE_ID).ok()??.json).ok()
     }
 
-    /// Clears the index unless it provably belongs to this history, which it may not after a backup
-    /// is restored. Returns `false` if it is too early to tell, because a starting coordinator has
-    /// an old head at first. `is_newest` asserts that `head` is current.
+    /// Clears the index unless the last segment that it loaded is in `head`. They can differ after
+    /// a backup is restored.
+    ///
+    /// Returns `false` if it is too early to tell: the index is ahead of `head`, which may be
+    /// outdated on a starting coordinator. Pass `is_head_current` to rule that out.
     pub(crate) async fn verify_index(
         self: &Arc<Self>,
         head: &Arc<ArchiveHead>,
-        is_newest: bool,
+        is_head_current: bool,
     ) -> Result<bool, ArchiveError> {
         if head.move_count > 0 {
             let loader = Arc::clone(self);
@@ -202,7 +211,7 @@ impl ArchiveLoader {
         let verify = move || {
             let mut is_verified = lock(&loader.is_verified);
             let position = loader.index.position();
-            if *is_verified || (position > head.last_batch() && !is_newest) {
+            if *is_verified || (position > head.last_batch() && !is_head_current) {
                 return Ok(*is_verified);
             }
 

@@ -1,4 +1,5 @@
-//! Writes, reads and deletes the segments of the archive.
+//! Writes, reads and deletes archive segments: the objects that hold batches of finished records.
+//! The *head* is the archive's list of segments.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -92,7 +93,7 @@ impl SegmentStore {
         }
         head.kinds.extend(batch.iter().map(|entry| entry.kind.clone()));
 
-        let deleted_ms = Some(api::now_ms());
+        let tombstone_time_ms = Some(api::now_ms());
         let (last_batch, nonce, origin_nonce) =
             (head.last_batch() + 1, String::new(), store::nonce());
         let template = ArchiveSegment {
@@ -100,7 +101,7 @@ impl SegmentStore {
             nonce,
             origin_nonce,
             bytes: 0,
-            oldest_tombstone_ms: deleted_ms,
+            oldest_tombstone_ms: tombstone_time_ms,
             moves: Vec::new(),
         };
         let segment = self.write(&head, &template, batch).await?;
@@ -222,8 +223,8 @@ impl SegmentStore {
         for segment in &head.segments {
             listed_keys.remove(&segment_key(head, segment));
         }
-        // Later segments may be the only copy, if the coordinators were restored from an older
-        // backup than the store.
+        // Keep segments with batches beyond the head. If the coordinators were restored from an
+        // older backup, those segments may be the only copy of their records.
         listed_keys
             .retain(|key| format::parse_last_batch(key).is_some_and(|it| it <= head.last_batch()));
         Ok(with_timeout(STORE_TIMEOUT, self.0.delete_all(Vec::from_iter(listed_keys))).await?)
@@ -233,7 +234,7 @@ impl SegmentStore {
     /// store.
     pub(super) async fn write_witness(&self, node: NodeId) -> Result<(), ArchiveError> {
         let content = node.to_string().into();
-        // An existing witness may belong to another cluster.
+        // Do not overwrite an existing witness, which may belong to another cluster.
         with_timeout(STORE_TIMEOUT, self.0.put_if_absent(&format::witness_key(node), content))
             .await?;
         Ok(())

@@ -69,7 +69,8 @@ pub(super) fn truncate_after(number: u64, object: &[u8]) -> &[u8] {
 
 /// Reads objects from the newest to the oldest, and checks each line against the one after it.
 pub(super) struct ChainVerifier {
-    /// The entry that must come next.
+    /// The number and hash of the next entry to verify. The hash is empty if it is unknown, as
+    /// after a gap.
     pub(super) expected: ChainLink,
     pub(super) problems: Vec<String>,
 }

@@ -1,8 +1,8 @@
 //! Flushes pending audit events to the store, and reads the audit log. Only the leader does either.
 //!
-//! An object is named after the number of its first entry, and is written only if absent. If it
-//! already exists, a previous leader wrote it, or the cluster did before it was restored from a
-//! backup. The chain then continues after that object.
+//! The log is a hash chain of numbered entries. Each object is named after the number of its first
+//! entry, and is written only if absent. An existing object was written either by a previous leader
+//! or before the cluster was restored from a backup. The chain then continues after that object.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ const MAX_PENDING_AGE_MS: u64 = 600_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Far more than the largest object that is written.
 const MAX_OBJECT_BYTES: u64 = 64 << 20;
-/// The timeout for one store request. Clients wait for 20 seconds.
+/// The timeout for one store request. It is shorter than the clients' 20-second timeout.
 const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A page ends after this time, or once it has `MAX_PAGE_ENTRIES` entries or problems.
 const PAGE_TIME_LIMIT: Duration = Duration::from_secs(3);
@@ -77,8 +77,8 @@ impl AuditHead {
     }
 }
 
-/// Returns the write that assigns the log a folder, unless it has one. This is part of the first
-/// change, so that every backup names the folder.
+/// Returns the write that assigns the log a folder, unless it has one. The write is committed with
+/// the first audit event, so that every backup names the folder.
 pub(super) fn assign_folder(records: &Records) -> Option<RecordWrite> {
     let initial_head =
         || AuditHead { folder: store::nonce(), last: ChainLink::default() }.to_write();
@@ -139,7 +139,8 @@ impl AuditLog {
                 .map_err(|status| status.message().to_owned())
         };
 
-        // An earlier flush whose caller has gone away may not be committed yet.
+        // Use an empty commit as a barrier, because an earlier flush that was cancelled may still
+        // have a commit in flight.
         commit(Vec::new(), Vec::new()).await?;
 
         let records = self.raft.records();
@@ -206,24 +207,26 @@ impl AuditLog {
             )));
         };
 
-        let mut rest = &events[..];
+        // Count the pending batches that the existing object already contains.
+        let mut unmatched_events = &events[..];
         let mut matched_batches = 0;
-        while let Some(after) =
-            batches.get(matched_batches).and_then(|(_, batch)| rest.strip_prefix(&batch[..]))
+        while let Some(after) = batches
+            .get(matched_batches)
+            .and_then(|(_, batch)| unmatched_events.strip_prefix(&batch[..]))
         {
-            rest = after;
+            unmatched_events = after;
             matched_batches += 1;
         }
         batches.truncate(matched_batches);
 
-        let first = end.number + 1 - rest.len() as u64;
+        let first_unknown_number = end.number + 1 - unmatched_events.len() as u64;
         let number = end.number;
         head.last = end;
         let note = format!(
-            "entries {first} to {number} were in the store, but unknown to the coordinators; this is \
+            "entries {first_unknown_number} to {number} were in the store, but unknown to the coordinators; this is \
              expected only after a restore"
         );
-        Ok((!rest.is_empty()).then_some((key, note)))
+        Ok((!unmatched_events.is_empty()).then_some((key, note)))
     }
 
     /// Returns one page of the log for a client, newest entries first.
@@ -237,6 +240,8 @@ impl AuditLog {
         let AuditRequest { search, from } = request;
         let started_at = Instant::now();
 
+        // A request without a search verifies the whole log. Flush the pending events before its
+        // first page.
         if search.is_none() && from.is_none() && self.is_writable {
             let newest_pending =
                 pending::read_batches(&self.raft.records()).last().and_then(Result::ok);
@@ -261,6 +266,7 @@ impl AuditLog {
 
         let mut page = AuditPage { head: head.last.clone(), ..AuditPage::default() };
         let mut expected = from.clone().unwrap_or_default();
+        // The newest entries are still pending in Raft, so list those first.
         if from.is_none() || expected.number > head.last.number {
             let batches = pending::read_batches(&records);
             let mut number = head.last.number;
@@ -283,24 +289,25 @@ impl AuditLog {
             expected = head.last.clone();
         }
 
-        let after = search.as_ref().and_then(|it| it.after).unwrap_or(0);
-        if expected.number <= after {
+        let after_number = search.as_ref().and_then(|it| it.after).unwrap_or(0);
+        if expected.number <= after_number {
             return Ok(page);
         }
 
         let since_ms =
             search.as_ref().map_or(0, |it| it.since_ms.saturating_sub(REORDER_MARGIN_MS));
-        // If the cursor's entry was flushed since the previous page, its object may also hold later
-        // entries.
+        // A cursor without a hash points to an entry that was pending when the previous page was
+        // read. If it has been flushed since, its object may also hold later entries, which must be
+        // skipped.
         let newest_number = expected.number;
         let mut verifier = ChainVerifier { expected, problems: Vec::new() };
         let mut starts_mid_object = from.as_ref().is_some_and(|it| it.hash.is_empty());
-        'groups: for group in
+        'groups: for folder_index in
             (0..=newest_number / ENTRIES_PER_FLUSH).rev().filter(|_| newest_number > 0)
         {
             let listing = with_timeout(
                 STORE_TIMEOUT,
-                self.store.list(&head.folder_for(group * ENTRIES_PER_FLUSH)),
+                self.store.list(&head.folder_for(folder_index * ENTRIES_PER_FLUSH)),
             )
             .await;
             let listing = listing.map_err(|error| read_error(error.to_string()))?;
@@ -336,13 +343,15 @@ impl AuditLog {
 
                 let latest_ms = entries.iter().map(|entry| entry.event.time_ms).max();
                 if latest_ms.is_some_and(|time_ms| time_ms < since_ms) {
+                    // Reset the verifier, so that the older, unread entries are not reported as
+                    // missing.
                     verifier.expected = ChainLink::default();
                     break 'groups;
                 }
 
                 let made_progress = !entries.is_empty();
                 page.entries.extend(entries.into_iter().filter(is_wanted));
-                if verifier.expected.number <= after {
+                if verifier.expected.number <= after_number {
                     verifier.expected = ChainLink::default();
                     break 'groups;
                 }
@@ -359,7 +368,7 @@ impl AuditLog {
             }
         }
 
-        verifier.skip_to(after);
+        verifier.skip_to(after_number);
         verifier.problems.dedup();
         verifier.problems.truncate(MAX_PAGE_ENTRIES);
         Ok(AuditPage { problems: verifier.problems, ..page })

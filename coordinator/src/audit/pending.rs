@@ -85,7 +85,8 @@ impl AuditAppender {
         )
     }
 
-    /// Rejects a command if too many events are pending. Running workloads can always be stopped.
+    /// Rejects a command if too many events are pending. Stopping a workload and recording metrics
+    /// are always allowed.
     pub(crate) fn check_backlog(&self, records: &Records, command: &Command) -> Result<(), Status> {
         let pending_count = first_event_number(records)
             .map_or(0, |first| self.next_event_number.saturating_sub(first));
@@ -193,7 +194,7 @@ pub(crate) fn rejected_actor(
     action: &str,
     target: &str,
 ) -> AuditActor {
-    // Anybody can cause a rejection, so logging it must not read the archive.
+    // Archive reads are expensive and anybody can cause a rejection, so use only the live records.
     let records = &records.live_only();
     let mut actor = AuditActor::from(caller);
     if let AuthMethod::Key(id) = &caller.auth_method
@@ -202,7 +203,8 @@ pub(crate) fn rejected_actor(
         actor.user = key.spec.user;
     }
 
-    // A submission may share its name with an earlier workload, but not necessarily its project.
+    // Do not look up a submission's name. It could match an earlier workload in a different
+    // project.
     let target_parts = target.split_once('/').filter(|_| action != "submit");
     let target_project = target_parts.and_then(|(kind, name)| match kind {
         "project" => Some(name.to_owned()),
@@ -252,7 +254,8 @@ fn subject_project(
     });
     match written_record {
         Some(envelope) => Some(api::records::project_name(&envelope.project).to_owned()),
-        // Clone the records, so that an archive read error here does not affect the next decision.
+        // `Records` remembers archive read errors. Use a clone, so that an error here does not
+        // affect the leader's next decision.
         None => project_of(&records.clone(), &subject.kind, &subject.id),
     }
 }

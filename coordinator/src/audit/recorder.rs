@@ -66,13 +66,13 @@ impl AuditRecorder {
                 return Ok(());
             }
 
-            // After a small batch, new events wait for the next interval, so that a flood needs few
-            // transactions.
-            let is_last = events.len() < 16 && unsent_batch.is_none();
+            // Stop after a new batch of fewer than 16 events. Later events then accumulate until
+            // the next interval, so a steady stream needs few transactions.
+            let is_last_batch = events.len() < 16 && unsent_batch.is_none();
             *unsent_batch = Some((id.clone(), events.clone()));
             self.send(id, Command::RecordAudit { events }).await?;
             *unsent_batch = None;
-            if is_last {
+            if is_last_batch {
                 return Ok(());
             }
         }

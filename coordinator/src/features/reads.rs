@@ -1,7 +1,8 @@
-//! Batches small feature reads on a follower: all pending reads go to the leader as one.
+//! Batches small feature reads on a follower, so that all pending reads go to the leader in one
+//! request.
 //!
-//! A read never joins a batch that is already in flight. The leader therefore looks it up after the
-//! read began, so the result is as fresh as that of an unbatched read.
+//! A read never joins a batch that is already in flight. The leader's lookup therefore happens
+//! after the read arrived, and the result is as fresh as without batching.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -30,8 +31,8 @@ const QUEUE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many times to yield so that another read can arrive. A timer would wait a whole millisecond.
 const MAX_YIELDS: usize = 3;
 
-/// A group and the features to read. With separate queues, a group that is still loading delays no
-/// other.
+/// A feature group's name and the features to read. Each has its own queue, so a group that is
+/// still loading does not delay the others.
 type QueueKey = (String, Vec<String>);
 type ReadResult = Result<Vec<u8>, Status>;
 
@@ -52,13 +53,14 @@ impl ReadBatcher {
     }
 
     /// Adds a request to its queue. If this returns `None`, or the receiver gets no result, the
-    /// caller must send the request by itself.
+    /// caller must send the request unbatched.
     pub(super) fn enqueue(
         self: &Arc<Self>,
         group: &str,
         request: &FeatureStoreRequest,
     ) -> Option<oneshot::Receiver<ReadResult>> {
         let FeatureStoreRequest::Read { ids, features } = request else { return None };
+        // There is nothing to batch if this coordinator is the leader.
         if !(1..=MAX_IDS_PER_SMALL_READ).contains(&ids.len())
             || self.forwarder.leaderships.borrow().is_some()
         {
@@ -130,7 +132,8 @@ impl ReadBatcher {
     }
 }
 
-/// Collects the queued reads, including those whose requests have only just arrived.
+/// Collects the queued reads into a batch, yielding briefly so that concurrent requests can join
+/// it.
 async fn collect_batch(
     first: PendingRead,
     receiver: &mut mpsc::Receiver<PendingRead>,

@@ -82,19 +82,20 @@ impl RouteState {
         &self,
         request: Request,
     ) -> Result<(T, OwnedSemaphorePermit), HttpError> {
-        let (head, body) = request.into_parts();
-        let buffered_body = self.body_reader.read(&head.headers, body).await.map_err(|error| {
-            let message = match &error {
-                BodyReadError::TooLarge { max } => {
-                    format!("the body is larger than {max} bytes: send fewer records at once")
-                }
-                BodyReadError::BudgetExhausted => {
-                    "too many requests are being answered: try again".to_owned()
-                }
-                other => other.to_string(),
-            };
-            HttpError(error.status(), message)
-        })?;
+        let (request_parts, body) = request.into_parts();
+        let buffered_body =
+            self.body_reader.read(&request_parts.headers, body).await.map_err(|error| {
+                let message = match &error {
+                    BodyReadError::TooLarge { max } => {
+                        format!("the body is larger than {max} bytes: send fewer records at once")
+                    }
+                    BodyReadError::BudgetExhausted => {
+                        "too many requests are being answered: try again".to_owned()
+                    }
+                    other => other.to_string(),
+                };
+                HttpError(error.status(), message)
+            })?;
         Ok((
             parse_json(buffered_body.bytes, |json| serde_json::from_slice(json)).await?,
             buffered_body.permit,
@@ -138,6 +139,7 @@ async fn read_one(
     let [id] = <[String; 1]>::try_from(ids).map_err(|_| usage_error())?;
     let records_json =
         state.client.send(&group, GroupRequest::Read { ids: vec![id.clone()], features }).await?;
+    // The response is a JSON array with one element. Strip its brackets instead of parsing it.
     match records_json.as_slice() {
         [b'[', record @ .., b']'] if record != b"null" => json_response(record.to_vec()),
         _ => {
@@ -203,6 +205,8 @@ async fn flush(
     request: Request,
 ) -> HttpResult {
     require_authentication(&request)?;
+    // An unfinished flush returns the journal position that it must reach. Poll with it until the
+    // flush is done.
     let mut through = None;
     loop {
         let response = state.client.send(&group, GroupRequest::Flush { through }).await?;

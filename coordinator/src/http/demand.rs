@@ -13,20 +13,22 @@ use tonic::{Request, Status};
 use crate::leader::leadership::LeaderHandle;
 use crate::rpc::forward::LeaderForwarder;
 
-/// Reports are repeated, because the leader forgets old ones and a new leader has none.
+/// Reports are repeated at this interval, because they expire on the leader and are lost in a
+/// leader change.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// After this time, newer numbers are sent instead.
+/// If the leader does not respond within this time, the report is abandoned and a fresh one is
+/// sent.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends reports until the future is dropped. Nothing is sent while there are no requests.
-pub(crate) async fn report_loop(demands: DemandTracker, forwarder: LeaderForwarder) {
+pub(crate) async fn report_loop(demand_tracker: DemandTracker, forwarder: LeaderForwarder) {
     loop {
-        let snapshot = demands.take_report();
+        let snapshot = demand_tracker.take_report();
         if snapshot.is_empty() {
-            demands.wait_until_urgent().await;
+            demand_tracker.wait_until_urgent().await;
         } else if let Ok(Ok(())) = timeout(RESPONSE_TIMEOUT, send(&forwarder, snapshot)).await {
-            let _ = timeout(REPORT_INTERVAL, demands.wait_until_urgent()).await;
+            let _ = timeout(REPORT_INTERVAL, demand_tracker.wait_until_urgent()).await;
         } else {
             sleep(RETRY_DELAY).await;
         }

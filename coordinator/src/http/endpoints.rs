@@ -85,7 +85,7 @@ impl<T> NameCache<T> {
 }
 
 /// The records for one request. They are fetched only if needed, and are then at least as new as
-/// `index`.
+/// the Raft log index `index`.
 struct LazySnapshot<'a> {
     raft: &'a RaftHandle,
     index: u64,
@@ -134,6 +134,8 @@ impl ClusterEndpointDirectory {
         }
     }
 
+    /// Finds the replicas for a request. `Err` only allows early returns with `?`, and the caller
+    /// treats it like `Ok`.
     fn look_up(
         &self,
         snapshot: &LazySnapshot<'_>,
@@ -153,15 +155,18 @@ impl ClusterEndpointDirectory {
         };
 
         let status = &endpoint.status;
-        let routes = endpoint.status.traffic_shares();
-        if endpoint.desired_state != DesiredState::Running || routes.is_empty() {
+        let variant_shares = endpoint.status.traffic_shares();
+        if endpoint.desired_state != DesiredState::Running || variant_shares.is_empty() {
             return Ok(ReplicaLookup::Stopped {
                 reason: describe_state(status.phase, &status.reason),
             });
         }
 
-        let shares = routes.iter().map(|(variant, share)| (variant.spec.name.as_str(), *share));
-        let Some(variant) = choice.select(shares.clone()).map(|position| routes[position].0) else {
+        let shares =
+            variant_shares.iter().map(|(variant, share)| (variant.spec.name.as_str(), *share));
+        let Some(variant) =
+            choice.select(shares.clone()).map(|position| variant_shares[position].0)
+        else {
             return Ok(ReplicaLookup::NoVariant {
                 variants: shares.map(|(name, _)| name.into()).collect(),
             });
@@ -198,7 +203,8 @@ impl ClusterEndpointDirectory {
 
         let mut result = ready_replicas_of(&workload);
         if let ReplicaLookup::Ready(replicas) = &mut result {
-            // During a change, the workload may already have the name of the next variant.
+            // While the endpoint is being updated, the workload may already carry the new variant's
+            // name. Report the variant that was selected.
             replicas.iter_mut().for_each(|replica| replica.variant.clone_from(&variant.spec.name));
         }
 
@@ -303,13 +309,15 @@ impl EndpointDirectory for ClusterEndpointDirectory {
     fn body_transform(&self, name: &str, choice: VariantChoice<'_>) -> Option<BodyTransform> {
         let sources = self.with_endpoint(name, |snapshot, endpoint| {
             let status = &endpoint.status;
+            // Return early unless some variant looks up features.
             status.all_variants().find(|it| !it.spec.serving.features.is_empty())?;
             let shares = status.traffic_shares();
             let position =
                 choice.select(shares.iter().map(|(it, share)| (it.spec.name.as_str(), *share)));
             let (variant, _) = shares.get(position?)?;
 
-            // During a change, a workload has replicas of two models.
+            // While the endpoint is being updated, a workload has replicas of the old and the new
+            // model, so look up the features of both.
             let next_variants =
                 status.newest_variants().iter().filter(|it| it.workload == variant.workload);
             let mut feature_specs = Vec::from_iter(&variant.spec.serving.features);
@@ -318,6 +326,7 @@ impl EndpointDirectory for ClusterEndpointDirectory {
                 .extend(added_specs.filter(|it| !variant.spec.serving.features.contains(it)));
 
             let source = |feature_spec: &String| {
+                // A spec is `GROUP` or `GROUP=FIELD`, where `FIELD` holds the record id.
                 let (name, key) = feature_spec.split_once('=').unzip();
                 let name = name.unwrap_or(feature_spec);
                 let all_records = snapshot.records();
@@ -391,12 +400,12 @@ fn with_scaling(workload: &ReplicasRecord, result: ReplicaLookup) -> ReplicaLook
     let status = &workload.status;
     // A healthy workload can have no ready replica while one is starting for a request, or
     // stopping.
-    let is_healthy =
+    let is_healthy_without_replicas =
         status.phase == Phase::Running && status.replicas.is_empty() && status.failures == 0;
     let scaling = ScalingInfo {
         workload: workload.name.clone(),
         limit: spec.serving.serverless.as_ref().map(|it| it.max_concurrency),
-        is_idle: spec.replicas() == 0 || is_healthy,
+        is_idle: spec.replicas() == 0 || is_healthy_without_replicas,
     };
     ReplicaLookup::Scaled(scaling, Box::new(result))
 }

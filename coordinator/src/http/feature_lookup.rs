@@ -33,8 +33,8 @@ pub(super) struct FeatureSource {
     pub(super) group: Option<Arc<FeatureGroupRecord>>,
 }
 
-/// Returns the request body with the features added. A row without a record is rejected, because a
-/// prediction from missing values would look like any other.
+/// Returns the request body with the features added. A row without a feature record is rejected,
+/// because the caller could not tell that its prediction was made from missing values.
 pub(super) async fn add_features(
     client: FeatureStoreClient,
     sources: Vec<FeatureSource>,
@@ -65,10 +65,10 @@ pub(super) async fn add_features(
         let lookups: Vec<Option<OnlineRecord>> =
             serde_json::from_slice(&response).map_err(|error| unavailable(error.to_string()))?;
         if let Some(index) = lookups.iter().position(Option::is_none) {
-            let number = index + 1;
+            let row_number = index + 1;
             let id = &ids[index];
             return Err(invalid(format!(
-                "row {number}: feature group `{name}` has no record `{id:.80}`, or it has expired"
+                "row {row_number}: feature group `{name}` has no record `{id:.80}`, or it has expired"
             )));
         }
 
@@ -119,8 +119,16 @@ impl<'a> RequestRows<'a> {
                 let text = row.get();
                 let fields: RawFields<'_> = serde_json::from_str(text).map_err(format_error)?;
                 let names = fields.keys().map(|name| name.to_lowercase()).collect();
-                let end = text.as_ptr().addr() - body.as_ptr().addr() + text.len() - 1;
-                rows.push(RequestRow { end, fields, names, appended_json: String::new() });
+                // `text` is a slice of `body`, so the difference between the pointers is its
+                // offset.
+                let closing_brace_offset =
+                    text.as_ptr().addr() - body.as_ptr().addr() + text.len() - 1;
+                rows.push(RequestRow {
+                    end: closing_brace_offset,
+                    fields,
+                    names,
+                    appended_json: String::new(),
+                });
             }
         }
 
@@ -132,7 +140,7 @@ impl<'a> RequestRows<'a> {
 
     /// Returns each row's id, taken from the field `key`.
     fn ids(&self, key: &str) -> Result<Vec<String>, String> {
-        let id = |(number, row): (usize, &RequestRow<'_>)| {
+        let id = |(row_number, row): (usize, &RequestRow<'_>)| {
             let other_case = || row.fields.iter().find(|(name, _)| name.eq_ignore_ascii_case(key));
             let text =
                 row.fields.get_key_value(key).or_else(other_case).map(|(_, value)| value.get());
@@ -140,7 +148,7 @@ impl<'a> RequestRows<'a> {
                 Some((_, Ok(Value::String(id)))) => Ok(id),
                 Some((digits, Ok(Value::Number(_)))) => Ok(digits.to_owned()),
                 _ => Err(format!(
-                    "row {number} has no text or number in `{key}`, by which its features are looked up"
+                    "row {row_number} has no text or number in `{key}`, by which its features are looked up"
                 )),
             }
         };

@@ -23,7 +23,8 @@ use tokio::sync::watch;
 use crate::raft_node::RaftHandle;
 use crate::rpc::peers::PeerClients;
 
-/// Longer than the gate's own timeout, so that a slow leader is not mistaken for a missing one.
+/// Longer than the access gate's catch-up timeout, so that a slow leader is not mistaken for a
+/// missing one.
 const LEADER_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Gives the gate the records of the current Raft node, and that node's peers once they are known.
@@ -73,8 +74,9 @@ impl RecordSource for RaftRecordSource {
     }
 }
 
-/// Rewrites a URI to use the full name, if the key's project has an endpoint or feature group whose
-/// name another project also uses. Permissions are checked afterwards, against the returned URI.
+/// If several projects use the endpoint or feature group name in a URI, rewrites it to the
+/// project-qualified name of the caller's record. Permissions are checked afterwards, against the
+/// returned URI.
 pub(super) fn qualify_uri(gate: &AccessGate, uri: &Uri, headers: &HeaderMap) -> Option<Uri> {
     let (section, rest) = uri.path_and_query()?.as_str().strip_prefix('/')?.split_once('/')?;
     let (name, rest) = rest.split_once('/')?;
@@ -146,7 +148,7 @@ async fn authorize_request(
         None if Credential::parse(token).is_some() => {
             Err("the key is damaged, retired or belongs to another cluster: use another one")
         }
-        None => credentials.map(|proof| Caller { auth_method: proof, ..Caller::default() }),
+        None => credentials.map(|auth_method| Caller { auth_method, ..Caller::default() }),
     };
     let reject_unknown = |reason| {
         gate.reject_unauthenticated(
@@ -157,7 +159,8 @@ async fn authorize_request(
     };
     let caller = caller.map_err(reject_unknown)?.with_source(frontend, address);
 
-    // Health probes have no key, and may arrive before there are any records.
+    // Health probes have no key (`Named` means no credentials), and may arrive before there are any
+    // records.
     if section == "ping" && matches!(caller.auth_method, AuthMethod::Named | AuthMethod::Token) {
         return Ok(false);
     }
@@ -170,10 +173,11 @@ async fn authorize_request(
     match section {
         "ping" => {}
         "metrics" | "catalogue.json" => request.authorize(AccessRequest::AnyUser).await?,
-        // The model list and the layout need permission to invoke, because they can start a
-        // replica.
+        // Read-only routes need only the viewer role. Routes that a replica serves (`v1`, `v2` and
+        // `layout`) can start one, so they fall through to the invocation check.
         "endpoints" if method.is_safe() && !is_for_replica => {
-            // The list contains other callers' request ids, which give access to their results.
+            // Exclude keys that are scoped to one endpoint. The list contains other callers'
+            // request ids, which give access to their results.
             if rest == "async-invocations" {
                 request.authorize(AccessRequest::AnyUser).await?;
             }
@@ -206,8 +210,8 @@ async fn authorize_feature_group(
     let name = name_from_title(group);
     let rule = |permissions: &Permissions, records: &Records| {
         permissions.authorize(records, AccessRequest::AnyUser)?;
-        // The route percent-decodes the name, and must not end up with a different group from the
-        // one checked here.
+        // Reject `%`, because the route percent-decodes the name and could then reach a different
+        // group from the one checked here.
         if group.contains('%') || records.get_live(FeatureGroup::NAME, name.as_str()).is_none() {
             return Err(AccessError::not_found("feature group", group));
         }

@@ -1,5 +1,7 @@
-//! Issues short-lived S3 credentials to workers and their tasks. Any coordinator can do this,
-//! because the leader signs each task's grant.
+//! Issues short-lived S3 credentials to workers and their tasks.
+//!
+//! When the leader starts a task, it signs a *grant* that lists the objects the task may use. Any
+//! coordinator can verify the grant and issue matching credentials.
 
 use std::sync::Arc;
 
@@ -24,7 +26,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use store::{SigningKeys, access_scope, sts};
 
-/// The purpose of a grant's signature, and the action in the audit log.
+/// Labels a grant's signature, so that it is valid for nothing else. Also the action name in the
+/// audit log.
 const STORE_KEYS_ACTION: &str = "store-keys";
 /// The objects that any worker may read: the store's encryption key marker, and the
 /// `cluster doctor` probes.
@@ -74,11 +77,11 @@ pub(crate) fn sign_grant(
     match assignment {
         Assignment::Command(command) => {
             let spec = &command.spec;
-            let repeated_packages =
+            let rerun_packages_digest =
                 spec.origin.repeats.as_ref().and_then(|it| it.packages.as_ref());
-            grant
-                .keys
-                .extend(repeated_packages.map(|digest| (format!("packages/{digest}.txt"), false)));
+            grant.keys.extend(
+                rerun_packages_digest.map(|digest| (format!("packages/{digest}.txt"), false)),
+            );
             grant.sources.extend(spec.source.iter().chain(&spec.checkpoints).cloned());
             grant.copies_code = Some(spec.source.is_none());
         }
@@ -99,8 +102,9 @@ pub(crate) fn sign_grant(
     )
 }
 
-/// Returns the keys that a worker may use for a workload. A worker that never had one of its tasks
-/// gets none, and after the workload ends it gets only the workload's folder.
+/// Returns the object keys that a worker may use for a workload. A worker that never ran one of the
+/// workload's tasks gets none. Once the workload has finished, the worker gets only the workload's
+/// folder.
 fn worker_access_list(
     records: &Records,
     worker: &Name,
@@ -146,8 +150,8 @@ fn store_key_for_uri(store: &str, uri: &str, is_writable: bool) -> Option<(Strin
 
     let parts: Vec<&str> = key.split('/').collect();
     match parts[..] {
-        // A policy treats the key as a prefix, so the slash keeps it from matching another owner's
-        // name.
+        // An S3 policy treats the key as a prefix. The trailing slash keeps it from matching a
+        // longer folder name that belongs to someone else.
         ["pipelines", _, "runs", _] | ["imported", _] => Some((format!("{key}/"), is_writable)),
         ["pipelines", _, "runs", _, ..] | ["jobs" | "imported", _, _, ..] => {
             Some((key.to_owned(), is_writable))
@@ -157,7 +161,7 @@ fn store_key_for_uri(store: &str, uri: &str, is_writable: bool) -> Option<(Strin
 }
 
 /// Returns the credentials route, or an empty router if the store has no role configured.
-pub(super) fn routes(gate: AccessGate, keys: SigningKeys, store: StoreSection) -> Router {
+pub(super) fn routes(gate: AccessGate, signing_keys: SigningKeys, store: StoreSection) -> Router {
     if store.s3.role.is_empty() {
         return Router::new();
     }
@@ -170,7 +174,7 @@ pub(super) fn routes(gate: AccessGate, keys: SigningKeys, store: StoreSection) -
         };
     Router::new()
         .route(sts::CREDENTIALS_PATH, post(handler))
-        .with_state(Arc::new(CredentialIssuer { gate, keys, store }))
+        .with_state(Arc::new(CredentialIssuer { gate, keys: signing_keys, store }))
 }
 
 impl CredentialIssuer {
@@ -208,6 +212,7 @@ impl CredentialIssuer {
 
             let policy = sts::session_policy(&AccessScope::default(), &store.uri, &keys, &[]);
             let credentials = self.assume_role(&format!("worker.{worker}"), Some(policy)).await?;
+            // Name the workload in the audit log only if access to it was granted.
             let id = id.filter(|_| keys.len() > KEYS_READABLE_BY_ALL_WORKERS.len());
             gate.audit_worker_access(
                 worker,
@@ -238,7 +243,8 @@ impl CredentialIssuer {
         let request = gate.admit(caller, STORE_KEYS_ACTION).await?;
         let tenant =
             coordinator_core::tenant::for_workload(&request.records(), &task.workload, String::new);
-        // Roles may have been turned off since the task started.
+        // There is no tenant, and so no restricting policy, if role-based access control has been
+        // turned off since the task started.
         let policy = tenant.map(|it| {
             sts::session_policy(
                 &access_scope::for_project(&it, &store.uri, &[]),

@@ -1,5 +1,8 @@
 //! The index file for records that have left Raft. The file only mirrors the archive segments in
 //! the store, so it is deleted if it is damaged or has another layout.
+//!
+//! The index's *position* is the number of the last archive batch that it has loaded. A *cell* is
+//! an indexed field value.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -39,8 +42,8 @@ const SCHEMA: &str = "
     PRAGMA wal_autocheckpoint = 1000;
     PRAGMA cache_size = -32768;
     CREATE TABLE IF NOT EXISTS progress (layout TEXT, position INTEGER);";
-/// The cache is small, because the kernel caches the file and a larger cache would grow with the
-/// history.
+/// Settings for every connection. SQLite's page cache is kept small, because the kernel already
+/// caches the file, and memory use should not grow with the archive.
 const CONNECTION_PRAGMAS: &str = "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -2048;";
 
 /// The reason that the index cannot be used.
@@ -80,6 +83,7 @@ struct LoadProgress {
 #[derive(Debug)]
 pub(crate) struct ArchiveIndex {
     path: PathBuf,
+    /// Identifies the index format, the cluster and each kind's columns.
     layout: String,
     writer: Mutex<Connection>,
     /// The connection for short reads, which must not wait behind long ones.
@@ -137,8 +141,8 @@ impl ArchiveIndex {
                     table.remove(&key.kind, row)?;
                     documents.remove(row)?;
                 }
-                if let Some((version, listing, document)) = encoded_entry {
-                    documents.insert(table.insert(key, version, listing)?, document)?;
+                if let Some((version, cells, document)) = encoded_entry {
+                    documents.insert(table.insert(key, version, cells)?, document)?;
                 }
             }
 
@@ -307,11 +311,11 @@ fn encode_entries(
     dictionaries: &BatchDictionaries,
 ) -> Vec<Option<(u64, Option<EncodedCells>, StoredDocument)>> {
     let encode_chunk = |chunk: &mut [(RecordKey, Option<VersionedRecord>)]| {
-        let mut pack = dictionaries.compressor();
+        let mut compress = dictionaries.compressor();
         Vec::from_iter(chunk.iter_mut().map(|(key, record)| {
             let mut record = record.take()?;
-            let listing = EncodedCells::from_record(key, &mut record);
-            Some((record.version, listing, pack(key, &record.json)))
+            let cells = EncodedCells::from_record(key, &mut record);
+            Some((record.version, cells, compress(key, &record.json)))
         }))
     };
 
@@ -356,6 +360,7 @@ pub(super) fn for_each_record(
     let mut statement = db.prepare_cached(&sql)?;
     let mut rows = statement.query([kind, id_prefix.max(from)])?;
     while let Some(row) = rows.next()? {
+        // Column 3 of `SELECT_DOCUMENT` is the id.
         let id: String = row.get(3)?;
         if !id.starts_with(id_prefix) || !visit(id, documents::parse_document(row)?) {
             break;
@@ -401,7 +406,7 @@ fn connect(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
     match stored_layout.optional()? {
         Some(stored) if stored == layout => {}
         Some(_) => return Err(IndexError::Incompatible),
-        // The process that created the tables was killed part-way, and may have been another
+        // Tables without a layout row mean that their creation was interrupted, possibly in another
         // release.
         None if writer.table_exists(None::<&str>, "documents")? => {
             return Err(IndexError::Incompatible);

@@ -1,10 +1,11 @@
 //! Index blocks: up to [`MAX_BLOCK_RECORDS`] records of one kind, in creation order, with a column
-//! for each field. A record's *position* is its offset in the block, and its *place* is the block
-//! number plus that position.
+//! of *cells* (values) for each field. A record's *position* is its offset in the block. Its
+//! *place* identifies it across all blocks, and is the block number plus the position.
 //!
 //! A block never changes, except that records are marked as deleted. New records form a new block,
-//! which absorbs the small blocks. Each record is therefore rewritten only a few times, and loading
-//! does not slow down as the index grows.
+//! which is merged with existing blocks of a similar or smaller size. Block sizes thus grow
+//! geometrically, so each record is rewritten only a few times and loading does not slow down as
+//! the index grows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -52,6 +53,7 @@ impl PositionSet {
         for (word_index, mut word) in self.0.iter().copied().enumerate() {
             while word != 0 {
                 positions.push((word_index * 64) as u16 + word.trailing_zeros() as u16);
+                // Clear the lowest set bit.
                 word &= word - 1;
             }
         }
@@ -64,6 +66,7 @@ impl PositionSet {
 pub(super) struct BlockMember {
     pub(super) created_ms: i64,
     pub(super) id: String,
+    /// The record's row id in the `records` table.
     pub(super) row: i64,
 }
 
@@ -74,6 +77,7 @@ pub(super) struct IndexBlock {
     pub(super) size: usize,
     /// The creation times of the block's first and last record.
     pub(super) created_range: (i64, i64),
+    /// The ids of the rows in the `chunks` table that hold this block's columns.
     chunks: Range<i64>,
     pub(super) deleted: Vec<u16>,
 }
@@ -123,6 +127,7 @@ impl IndexBlock {
         let mut deleted = PositionSet::empty(self);
         live_set.0.extend((!self.size.is_multiple_of(64)).then(|| (1 << (self.size % 64)) - 1));
         deleted.insert(&self.deleted);
+        // `true` negates the intersection, which removes the deleted positions.
         live_set.intersect(&deleted, true);
         live_set
     }
@@ -192,7 +197,7 @@ pub(super) fn write_merged(
     let sql = "SELECT block + size, end_chunk FROM blocks ORDER BY block DESC LIMIT 1";
     let last_block =
         db.prepare_cached(sql)?.query_row([], |sql_row| Ok((sql_row.get(0)?, sql_row.get(1)?)));
-    let (number, first_chunk): (i64, i64) = last_block.optional()?.unwrap_or_default();
+    let (block_number, first_chunk): (i64, i64) = last_block.optional()?.unwrap_or_default();
 
     // Maps old positions to new ones: one list per old block, followed by one for the new members.
     let mut position_map: Vec<Vec<Option<u16>>> =
@@ -217,13 +222,13 @@ pub(super) fn write_merged(
     for ((BlockMember { created_ms, id, row }, source, old_position), position) in
         merged_members.iter().zip(0_u16..)
     {
-        insert.execute(params![number + i64::from(position), row, created_ms, id])?;
+        insert.execute(params![block_number + i64::from(position), row, created_ms, id])?;
         position_map[*source][usize::from(*old_position)] = Some(position);
     }
     let new_position =
         |source: usize, old_position: u16| *position_map[source].get(usize::from(old_position))?;
 
-    // Merge one column at a time, because runs can have thousands of fields.
+    // Merge one column at a time to limit memory use, because runs can have thousands of fields.
     let mut next_chunk = first_chunk;
     for field in fields {
         let mut chunks = Vec::new();
@@ -247,7 +252,7 @@ pub(super) fn write_merged(
             }
         }
         if !merged_cells.is_empty() {
-            column::write(db, field, number, merged_cells, &mut next_chunk)?;
+            column::write(db, field, block_number, merged_cells, &mut next_chunk)?;
         }
     }
 
@@ -256,7 +261,7 @@ pub(super) fn write_merged(
         let size = merged_members.len() as i64;
         let oldest = oldest.created_ms;
         let newest = newest.created_ms;
-        let values = params![number, kind, size, oldest, newest, first_chunk, next_chunk];
+        let values = params![block_number, kind, size, oldest, newest, first_chunk, next_chunk];
         db.prepare_cached("INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?, x'')")?
             .execute(values)?;
     }

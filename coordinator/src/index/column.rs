@@ -1,9 +1,9 @@
-//! A column holds one field's cells in one block: the sorted distinct values, each with the
-//! positions of its records.
+//! A column holds one field's cells (values) for one block of records: the sorted distinct values,
+//! each with the positions of its records in the block. A value's *key* is its sortable encoding.
 //!
 //! A column is split into *chunks*, and stores each chunk's first and last key, so a search reads
-//! only the relevant chunks. If there are several chunks, their trigram Bloom filters are stored
-//! after the last one.
+//! only the relevant chunks. If there are several chunks, an extra one at the end holds a trigram
+//! Bloom filter for each, for substring searches.
 
 use std::ops::Range;
 
@@ -29,7 +29,8 @@ pub(super) fn decode_positions(bytes: &[u8]) -> Vec<u16> {
 
 /// Returns the byte index and bit mask of each trigram of `text`, in a Bloom filter of `length`
 /// bytes.
-fn trigrams(text: &[u8], length: usize) -> impl Iterator<Item = (usize, u8)> {
+fn trigram_bits(text: &[u8], length: usize) -> impl Iterator<Item = (usize, u8)> {
+    // Hash a sliding window of three bytes. The first two windows are incomplete and skipped.
     let hashes = text.iter().scan(0_u32, |window, byte| {
         *window = *window << 8 | u32::from(*byte);
         Some((*window & 0xff_ffff).wrapping_mul(0x9e37_79b1))
@@ -40,10 +41,16 @@ fn trigrams(text: &[u8], length: usize) -> impl Iterator<Item = (usize, u8)> {
 }
 
 fn build_bloom_filter(cells: &[PositionedCell<'_>]) -> Vec<u8> {
-    let strings = || cells.chunk_by(|a, b| a.0 == b.0).filter_map(|run| run[0].0.searchable_text());
+    let strings = || {
+        cells
+            .chunk_by(|a, b| a.0 == b.0)
+            .filter_map(|equal_cells| equal_cells[0].0.searchable_text())
+    };
     let length = strings().map(<[u8]>::len).sum::<usize>().div_ceil(TEXT_PER_FILTER_BYTE);
     let mut filter = vec![0; length];
-    strings().flat_map(|text| trigrams(text, length)).for_each(|(byte, bit)| filter[byte] |= bit);
+    strings()
+        .flat_map(|text| trigram_bits(text, length))
+        .for_each(|(byte, bit)| filter[byte] |= bit);
     filter
 }
 
@@ -58,7 +65,7 @@ pub(super) fn write(
     cells.sort();
     let first_chunk = *next_chunk;
     let mut bounds = Vec::new();
-    let mut parts = Vec::new();
+    let mut cells_per_chunk = Vec::new();
     let mut insert = |bytes: &[u8]| {
         *next_chunk += 1;
         db.prepare_cached("INSERT INTO chunks VALUES (?, ?)")?
@@ -67,36 +74,38 @@ pub(super) fn write(
 
     let mut values = Vec::new();
     let mut chunk_range = 0..0;
-    for run in cells.chunk_by(|a, b| a.0 == b.0) {
-        values.put_varint(run.len());
-        values.put_value(run[0].0);
-        chunk_range.end += run.len();
-        let key = run[0].0.key;
+    for equal_cells in cells.chunk_by(|a, b| a.0 == b.0) {
+        values.put_varint(equal_cells.len());
+        values.put_value(equal_cells[0].0);
+        chunk_range.end += equal_cells.len();
+        let key = equal_cells[0].0.key;
         let next_cell = cells.get(chunk_range.end);
         if next_cell.is_some_and(|(value, _)| values.len() < CHUNK_BYTES || value.key == key) {
             continue;
         }
 
-        let part = &cells[chunk_range.clone()];
+        let chunk_cells = &cells[chunk_range.clone()];
         let mut chunk = Vec::new();
         chunk.put_bytes(&std::mem::take(&mut values));
-        chunk.put_varint(part.len());
-        // Omit the positions if they are just 0, 1, 2, …: most fields have the same value in all
-        // records of a block.
-        if !part.iter().zip(0..).all(|(cell, position)| cell.1 == position) {
-            chunk.extend(part.iter().flat_map(|cell| cell.1.to_le_bytes()));
+        chunk.put_varint(chunk_cells.len());
+        // Omit the positions if they are just 0, 1, 2, …. This happens whenever a field has the
+        // same value in all records of the block, as most fields do.
+        if !chunk_cells.iter().zip(0..).all(|(cell, position)| cell.1 == position) {
+            chunk.extend(chunk_cells.iter().flat_map(|cell| cell.1.to_le_bytes()));
         }
         insert(&chunk)?;
 
-        bounds.put_bytes(part[0].0.key);
+        bounds.put_bytes(chunk_cells[0].0.key);
         bounds.put_bytes(key);
-        parts.push(part);
+        cells_per_chunk.push(chunk_cells);
         chunk_range.start = chunk_range.end;
     }
 
-    if parts.len() > 1 {
+    if cells_per_chunk.len() > 1 {
         let mut filters = Vec::new();
-        parts.iter().for_each(|part| filters.put_bytes(&build_bloom_filter(part)));
+        cells_per_chunk
+            .iter()
+            .for_each(|chunk_cells| filters.put_bytes(&build_bloom_filter(chunk_cells)));
         insert(&filters)?;
     }
 
@@ -130,14 +139,14 @@ impl<'a> IndexColumn<'a> {
             .read_all(|reader| Some((reader.read_bytes()?, reader.read_bytes()?)))
     }
 
-    fn read_chunk_bytes(&self, number: usize) -> Result<Vec<u8>> {
+    fn read_chunk_bytes(&self, chunk_index: usize) -> Result<Vec<u8>> {
         let mut statement = self.db.prepare_cached("SELECT bytes FROM chunks WHERE chunk = ?")?;
-        let result = statement.query_row([self.first_chunk + number as i64], |row| row.get(0));
+        let result = statement.query_row([self.first_chunk + chunk_index as i64], |row| row.get(0));
         result.optional()?.ok_or_else(corruption_error)
     }
 
-    pub(super) fn chunk(&self, number: usize) -> Result<ColumnChunk> {
-        let bytes = self.read_chunk_bytes(number)?;
+    pub(super) fn chunk(&self, chunk_index: usize) -> Result<ColumnChunk> {
+        let bytes = self.read_chunk_bytes(chunk_index)?;
         let mut reader = BufferReader(&bytes);
         let count = reader.read_bytes().and_then(|_| u16::try_from(reader.read_varint()?).ok());
         let positions = match (count, reader.0) {
@@ -153,7 +162,7 @@ impl<'a> IndexColumn<'a> {
     }
 
     pub(super) fn chunks(&self) -> Result<Vec<ColumnChunk>> {
-        (0..self.bounds()?.len()).map(|number| self.chunk(number)).collect()
+        (0..self.bounds()?.len()).map(|chunk_index| self.chunk(chunk_index)).collect()
     }
 
     /// Returns, for each chunk, whether one of its strings may contain `substring`.
@@ -163,7 +172,7 @@ impl<'a> IndexColumn<'a> {
         }
 
         let has_substring = |filter: &[u8]| {
-            let mut bits = trigrams(substring.as_bytes(), filter.len());
+            let mut bits = trigram_bits(substring.as_bytes(), filter.len());
             !filter.is_empty() && bits.all(|(byte, bit)| filter[byte] & bit != 0)
         };
         let matches = BufferReader(&self.read_chunk_bytes(chunk_count)?)
@@ -172,7 +181,7 @@ impl<'a> IndexColumn<'a> {
     }
 }
 
-/// A run of a column's values. All values with the same key are in the same chunk.
+/// A contiguous range of a column's values. All values with the same key are in the same chunk.
 pub(super) struct ColumnChunk {
     bytes: Vec<u8>,
     /// The record positions, grouped by value and ascending within each group.

@@ -1,5 +1,6 @@
 //! Stores the JSON documents of archived records. Documents of one kind are very similar, so each
-//! is compressed with an earlier one as its zstd dictionary, which shrinks it to a twentieth.
+//! is compressed with an earlier document as its zstd dictionary. This shrinks it to about a
+//! twentieth of its size.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::io;
@@ -34,7 +35,7 @@ pub(super) struct StoredDocument {
     bytes: Vec<u8>,
 }
 
-/// The dictionary that one batch uses for each kind, with its number.
+/// The dictionary id and content that one batch of records uses for each record kind.
 #[derive(Default)]
 pub(super) struct BatchDictionaries(BTreeMap<String, (i64, Vec<u8>)>);
 
@@ -54,6 +55,7 @@ impl BatchDictionaries {
         let read_row =
             |sql_row: &rusqlite::Row<'_>| Ok((sql_row.get(0)?, sql_row.get(1)?, sql_row.get(2)?));
         let dictionary = match db.prepare_cached(sql)?.query_row([kind], read_row).optional()? {
+            // Reuse the newest dictionary while its use count is below the limit.
             Some((dictionary_id, bytes, ..MAX_DICTIONARY_USES)) => (dictionary_id, bytes),
             _ => {
                 let bytes = json[..json.len().min(MAX_DICTIONARY_BYTES)].to_vec();
@@ -75,6 +77,7 @@ impl BatchDictionaries {
                 let compressor = match compressors.entry(dictionary_id) {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(entry) => {
+                        // Compression level 1, for speed.
                         let mut compressor = Compressor::with_dictionary(1, dictionary)?;
                         compressor.set_parameter(CParameter::ChecksumFlag(true))?;
                         entry.insert(compressor)

@@ -1,5 +1,5 @@
 //! The experiment data that run lists depend on: experiment titles, and which experiments are
-//! discarded.
+//! discarded (soft-deleted).
 
 use std::collections::BTreeSet;
 
@@ -69,23 +69,25 @@ impl DiscardedExperiments {
         &'a self,
         mut selection: RecordSelection<'a>,
     ) -> Vec<RecordSelection<'a>> {
-        let is_discarded_test = |test: &FieldFilter| test.field == "discarded";
+        let is_discarded_filter = |filter: &FieldFilter| filter.field == "discarded";
         let negations: Vec<bool> = selection
             .tests
             .iter()
-            .filter(|it| is_discarded_test(it))
+            .filter(|it| is_discarded_filter(it))
             .map(|it| it.is_negated)
             .collect();
         if negations.is_empty() || self.ids.is_empty() || !RUN_KINDS.contains(&selection.kind) {
             return vec![selection];
         }
 
-        let other_tests = selection.tests.iter().copied().filter(|it| !is_discarded_test(it));
+        let other_filters = selection.tests.iter().copied().filter(|it| !is_discarded_filter(it));
         let inherited_selection = RecordSelection {
-            tests: other_tests.chain([&self.in_discarded]).collect(),
+            tests: other_filters.chain([&self.in_discarded]).collect(),
             ..selection
         };
         selection.tests.push(&self.not_in_discarded);
+        // A query for runs that are not discarded excludes all runs of discarded experiments. A
+        // query for discarded runs includes all of them.
         if negations.contains(&true) {
             vec![selection]
         } else {

@@ -1,4 +1,5 @@
-//! Answers list queries by combining the live records with the archived ones.
+//! Answers list queries by combining the live records (those in Raft) with the archived ones. A
+//! *cell* is an indexed field value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,8 +62,8 @@ impl LiveIndex {
                 None => {}
             }
             if let Some(record) = record {
-                let listing = EncodedCells::from_record(&key, &mut record.clone());
-                writer.insert(key, record.version, listing)?;
+                let cells = EncodedCells::from_record(&key, &mut record.clone());
+                writer.insert(key, record.version, cells)?;
             }
         }
 
@@ -89,7 +90,8 @@ struct Projection<'a> {
 impl<'a> Projection<'a> {
     fn new(fields: &'a [String]) -> Self {
         let names: BTreeSet<&str> = fields.iter().map(String::as_str).collect();
-        // A metric's name may also end with a dot.
+        // A group prefix ends at its first dot. Checking only the last character would also match a
+        // metric whose name ends with a dot.
         let is_group = |name: &&str| name.split_once('.').is_some_and(|(_, rest)| rest.is_empty());
         Self { group_prefixes: names.iter().copied().filter(is_group).collect(), names }
     }
@@ -152,8 +154,8 @@ impl IndexSnapshot<'_> {
         Ok(Ok(json))
     }
 
-    /// Returns the sorted positions of a page's records. An extra one shows that another page
-    /// follows.
+    /// Returns the sorted positions of a page's records. If another page follows, there are more
+    /// positions than the page limit.
     fn page_positions(
         &self,
         query: &ValidatedQuery,
@@ -192,18 +194,21 @@ impl IndexSnapshot<'_> {
         limit: usize,
     ) -> Result<Vec<SortPosition>> {
         let db = self.archived;
-        let (unselective_tests, base_selection) = selection.split_unselective_tests(db, limit)?;
-        if unselective_tests.is_empty() {
+        let (unselective_filters, base_selection) =
+            selection.split_unselective_filters(db, limit)?;
+        if unselective_filters.is_empty() {
             return selection.run(db, after, limit);
         }
 
+        // Most records pass the unselective filters, so fetch twice the limit without them and
+        // check those documents directly.
         let candidates = base_selection.run(db, after, 2 * limit)?;
         let mut matches = Vec::new();
         for position in &candidates {
             let record = archived::get(db, &position.kind, &position.id)?;
             let key = RecordKey::new(&position.kind, &position.id);
             let cells = record.and_then(|it| record_cells(&key, &it.json)).unwrap_or_default();
-            if unselective_tests.iter().all(|test| test.matches(cells.get(&test.field))) {
+            if unselective_filters.iter().all(|filter| filter.matches(cells.get(&filter.field))) {
                 matches.push(position.clone());
             }
             if matches.len() == limit {
@@ -211,6 +216,7 @@ impl IndexSnapshot<'_> {
             }
         }
 
+        // Too few candidates passed and there may be more records, so continue with all filters.
         if candidates.len() == 2 * limit {
             matches.extend(selection.run(db, candidates.last(), limit - matches.len())?);
         }
@@ -222,9 +228,9 @@ impl IndexSnapshot<'_> {
         if query.needs_experiments() {
             let field = "discarded".to_owned();
             let predicate = Predicate::Present;
-            let test = FieldFilter { field, predicate, is_negated: false };
+            let filter = FieldFilter { field, predicate, is_negated: false };
             let find =
-                |db| RecordSelection::matching(KIND_EXPERIMENT, &test).run(db, None, usize::MAX);
+                |db| RecordSelection::matching(KIND_EXPERIMENT, &filter).run(db, None, usize::MAX);
             ids.extend(find(self.archived)?.into_iter().map(|it| it.id));
             ids.retain(|id| !is_superseded(self.records, KIND_EXPERIMENT, id));
             ids.extend(find(&self.live.db)?.into_iter().map(|it| it.id));
@@ -239,10 +245,11 @@ impl IndexSnapshot<'_> {
         position: &SortPosition,
         discarded: &DiscardedExperiments,
     ) -> Result<bool> {
-        let excludes = |test: &&FieldFilter| test.field == "discarded" && test.is_negated;
+        let excludes_discarded =
+            |filter: &&FieldFilter| filter.field == "discarded" && filter.is_negated;
         if discarded.ids.is_empty()
             || !RUN_KINDS.contains(&position.kind.as_str())
-            || query.selection(&position.kind).tests.iter().any(excludes)
+            || query.selection(&position.kind).tests.iter().any(excludes_discarded)
         {
             return Ok(false);
         }
@@ -258,8 +265,8 @@ impl IndexSnapshot<'_> {
         Ok(row.ok_or(rusqlite::Error::QueryReturnedNoRows)?.1)
     }
 
-    /// Returns a record's version and cells. They are read from the document, because the columns
-    /// scatter them.
+    /// Returns a record's version and cells. They are computed from the document, because the index
+    /// spreads a record's cells over many columns.
     fn all_cells(&self, position: &SortPosition) -> Result<(u64, Vec<(String, Cell)>)> {
         let mut record = self.record(position)?;
         let cells = table::cells_of(&RecordKey::new(&position.kind, &position.id), &mut record);
@@ -342,28 +349,32 @@ impl IndexSnapshot<'_> {
         };
 
         for field in &query.required_fields {
+            // Every record has a `kind` field. If it is missing, there are no records to check the
+            // name against.
             if exists(field)? || !exists("kind")? {
                 continue;
             }
 
-            let group = field.split_inclusive('.').next().unwrap_or_default();
+            let group_prefix = field.split_inclusive('.').next().unwrap_or_default();
             let mut known_names = BTreeSet::new();
             for (db, kind) in databases() {
                 known_names.extend(
-                    table::field_names_with_prefix(db, kind, group)?
+                    table::field_names_with_prefix(db, kind, group_prefix)?
                         .iter()
-                        .map(|it| sanitize_for_error(&it[group.len()..])),
+                        .map(|it| sanitize_for_error(&it[group_prefix.len()..])),
                 );
             }
 
-            let name = sanitize_for_error(&field[group.len()..]);
+            let name = sanitize_for_error(&field[group_prefix.len()..]);
             let mut known_names = Vec::from_iter(known_names.iter().map(String::as_str));
-            let mut suggestion =
-                closest_name(&name, &known_names).map(|suggestion| format!("{group}{suggestion}"));
-            // `--sort lr` and `--sort params.lr` arrive as metrics.
-            let rest = &field[group.len()..];
-            let last = rest.split_once('.').map_or(rest, |(_, last)| last);
-            for candidate in [last, rest]
+            let mut suggestion = closest_name(&name, &known_names)
+                .map(|suggestion| format!("{group_prefix}{suggestion}"));
+            // Clients send `--sort lr` and `--sort params.lr` with a `metrics.` prefix, so also
+            // look for the name under the other prefixes.
+            let name_in_group = &field[group_prefix.len()..];
+            let bare_name =
+                name_in_group.split_once('.').map_or(name_in_group, |(_, bare_name)| bare_name);
+            for candidate in [bare_name, name_in_group]
                 .iter()
                 .flat_map(|name| BARE_NAME_PREFIXES.map(|it| format!("{it}{name}")))
             {
@@ -381,7 +392,7 @@ impl IndexSnapshot<'_> {
             let kinds = query.kinds.join(" or ");
             let hint = hint.unwrap_or_default();
             return Ok(Some(format!(
-                "no {kinds} has `{group}{name}`{hint} (found: {known_names})"
+                "no {kinds} has `{group_prefix}{name}`{hint} (found: {known_names})"
             )));
         }
         Ok(None)

@@ -1,4 +1,5 @@
-//! Finds the records in an index block that pass a filter test.
+//! Finds the records in an index block that match a field filter. A *cell* is a field value, and
+//! its *key* is a sortable encoding that starts with a type tag: numbers, then strings, then NaN.
 
 use coordinator_core::filter::{CellKey, Predicate, contains};
 use rusqlite::{Connection, Result};
@@ -12,11 +13,11 @@ use super::value::{CellRef, NAN_TAG, NUMBER_TAG, TEXT_TAG, encode_key};
 struct KeyRange<'a> {
     start: Vec<u8>,
     end: Vec<u8>,
-    /// If set, a cell that has a string must have exactly this one.
+    /// If set, a cell that stores its original text next to its key must have exactly this text.
     text: Option<&'a [u8]>,
 }
 
-/// A filter test on one field, compiled to key ranges.
+/// A filter on one field, compiled to key ranges.
 pub(super) struct FieldMatcher<'a> {
     pub(super) field: i64,
     pub(super) is_negated: bool,
@@ -28,6 +29,7 @@ pub(super) struct FieldMatcher<'a> {
 
 impl<'a> FieldMatcher<'a> {
     pub(super) fn new(field: i64, predicate: &'a Predicate, is_negated: bool) -> Self {
+        // The smallest byte string that sorts after the key.
         let successor = |key: &CellKey| [encode_key(key), vec![0]].concat();
         let key_range = |start, end| KeyRange { start, end, text: None };
         let exact = |key: &CellKey| key_range(encode_key(key), successor(key));
@@ -72,14 +74,14 @@ impl<'a> FieldMatcher<'a> {
         Self { field, is_negated, ranges, substring }
     }
 
-    /// Returns two keys that enclose all matching keys, or `None` for a negated test.
+    /// Returns two keys that enclose all matching keys, or `None` for a negated filter.
     pub(super) fn key_bounds(&self) -> Option<(&[u8], &[u8])> {
         let first = self.ranges.first()?;
         let last = self.ranges.last()?;
         (!self.is_negated).then_some((&first.start, &last.end))
     }
 
-    /// Removes the records that fail the test from `set`.
+    /// Removes the records that do not match the filter from `set`.
     pub(super) fn retain_matching(
         &self,
         db: &Connection,
@@ -93,6 +95,8 @@ impl<'a> FieldMatcher<'a> {
             if column.cell_count == block.size
                 && outer_bounds.is_some_and(|(a, b)| self.matches_all(a.0, b.1))
             {
+                // Every record matches. `matches` is still empty, so its complement stands for all
+                // records.
                 set.intersect(&matches, !self.is_negated);
                 return Ok(());
             }

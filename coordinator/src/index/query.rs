@@ -18,13 +18,14 @@ const CURSOR_FORMAT: u32 = 1;
 #[derive(Debug)]
 pub(super) struct ValidatedQuery {
     pub(super) kinds: Vec<&'static str>,
-    /// The filter tests, each with the kind that it is restricted to, if any.
+    /// The field filters, each with the record kind that it is restricted to, if any.
     tests: Vec<(Option<String>, FieldFilter)>,
     order: Option<String>,
     pub(super) descending: bool,
     pub(super) limit: usize,
     pub(super) after: Option<SortPosition>,
-    /// The metrics and hyperparameters that some record must have.
+    /// The metrics and hyperparameters that the query names. The query is rejected if one of them
+    /// occurs in no record.
     pub(super) required_fields: Vec<String>,
     pub(super) output: QueryProjection,
     /// Whether the query sets an explicit limit.
@@ -54,11 +55,11 @@ impl ValidatedQuery {
             }
         }
 
-        let tests = query
+        let filters = query
             .filter
             .iter()
             .map(|condition| Ok((condition.kind.clone(), FieldFilter::new(condition)?)));
-        let tests = tests.collect::<Result<_, String>>()?;
+        let filters = filters.collect::<Result<_, String>>()?;
         let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
         let order = query.order.clone().filter(|field| field != "created");
 
@@ -74,7 +75,7 @@ impl ValidatedQuery {
         let is_limited = query.limit.is_some();
         Ok(Self {
             kinds,
-            tests,
+            tests: filters,
             order,
             descending,
             limit,
@@ -87,17 +88,24 @@ impl ValidatedQuery {
     }
 
     pub(super) fn selection<'a>(&'a self, kind: &'a str) -> RecordSelection<'a> {
-        let tests = self.tests.iter().filter(|(restricted_kind, _)| {
+        let filters = self.tests.iter().filter(|(restricted_kind, _)| {
             restricted_kind.as_ref().is_none_or(|restricted_kind| restricted_kind == kind)
         });
-        let tests = tests.map(|(_, test)| test).collect();
-        RecordSelection { kind, tests, order: self.order.as_deref(), descending: self.descending }
+        let filters = filters.map(|(_, field_filter)| field_filter).collect();
+        RecordSelection {
+            kind,
+            tests: filters,
+            order: self.order.as_deref(),
+            descending: self.descending,
+        }
     }
 
-    /// Returns whether the query needs to know which experiments are discarded. Other workload
-    /// lists do not wait for the archive.
+    /// Returns whether the query needs to know which experiments are discarded. Finding out may
+    /// mean waiting for the archive, so a list of workloads does so only if it filters on
+    /// `discarded`.
     pub(super) fn needs_experiments(&self) -> bool {
-        let filters_on_discarded = self.tests.iter().any(|(_, test)| test.field == "discarded");
+        let filters_on_discarded =
+            self.tests.iter().any(|(_, field_filter)| field_filter.field == "discarded");
         self.kinds
             .iter()
             .any(|kind| *kind == KIND_RUN || filters_on_discarded && RUN_KINDS.contains(kind))
@@ -106,11 +114,13 @@ impl ValidatedQuery {
     /// Returns whether the query can match archived records of this kind. If not, it does not need
     /// the archive.
     pub(super) fn may_match_archived(&self, kind: &str) -> bool {
+        // Most kinds are archived only after they end, so a filter for records without `ended`
+        // rules out the archive.
         kinds::by_name(kind).is_some_and(|kind| kind.is_archived_when_idle())
-            || !self.selection(kind).tests.iter().any(|test| {
-                test.field == "ended"
-                    && test.is_negated
-                    && matches!(test.predicate, Predicate::Present)
+            || !self.selection(kind).tests.iter().any(|field_filter| {
+                field_filter.field == "ended"
+                    && field_filter.is_negated
+                    && matches!(field_filter.predicate, Predicate::Present)
             })
     }
 
@@ -127,6 +137,8 @@ impl ValidatedQuery {
 }
 
 fn decode_cursor(cursor: &str, query_hash: &str) -> Result<SortPosition, String> {
+    // The query hash, the sort value as (is a string, text), the creation time, the id and the
+    // kind.
     type CursorFields = (String, Option<(bool, String)>, i64, String, String);
     let json = URL_SAFE_NO_PAD.decode(cursor).unwrap_or_default();
     let Ok((cursor_hash, value, created, id, kind)) = serde_json::from_slice::<CursorFields>(&json)

@@ -1,9 +1,10 @@
 //! Selects one page of records of one kind from one database.
 //!
-//! Blocks are searched in order of the earliest position that each could have on the page. The
-//! filter gives a set of positions, and the sort column is read from the cursor on, until nothing
-//! more can enter the page. Listing the newest records therefore costs one block, and any other
-//! order about one chunk per block.
+//! Records are stored in blocks, each with one sorted column per field, split into chunks. The
+//! block whose records could come first in the list is searched first. In each block, the filters
+//! select a set of records, and the sort column is read from the cursor until nothing more can
+//! enter the page. Listing the newest records therefore reads one block, and any other order about
+//! one chunk per block.
 
 use std::cmp::Ordering;
 
@@ -16,7 +17,8 @@ use super::matcher::FieldMatcher;
 use super::table;
 use super::value::{NAN_TAG, corruption_error, decode_key, encode_key};
 
-/// How many documents can be read in the time that it takes to scan one wide column of a block.
+/// How many documents can be read in the time that it takes to scan one *wide* column (one with
+/// many distinct values) of a block.
 const DOCUMENTS_PER_COLUMN: usize = 8;
 
 /// A record's position in a sorted list, which is the same on every coordinator.
@@ -54,9 +56,9 @@ pub(super) struct RecordSelection<'a> {
 }
 
 impl<'a> RecordSelection<'a> {
-    /// Selects the records that pass one test, oldest first.
-    pub(super) fn matching(kind: &'a str, test: &'a FieldFilter) -> Self {
-        Self { kind, tests: vec![test], order: None, descending: false }
+    /// Selects the records that match one filter, oldest first.
+    pub(super) fn matching(kind: &'a str, field_filter: &'a FieldFilter) -> Self {
+        Self { kind, tests: vec![field_filter], order: None, descending: false }
     }
 
     /// Returns the first `limit` records that follow `after`.
@@ -72,10 +74,12 @@ impl<'a> RecordSelection<'a> {
         }
 
         let mut matchers = Vec::new();
-        // Run the slow tests last, when a block may have no records left.
-        let mut tests = self.tests.clone();
-        tests.sort_by_key(|test| matches!(test.predicate, Predicate::Contains(_)));
-        for FieldFilter { field, predicate, is_negated } in tests {
+        // Apply the slow substring filters last, because the others may already have eliminated a
+        // block's records.
+        let mut filters = self.tests.clone();
+        filters
+            .sort_by_key(|field_filter| matches!(field_filter.predicate, Predicate::Contains(_)));
+        for FieldFilter { field, predicate, is_negated } in filters {
             match table::field_id(db, self.kind, field)? {
                 Some(field) => matchers.push(FieldMatcher::new(field, predicate, *is_negated)),
                 None if *is_negated => {}
@@ -98,6 +102,7 @@ impl<'a> RecordSelection<'a> {
         };
 
         let mut results = Vec::new();
+        // Records with a sort value come first. Skip them if the cursor is already past them.
         if after.is_none_or(|after| after.value.is_some()) {
             if let Some(field) = order {
                 search.search_by_value(&blocks, field)?;
@@ -119,42 +124,45 @@ impl<'a> RecordSelection<'a> {
         Ok(results)
     }
 
-    /// Splits off the tests that would scan a wide column in many blocks only to let most records
-    /// pass. Returns those tests, which are faster to apply to a page's documents, and the
+    /// Splits off the filters that would scan a wide column in many blocks only to let most records
+    /// pass. It is faster to apply them to a page's documents. Returns those filters and the
     /// selection without them.
-    pub(super) fn split_unselective_tests(
+    pub(super) fn split_unselective_filters(
         &self,
         db: &Connection,
         limit: usize,
     ) -> Result<(Vec<&'a FieldFilter>, Self)> {
-        let mut unselective_tests = Vec::new();
+        let mut unselective_filters = Vec::new();
         let mut base_selection = Self { tests: Vec::new(), ..*self };
         let blocks =
             if self.order.is_some() { IndexBlock::load_all(db, self.kind)? } else { Vec::new() };
         let has_many_blocks = blocks.len() * DOCUMENTS_PER_COLUMN >= limit;
-        let sample = blocks.iter().max_by_key(|block| block.size).filter(|_| has_many_blocks);
+        let sample_block = blocks.iter().max_by_key(|block| block.size).filter(|_| has_many_blocks);
 
-        for test in self.tests.iter().copied() {
-            // Time tests exclude whole blocks, and a test on the sort field determines where to
-            // start.
-            let is_wide =
-                matches!(test.predicate, Predicate::Comparison(..) | Predicate::Contains(_))
-                    && ![Some("created"), Some("ended"), self.order]
-                        .contains(&Some(test.field.as_str()));
-            if let Some(block) = sample.filter(|_| is_wide)
-                && let Some(field) = table::field_id(db, self.kind, &test.field)?
+        for field_filter in self.tests.iter().copied() {
+            // Always keep time filters, which exclude whole blocks, and filters on the sort field,
+            // which determine where the scan starts.
+            let scans_wide_column = matches!(
+                field_filter.predicate,
+                Predicate::Comparison(..) | Predicate::Contains(_)
+            ) && ![Some("created"), Some("ended"), self.order]
+                .contains(&Some(field_filter.field.as_str()));
+            if let Some(block) = sample_block.filter(|_| scans_wide_column)
+                && let Some(field) = table::field_id(db, self.kind, &field_filter.field)?
             {
-                let matcher = FieldMatcher::new(field, &test.predicate, test.is_negated);
+                let matcher =
+                    FieldMatcher::new(field, &field_filter.predicate, field_filter.is_negated);
                 let mut set = block.live_positions();
                 matcher.retain_matching(db, block, &mut set)?;
+                // A filter is unselective if at least two thirds of the sample pass.
                 if 3 * set.len() >= 2 * block.size {
-                    unselective_tests.push(test);
+                    unselective_filters.push(field_filter);
                     continue;
                 }
             }
-            base_selection.tests.push(test);
+            base_selection.tests.push(field_filter);
         }
-        Ok((unselective_tests, base_selection))
+        Ok((unselective_filters, base_selection))
     }
 
     fn compare<T: Ord>(&self, a: T, b: T) -> Ordering {
@@ -219,14 +227,16 @@ impl PageSearch<'_> {
 
     fn search_by_value(&mut self, blocks: &[IndexBlock], field: i64) -> Result<()> {
         let selection = self.selection;
-        // No key before this one can be on the page.
-        let limits = self
+        // Find the first key that can be on the page, from the filters on the sort field and the
+        // cursor.
+        let key_bounds = self
             .matchers
             .iter()
             .filter(|it| it.field == field)
             .filter_map(FieldMatcher::key_bounds);
-        let starts =
-            limits.chain([(&[][..], &[NAN_TAG][..])]).map(|limits| selection.orient(limits).0);
+        let starts = key_bounds
+            .chain([(&[][..], &[NAN_TAG][..])])
+            .map(|key_bounds| selection.orient(key_bounds).0);
         let starts = starts.chain(self.after.map(|_| &self.cursor_key[..]));
         let start = starts.max_by(|a, b| selection.compare(a, b)).unwrap_or_default().to_vec();
 
@@ -279,9 +289,10 @@ impl PageSearch<'_> {
             if !chunk.positions.iter().any(|position| matches.contains(*position)) {
                 continue;
             }
-            for run in selection.in_list_order(chunk.values()?).chunk_by(|a, b| a.0.key == b.0.key)
+            for same_key_values in
+                selection.in_list_order(chunk.values()?).chunk_by(|a, b| a.0.key == b.0.key)
             {
-                let key = run[0].0.key;
+                let key = same_key_values[0].0.key;
                 if key == [NAN_TAG]
                     || selection.compare(key, start).is_lt()
                     || self.is_before_cursor(block, key)
@@ -292,10 +303,12 @@ impl PageSearch<'_> {
                     return Ok(());
                 }
 
-                let run_positions =
-                    run.iter().flat_map(|(_, range)| &chunk.positions[range.clone()]);
-                let mut positions: Vec<u16> =
-                    run_positions.copied().filter(|position| matches.contains(*position)).collect();
+                let same_key_positions =
+                    same_key_values.iter().flat_map(|(_, range)| &chunk.positions[range.clone()]);
+                let mut positions: Vec<u16> = same_key_positions
+                    .copied()
+                    .filter(|position| matches.contains(*position))
+                    .collect();
                 positions.sort();
                 remaining = remaining.saturating_sub(positions.len());
                 self.add_to_page(block, key, positions)?;
@@ -338,6 +351,7 @@ impl PageSearch<'_> {
         let selection = self.selection;
         let positions = self.selection.in_list_order(positions);
         let mut start = 0;
+        // If the key equals the cursor's, binary search for the first record after the cursor.
         if let Some(after) = self.after.filter(|_| key == self.cursor_key)
             && selection.compare(selection.orient(block.created_range).0, after.created_ms).is_le()
         {

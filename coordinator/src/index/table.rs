@@ -12,8 +12,9 @@ use super::block::{self, BlockMember, IndexBlock, MAX_BLOCK_RECORDS};
 use super::column::{IndexColumn, PositionedCell};
 use super::value::{BufferReader, BufferWriter, corruption_error, decode_key};
 
-/// A field belongs to one kind, so a list never touches records of other kinds. A `place` is a
-/// block number plus a position in that block.
+/// A field belongs to one record kind, so a list never touches records of other kinds. Records are
+/// grouped into blocks (`block.rs`). A record's `place` is its block's number plus its position in
+/// that block.
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS records (row INTEGER PRIMARY KEY, kind TEXT, id TEXT, version INTEGER, UNIQUE (kind, id));
     CREATE TABLE IF NOT EXISTS fields (field INTEGER PRIMARY KEY, kind TEXT, name TEXT, UNIQUE (kind, name));
@@ -80,6 +81,7 @@ pub(super) fn used_fields(db: &Connection, kind: &str) -> Result<Vec<String>> {
             let block = blocks.get(&number?).ok_or_else(corruption_error)?;
             let column =
                 IndexColumn::read(db, field, block.number)?.ok_or_else(corruption_error)?;
+            // With more cells than deleted records, at least one cell belongs to a live record.
             if column.cell_count > block.deleted.len() {
                 return Ok(true);
             }
@@ -118,6 +120,7 @@ pub(super) fn count_by_state<'a>(
     let mut blocks = IndexBlock::load_all(db, kind)?;
     let Some(state_field) = field_id(db, kind, "state")? else { return Ok(counts) };
 
+    // Hide the excluded records by marking them as deleted, in memory only.
     for id in excluded_ids {
         let place =
             find(db, kind, id)?.map(|(row, _)| place_of_row(db, row)).transpose()?.flatten();
@@ -240,7 +243,7 @@ impl<'a> TableWriter<'a> {
 
     pub(super) fn finish(self) -> Result<()> {
         let db = self.db;
-        for (kind, KindChanges { inserted_records: new, deleted_places }) in self.kinds {
+        for (kind, KindChanges { inserted_records: new_records, deleted_places }) in self.kinds {
             let mut blocks = IndexBlock::load_all(db, &kind)?;
             let changed_blocks = deleted_places
                 .into_iter()
@@ -251,7 +254,7 @@ impl<'a> TableWriter<'a> {
             let member = |(row, (id, EncodedCells { created_ms, cells }))| {
                 (BlockMember { created_ms, id, row }, cells)
             };
-            let mut new_members: Vec<_> = new.into_iter().map(member).collect();
+            let mut new_members: Vec<_> = new_records.into_iter().map(member).collect();
             new_members.sort_unstable();
 
             let mut new_members = new_members.into_iter();
@@ -286,6 +289,7 @@ fn group_cells_by_field<'a>(
         BufferReader(cells).read_all(|reader| {
             let column = columns.entry(reader.read_bytes()?).or_default();
             let value = reader.read_value()?;
+            // Keep only a record's first cell for each field.
             if column.last().is_none_or(|(_, last_position)| *last_position != position) {
                 column.push((value, position));
             }

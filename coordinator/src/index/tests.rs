@@ -78,6 +78,7 @@ fn to_document(model: &ModelRecord) -> Vec<u8> {
 fn compare(field: &str, a: &str, b: &str) -> Option<Ordering> {
     match (a.parse::<f64>(), b.parse::<f64>()) {
         _ if field == "name" => {
+            // Names sort in natural order (`a-2` before `a-10`), which is how `FIELDS` lists them.
             let index_of = |name| FIELDS[1].1.iter().position(|it| *it == name);
             Some(index_of(a).cmp(&index_of(b)))
         }
@@ -171,7 +172,7 @@ fn expected_keys(models: &BTreeMap<RecordKey, ModelRecord>, query: &Query) -> Ve
     results.into_iter().map(|it| RecordKey::new(&it["kind"], &it["id"])).collect()
 }
 
-/// A coordinator's records and index.
+/// A coordinator's records and index, for the cluster id `c`.
 struct TestNode {
     records: Records,
     live: LiveIndex,
@@ -249,7 +250,7 @@ fn check_counts(node: &mut TestNode, models: &BTreeMap<RecordKey, ModelRecord>) 
     assert_eq!(BTreeMap::from_iter(counts), expected);
 }
 
-fn check_pages(queries: u32) {
+fn check_pages(queries_per_round: u32) {
     let mut rng = TestRng(1);
     let mut nodes = [TestNode::new(), TestNode::new()];
     let mut models = BTreeMap::new();
@@ -271,7 +272,7 @@ fn check_pages(queries: u32) {
         }
 
         nodes.iter_mut().for_each(|node| check_counts(node, &models));
-        for _ in 0..queries {
+        for _ in 0..queries_per_round {
             let mut query = Query {
                 kinds: rng
                     .pick(&[&["command"][..], &["replicas", "command"]])
@@ -325,6 +326,7 @@ fn check_pages(queries: u32) {
     assert!(total_listed > 4_000, "most lists were empty: {total_listed}");
 }
 
+/// Returns a node with 20 archived records, and a query for pages of three.
 fn populated_node() -> (TestNode, Query) {
     let mut node = TestNode::new();
     let mut rng = TestRng(2);
@@ -410,8 +412,8 @@ fn durations_have_units_and_long_integers_are_exact() {
     let key = RecordKey::new("command", "r");
     let mut model = random_record(&mut TestRng(2), &key);
     let lr = "hyperparameters.lr";
-    let seed = "123456789012345678904";
-    let overrides = [("created", "1000000000000"), ("ended", "1000000090000"), (lr, seed)];
+    let long_integer = "123456789012345678904";
+    let overrides = [("created", "1000000000000"), ("ended", "1000000090000"), (lr, long_integer)];
     model.extend(overrides.map(|(field, value)| (field, value.to_owned())));
     node.write(&key, Some(to_document(&model)), true);
 
@@ -420,7 +422,7 @@ fn durations_have_units_and_long_integers_are_exact() {
         ("duration", Operator::Greater, "91", 0),
         ("duration", Operator::Equal, "90", 1),
         ("duration", Operator::Equal, "1.5m", 1),
-        (lr, Operator::Equal, seed, 1),
+        (lr, Operator::Equal, long_integer, 1),
         (lr, Operator::Equal, "123456789012345678905", 0),
     ] {
         let filter = vec![Condition::new(field, operator, value)];
@@ -479,9 +481,11 @@ fn invalid_queries_get_one_line_errors() {
         assert!(error.contains(message) && !error.contains('\n'), "{error}");
     }
 
-    let foreign = ValidatedQuery::new(&Query { cursor, ..query.clone() }, "another cluster");
-    assert!(foreign.expect_err("a foreign cursor").starts_with("the cursor is stale"));
+    let other_cluster_query =
+        ValidatedQuery::new(&Query { cursor, ..query.clone() }, "another cluster");
+    assert!(other_cluster_query.expect_err("a foreign cursor").starts_with("the cursor is stale"));
 
+    // All records were created at 2001-09-09T01:46:40Z. A count of 3 is a full page.
     for (operator, time, count) in [
         (Operator::Less, "2001-09-09", 0),
         (Operator::LessOrEqual, "2001-09-09", 3),
@@ -507,6 +511,7 @@ fn a_page_ends_before_it_gets_too_large() {
     for number in 0..3 {
         let key = RecordKey::new("command", format!("r{number}"));
         let mut json = to_document(&random_record(&mut rng, &key));
+        // Pad the record with 3 MiB of whitespace.
         json.splice(1..1, vec![b' '; 3 << 20]);
         node.write(&key, Some(json), false);
     }
@@ -552,6 +557,7 @@ fn index_file_is_reused_unless_damaged_or_incompatible() {
     // Damage that is only found by a later read.
     let mut damaged = original_bytes;
     let end = damaged.len();
+    // Overwrite everything after the first three SQLite pages.
     damaged[3 * 16_384..end].fill(0xff);
     std::fs::write(&path, damaged).expect("written");
     let archived = ArchiveIndex::open(folder.path(), "c").expect("opens");

@@ -28,7 +28,10 @@ pub(super) fn encode_key(key: &CellKey) -> Vec<u8> {
     };
 
     let bits = float.to_bits();
+    // Make the bits sort like the numbers: set the sign bit of a positive float, and invert a
+    // negative one.
     let bits = if bits & SIGN_BIT == 0 { bits | SIGN_BIT } else { !bits };
+    // Adding 0x8000 makes the signed rounding error sort as an unsigned number.
     [&[NUMBER_TAG][..], &bits.to_be_bytes(), &((rounding_error + 0x8000) as u16).to_be_bytes()]
         .concat()
 }
@@ -95,6 +98,7 @@ impl BufferWriter for Vec<u8> {
 
     fn put_value(&mut self, CellRef { key, text }: CellRef<'_>) {
         self.put_bytes(key);
+        // Store the length plus one, so that 0 can mean no text.
         self.put_varint(text.map_or(0, |text| text.len() + 1));
         self.extend_from_slice(text.unwrap_or_default());
     }

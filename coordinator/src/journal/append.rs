@@ -64,7 +64,8 @@ impl MetricsJournal {
         points: &pb::RunPoints,
     ) -> Result<(), Status> {
         let run = &points.run;
-        // Read pending values before the record, because a flush may move them there meanwhile.
+        // Read the pending values before the record, so that values which a concurrent flush moves
+        // into the record are not missed.
         let new_validator = || PointValidator::new(lock(&self.pending).latest_of(run));
         let validator = validators.entry(run.clone()).or_insert_with(new_validator);
         validator.check_run_active(&self.raft.records(), run)?;
@@ -93,8 +94,8 @@ impl MetricsJournal {
             self.flush_requested.notify_one();
         }
 
-        // A new leader may already have replayed the journal. In that case, fail so that the client
-        // retries there.
+        // If a new leader has taken over, it may have replayed the journal before this object was
+        // written. Fail in that case, so that the client resends the points to the new leader.
         self.raft.confirm_leadership().await.map_err(|_| leadership_lost())?;
         let status = self.raft.status();
         (status.is_leader && status.term == self.term).then_some(()).ok_or_else(leadership_lost)

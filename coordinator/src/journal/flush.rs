@@ -1,5 +1,5 @@
 //! Replays previous leaders' journal objects, and flushes the logged metric points to their runs'
-//! segments and records.
+//! segments (permanent metric files) and records.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -56,7 +56,7 @@ pub(super) async fn run(
         return;
     }
 
-    let mut replay_at = Instant::now();
+    let mut next_replay_at = Instant::now();
     loop {
         let mut result = journal.flush(&leadership).await;
         if result.is_ok() {
@@ -64,11 +64,11 @@ pub(super) async fn run(
             let _ = timeout(FLUSH_INTERVAL, journal.wait_until_large()).await;
         }
 
-        // A paused previous leader can write after this term has started, and a user can repair a
-        // damaged object.
-        let is_replay_due = has_peers && Instant::now() >= replay_at;
+        // Replay again from time to time. A previous leader that was paused can still write an
+        // object after this term has started, and a user can repair a damaged object.
+        let is_replay_due = has_peers && Instant::now() >= next_replay_at;
         if result.is_ok() && (is_replay_due || journal.damage_warning().is_some()) {
-            replay_at = Instant::now() + REPLAY_INTERVAL;
+            next_replay_at = Instant::now() + REPLAY_INTERVAL;
             result = journal.replay().await.map_err(|error| error.to_string());
         }
 
@@ -151,6 +151,7 @@ impl MetricsJournal {
         // If the run was deleted, this write or a previous leader's may have recreated its objects.
         if !exists()? {
             let folder = keys::logged_metrics(&run);
+            // The closure selects the objects to keep: none.
             with_timeout(STORE_TIMEOUT, self.store.delete_prefix(&folder, |_| false)).await?;
         }
 

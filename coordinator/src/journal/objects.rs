@@ -1,9 +1,9 @@
 //! The keys and encoding of metrics journal objects.
 //!
 //! An object holds a format version, a checksum and a `LogPointsRequest`, and its name starts with
-//! the Raft term. The folder has a random name that is recorded before the first write. So clusters
-//! that share a store do not see each other's journals, and a cluster that has logged nothing never
-//! queries the store.
+//! the Raft term. The folder has a random name, so clusters that share a store do not see each
+//! other's journals. The name is recorded just before the first write, so a cluster without that
+//! record has no journal and need not query the store.
 
 use api::pb;
 use coordinator_core::{RecordKey, RecordWrite, Records, Transaction};

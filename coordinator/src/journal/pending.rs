@@ -1,5 +1,6 @@
-//! The in-memory metric points that have not reached their runs' segments and records yet. This
-//! module does no I/O.
+//! The in-memory metric points that have not reached their runs' segments (permanent metric files)
+//! and records yet. Most points are backed by a journal object in the store. *Buffered*
+//! (unjournaled) points exist only in memory. This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +17,8 @@ pub(crate) const MAX_BUFFER_MS: u64 = 3_600_000;
 /// Buffered points are flushed early if no more arrive for this long, as when their endpoint stops.
 pub(super) const IDLE_FLUSH_MS: u64 = 15_000;
 
-/// The unflushed points. A journal object may be deleted once everything that was pending after its
-/// [`PendingPoints::add_object`] has been written and committed.
+/// The unflushed points. A journal object may be deleted only after a complete flush that started
+/// after its [`PendingPoints::add_object`] call.
 #[derive(Debug, Default)]
 pub(super) struct PendingPoints {
     /// The points by run. New points are appended, so flushed ones are always at the front.

@@ -21,8 +21,8 @@ const MAX_METRIC_NAME_BYTES: usize = 1024;
 /// Maximum size of a latest value in a record, excluding its name.
 const MAX_LATEST_VALUE_BYTES: usize = 72;
 
-/// Returns the record of the run with this id, or of the replicas for which gateways log metrics.
-/// Replicas store no latest values.
+/// Returns the record with this id, which is a run or an endpoint's replicas workload. Gateways log
+/// metrics for replicas too, but those records do not store the latest values.
 pub(super) fn find(
     records: &Records,
     id: &str,
@@ -32,7 +32,7 @@ pub(super) fn find(
         return Ok(Some(live_record.clone()));
     }
 
-    // A clone tracks its own archive errors.
+    // Use a clone, so that `check_archive_reads` reports only the errors of this lookup.
     let records = records.clone();
     let archived_record = kinds().find_map(|kind| records.get(kind, id));
     records.check_archive_reads().map(|()| archived_record)

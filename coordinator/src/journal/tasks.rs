@@ -1,4 +1,4 @@
-//! Starts the tasks that append to a term's journal and flush it.
+//! Starts the tasks that append to and flush the metrics journal during one leader term.
 
 use futures::future::BoxFuture;
 
@@ -6,8 +6,9 @@ use super::{AppendReceiver, append, flush};
 use crate::leader::leadership::LeaderHandle;
 
 /// Spawns the journal's tasks, which run until the term ends. `is_writable` is `false` for a
-/// read-only store. `has_peers` means that other coordinators may have led. `restore_buffered`
-/// recovers the points that they buffered, before any read is served.
+/// read-only store. `has_peers` means that other coordinators may have been the leader.
+/// `restore_buffered` runs before any read is served, and recovers the points that previous leaders
+/// held only in memory.
 pub(crate) fn start(
     leadership: &LeaderHandle,
     appends: AppendReceiver,

@@ -11,22 +11,23 @@ use super::*;
 /// A run, a metric, a step, a time, and the bits of a value.
 type FlatPoint = (String, String, i64, i64, u64);
 
+/// A linear congruential generator, so that each seed gives a repeatable test.
 struct TestRng(u64);
 
 impl TestRng {
-    fn below(&mut self, end: u64) -> u64 {
+    fn next_below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (self.0 >> 33) % end
     }
 
     fn random_request(&mut self) -> pb::LogPointsRequest {
         let values = [0.0, -0.0, 1.5, f64::NAN, f64::INFINITY, f64::NEG_INFINITY];
-        let run = format!("r{}", self.below(3));
+        let run = format!("r{}", self.next_below(3));
         let point = |_| pb::LoggedPoint {
-            metric: format!("m{}", self.below(3)),
-            step: self.below(20) as i64 - 5,
-            time_ms: self.below(3) as i64,
-            value_bits: values[self.below(6) as usize].to_bits(),
+            metric: format!("m{}", self.next_below(3)),
+            step: self.next_below(20) as i64 - 5,
+            time_ms: self.next_below(3) as i64,
+            value_bits: values[self.next_below(6) as usize].to_bits(),
         };
         pb::LogPointsRequest {
             runs: vec![pb::RunPoints { run, points: (0..2).map(point).collect() }],
@@ -46,7 +47,9 @@ fn flatten_points(run: &str, points: PointsByMetric) -> impl Iterator<Item = Fla
 /// The state that survives a crash.
 #[derive(Default)]
 struct DurableState {
+    /// The logged requests that have not been flushed yet, by object key.
     journal: BTreeMap<String, Vec<u8>>,
+    /// The points that have been flushed to the runs' metric files.
     segments: BTreeSet<FlatPoint>,
     records: BTreeMap<String, LatestMetrics>,
 }
@@ -62,7 +65,7 @@ impl JournalSimulation {
     /// Simulates the events that can occur between two flush steps. Returns `None` if the leader
     /// crashed.
     fn inject_appends_and_crashes(&mut self) -> Option<()> {
-        for _ in 0..self.rng.below(3) {
+        for _ in 0..self.rng.next_below(3) {
             let request = self.rng.random_request();
             let key = self.rng.0.to_string();
             let run = &request.runs[0];
@@ -74,8 +77,8 @@ impl JournalSimulation {
             self.durable.journal.insert(key, object);
         }
 
-        let crashes = self.rng.below(25) == 0;
-        if crashes {
+        let has_crashed = self.rng.next_below(25) == 0;
+        if has_crashed {
             self.pending = PendingPoints::default();
             for (key, object) in &self.durable.journal {
                 let runs = objects::decode(object).expect("whole").runs;
@@ -84,9 +87,11 @@ impl JournalSimulation {
         }
 
         self.assert_reads_match();
-        (!crashes).then_some(())
+        (!has_crashed).then_some(())
     }
 
+    /// Performs the steps of a flush, and calls `between_steps` after each. Returns `None` if a
+    /// crash interrupted the flush.
     fn flush(&mut self, between_steps: fn(&mut Self) -> Option<()>) -> Option<()> {
         let (objects, runs) = self.pending.due_for_flush();
         for run in runs {
@@ -187,6 +192,7 @@ fn points_over_a_limit_are_rejected_but_known_metrics_are_accepted() {
         let result = validator.accept_points(&pb::RunPoints { run: "a".into(), points });
         result.err().map(|status| status.message().to_owned()).unwrap_or_default()
     };
+    // Generates `count` distinct metric names, each padded to `width` bytes.
     let names = |count: usize, width: usize| (0..count).map(|it| format!("{it:0width$}")).collect();
     let too_many = format!("{} metrics", MAX_METRICS + 1);
 
@@ -208,6 +214,8 @@ fn buffered_points_are_readable_at_once_and_flushed_later() {
     let mut pending = PendingPoints::default();
     let run = "web".parse::<Name>().expect("a name");
 
+    // The second argument is the current time in milliseconds. `due_for_flush` returns the journal
+    // objects and the runs to flush.
     pending.buffer_points(points(1), 0);
     pending.buffer_points(points(2), MAX_BUFFER_MS - 1);
     pending.release_buffered(MAX_BUFFER_MS - 1);
@@ -217,7 +225,7 @@ fn buffered_points_are_readable_at_once_and_flushed_later() {
     assert_eq!(pending.due_for_flush().1.first(), Some(&run));
     pending.mark_written(&run, &[("size".to_owned(), 2)].into());
 
-    // The endpoint stops sending points.
+    // Once the run stops sending points, its buffer is released after the idle time.
     pending.buffer_points(points(3), MAX_BUFFER_MS);
     pending.release_buffered(MAX_BUFFER_MS + IDLE_FLUSH_MS);
     assert_eq!(pending.due_for_flush().1.first(), Some(&run));
@@ -225,7 +233,8 @@ fn buffered_points_are_readable_at_once_and_flushed_later() {
 
     pending.buffer_points(points(3), MAX_BUFFER_MS);
     assert!(pending.due_for_flush().1.is_empty());
-    // The object is deleted after the next flush, so that flush must include its points.
+    // A journal object is deleted after the next flush, so that flush must include the object's
+    // points.
     pending.add_object("object".into(), 1, vec![points(4)]);
     pending.buffer_points(points(5), MAX_BUFFER_MS);
     assert_eq!(pending.due_for_flush(), (vec!["object".to_owned()], vec![run]));

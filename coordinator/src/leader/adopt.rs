@@ -15,7 +15,8 @@ use crate::leader::attempts::{StoreRequestError, retry, with_timeout};
 /// A listing that takes longer counts as failed.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns a generation's complete checkpoints that are newer than `after`.
+/// Returns the complete checkpoints that are newer than `after` and were written by `generation`
+/// (one start of the job's ranks).
 pub(crate) async fn find_unrecorded(
     store: &Store,
     job: &Name,
@@ -25,8 +26,8 @@ pub(crate) async fn find_unrecorded(
     let description = format!("list the checkpoints of `{job}`");
     let find = || with_timeout(LIST_TIMEOUT, find_complete(store, job, Some(generation)));
     let mut checkpoints = retry(&description, &CancellationToken::new(), find).await?;
-    checkpoints.retain(|fact| after.is_none_or(|after| fact.step > after));
-    checkpoints.sort_by_key(|fact| fact.step);
+    checkpoints.retain(|checkpoint| after.is_none_or(|after| checkpoint.step > after));
+    checkpoints.sort_by_key(|checkpoint| checkpoint.step);
     Ok(checkpoints)
 }
 
@@ -77,10 +78,10 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let job: Name = "a".parse().expect("a name");
         let path = folder.path().to_owned();
-        let owner = job.clone();
+        let job_to_save = job.clone();
         tokio::task::spawn_blocking(move || {
-            save_checkpoints(&path, &owner, Generation(1), &[10]);
-            save_checkpoints(&path, &owner, Generation(2), &[20, 30, 40]);
+            save_checkpoints(&path, &job_to_save, Generation(1), &[10]);
+            save_checkpoints(&path, &job_to_save, Generation(2), &[20, 30, 40]);
         })
         .await
         .expect("saved");
@@ -97,11 +98,13 @@ mod tests {
         let uri = format!("file://{}", folder.path().display());
         let store = Store::open(&StoreSection::default(), &uri).expect("opens");
         let result = find_unrecorded(&store, &job, Generation(2), Some(Step(20))).await;
-        let steps: Vec<_> = result.expect("lists").iter().map(|fact| fact.step).collect();
+        let steps: Vec<_> =
+            result.expect("lists").iter().map(|checkpoint| checkpoint.step).collect();
         assert_eq!(steps, [Step(30)]);
 
         let result = find_unrecorded(&store, &job, Generation(2), None).await;
-        let steps: Vec<_> = result.expect("lists").iter().map(|fact| fact.step).collect();
+        let steps: Vec<_> =
+            result.expect("lists").iter().map(|checkpoint| checkpoint.step).collect();
         assert_eq!(steps, [Step(20), Step(30)]);
     }
 }

@@ -37,7 +37,7 @@ use crate::raft_node::RaftHandle;
 use crate::rpc::authenticator::{Authenticator, MAX_USER_CHARS};
 use crate::rpc::peers::PeerClients;
 use crate::rpc::renewal::SecretRotation;
-use crate::rpc::reply::{find_key, find_workload, to_json, to_listed, to_recorded};
+use crate::rpc::reply::{find_key, find_workload, to_json, to_listed_record, to_versioned_record};
 use crate::rpc::short_names::shorten_names;
 use crate::rpc::status::rejection_status;
 
@@ -105,17 +105,21 @@ impl CommandExecutor {
             result => result.unwrap_or_else(|_| permissions.project().to_owned()),
         };
 
+        // Encrypt any model hub tokens in the command before it is stored.
         if permissions.are_roles_on
-            && let Some(sealed_json) =
+            && let Some(encrypted_json) =
                 hub_tokens::encrypt_tokens(self.raft.keys(), &project, &request.command_json)?
         {
-            command = parse_command(&sealed_json)?;
+            command = parse_command(&encrypted_json)?;
         }
 
+        // Keep the garbage collector from deleting a model's folder while the model is being
+        // registered.
         let _gc_guard = match &command {
             Command::Register { fact, .. } => Some(self.gc.lock_folder(&fact.key).await),
             _ => None,
         };
+        // Arms that do not return only validate the command, which then goes to the leader's queue.
         match &command {
             Command::Submit { spec: WorkloadSpec::Job(job), .. } => {
                 job.validate().map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -152,7 +156,7 @@ impl CommandExecutor {
                     request_id: scoped_request_id(command_name, &request.token)?,
                     request: (**request).clone(),
                 };
-                return json_reply(to_json(&adoption.poll()?));
+                return json_reply(to_json(&adoption.start_or_poll()?));
             }
             Command::QueueAdopted { .. } => {
                 return Err(Status::invalid_argument(
@@ -164,13 +168,17 @@ impl CommandExecutor {
             }
             Command::List { kind, id_prefix } => {
                 leadership.journal.prepare_list(&leadership, &[kind]).await?;
-                let mut matches =
+                let mut matching_records =
                     self.index.list_all(&self.raft, kind.clone(), id_prefix.clone()).await?;
                 let records = self.raft.records();
-                matches.retain(|record| permissions.can_read(&records, kind, &record.json));
+                matching_records
+                    .retain(|record| permissions.can_read(&records, kind, &record.json));
                 records.check_archive_reads().map_err(|error| rejection_status(error.into()))?;
                 return json_reply(to_json(
-                    &matches.iter().map(to_recorded).collect::<Result<Vec<_>, _>>()?,
+                    &matching_records
+                        .iter()
+                        .map(to_versioned_record)
+                        .collect::<Result<Vec<_>, _>>()?,
                 ));
             }
             Command::Query(query) => {
@@ -204,7 +212,7 @@ impl CommandExecutor {
                 return json_reply(to_json(&()));
             }
             Command::Renewal { subject, step } => {
-                let renewal = SecretRotation {
+                let rotation = SecretRotation {
                     authenticator,
                     peers: &self.peers,
                     leadership: &leadership,
@@ -212,9 +220,9 @@ impl CommandExecutor {
                     has_store_role: !self.store.s3.role.is_empty(),
                     caller: &permissions.caller,
                     request_id: &request_id,
-                    subject: *subject,
+                    secret_kind: *subject,
                 };
-                return json_reply(to_json(&renewal.execute_step(*step).await?));
+                return json_reply(to_json(&rotation.execute_action(*step).await?));
             }
             Command::Whoami => {
                 return json_reply(to_json(&Permissions {
@@ -235,12 +243,12 @@ impl CommandExecutor {
             }
             Command::Delete { kind, name, .. } if kind == Project::NAME => {
                 if let Err(status) = self.check_project_empty(name).await {
-                    let who = AuditActor {
+                    let actor = AuditActor {
                         project: name.clone(),
                         ..AuditActor::from(&permissions.caller)
                     };
                     authenticator.audit.record_refusal(
-                        who,
+                        actor,
                         command_name,
                         &audit_target(&command),
                         status.message(),
@@ -253,7 +261,7 @@ impl CommandExecutor {
                 return json_reply(to_json(&report.await?));
             }
             Command::Cleanup { rules } => {
-                let items = cost::dry_run(
+                let items = cost::preview_cleanup(
                     &self.raft,
                     &permissions,
                     rules.clone(),
@@ -262,9 +270,9 @@ impl CommandExecutor {
                 return json_reply(to_json(&items.await?));
             }
             Command::Queue => {
-                let mut view = leadership.list_queue().await?;
-                view.retain(|project| permissions.has_role(Role::Viewer, project));
-                return json_reply(to_json(&view));
+                let mut queue = leadership.list_queue().await?;
+                queue.retain(|project| permissions.has_role(Role::Viewer, project));
+                return json_reply(to_json(&queue));
             }
             Command::Workers | Command::AllWorkers => {
                 let mut workers =
@@ -275,6 +283,7 @@ impl CommandExecutor {
                         .is_ok()
                 };
                 for worker in &mut workers {
+                    // A task id starts with its workload's id, followed by `/`.
                     worker
                         .tasks
                         .retain(|task| may_read(task.split('/').next().unwrap_or_default()));
@@ -295,7 +304,8 @@ impl CommandExecutor {
             _ => {}
         }
 
-        let creates_key = matches!(&command, Command::Apply(apply) if apply.kind == ApiKey::NAME);
+        let creates_api_key =
+            matches!(&command, Command::Apply(apply) if apply.kind == ApiKey::NAME);
         let notices = match command {
             Command::Submit { .. } | Command::Apply(_) | Command::Resume { .. } => {
                 let may_read = |uri: &str| {
@@ -310,6 +320,7 @@ impl CommandExecutor {
             _ => Vec::new(),
         };
 
+        // Several clusters may share the store, so reserve the new workload's name there first.
         if let Some(name) = name_to_claim(&records, &resolved_command) {
             let is_granted = ownership::claim_name(&self.flight_logs.store, &records, &name).await;
             leadership.report_claim_result(name, is_granted).await;
@@ -318,7 +329,12 @@ impl CommandExecutor {
         let response = leadership.request(permissions.caller.clone(), command, request_id).await?;
         let json = shorten_names(
             &permissions,
-            authenticator.finalize_response(&permissions, command_name, creates_key, response)?,
+            authenticator.finalize_response(
+                &permissions,
+                command_name,
+                creates_api_key,
+                response,
+            )?,
         );
         Ok(pb::ExecuteReply { json, notices })
     }
@@ -385,7 +401,8 @@ impl CommandExecutor {
         let page: QueryPage<serde_json::Value> =
             page.map_err(|error| Status::internal(error.to_string()))?;
 
-        // The core has a better message for the default project.
+        // Let the default project pass: `coordinator_core` rejects its deletion with a better
+        // message.
         let Some(first) = page.records.first().filter(|_| project != api::records::DEFAULT_PROJECT)
         else {
             return Ok(());
@@ -416,11 +433,11 @@ impl CommandExecutor {
             )?;
 
         let record = leadership.journal.get_record(&key).await?;
-        // Flush the run's description first, because a client that sees the run finish may delete
-        // the cluster next.
+        // If the run has ended, write its description to the object store before responding. A
+        // client that sees the run finish may delete the cluster next.
         leadership.descriptions.flush_if_ended(&key, &record.json).await;
 
-        let mut response = to_listed(&key, &record)?;
+        let mut response = to_listed_record(&key, &record)?;
         if kind == KIND_ANY_RUN {
             let is_in_discarded_experiment = run::is_experiment_discarded(&records, &record.json);
             response.is_discarded = is_in_discarded_experiment.map_err(rejection_status)?;
@@ -428,6 +445,7 @@ impl CommandExecutor {
         json_reply(to_json(&response).map(|json| shorten_names(permissions, json)))
     }
 
+    /// Builds a report from the job's flight logs, which hold each rank's recent operations.
     async fn flight_report(
         &self,
         leadership: &LeaderHandle,
@@ -468,7 +486,8 @@ pub(crate) fn audit_target(command: &Command) -> String {
     }
 }
 
-/// Returns the key of the job with this name or id, or else of the command.
+/// Returns the key of the job with this name or id. Falls back to command workloads, which run a
+/// user's own program.
 fn job_key(records: &Records, name: &str) -> Result<RecordKey, Status> {
     let find_command = |not_found| find_key(records, KIND_COMMAND, name).map_err(|_| not_found);
     find_key(records, KIND_JOB, name).or_else(find_command)

@@ -38,7 +38,7 @@ pub(crate) async fn report(
 
 /// Returns the items that the cleanup rules would affect now. Non-empty `proposed_rules` are
 /// previewed on the caller's project instead of the stored rules.
-pub(crate) async fn dry_run(
+pub(crate) async fn preview_cleanup(
     raft: &RaftHandle,
     permissions: &Permissions,
     proposed_rules: CleanupRules,

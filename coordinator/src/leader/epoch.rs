@@ -1,9 +1,9 @@
 //! Fencing: ensures that only the current leader can change records, and only in order.
 //!
-//! Every transaction has two preconditions: the record with the leader's name is unchanged, and so
-//! is a record that the previous transaction wrote. A transaction therefore applies only directly
-//! after its predecessor. Late transactions from a previous leader change nothing, nor do those
-//! that follow a lost one.
+//! An *epoch* is one leader's term. Every transaction requires two records to be unchanged: the
+//! record that names the epoch, and a record that the previous transaction wrote. A transaction
+//! therefore applies only directly after its predecessor. It changes nothing if it arrives late
+//! from a previous leader, or if its predecessor was lost.
 
 use coordinator_core::{
     Precondition, RecordKey, RecordWrite, Records, Transaction, TransactionOutcome,
@@ -13,16 +13,20 @@ use crate::raft_node::{ProposeError, RaftHandle};
 
 /// The kind of the two fencing records. The string is persisted, so it cannot change.
 const KIND_EPOCH: &str = "office";
-/// Id of the record with the leader's name.
+/// Id of the record that names the current epoch.
 const LEADER_RECORD_ID: &str = "leader";
 /// Id of the record that every transaction writes.
 const LAST_WRITE_RECORD_ID: &str = "last";
 
-/// Starts a term with a unique name. Returns the records, including all changes from earlier terms.
-pub(crate) async fn start_epoch(raft: &RaftHandle, name: &str) -> Result<Records, ProposeError> {
-    let json = format!("\"{name}\"").into_bytes();
+/// Starts an epoch, whose name must be unique. Returns the records, including all changes from
+/// earlier epochs.
+pub(crate) async fn start_epoch(
+    raft: &RaftHandle,
+    epoch_name: &str,
+) -> Result<Records, ProposeError> {
+    let json = format!("\"{epoch_name}\"").into_bytes();
     let transaction = Transaction {
-        request_id: name.to_owned(),
+        request_id: epoch_name.to_owned(),
         writes: vec![
             put_epoch_record(LEADER_RECORD_ID, json.clone()),
             put_epoch_record(LAST_WRITE_RECORD_ID, b"null".to_vec()),
@@ -35,7 +39,7 @@ pub(crate) async fn start_epoch(raft: &RaftHandle, name: &str) -> Result<Records
     let is_current_leader =
         records.get(KIND_EPOCH, LEADER_RECORD_ID).is_some_and(|record| *record.json == *json);
     if outcome != TransactionOutcome::Committed || !is_current_leader {
-        // Another leader has started a term since.
+        // Another leader has started an epoch in the meantime.
         return Err(ProposeError::NotLeader { leader: None });
     }
     Ok(records)
@@ -80,7 +84,7 @@ mod tests {
         let (raft, _service) = RaftNode::start(options).expect("starts");
         raft.watch_status().wait_for(|status| status.is_leader).await.expect("leads");
 
-        let decide = |records: &mut Records, id: &str| {
+        let prepare_transaction = |records: &mut Records, id: &str| {
             let write = RecordWrite::Put { key: RecordKey::new("job", id), json: b"{}".to_vec() };
             let mut transaction = Transaction { writes: vec![write], ..Transaction::default() };
             add_fencing_preconditions(records, &mut transaction);
@@ -94,25 +98,30 @@ mod tests {
 
         let mut records = start_epoch(&raft, "first").await.expect("a new epoch");
         for id in ["a", "b"] {
-            let transaction = decide(&mut records, id);
+            let transaction = prepare_transaction(&mut records, id);
             assert_eq!(raft.propose(transaction, timeout).await, Ok(TransactionOutcome::Committed));
         }
 
-        decide(&mut records, "lost");
-        let after_lost = raft.propose(decide(&mut records, "c"), timeout).await;
-        assert!(matches!(after_lost, Ok(TransactionOutcome::Conflict { .. })), "{after_lost:?}");
+        // This transaction is never proposed, as if it had been lost.
+        prepare_transaction(&mut records, "lost");
+        let outcome_after_lost =
+            raft.propose(prepare_transaction(&mut records, "c"), timeout).await;
+        assert!(
+            matches!(outcome_after_lost, Ok(TransactionOutcome::Conflict { .. })),
+            "{outcome_after_lost:?}"
+        );
 
         let mut new_term_records = start_epoch(&raft, "second").await.expect("a new epoch");
         assert!(
             new_term_records.get("job", "b").is_some(),
             "the changes of the earlier term are there"
         );
-        let late_outcome = raft.propose(decide(&mut records, "d"), timeout).await;
+        let late_outcome = raft.propose(prepare_transaction(&mut records, "d"), timeout).await;
         assert!(
             matches!(late_outcome, Ok(TransactionOutcome::Conflict { .. })),
             "{late_outcome:?}"
         );
-        let outcome = raft.propose(decide(&mut new_term_records, "e"), timeout).await;
+        let outcome = raft.propose(prepare_transaction(&mut new_term_records, "e"), timeout).await;
         assert_eq!(outcome, Ok(TransactionOutcome::Committed));
         assert_eq!(raft.records().count("job"), 3);
         raft.stop().await;

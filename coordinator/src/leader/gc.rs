@@ -1,6 +1,7 @@
 //! Garbage collection for the object store. Deletes checkpoints that the job's policy does not
 //! retain, checkpoints and models left behind by killed ranks, old flight logs (each rank's recent
-//! operations), and old command source folders. A *generation* is one start of a job's ranks.
+//! operations), and old source folders (the uploaded code of *commands*, which are workloads that
+//! run a user's program). A *generation* is one start of a job's ranks.
 //!
 //! Collections run in the background, one per job at a time, and may outlive the leader's term:
 //! [`CheckpointRetention`] decides from the latest records what can be deleted, and that decision stays
@@ -141,7 +142,7 @@ impl GarbageCollector {
     /// term.
     pub(crate) fn catch_up_after_election(&self) {
         if !self.0.source_cleanup_started.swap(true, Ordering::Relaxed) {
-            self.0.tasks.spawn(Arc::clone(&self.0).collect_sources());
+            self.0.tasks.spawn(Arc::clone(&self.0).run_source_cleanup());
         }
 
         let gc = self.clone();
@@ -198,7 +199,7 @@ impl CollectorState {
         let folder = folder.to_owned();
         let search = move || async move {
             let mut is_used = false;
-            let ids = match model::may_be_shared(&folder) {
+            let ids = match model::may_be_shared_folder(&folder) {
                 true => records.list(KIND_MODEL, "").map(|(key, _)| key.id).collect(),
                 false => model::shared::versions(&records, &folder),
             };
@@ -215,8 +216,8 @@ impl CollectorState {
         store::run_off_runtime(search).await
     }
 
-    /// Returns the weeks whose source folders are still referenced by records. Archived commands
-    /// and pipelines count too, because they need their sources to run again.
+    /// Source folders are grouped by week. Returns the weeks that records still refer to. Archived
+    /// commands and pipelines count too, because they need their sources to run again.
     async fn referenced_source_weeks(&self) -> Result<BTreeSet<u64>, StoreRequestError> {
         let records = (self.records)();
         let search = move || async move {
@@ -240,7 +241,7 @@ impl CollectorState {
     }
 
     /// Deletes old source folders of commands, once a day.
-    async fn collect_sources(self: Arc<Self>) {
+    async fn run_source_cleanup(self: Arc<Self>) {
         loop {
             let delete = || async {
                 // In a shared store, we cannot know which folders the other clusters still need.
@@ -285,8 +286,9 @@ impl CollectorState {
         job: &Name,
         ended_generation: Option<Generation>,
     ) -> Result<(), StoreRequestError> {
-        // Read the records before listing the store. Every recorded checkpoint is then in the
-        // listing, and later checkpoints refer only to ones that these records keep.
+        // Read the records before listing the store, so that every recorded checkpoint is in the
+        // listing. A checkpoint that is written later can only reuse shards of checkpoints that
+        // these records retain.
         let records = (self.records)();
         let retention = CheckpointRetention::for_job(&records, job)?;
         let ownership = StoreOwnership::from_records(&records);
@@ -300,6 +302,7 @@ impl CollectorState {
         {
             return Ok(());
         }
+        // A folder is contested if an earlier release wrote it and another cluster may use it too.
         let is_folder_contested =
             with_timeout(LIST_TIMEOUT, is_contested(&self.store, ownership.as_ref(), job.as_str()))
                 .await?;
@@ -313,8 +316,8 @@ impl CollectorState {
                 return false;
             }
             let StoredCheckpoint { step, generation, is_complete, .. } = *checkpoint;
-            retention.as_ref().is_some_and(|r| {
-                r.can_delete_checkpoint(step, generation, is_complete, ended_generation)
+            retention.as_ref().is_some_and(|retention| {
+                retention.can_delete_checkpoint(step, generation, is_complete, ended_generation)
             })
         };
         let (to_delete, to_retain): (Vec<_>, Vec<_>) =
@@ -346,7 +349,7 @@ impl CollectorState {
         delete_error.map_or(Ok(()), Err)
     }
 
-    /// Deletes models of generations that were lost before their model was recorded.
+    /// Deletes the models of generations that died before their model was recorded.
     async fn delete_orphaned_models(
         &self,
         job: &Name,
@@ -409,7 +412,7 @@ impl CollectorState {
         to_delete: Vec<StoredCheckpoint>,
         to_retain: &[RetainedManifest<'_>],
     ) -> Result<Option<StoreRequestError>, StoreRequestError> {
-        let mut deleted = 0;
+        let mut deleted_count = 0;
         let mut delete_error = None;
         with_timeout(LIST_TIMEOUT, references.read(&self.store, to_retain)).await?;
 
@@ -419,7 +422,7 @@ impl CollectorState {
             match with_timeout(DELETE_TIMEOUT, delete_checkpoint(&self.store, key, references))
                 .await
             {
-                Ok(existed) => deleted += usize::from(existed),
+                Ok(existed) => deleted_count += usize::from(existed),
                 Err(error) if error.is_retryable() => return Err(error),
                 // Keep this checkpoint and the shards it refers to, but still delete the others.
                 Err(error) => {
@@ -429,8 +432,8 @@ impl CollectorState {
             }
         }
 
-        if deleted > 0 {
-            info!(%job, deleted, "deleted checkpoints that are no longer needed");
+        if deleted_count > 0 {
+            info!(%job, deleted = deleted_count, "deleted checkpoints that are no longer needed");
         }
         Ok(delete_error)
     }
@@ -459,7 +462,8 @@ async fn delete_folder(state: &CollectorState, folder: &str) -> Result<(), Store
         move |key: &str| ownership.as_ref().is_some_and(|ownership| !ownership.may_delete(key));
     with_timeout(FOLDER_DELETE_TIMEOUT, store.delete_prefix(folder, is_protected)).await?;
 
-    // These subfolders have user-chosen names, which are user data too.
+    // Also remove the empty directories here, because users chose their names, which makes the
+    // names user data.
     if folder.ends_with("/artifacts") || folder.starts_with("pipelines/") {
         store.remove_empty_folders(folder);
     }

@@ -28,8 +28,8 @@ pub(super) fn encrypt_tokens(
 
     let mut result = Ok(());
     visit_plaintext_tokens(&mut command, |name, value| {
-        // The encryption must be deterministic, or a pipeline that is saved again would miss its
-        // cache.
+        // The encryption must be deterministic. Otherwise, saving a pipeline again would change the
+        // ciphertext and invalidate the pipeline's cached steps.
         match seal_project_secret(&keys.current_key(), project, name, value) {
             Some(ciphertext) => *value = format!("{SEALED_PREFIX}{ciphertext}"),
             None => result = Err(Status::invalid_argument(format!("{name} has more than 64 KiB"))),
@@ -58,8 +58,8 @@ pub(super) fn decrypt_task_tokens(
             ciphertext.to_owned(),
             store::decrypt_for_project(project.as_deref(), keys, name, ciphertext)?,
         );
-        // Leave the encrypted token in the request, because its variables are copied back into the
-        // record.
+        // Returning `None` leaves the token in the request encrypted. The request's variables are
+        // copied back into the record, which must not hold plaintext tokens.
         None
     });
 

@@ -18,7 +18,8 @@ use crate::queues::EndpointQueues;
 
 /// How often the leader checks leases and queued work.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Pause before the next term, so that Raft's status shows what ended the last one.
+/// Pause before the next term, which gives Raft's status time to reflect why the previous term
+/// ended.
 const DELAY_BETWEEN_TERMS: Duration = Duration::from_millis(50);
 
 /// Runs one term after another while this coordinator is the Raft leader.
@@ -48,9 +49,10 @@ impl LeaderLoop {
             }
 
             term_count += 1;
-            let term = status.borrow_and_update().term;
-            info!(%node, term, "leading");
-            let end_reason = self.run_term(format!("{node}-{term}-{term_count}"), &shutdown).await;
+            let raft_term = status.borrow_and_update().term;
+            info!(%node, term = raft_term, "leading");
+            let end_reason =
+                self.run_term(format!("{node}-{raft_term}-{term_count}"), &shutdown).await;
             match end_reason {
                 None => return,
                 Some(reason @ (TermEnded::NotLeader | TermEnded::PeerJoined)) => {
@@ -74,12 +76,12 @@ impl LeaderLoop {
         let (inputs, mut input_rx) = mpsc::channel(INPUT_QUEUE_CAPACITY);
         let term_ended = CancellationToken::new();
         let TermOptions { flight_logs, raft, is_active, .. } = &self.options;
-        let (journal, appends) = MetricsJournal::new(flight_logs.store.clone(), raft.clone());
+        let (journal, append_rx) = MetricsJournal::new(flight_logs.store.clone(), raft.clone());
 
         let mut options = self.options.clone();
         let raft_reader = raft.clone();
         let records = move || raft_reader.records();
-        let has_peers = raft.members().has_peers();
+        let has_peers = raft.members().has_ever_had_peers();
         let mut members = raft.watch_members();
         let features =
             Arc::new(features::FeatureStoreConfig { has_peers, ..(*self.features).clone() });
@@ -111,12 +113,12 @@ impl LeaderLoop {
             Err(end_reason) => return Some(end_reason),
         };
 
-        let zeros = self.queues.restore_idle_metrics(
+        let idle_metrics_restore = self.queues.restore_idle_metrics(
             raft.clone(),
             leadership.clone(),
             flight_logs.store.clone(),
         );
-        tasks::start(&leadership, appends, zeros, *is_active, has_peers);
+        tasks::start(&leadership, append_rx, idle_metrics_restore, *is_active, has_peers);
         if *is_active {
             leadership.features.open_all();
             let cleanup = crate::cleanup::run(raft.clone(), leadership.clone(), self.store.clone());
@@ -141,14 +143,15 @@ impl LeaderLoop {
             // This may interrupt a commit, which the other coordinators treat like a crash.
             () = shutdown.cancelled() => None,
             // A leader without peers takes no leases, so it needs a new term once a peer joins.
-            _ = members.wait_for(|membership| membership.has_peers()), if !has_peers => Some(TermEnded::PeerJoined),
+            _ = members.wait_for(|membership| membership.has_ever_had_peers()), if !has_peers => Some(TermEnded::PeerJoined),
             end_reason = serve_term(&mut term, &mut input_rx) => Some(end_reason),
         };
 
         // Reject new callers first, then end the term's pending requests and sessions.
         self.leadership_tx.send_replace(None);
         if end_reason.is_none() && *is_active {
-            // There may be no next leader, for example after a local run.
+            // Write the pending run descriptions to the store now, because there may be no next
+            // leader to do so, for example after a local run.
             descriptions.flush(None).await;
             heartbeat::write_final_heartbeat(&flight_logs.store, &raft.records(), &descriptions)
                 .await;
@@ -171,6 +174,7 @@ async fn serve_term(
             commit_result = term.await_next_commit() => commit_result,
             _ = ticks.tick() => {
                 if input_rx.is_empty() && has_capacity {
+                    // 0 is the number of inputs that are waiting.
                     term.record_queue_poll(0);
                 }
                 let tick_result = if has_capacity { term.tick() } else { Ok(()) };

@@ -55,13 +55,14 @@ pub(crate) enum LeaderLoopEvent {
     Message { session: SessionId, sequence: u64, message: Box<WorkerMessage> },
     /// A worker has disconnected.
     WorkerDisconnected { session: SessionId },
-    /// An input for the decision core, such as the result of an effect.
+    /// An input for the leader's state machine in `coordinator_core`, such as the result of an
+    /// *effect* (I/O that the state machine requested).
     Core(LeaderInput),
-    /// The result of claiming a name in the store.
+    /// The result of reserving a workload name in an object store that other clusters may share.
     ClaimResult { name: Name, is_granted: bool },
     /// Changes the record archive. Replies after the commit.
     Archive { step: ArchiveUpdate, reply: oneshot::Sender<()> },
-    /// Assigns a store folder to the journal. Replies after the commit.
+    /// Assigns a store folder to the metrics journal. Replies after the commit.
     AssignJournalFolder { reply: oneshot::Sender<()> },
     /// Updates the audit log's records and adds events. Replies once all earlier transactions are
     /// committed.
@@ -75,7 +76,7 @@ pub(crate) enum LeaderLoopEvent {
     /// longer equals `expected`.
     ReplaceKeys { expected: Option<Arc<[u8]>>, next: Vec<u8>, reply: oneshot::Sender<bool> },
     /// Lists the workers.
-    ListWorkers { include_gone: bool, reply: oneshot::Sender<Vec<WorkerView>> },
+    ListWorkers { include_departed: bool, reply: oneshot::Sender<Vec<WorkerView>> },
     /// Lists the sessions of the workers that run a workload.
     ListSessions {
         workload: Name,
@@ -100,7 +101,8 @@ pub(crate) enum LeaderLoopEvent {
 /// A diagnostic query for a job's ranks. The responses are never recorded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RankQuery {
-    /// Requests each rank's flight log, with at most `max_entries` operations.
+    /// Requests each rank's flight log (its most recent operations), with at most `max_entries`
+    /// entries.
     FlightLog { max_entries: u32 },
     /// Requests the stack traces of all ranks, or of one rank.
     Stacks { only_rank: Option<Rank>, keep: bool },
@@ -167,7 +169,7 @@ impl LeaderHandle {
         let _ = self.inputs.send(LeaderLoopEvent::ClaimResult { name, is_granted }).await;
     }
 
-    /// Returns when the journal has a folder.
+    /// Assigns a store folder to the metrics journal and waits for the commit.
     pub(crate) async fn assign_journal_folder(&self) -> Result<(), Status> {
         self.send_and_wait(|reply| LeaderLoopEvent::AssignJournalFolder { reply }).await
     }
@@ -204,9 +206,12 @@ impl LeaderHandle {
         self.send_and_wait(|reply| LeaderLoopEvent::ChangeMembers { next, reply }).await
     }
 
-    /// Lists the workers. `include_gone` adds those that are lost or have left.
-    pub(crate) async fn list_workers(&self, include_gone: bool) -> Result<Vec<WorkerView>, Status> {
-        self.send_and_wait(|reply| LeaderLoopEvent::ListWorkers { include_gone, reply }).await
+    /// Lists the workers. `include_departed` adds those that are lost or have left.
+    pub(crate) async fn list_workers(
+        &self,
+        include_departed: bool,
+    ) -> Result<Vec<WorkerView>, Status> {
+        self.send_and_wait(|reply| LeaderLoopEvent::ListWorkers { include_departed, reply }).await
     }
 
     /// Makes the workers upload the metric points they have buffered for a workload's idle

@@ -1,4 +1,5 @@
-//! The leader role of a coordinator: feeds inputs to the decision core and executes its decisions.
+//! The leader role of a coordinator: feeds inputs to the state machine in `coordinator_core` and
+//! executes its decisions.
 
 pub(crate) mod adopt;
 pub(crate) mod attempts;

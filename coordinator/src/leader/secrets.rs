@@ -1,7 +1,8 @@
 //! The secrets with which a job's ranks (its *gang*) authenticate each other.
 //!
-//! The secrets exist only in the leader's memory, never in a record or a log. A new leader does not
-//! know them, so it begins a new generation if it has to start ranks.
+//! Each *generation* (one start of a job's ranks) has its own secret, which exists only in the
+//! leader's memory, never in a record or a log. A new leader does not know the existing secrets, so
+//! it begins a new generation if it has to start ranks.
 
 use std::collections::BTreeMap;
 

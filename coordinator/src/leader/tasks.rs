@@ -1,9 +1,9 @@
 //! Runs slow background tasks for records, outside the leader loop. Tasks are cancelled when the
 //! term ends and restarted by the next leader, so they must be idempotent.
 //!
-//! A heavy task never runs in this process: the core places each attempt on a worker, or in a child
-//! process of this coordinator. When roles are enabled, each task is [confined](store::confined) to
-//! its project.
+//! A heavy task never runs in this process. The leader's state machine places each attempt on a
+//! worker, or in a child process of this coordinator. When role-based access is enabled, each task
+//! is [confined](store::confined) to its project.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -32,16 +32,18 @@ use crate::raft_node::RaftHandle;
 use crate::rpc::session_handle::SessionHandle;
 use crate::task_handlers::{OffloadOptions, TaskHandlers};
 
-/// The limit applies per task type, so that large uploads never delay an alarm.
+/// The limit applies per task type, so that large uploads never delay other tasks, such as an
+/// alarm's.
 const MAX_CONCURRENT_TASKS: usize = 16;
-/// How long a task is retried after temporary errors. Publishing waits for the store indefinitely.
+/// How long a task is retried after temporary errors. A task that publishes a workload's outputs
+/// waits out a store outage of any length.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// The delay before requesting a placement again after [`TaskPlacement::Later`].
 const PLACEMENT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Variables passed to offloaded tasks, so that the source of models does not depend on the worker.
-/// An empty value means unset.
+/// The Hugging Face Hub variables that offloaded tasks inherit from the coordinator, so that every
+/// worker downloads models from the same place. An empty value means unset.
 const HUB_VARIABLES: [&str; 4] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_HOME", "HF_HUB_CACHE"];
 
 /// Tracks the tasks that publish the results of finished workloads, so that shutdown can wait for
@@ -56,6 +58,7 @@ pub(crate) struct TaskRunner {
     handlers: Arc<TaskHandlers>,
     raft: RaftHandle,
     slots: BTreeMap<&'static str, Arc<Semaphore>>,
+    /// The running tasks by *ticket*, the id that the leader gave each task.
     running: BTreeMap<u64, (AbortOnDropHandle<()>, mpsc::Sender<AttemptPlacement>)>,
 }
 
@@ -139,29 +142,33 @@ struct RunningTask {
 
 impl RunningTask {
     async fn run_with_retries(&mut self, slots: &Semaphore) -> Result<Value, String> {
-        let BackgroundTask { work_type: work, weight, .. } = self.task;
-        if work == REJECT_TASK {
+        let BackgroundTask { work_type, weight, .. } = self.task;
+        // This task type does no work. It only fails, with its input as the error message.
+        if work_type == REJECT_TASK {
             return Err(self.task.input.as_str().unwrap_or_default().to_owned());
         }
 
-        let publication = (work == PUBLISH_TASK.description)
+        let publish_request = (work_type == PUBLISH_TASK.description)
             .then(|| PUBLISH_TASK.decode(&self.task.input).ok())
             .flatten();
         let _shutdown_guard =
-            publication.as_ref().filter(|it| it.is_last).map(|_| FINAL_PUBLICATIONS.token());
+            publish_request.as_ref().filter(|it| it.is_last).map(|_| FINAL_PUBLICATIONS.token());
         let offload_options =
             self.handlers.offload_options.clone().filter(|_| weight != TaskWeight::Light);
 
         // A file path or loopback address would refer to something else on another host.
-        let outputs = || publication.iter().flat_map(|request| &request.outputs);
-        let is_local = outputs().any(|output| output.uri.starts_with("file://"))
+        let outputs = || publish_request.iter().flat_map(|request| &request.outputs);
+        let needs_this_host = outputs().any(|output| output.uri.starts_with("file://"))
             || weight == TaskWeight::HeavyWithHttp
                 && offload_options.as_ref().is_some_and(|options| options.is_http_local);
-        let mut workers =
-            if is_local { EligibleWorkers::OnHost(local_hostname()) } else { EligibleWorkers::All };
+        let mut workers = if needs_this_host {
+            EligibleWorkers::OnHost(local_hostname())
+        } else {
+            EligibleWorkers::All
+        };
 
-        // Only this coordinator knows all forbidden paths on its host, and workers of earlier
-        // releases do not confine tasks.
+        // Write to user-chosen paths only from this coordinator. No worker knows all forbidden
+        // paths on this host, and workers of earlier releases do not confine tasks.
         let store_prefix = format!("{}/", self.handlers.store_uri.trim_end_matches('/'));
         let is_user_path =
             |uri: &str| uri.starts_with("file://") && !uri.starts_with(&store_prefix);
@@ -183,7 +190,7 @@ impl RunningTask {
             let (error, next_attempt) = match outcome {
                 // Bring the records up to date with the logged metrics, or the next pipeline step
                 // could mistake an earlier value for the result.
-                OffloadOutcome::Done(output) if publication.is_some() => {
+                OffloadOutcome::Done(output) if publish_request.is_some() => {
                     match self.leader.journal.prepare_list(&self.leader, &[KIND_RUN]).await {
                         Ok(_) => return Ok(output),
                         Err(status) => {
@@ -200,8 +207,8 @@ impl RunningTask {
                     (temporary_error(reason.clone()), TaskAttempt::AfterLoss(reason))
                 }
             };
-            warn!(owner = %self.owner, error = error.message, "cannot {work}");
-            let waits_for_store = publication.is_some() && error.is_store_unavailable();
+            warn!(owner = %self.owner, error = error.message, "cannot {work_type}");
+            let waits_for_store = publish_request.is_some() && error.is_store_unavailable();
             if waits_for_store {
                 if self.is_stopped_after_exit() {
                     return Err(format!("stopped while {}", error.message));
@@ -210,7 +217,8 @@ impl RunningTask {
                 first_error_at = None;
             }
 
-            // Lost attempts are limited by count instead, however long the task ran between them.
+            // The time limit applies only to errors. Attempts that were lost with their worker are
+            // limited by count instead.
             if !error.is_temporary
                 || next_attempt == TaskAttempt::AfterError
                     && first_error_at.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT
@@ -247,18 +255,20 @@ impl RunningTask {
         let confinement = self.access_scope().await.map(|access_scope| {
             let records = self.raft.records();
             let project = access_scope.project.clone();
-            let rule: AccessCheck = Box::new(move |uri| check_address(&records, &project, uri));
+            let access_check: AccessCheck =
+                Box::new(move |uri| check_address(&records, &project, uri));
             Confinement {
                 scope: access_scope,
                 store_uri: self.handlers.store_uri.clone(),
-                access_check: Some(rule),
+                access_check: Some(access_check),
             }
         });
 
         let handlers = Arc::clone(&self.handlers);
-        let BackgroundTask { work_type: work, input, .. } = self.task.clone();
+        let BackgroundTask { work_type, input, .. } = self.task.clone();
         // Spawn a separate task, so that a panic becomes an outcome.
-        let join_handle = tokio::spawn(async move { handlers.run(work, input, confinement).await });
+        let join_handle =
+            tokio::spawn(async move { handlers.run(work_type, input, confinement).await });
         match AbortOnDropHandle::new(join_handle).await {
             Ok(result) => result.map_or_else(OffloadOutcome::Failed, OffloadOutcome::Done),
             Err(panic) => OffloadOutcome::Crashed(panic.to_string()),
@@ -273,8 +283,8 @@ impl RunningTask {
     ) -> OffloadOutcome {
         let access_scope = self.access_scope().await;
         let read_variable = |name: &str| (name.to_owned(), std::env::var(name).unwrap_or_default());
-        // Local files are written as our user, so that the coordinators' S3 server can replace and
-        // delete them.
+        // Local files are written with this process's user id, so that the coordinators' S3 server
+        // can replace and delete them.
         let writes_local_files = self.task.work_type == PUBLISH_TASK.description
             && (self.handlers.store_uri.starts_with("file://") || *workers != EligibleWorkers::All);
         // If the leader is in offline mode, the task is too, on any worker.

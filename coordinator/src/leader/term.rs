@@ -1,5 +1,6 @@
-//! One leader term. For each input, the core makes a decision, its transaction is committed, and
-//! its effects are executed.
+//! One leader term. For each input, the *core* (the state machine in `coordinator_core`) makes a
+//! decision. A decision consists of a transaction, which is committed through Raft, and *effects*,
+//! such as messages to workers, which are executed afterwards.
 //!
 //! Commits are pipelined: the next input is decided against records that already include earlier,
 //! uncommitted transactions. Invariants:
@@ -43,7 +44,7 @@ use crate::leader::shared_store::descriptions::{changed_runs, description_deleti
 use crate::leader::tasks::TaskRunner;
 use crate::raft_node::{MAX_PROPOSALS, ProposeError, ProposeResult, RaftHandle, RaftStatus};
 use crate::rpc::identity;
-use crate::rpc::reply::{get_record, to_json, to_listed};
+use crate::rpc::reply::{get_record, to_json, to_listed_record};
 use crate::rpc::session_handle::SessionHandle;
 use crate::rpc::status::{
     KIND_REJECTION, recorded_rejection, rejection_status, rejection_transaction,
@@ -54,10 +55,12 @@ use crate::task_handlers::TaskHandlers;
 const MAX_PENDING_COMMITS: usize = 64;
 /// Keeps ticks from starving inputs. Remaining work continues after the next input.
 const MAX_CONSECUTIVE_TICKS: usize = 64;
-/// After this many transactions, the term switches back to Raft's copy of the records. The next
-/// change to each kind then copies that kind's map.
-const RESHARE_RECORDS_INTERVAL: u64 = 250;
-// Each tick after an input may add one transaction, and the worker roster may add two.
+/// After this many transactions, the term drops its own copy of the records and shares Raft's
+/// again. This has a cost: the records are copy-on-write, so the next change to each record kind
+/// copies that kind's whole map.
+const REUSE_RECORDS_INTERVAL: u64 = 250;
+// Each tick after an input may add one transaction, and updating the recorded worker list may add
+// two.
 const _: () = assert!(MAX_PENDING_COMMITS + MAX_CONSECUTIVE_TICKS + 2 < MAX_PROPOSALS);
 
 /// Why a leader term ended.
@@ -154,12 +157,12 @@ pub(crate) struct LeaderTerm {
     pending_commits: VecDeque<PendingCommit>,
     transaction_count: u64,
     /// The transaction count when `records` was last taken from Raft.
-    records_shared_at: u64,
+    transaction_count_at_reuse: u64,
     audit_appender: AuditAppender,
     /// The audit entry for the command that is being decided.
-    audit_attempt: Option<AuditedCommand>,
+    audited_command: Option<AuditedCommand>,
     lag: InputLag,
-    last_reason: String,
+    last_logged_reason: String,
     options: TermOptions,
     /// The handle through which effects send their results back to this term.
     leadership: LeaderHandle,
@@ -288,7 +291,7 @@ impl LeaderTerm {
             }
             LeaderLoopEvent::AssignJournalFolder { reply } => {
                 if let Some(transaction) = crate::journal::assign_folder(&self.records) {
-                    self.commit(transaction, None)?;
+                    self.apply_and_propose(transaction, None)?;
                 }
                 return self.reply_after_commit(reply, ());
             }
@@ -298,14 +301,14 @@ impl LeaderTerm {
             LeaderLoopEvent::Audit { mut writes, events, reply } => {
                 writes.extend(self.audit_appender.append(&self.records, &events));
                 if !writes.is_empty() {
-                    self.commit(Transaction { writes, ..Transaction::default() }, None)?;
+                    self.apply_and_propose(Transaction { writes, ..Transaction::default() }, None)?;
                 }
                 return self.reply_after_commit(reply, ());
             }
             LeaderLoopEvent::RemoveDeletionMarkers { markers, reply } => {
                 let writes =
                     markers.into_iter().map(|key| coordinator_core::RecordWrite::Delete { key });
-                self.commit(
+                self.apply_and_propose(
                     Transaction { writes: writes.collect(), ..Transaction::default() },
                     None,
                 )?;
@@ -320,7 +323,7 @@ impl LeaderTerm {
                 let current_keys = crate::raft_node::keys_record(&self.records);
                 let is_up_to_date = current_keys.map(|it| &it.json) == expected.as_ref();
                 if is_up_to_date {
-                    self.commit(crate::raft_node::replace_keys_transaction(next), None)?;
+                    self.apply_and_propose(crate::raft_node::replace_keys_transaction(next), None)?;
                 }
                 return self.reply_after_commit(reply, is_up_to_date);
             }
@@ -329,11 +332,11 @@ impl LeaderTerm {
                     == RaftMembership::from_records(&self.records).map_or(0, |it| it.change_count)
                         + 1;
                 if is_up_to_date {
-                    self.commit(next.to_transaction(), None)?;
+                    self.apply_and_propose(next.to_transaction(), None)?;
                 }
                 return self.reply_after_commit(reply, is_up_to_date);
             }
-            LeaderLoopEvent::ListWorkers { include_gone, reply } => {
+            LeaderLoopEvent::ListWorkers { include_departed: include_gone, reply } => {
                 let list_workers = if include_gone { Leader::all_workers } else { Leader::workers };
                 let mut workers = list_workers(&self.leader, self.clock.now());
                 let claims = self.sessions.values().filter_map(|it| it.claim.as_ref());
@@ -368,8 +371,8 @@ impl LeaderTerm {
                     let order = RankOrder::Flight { request: query_id, entries: max_entries };
                     CoordinatorMessage::Deliver { task, order }
                 }
-                RankQuery::Stacks { keep, .. } => {
-                    CoordinatorMessage::Stacks { request: query_id, task, save_to_store: keep }
+                RankQuery::Stacks { keep: save_to_store, .. } => {
+                    CoordinatorMessage::Stacks { request: query_id, task, save_to_store }
                 }
             };
             self.send_to_worker(session, message)?;
@@ -379,19 +382,19 @@ impl LeaderTerm {
 
     /// Lets the core make its time-based decisions, until nothing is left to commit.
     pub(crate) fn tick(&mut self) -> Result<(), TermEnded> {
-        self.share_records();
+        self.reuse_raft_records();
         self.decide_until_idle(LeaderInput::Tick)
     }
 
     /// Replaces the term's records with Raft's identical ones. Otherwise both would keep their own
     /// copy of everything that the term writes.
-    fn share_records(&mut self) {
+    fn reuse_raft_records(&mut self) {
         if self.pending_commits.is_empty()
-            && self.transaction_count - self.records_shared_at >= RESHARE_RECORDS_INTERVAL
+            && self.transaction_count - self.transaction_count_at_reuse >= REUSE_RECORDS_INTERVAL
         {
             let records = self.options.raft.records();
             if records.applied_index() == self.records.applied_index() {
-                (self.records, self.records_shared_at) =
+                (self.records, self.transaction_count_at_reuse) =
                     (Records::clone(&records), self.transaction_count);
             }
         }
@@ -434,14 +437,17 @@ impl LeaderTerm {
         if let Command::RecordAudit { events } = &command {
             if is_new {
                 let writes = self.audit_appender.append(&self.records, events);
-                self.commit(Transaction { writes, ..Transaction::default() }, Some(request_id))?;
+                self.apply_and_propose(
+                    Transaction { writes, ..Transaction::default() },
+                    Some(request_id),
+                )?;
             }
             return self.reply_after_commit(reply, to_json(&())).map(|()| false);
         }
 
-        self.audit_attempt = AuditedCommand::capture(&caller, &command).filter(|_| is_new);
+        self.audited_command = AuditedCommand::capture(&caller, &command).filter(|_| is_new);
         let is_deletion = matches!(command, Command::Delete { .. } | Command::ForgetWorker { .. });
-        let can_revoke = identity::can_revoke(&command);
+        let may_revoke_worker_identity = identity::can_revoke(&command);
         let mut has_written = false;
         // A repeated request skips the decision, and gets the record from its first attempt.
         if self.records.request_outcome(&request_id).is_none() {
@@ -451,10 +457,10 @@ impl LeaderTerm {
                 let status = rejection_status(rejection);
                 // Record the rejection, because a delayed duplicate of the request could otherwise
                 // succeed later.
-                if let Some(rejection) =
+                if let Some(transaction) =
                     rejection_transaction(&status).filter(|_| !summary.has_written)
                 {
-                    self.commit(rejection, Some(request_id))?;
+                    self.apply_and_propose(transaction, Some(request_id))?;
                 }
                 self.reply_after_commit(reply, Err(status))?;
                 return Ok(summary.has_written);
@@ -462,7 +468,7 @@ impl LeaderTerm {
             has_written = summary.has_written;
         }
 
-        if can_revoke {
+        if may_revoke_worker_identity {
             self.after_commit(|term| {
                 term.close_revoked_sessions();
                 Ok(())
@@ -494,9 +500,11 @@ impl LeaderTerm {
                 &workers.find(|view| view.name.as_str() == key.id).ok_or_else(deleted_error)?,
             );
         }
-        to_json(&to_listed(key, &get_record(&self.records, key)?)?)
+        to_json(&to_listed_record(key, &get_record(&self.records, key)?)?)
     }
 
+    /// Passes one input to the core, proposes the resulting transaction, and schedules the effects.
+    /// Only client requests have a `request_id`.
     fn decide(
         &mut self,
         input: LeaderInput,
@@ -510,7 +518,8 @@ impl LeaderTerm {
         }
 
         let changes_workers = match input {
-            // In a large cluster, thousands arrive at once, so the next tick records them together.
+            // In a large cluster, thousands of workers connect or disconnect at once, so the next
+            // tick records them together.
             LeaderInput::WorkerHello { .. } | LeaderInput::WorkerDetached { .. } => {
                 !self.leader.has_many_workloads()
             }
@@ -523,7 +532,7 @@ impl LeaderTerm {
         if let Some(error) = self.leader.archive_error() {
             return Err(error.clone().into());
         }
-        self.start_claims();
+        self.start_name_claims();
 
         let Decision { mut transaction, mut effects, reply, reason } = decision;
         let description_deletions: Vec<_> = effects
@@ -532,12 +541,12 @@ impl LeaderTerm {
             .collect();
         effects.extend(description_deletions);
 
-        match (self.audit_attempt.take(), &reply, &mut transaction) {
-            (Some(audit_attempt), Some(Err(rejection)), _) => {
-                audit_attempt.log_rejection(&self.records, &self.options.audit, rejection);
+        match (self.audited_command.take(), &reply, &mut transaction) {
+            (Some(audited_command), Some(Err(rejection)), _) => {
+                audited_command.log_rejection(&self.records, &self.options.audit, rejection);
             }
-            (Some(audit_attempt), _, Some(transaction)) => {
-                let event = audit_attempt.into_accepted_event(&self.records, transaction);
+            (Some(audited_command), _, Some(transaction)) => {
+                let event = audited_command.into_accepted_event(&self.records, transaction);
                 transaction.writes.extend(self.audit_appender.append(&self.records, &[event]));
             }
             _ => {}
@@ -549,12 +558,12 @@ impl LeaderTerm {
         let has_written = transaction.is_some();
         if let Some(mut transaction) = transaction {
             transaction.writes.extend(effects.iter().filter_map(deletion_marker_write));
-            self.commit(transaction, request_id)?;
+            self.apply_and_propose(transaction, request_id)?;
         }
         if effects.iter().any(effects::starts_async_replica)
             && let Some(transaction) = crate::journal::assign_folder(&self.records)
         {
-            self.commit(transaction, None)?;
+            self.apply_and_propose(transaction, None)?;
         }
 
         if !effects.is_empty() {
@@ -565,21 +574,21 @@ impl LeaderTerm {
         }
 
         if changes_workers && let Some(transaction) = self.leader.update_roster(now) {
-            self.commit(transaction, None)?;
+            self.apply_and_propose(transaction, None)?;
         }
         Ok(DecisionSummary { has_written, reply })
     }
 
     /// Logs a decision's reason, unless it repeats the previous one.
     fn log_reason(&mut self, reason: String) {
-        if reason != self.last_reason {
+        if reason != self.last_logged_reason {
             info!("{reason}");
-            self.last_reason = reason;
+            self.last_logged_reason = reason;
         }
     }
 
     /// Applies a transaction to the term's records and proposes it to Raft.
-    fn commit(
+    fn apply_and_propose(
         &mut self,
         mut transaction: Transaction,
         request_id: Option<String>,

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 const MAX_STEP_EVENTS: usize = 512;
 const MAX_OTHER_EVENTS: usize = 256;
-/// Limits the history entries across a job's status events, since every status event repeats the
-/// whole history.
+/// Limits the total number of phase history entries in a feed, since every status event repeats the
+/// job's whole phase history.
 const MAX_HISTORY_ENTRIES: usize = 4096;
 /// The least recently used feeds are evicted first.
 const MAX_FEEDS: usize = 1024;
@@ -38,6 +38,7 @@ struct JobFeed {
     events: VecDeque<FeedEntry>,
     next_index: u64,
     change_tx: watch::Sender<u64>,
+    /// The value of `access_counter` when the feed was last used.
     last_used: u64,
     has_ended: bool,
 }
@@ -52,6 +53,7 @@ impl JobFeed {
             };
             let mut history_total =
                 self.events.iter().map(history_len).sum::<usize>() + status.history.len();
+            // Drop the oldest status events until the total is within the limit.
             self.events.retain(|entry| {
                 let is_retained = history_total <= MAX_HISTORY_ENTRIES || history_len(entry) == 0;
                 history_total -= if is_retained { 0 } else { history_len(entry) };
@@ -164,7 +166,8 @@ impl FeedReader {
     /// Waits for new events.
     pub(crate) async fn changed(&mut self) {
         if self.change_rx.changed().await.is_err() {
-            // The events were dropped. The end of the term will end the client's stream.
+            // The feed no longer exists. Wait forever: the client's stream is closed when the term
+            // ends.
             std::future::pending::<()>().await;
         }
     }
@@ -259,6 +262,7 @@ mod tests {
         }
 
         let retained_versions = feeds.subscribe(&job).read().into_iter().map(|entry| entry.version);
+        // 8 histories of 512 entries fit the limit. The leading `None` is the step event.
         assert!(retained_versions.eq([None].into_iter().chain((12..20).map(Some))));
     }
 

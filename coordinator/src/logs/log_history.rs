@@ -1,5 +1,6 @@
-//! Replays the log lines that a job's tasks have printed so far and that match a request, ordered
-//! by generation and then by time.
+//! Replays the log lines that a job's tasks have printed so far and that match a request. Lines are
+//! ordered by generation (one start of the job's ranks) and then by time. A *gap* is a placeholder
+//! for lines that were lost.
 //!
 //! For a tail request, the start is found by reading backward one compressed frame at a time. The
 //! lines are then read forward like any other range, so a long tail needs no extra memory.
@@ -58,7 +59,7 @@ impl LogHistory {
     pub(crate) async fn replay(
         self,
         store: &Store,
-        selection: &LogFilter,
+        filter: &LogFilter,
         sink: &LineSink,
     ) -> Option<TaskPositions> {
         let mut window: BTreeMap<_, Vec<LogLine>> = BTreeMap::new();
@@ -68,30 +69,28 @@ impl LogHistory {
 
         let newest_generation =
             window.keys().map(|(generation, _)| *generation).fold(self.generation, Generation::max);
-        let ranks =
-            selection.rank.map_or(0..self.rank_count, |rank| rank.0..rank.0.saturating_add(1));
+        let ranks = filter.rank.map_or(0..self.rank_count, |rank| rank.0..rank.0.saturating_add(1));
         let mut tasks = Vec::new();
         let mut positions = TaskPositions::new();
-        for generation in selection.generations(newest_generation) {
+        for generation in filter.generations(newest_generation) {
             let open_readers = stream::iter(ranks.clone().map(Rank)).map(|rank| {
                 let window = window.remove(&(generation, rank)).unwrap_or_default();
                 let open_reader = TaskLogReader::open(store, &self.job, (generation, rank), window);
                 async move {
                     let mut task = open_reader.await;
-                    task.seek(selection.sequence_range(generation, rank));
-                    task.narrow_to_time_range(&selection.time_range).await;
+                    task.seek(filter.sequence_range(generation, rank));
+                    task.narrow_to_time_range(&filter.time_range).await;
                     task
                 }
             });
             tasks.extend(open_readers.buffered(MAX_CONCURRENT_OPENS).collect::<Vec<_>>().await);
-            if selection.tail.is_none() && !selection.by_time {
-                send_merged(&mut std::mem::take(&mut tasks), selection, sink, &mut positions)
-                    .await?;
+            if filter.tail.is_none() && !filter.orders_by_time {
+                send_merged(&mut std::mem::take(&mut tasks), filter, sink, &mut positions).await?;
             }
         }
 
-        if let Some(count) = selection.tail {
-            seek_tail(&mut tasks, selection, count).await;
+        if let Some(count) = filter.tail {
+            seek_tail(&mut tasks, filter, count).await;
             let start_position = |task: &TaskLogReader| pb::LogPosition {
                 generation: task.generation.0,
                 rank: task.rank.0,
@@ -99,11 +98,15 @@ impl LogHistory {
             };
             let starts =
                 tasks.iter().map(start_position).filter(|start| start.sequence > 0).collect();
+            // The first message of a tail has no text. It tells the client where each task's lines
+            // start.
             sink.send(Ok(pb::LogLine { starts, ..Default::default() })).await.ok()?;
         }
 
-        for tasks in tasks.chunk_by_mut(|a, b| selection.by_time || a.generation == b.generation) {
-            send_merged(tasks, selection, sink, &mut positions).await?;
+        for tasks in
+            tasks.chunk_by_mut(|a, b| filter.orders_by_time || a.generation == b.generation)
+        {
+            send_merged(tasks, filter, sink, &mut positions).await?;
         }
         Some(positions)
     }
@@ -112,17 +115,17 @@ impl LogHistory {
 /// Merges several tasks' lines by time and sends them, keeping the order within each task.
 async fn send_merged(
     tasks: &mut [TaskLogReader],
-    selection: &LogFilter,
+    filter: &LogFilter,
     sink: &LineSink,
     positions: &mut TaskPositions,
 ) -> Option<()> {
-    let mut heads = BTreeMap::new();
+    let mut next_lines = BTreeMap::new();
     let mut to_advance: Vec<usize> = (0..tasks.len()).collect();
     loop {
         for index in to_advance.drain(..) {
             let task = &mut tasks[index];
-            match task.next_selected(selection).await {
-                Some(line) => drop(heads.insert((line.time_ms, index), line)),
+            match task.next_selected(filter).await {
+                Some(line) => drop(next_lines.insert((line.time_ms, index), line)),
                 None => {
                     positions.insert((task.generation, task.rank), task.remaining_range().start);
                     // Release the task's buffered file.
@@ -131,40 +134,42 @@ async fn send_merged(
             }
         }
 
-        let Some(((_, index), line)) = heads.pop_first() else { return Some(()) };
+        let Some(((_, index), line)) = next_lines.pop_first() else { return Some(()) };
         sink.send(Ok(to_proto(tasks[index].generation, tasks[index].rank, line))).await.ok()?;
         to_advance.push(index);
     }
 }
 
-/// Moves each task to the start of its share of the newest `count` lines. Gaps are not counted, but
-/// any gap that could hide such a line stays in the range.
-async fn seek_tail(tasks: &mut [TaskLogReader], selection: &LogFilter, mut count: u64) {
+/// Positions each task's reader so that, together, they yield the newest `count` selected lines.
+/// Gaps do not count as lines, but a gap stays in the range if its lost lines could belong to the
+/// tail.
+async fn seek_tail(tasks: &mut [TaskLogReader], filter: &LogFilter, mut count: u64) {
     let mut readers: Vec<ReverseReader<'_>> = tasks.iter_mut().map(ReverseReader::new).collect();
-    let mut heads = BTreeMap::new();
+    let mut next_headers = BTreeMap::new();
     let mut to_advance: Vec<usize> = (0..readers.len()).collect();
     loop {
         for index in to_advance.drain(..) {
             let reader = &mut readers[index];
-            // Processes can outlive their generation, so normally only the time shows which line is
-            // newer. A single rank's lines are paginated, however, and need the same order in both
+            // Normally, order by time alone, because a process can still print after the next
+            // generation has started. For a single rank, order by generation first, as the forward
+            // read does. Clients page through those lines and need the same order in both
             // directions.
             let generation =
-                selection.rank.filter(|_| !selection.by_time).map(|_| reader.task.generation);
-            if let Some(header) = reader.next(selection, count).await {
-                heads.insert((generation, header.time_ms, index), header);
+                filter.rank.filter(|_| !filter.orders_by_time).map(|_| reader.task.generation);
+            if let Some(header) = reader.next(filter, count).await {
+                next_headers.insert((generation, header.time_ms, index), header);
             }
         }
 
         if count == 0 {
             break;
         }
-        let Some(((.., index), header)) = heads.pop_last() else { break };
+        let Some(((.., index), header)) = next_headers.pop_last() else { break };
         count -= u64::from(header.is_selected);
         to_advance.push(index);
     }
 
-    for ((.., index), header) in heads {
+    for ((.., index), header) in next_headers {
         readers[index].sequences.start = header.sequence.saturating_add(1);
     }
     for reader in readers {
@@ -194,10 +199,10 @@ impl<'a> ReverseReader<'a> {
         Self { task, end: sequences.end, sequences, headers: VecDeque::new() }
     }
 
-    /// Returns the next selected line, going backward. Also returns the last line of each frame,
-    /// whose time lets the search stop in a task with no matches. `count` is the most selected
-    /// lines that the caller still needs.
-    async fn next(&mut self, selection: &LogFilter, count: u64) -> Option<LineHeader> {
+    /// Returns the next selected line, going backward. The last line of each frame is returned even
+    /// if it is not selected. Its timestamp lets the caller stop early instead of scanning the
+    /// whole log of a task with no matches. The caller needs at most `count` more selected lines.
+    async fn next(&mut self, filter: &LogFilter, count: u64) -> Option<LineHeader> {
         while self.headers.is_empty() && self.end > self.sequences.start {
             let start = self.task.frame_before(self.end).await.max(self.sequences.start);
             self.task.seek(start..self.end);
@@ -209,11 +214,13 @@ impl<'a> ReverseReader<'a> {
                         self.headers.pop_front();
                     }
                     let LogLine { sequence, time_ms, .. } = line;
-                    let is_selected = selection.includes(&line, 0);
+                    // The second argument matters only for gaps.
+                    let is_selected = filter.includes(&line, 0);
                     self.headers.push_back(LineHeader { sequence, time_ms, is_selected });
                 }
             }
 
+            // Release the task's buffered file.
             self.task.seek(0..0);
             self.end = start;
         }

@@ -38,10 +38,11 @@ struct WorkloadLogInfo {
 }
 
 impl WorkloadLogInfo {
-    fn find(records: &Records, reference: &str) -> Result<Self, Status> {
-        let (_, workload, _) = find_workload(records, reference)?;
+    fn find(records: &Records, name_or_id: &str) -> Result<Self, Status> {
+        let (_, workload, _) = find_workload(records, name_or_id)?;
         let status = workload.status;
-        // Spare processes log under the numbers that follow the ranks.
+        // Spares (standby processes that replace failed ranks) log under rank numbers above those
+        // of the real ranks.
         let rank_count = status.peak_ranks.saturating_add(status.peak_spares);
         let has_ended = status.phase.is_terminal();
         Ok(Self { id: workload.id, generation: status.generation, rank_count, has_ended })
@@ -64,12 +65,12 @@ impl LogSources {
         request: &pb::LogsRequest,
     ) -> Result<mpsc::Receiver<Result<pb::LogLine, Status>>, Status> {
         let workload = WorkloadLogInfo::find(&self.raft.records(), &request.job)?;
-        let selection = LogFilter::new(request)?;
+        let filter = LogFilter::new(request)?;
 
         let (sink, lines) = mpsc::channel(MAX_BUFFERED_LINES);
         tokio::spawn(self.stream_lines(
             workload,
-            selection,
+            filter,
             request.follow,
             leadership.term_ended.clone(),
             sink,
@@ -82,7 +83,7 @@ impl LogSources {
     async fn stream_lines(
         self,
         workload: WorkloadLogInfo,
-        selection: LogFilter,
+        filter: LogFilter,
         follow: bool,
         term_ended: CancellationToken,
         sink: LineSink,
@@ -94,7 +95,7 @@ impl LogSources {
 
         let client_channel = sink.clone();
         let positions = tokio::select! {
-            positions = history.replay(&self.store, &selection, &sink) => positions,
+            positions = history.replay(&self.store, &filter, &sink) => positions,
             () = client_channel.closed() => return,
             () = term_ended.cancelled() => return send_leadership_lost(&sink).await,
         };
@@ -103,7 +104,7 @@ impl LogSources {
             let applied_index = self.raft.watch_applied();
             let Self { store, raft, .. } = self;
             let follower =
-                LogFollower { workload, selection, reader, positions, applied_index, raft, store };
+                LogFollower { workload, filter, reader, positions, applied_index, raft, store };
             tokio::select! {
                 () = follower.run(&sink) => {}
                 () = client_channel.closed() => {}
@@ -114,14 +115,14 @@ impl LogSources {
 }
 
 async fn send_leadership_lost(sink: &LineSink) {
-    // A client that does not read this error finds the stream closed.
+    // If the channel is full, the client misses this error and only sees the stream close.
     let _ = sink.try_send(Err(leadership_lost()));
 }
 
 /// Sends new lines as they arrive, after the history has been replayed.
 struct LogFollower {
     workload: WorkloadLogInfo,
-    selection: LogFilter,
+    filter: LogFilter,
     reader: LogReader,
     positions: TaskPositions,
     applied_index: watch::Receiver<u64>,
@@ -168,34 +169,36 @@ impl LogFollower {
     /// disconnected.
     async fn send_line(&mut self, entry: WindowLine, sink: &LineSink) -> bool {
         let WindowLine { generation, rank, line } = entry;
-        let sequences = self.selection.sequence_range(generation, rank);
-        let following_sequence = line.sequence.saturating_add(1);
-        let next_sequence = self.positions.entry((generation, rank)).or_insert(sequences.start);
-        if *next_sequence >= following_sequence.min(sequences.end) {
+        let sequences = self.filter.sequence_range(generation, rank);
+        let sequence_after_line = line.sequence.saturating_add(1);
+        let expected_sequence = self.positions.entry((generation, rank)).or_insert(sequences.start);
+        if *expected_sequence >= sequence_after_line.min(sequences.end) {
             return true;
         }
 
         let send = async |line| sink.send(Ok(to_proto(generation, rank, line))).await.is_ok();
-        if line.sequence == *next_sequence && line.stream != LogStream::Gap {
-            *next_sequence = following_sequence;
-            return !self.selection.includes(&line, 0) || send(line).await;
+        if line.sequence == *expected_sequence && line.stream != LogStream::Gap {
+            *expected_sequence = sequence_after_line;
+            // The second argument of `includes` matters only for gaps.
+            return !self.filter.includes(&line, 0) || send(line).await;
         }
 
-        let mut lines =
+        let mut task_reader =
             TaskLogReader::open(&self.store, &self.workload.id, (generation, rank), vec![line])
                 .await;
-        lines.seek(*next_sequence..following_sequence.min(sequences.end));
-        while let Some(line) = lines.next_selected(&self.selection).await {
+        task_reader.seek(*expected_sequence..sequence_after_line.min(sequences.end));
+        while let Some(line) = task_reader.next_selected(&self.filter).await {
             if !send(line).await {
                 return false;
             }
         }
 
-        *next_sequence = lines.remaining_range().start;
+        *expected_sequence = task_reader.remaining_range().start;
         true
     }
 
     fn has_ended(&self) -> bool {
+        // The `@` prefix selects a workload by id instead of by name.
         let workload =
             WorkloadLogInfo::find(&self.raft.records(), &format!("@{}", self.workload.id));
         workload.map_or(true, |workload| workload.has_ended)

@@ -1,5 +1,5 @@
-//! Tests log queries against logs with gaps and damaged files. Every selection must be consistent
-//! with the full log.
+//! Tests log queries against logs with damaged files and *gaps* (placeholders for lost lines).
+//! Every query result must be consistent with the full log.
 
 use api::config::StoreSection;
 use api::protocol::session::{LogLine, LogStream};
@@ -13,7 +13,7 @@ use crate::logs::log_history::LogHistory;
 use crate::logs::selection::LogFilter;
 use crate::logs::task_lines::TaskLogReader;
 
-/// A generation and a rank.
+/// A generation (one start of the job's ranks) and a rank.
 type TaskKey = (u64, u32);
 
 /// The log of a job with two generations and two ranks.
@@ -76,6 +76,7 @@ async fn stored_and_recent_lines_are_merged_and_gaps_are_reported() {
     log.write_file((1, 0), &[line(0, 10), line(1, 11)], false);
     log.write_file((1, 0), &[line(2, 30)], false);
     log.write_file((1, 1), &[line(0, 20)], false);
+    // `true` damages this file.
     log.write_file((1, 1), &[line(1, 21)], true);
     log.add_to_window((1, 0), &[line(2, 30), line(3, 31), line(6, 34)]);
     log.add_to_window((2, 0), &[line(0, 5)]);
@@ -114,6 +115,7 @@ async fn a_range_reads_only_its_files() {
     let by_time_range = pb::LogsRequest { since_ms: 130, until_ms: Some(133), ..base_request() };
     for (request, first) in [(tail, 61), (by_line_number, 20), (by_time_range, 30)] {
         let lines = log.read(&request).await;
+        // Skip a tail's first message, which holds only the start positions.
         let lines = lines.iter().filter(|line| line.starts.is_empty());
         let expected = (first..first + 3).map(|number| format!("line {number}"));
         assert!(lines.map(|line| line.text.clone()).eq(expected), "{request:?}");
@@ -204,9 +206,9 @@ fn random_log(rng: &mut Random) -> (TestLog, Vec<(TaskKey, LogLine)>) {
                 1 => log.write_file(task, &[gap_line], false),
                 2 => log.write_file(task, &lines[start..end], true),
                 3 if end == lines.len() => log.add_to_window(task, &lines[start..end]),
-                kind => {
+                case => {
                     log.write_file(task, &lines[start..end], false);
-                    if kind == 4 {
+                    if case == 4 {
                         log.add_to_window(task, &lines[start..end]);
                     }
                 }
@@ -305,10 +307,12 @@ async fn every_selection_agrees_with_the_whole_log() {
             let lines: Vec<_> = actual.iter().filter(|line| !is_gap(line)).cloned().collect();
             assert_eq!(lines, expected, "{seed}: {request:?}");
 
-            // A lost line that would have been selected has a gap between its kept neighbours.
+            // If a lost line would have been selected, the result must have a gap between the
+            // surviving lines around it.
             for (task, line) in &printed_lines {
-                let stored_sequences =
-                    || full_log.iter().filter(|l| task_of(l) == *task).map(|l| l.sequence);
+                let stored_sequences = || {
+                    full_log.iter().filter(|line| task_of(line) == *task).map(|line| line.sequence)
+                };
                 let gap_end = stored_sequences()
                     .find(|sequence| *sequence >= line.sequence)
                     .unwrap_or(u64::MAX);

@@ -163,24 +163,29 @@ impl TaskLogReader {
     /// Skips the files that lie entirely outside this time range.
     pub(crate) async fn narrow_to_time_range(&mut self, times: &Range<u64>) {
         let Range { mut start, mut end } = self.remaining_range();
+        // At an unreadable file, search earlier for the start and later for the end, so that no
+        // matching line is skipped.
         if times.start > 0 {
-            start = start.max(self.bisect(times.start, true).await.start);
+            start = start.max(self.bisect_by_time(times.start, true).await.start);
         }
         if times.end < u64::MAX {
-            end = end.min(self.bisect(times.end, false).await.end);
+            end = end.min(self.bisect_by_time(times.end, false).await.end);
         }
         self.seek(start..end);
     }
 
-    /// Returns a range from a line before `time_ms` to a line at or after it, both at the start of
-    /// a file. At an unreadable file, `prefers_earlier` decides in which half the search continues.
-    async fn bisect(&self, time_ms: u64, prefers_earlier: bool) -> Range<u64> {
+    /// Finds `time_ms` by binary search over the files. Returns a range of sequence numbers: from
+    /// the first line of a file that starts before that time, to the first line of a file that
+    /// starts at or after it. At an unreadable file, `prefers_earlier` decides in which half the
+    /// search continues.
+    async fn bisect_by_time(&self, time_ms: u64, prefers_earlier: bool) -> Range<u64> {
         let mut files = 0..self.files.len();
         let mut bounds = 0..u64::MAX;
         while !files.is_empty() {
             let middle = files.start.midpoint(files.end);
             let frames = self.fetch(self.files[middle]).await.ok().and_then(Result::ok);
             let lines = match frames.and_then(|frames| frames.into_iter().next()) {
+                // Decode two lines, because the first may be a gap.
                 Some(frame) => decode_frame(frame, 2).await.unwrap_or_default(),
                 None => Vec::new(),
             };
@@ -199,14 +204,14 @@ impl TaskLogReader {
         bounds
     }
 
-    /// Returns the next line that `selection` includes.
-    pub(crate) async fn next_selected(&mut self, selection: &LogFilter) -> Option<LogLine> {
+    /// Returns the next line that `filter` includes.
+    pub(crate) async fn next_selected(&mut self, filter: &LogFilter) -> Option<LogLine> {
         loop {
             // Yield to other tasks, because a search can take long.
             consume_budget().await;
             let previous_line_ms = self.cursor.time_ms;
             let line = self.read().await?;
-            if selection.includes(&line, previous_line_ms) {
+            if filter.includes(&line, previous_line_ms) {
                 return Some(line);
             }
         }
@@ -242,6 +247,7 @@ impl TaskLogReader {
                 self.cursor.remaining_range.end = next_sequence;
                 return Some(gap_line(
                     next_sequence,
+                    // The gap's time is unknown.
                     0,
                     format!("later lines are missing: {reason}"),
                 ));
@@ -304,7 +310,8 @@ impl TaskLogReader {
         let index = self.cursor.next_file;
         let next_sequence = self.cursor.remaining_range.start;
         let file = self.files[index];
-        // The listing may have missed a merged file and its parts.
+        // A listing made during a merge can miss both the merged file and its parts, so list again
+        // before accepting a gap.
         if file.first_line > next_sequence && self.refresh_files(file.first_line).await {
             return;
         }
@@ -328,8 +335,8 @@ impl TaskLogReader {
                 self.cursor.frames = frames.split_off(next_frame.saturating_sub(1)).into();
             }
             Err(FetchError { reason, is_not_found }) => {
-                let is_merged = is_not_found && self.refresh_files(u64::MAX).await;
-                if !is_merged {
+                let was_merged_away = is_not_found && self.refresh_files(u64::MAX).await;
+                if !was_merged_away {
                     self.record_read_error(&reason);
                 }
             }
@@ -367,8 +374,8 @@ impl TaskLogReader {
 }
 
 /// Returns the index of the file that would contain this line.
-fn file_index_for(files: &[LogFile], number: u64) -> usize {
-    files.partition_point(|file| file.first_line <= number).saturating_sub(1)
+fn file_index_for(files: &[LogFile], sequence: u64) -> usize {
+    files.partition_point(|file| file.first_line <= sequence).saturating_sub(1)
 }
 
 /// Decodes up to `max_lines` lines from the start of a frame.

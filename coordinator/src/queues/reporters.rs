@@ -1,5 +1,6 @@
-//! The leader's side of `reports.rs`: passes queue reports on to the queues, and detects
-//! coordinators that have stopped reporting.
+//! Receives the reports in which other coordinators announce newly queued inference requests (see
+//! `reports.rs`). Notifies the affected queues, and detects coordinators that have stopped
+//! reporting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

@@ -1,9 +1,9 @@
-//! Reports to the leader which queues this coordinator has stored requests in, so that the leader
-//! need not poll the store.
+//! Notifies the leader when this coordinator has added inference requests to a queue in the object
+//! store, so that the leader need not poll the store.
 //!
 //! Coordinators report every second, even without new requests. While any coordinator is silent,
-//! the leader falls back to polling: that coordinator may still reach the store, or may run an
-//! earlier release.
+//! the leader falls back to polling. The silent coordinator may still be storing requests: it may
+//! be cut off only from the leader, or run an earlier release that sends no reports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,18 +30,18 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Sends reports until the future is dropped.
 pub(crate) async fn run_reporter(forwarder: LeaderForwarder) {
     let mut events = QueueUpdate::subscribe();
-    // Start by reporting all queues (the empty folder name), since this coordinator may have been
-    // killed between accepting a request and reporting it.
-    let mut folders = BTreeSet::from([String::new()]);
+    // An empty folder name means all queues. Report them all at first, since this coordinator may
+    // have been killed between accepting a request and reporting it.
+    let mut unreported_folders = BTreeSet::from([String::new()]);
     let mut last_sent_at = Instant::now();
     let mut delay = REPORT_INTERVAL;
 
     loop {
         while let Ok(event) = timeout_at(last_sent_at + delay, events.recv()).await {
             match event {
-                Ok(QueueUpdate::Stored(folder, _)) => folders.insert(folder),
+                Ok(QueueUpdate::Stored(folder, _)) => unreported_folders.insert(folder),
                 Ok(QueueUpdate::Reported(_)) => continue,
-                Err(RecvError::Lagged(_)) => folders.insert(String::new()),
+                Err(RecvError::Lagged(_)) => unreported_folders.insert(String::new()),
                 Err(RecvError::Closed) => return,
             };
             delay = MIN_REPORT_INTERVAL;
@@ -55,17 +55,17 @@ pub(crate) async fn run_reporter(forwarder: LeaderForwarder) {
             !parse_records_containing::<IgnoredAny>(&records, KIND_ENDPOINT, ASYNC_JSON_KEY)
                 .is_empty()
         };
-        let is_needed = forwarder.raft.members().has_peers()
-            && (folders.iter().any(|folder| !folder.is_empty()) || has_queues());
+        let should_report = forwarder.raft.members().has_ever_had_peers()
+            && (unreported_folders.iter().any(|folder| !folder.is_empty()) || has_queues());
 
         // After a failure, the folders stay for the next report.
-        if is_needed
+        if should_report
             && matches!(
-                timeout(RESPONSE_TIMEOUT, send_report(&forwarder, &folders)).await,
+                timeout(RESPONSE_TIMEOUT, send_report(&forwarder, &unreported_folders)).await,
                 Ok(Ok(()))
             )
         {
-            folders.clear();
+            unreported_folders.clear();
         }
         last_sent_at = Instant::now();
         delay = REPORT_INTERVAL;
@@ -83,8 +83,8 @@ async fn send_report(
         user: Some(String::new()),
     });
 
-    // A leader already knows its own requests, and its successor lists them. It only has to confirm
-    // that it still leads.
+    // If this coordinator is the leader, it only has to confirm that it still leads. It already
+    // knows the requests that it stored, and a later leader finds them by listing the store.
     let raft = forwarder.raft.clone();
     let handle_locally = move |_: LeaderHandle, _: pb::ExecuteRequest| async move {
         raft.confirm_leadership()

@@ -1,5 +1,6 @@
-//! Tracks which records the most recent Raft entries changed. Watches and the index use this log to
-//! stay up to date. Every coordinator keeps one, so a watch can continue on a new leader.
+//! Tracks which records the most recent Raft entries changed. Clients that watch records, and the
+//! query index, use this log to stay up to date. Every coordinator keeps its own log, so a client
+//! can continue watching on a new leader.
 //!
 //! Only the newest changes are read often. Older ones are compressed to a twentieth of their size.
 
@@ -114,8 +115,8 @@ impl ChangeLog {
             }
         }
 
-        // If pages were skipped above, the limit is already exceeded and these are dropped again
-        // below.
+        // If pages were skipped above, the limit is already exceeded, so `retain` below drops the
+        // recent changes again and leaves no hole.
         entries.extend(self.recent_changes);
         let version = entries.get(limit).map_or(until, |it| it.version.min(until)).max(self.since);
         entries.retain(|it| it.version <= version);
@@ -135,6 +136,7 @@ mod tests {
 
         for latest_version in 3..30 {
             let key = |number| RecordKey::new("job", format!("{latest_version}-{number}"));
+            // The log ignores this write, because `name` is not a registered record kind.
             let mut writes = vec![RecordWrite::Delete { key: RecordKey::new("name", "a") }];
             writes.extend((0..latest_version % 4).map(|number| match number {
                 1 => RecordWrite::Evict { key: key(number) },

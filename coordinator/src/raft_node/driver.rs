@@ -60,7 +60,7 @@ pub(super) enum FatalError {
     #[error("it was removed")]
     Removed,
     /// According to the records, this node's newest token was retired.
-    #[error("{}", super::TOKEN_RETIRED)]
+    #[error("{}", super::TOKEN_RETIRED_MESSAGE)]
     RetiredToken,
     /// A committed entry contains an unreadable membership change.
     #[error("log entry {index} changes the members: run the version of `cluster` that wrote it")]
@@ -75,7 +75,8 @@ pub(super) enum FatalError {
          be used with its old id"
     )]
     LostLog { node: NodeId, expected: u64, found: u64 },
-    /// A peer knows this node under a different folder identity.
+    /// A peer knows this node under a different *folder identity*, the random number that a Raft
+    /// data folder gets when it is created.
     #[error(
         "{message}: the folder of {node} was lost or replaced. Its earlier votes are missing, so it must \
          not be used with its old id. Restore the old folder"
@@ -159,7 +160,7 @@ impl RaftDriver {
 
         self.keys_version = keys_record.version;
         if !shared.keys.load(&keys_record.json) {
-            tracing::error!("{}", super::KEYS_LOCKED);
+            tracing::error!("{}", super::KEYS_LOCKED_MESSAGE);
         }
         Ok(true)
     }
@@ -187,8 +188,9 @@ impl RaftDriver {
                 self.parts.raw_node.tick();
                 self.probes.tick();
                 self.probe_for_removal();
-                // After a pause (slow disk, stopped process) there is only one tick. Several would look
-                // like a lost leader before its messages are read.
+                // Tick only once after a pause (slow disk, stopped process). Catching up on the
+                // missed ticks would trigger an election before the leader's queued messages are
+                // read.
                 next_tick = (next_tick + interval).max(now + interval / 2);
             }
             self.process_ready_and_publish()?;
@@ -242,9 +244,9 @@ impl RaftDriver {
         }
     }
 
-    /// Makes a non-voter ask its peers whether it was removed, since it starts no elections and
-    /// would otherwise never find out. The node stops only once a peer has stored the removal,
-    /// because until then the others may need its vote.
+    /// If this node is not a voter, asks its peers whether it was removed. A non-voter starts no
+    /// elections, so it would otherwise never find out. A removed node stops only once a peer has
+    /// stored the removal, because until then the others may need its vote.
     fn probe_for_removal(&mut self) {
         if self.parts.raw_node.raft.promotable() {
             return;
@@ -306,8 +308,8 @@ impl RaftDriver {
     }
 
     /// Fails if a heartbeat commits entries that this node lacks. The leader only sends a commit
-    /// index that this node has acknowledged, so that means lost data, on which raft-rs would
-    /// panic.
+    /// index that this node has acknowledged, so the node must have lost data. raft-rs would panic
+    /// on such a heartbeat.
     fn check_for_lost_entries(&self, message: &Message) -> Result<(), FatalError> {
         let raft = &self.parts.raw_node.raft;
         let last_index = raft.raft_log.last_index();
@@ -413,8 +415,9 @@ impl RaftDriver {
         self.received_snapshot = None;
 
         // Snapshot new keys, so that after a restart they are loaded before any request is served.
-        let is_newer = self.applied.index > self.parts.raw_node.store().snapshot_position().index;
-        self.needs_snapshot |= self.load_keys()? && is_newer;
+        let has_entries_since_snapshot =
+            self.applied.index > self.parts.raw_node.store().snapshot_position().index;
+        self.needs_snapshot |= self.load_keys()? && has_entries_since_snapshot;
         self.compact()?;
         self.publish();
         Ok(())
@@ -541,7 +544,7 @@ impl RaftDriver {
     }
 
     /// Replaces the older half of a long log with a snapshot. A membership change also needs a new
-    /// snapshot, because raft-rs rejects one that does not list its receiver.
+    /// snapshot, because a new member would reject a snapshot that does not list it.
     fn compact(&mut self) -> Result<(), FatalError> {
         let store = self.parts.raw_node.store();
         let entries_to_keep = self.parts.options.section.snapshot_entries / 2;
@@ -598,10 +601,10 @@ impl RaftDriver {
 
         let raft = &self.parts.raw_node.raft;
         let is_raft_leader = raft.state == StateRole::Leader;
-        let is_current = known_leader(raft.leader_id).is_some()
+        let is_up_to_date = known_leader(raft.leader_id).is_some()
             && (self.applied.term, self.applied.index) == (raft.term, raft.raft_log.last_index());
         let status = RaftStatus {
-            has_caught_up: is_current || self.parts.shared.status.borrow().has_caught_up,
+            has_caught_up: is_up_to_date || self.parts.shared.status.borrow().has_caught_up,
             node: self.parts.options.section.node,
             leader: known_leader(raft.leader_id),
             term: raft.term,
@@ -646,8 +649,9 @@ impl RaftDriver {
         }
     }
 
-    /// Replaces the random election timeout of raft-rs by one that depends only on the seed, the node and the
-    /// term. It changes with every term, so that two nodes do not have the same timeout again and again.
+    /// Replaces the random election timeout of raft-rs with a deterministic value, derived from the
+    /// seed, the node and the term. Including the term keeps two nodes from tying in every
+    /// election.
     fn set_seeded_election_timeout(&mut self) {
         let options = &self.parts.options;
         let raft = &mut self.parts.raw_node.raft;

@@ -4,8 +4,8 @@
 //! Invariants:
 //! - At most one process uses a folder.
 //! - The database file is either complete or missing, because it is created under a temporary name.
-//! - Only the node and cluster that created a folder can use it, and only with the same members,
-//!   until Raft changes them.
+//! - Only the node and cluster that created a folder can use it.
+//! - The configured members must equal the initial members, unless Raft has since changed them.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::ErrorKind;
@@ -24,8 +24,9 @@ use super::upgrade;
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Log entries by index, in the encoding of raft-rs.
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// The newest snapshot's data, under [`SNAPSHOT_ROW`]. This is a separate table, because a value in
-/// [`META`] would be rewritten with every hard state.
+/// The newest snapshot's data, under [`SNAPSHOT_ROW`]. This is a separate table, because in
+/// [`META`] the data would be rewritten whenever Raft's hard state (term, vote and commit index)
+/// changes.
 pub(super) const SNAPSHOT: TableDefinition<'_, u8, &[u8]> = TableDefinition::new("snapshot");
 /// The folder identity of each known peer.
 pub(super) const PEERS: TableDefinition<'_, u64, u64> = TableDefinition::new("peers");
@@ -244,7 +245,8 @@ pub(super) fn sync_folder(folder: &Path) -> Result<(), RaftFolderError> {
         .map_err(io_error("sync", folder))
 }
 
-/// Creates the database under another name and renames it, so that a crash leaves no incomplete one.
+/// Creates the database under a temporary name and renames it, so that a crash never leaves an
+/// incomplete database.
 fn create_database(path: &Path, options: &RaftOptions) -> Result<(), RaftFolderError> {
     let identity = api::random::random_u64()
         .map_err(|cause| RaftFolderError::Identity { path: path.to_owned(), cause })?;
@@ -332,6 +334,8 @@ fn read_identity(database: &Database) -> Result<StoredIdentity, redb::Error> {
     })
 }
 
+/// Checks that the folder belongs to the configured cluster, node and members. Returns the folder's
+/// identity.
 pub(super) fn check_identity(
     database: &Database,
     path: &Path,
@@ -378,4 +382,5 @@ fn format_nodes(nodes: &[u64]) -> String {
     nodes.iter().map(|id| NodeId(*id).to_string()).collect::<Vec<_>>().join(", ")
 }
 
+/// The `META` key of the newest snapshot's metadata.
 pub(super) const KEY_SNAPSHOT: &str = "snapshot";

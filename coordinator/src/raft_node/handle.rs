@@ -43,7 +43,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) enum RaftInput {
     /// A message from a peer, already validated by [`super::service`].
     Message {
-        /// Identity of the sender's folder.
+        /// The random number that identifies the sender's Raft data folder. It changes if the
+        /// folder is replaced.
         identity: u64,
         /// The message.
         message: Box<Message>,
@@ -150,8 +151,9 @@ impl fmt::Display for StopReason {
 
 /// The state that the handles, the service and the Raft thread share.
 pub(super) struct SharedRaftState {
-    /// The latest records. The Raft thread holds the write lock for a whole batch, so readers never
-    /// see a partial one. The records are copied only if a reader still holds the previous version.
+    /// The latest records. The Raft thread holds the write lock for a whole batch of entries, so
+    /// readers never see a partly applied batch. The records are copied only if a reader still
+    /// holds the previous version.
     pub(super) records: RwLock<Arc<Records>>,
     /// The most recent writes, which are added here before they become visible in `records`.
     pub(super) change_log: Mutex<ChangeLog>,
@@ -173,9 +175,9 @@ pub(super) struct SharedRaftState {
     pub(super) configured_members: Vec<CoordinatorMember>,
     /// The addresses that peers reported for themselves.
     pub(super) announced_addresses: Mutex<BTreeMap<NodeId, Address>>,
-    /// The number of the latest [`RaftHandle::confirm_leadership`] call.
+    /// The sequence number of the latest [`RaftHandle::confirm_leadership`] call.
     pub(super) requested_check: AtomicU64,
-    /// The number of the latest call that a majority has confirmed.
+    /// The sequence number of the latest such call that a majority has confirmed.
     pub(super) confirmed_check: watch::Sender<u64>,
     /// The node to transfer leadership to, or 0 for none.
     pub(super) successor: AtomicU64,
@@ -406,7 +408,8 @@ impl RaftHandle {
     /// Returns this node's latest records, which are guaranteed to be current only on the leader.
     /// See [`RaftStatus::is_leader`].
     pub fn records(&self) -> Arc<Records> {
-        // After a panic the node has stopped, and these are its last records.
+        // A poisoned lock means that the Raft thread has panicked and stopped. Return its last
+        // records.
         let records =
             Records::clone(&self.shared.records.read().unwrap_or_else(PoisonError::into_inner));
         Arc::new(match self.shared.archive.get() {
@@ -485,8 +488,10 @@ impl fmt::Debug for RaftHandle {
     }
 }
 
-/// Returns whether a coordinator has been without a leader for so long that it must reject keys.
-/// Earlier releases had no limit, so the default applies only with strict roles.
+/// Returns whether a coordinator has been without a leader for so long that it must reject users'
+/// API keys, because its records may be stale. A `limit` of zero disables the check. Earlier
+/// releases had no limit, so for compatibility the default applies only when access roles are in
+/// strict mode.
 fn exceeds_leaderless_limit(
     leaderless_for: Duration,
     limit: Option<Duration>,
@@ -505,6 +510,7 @@ mod tests {
 
     #[test]
     fn default_leaderless_limit_applies_only_with_strict_roles() {
+        // Times are in seconds. `expected` is the result without and with strict mode.
         for (leaderless_for, limit, expected) in [
             (299, None, [false, false]),
             (301, None, [false, true]),

@@ -1,5 +1,5 @@
-//! Converts the log lines of raft-rs (slog) into tracing events, one level lower, because raft-rs logs
-//! details of the protocol as `info`.
+//! Converts the log lines of raft-rs (slog) into tracing events. `info` and `debug` lines are
+//! lowered by one level, because raft-rs logs protocol details as `info`.
 
 use std::fmt::{self, Write};
 

@@ -1,8 +1,8 @@
 //! Keeps the raft-rs configuration in sync with the membership record.
 //!
-//! A transaction that writes this record is carried in the context field of an empty configuration
-//! change. That way raft-rs allows only one such change at a time, and snapshots include the
-//! members' addresses.
+//! A transaction that writes this record is carried in the context field of an otherwise empty
+//! raft-rs configuration change. Because the entry is a configuration change, raft-rs allows only
+//! one at a time. Because the membership is a record, snapshots include the members' addresses.
 
 use api::config::CoordinatorMember;
 use coordinator_core::Records;
@@ -28,10 +28,11 @@ pub(super) fn current_members(
     let mut members = RaftMembership::from_records(records).unwrap_or_else(initial_members);
 
     for raft_member in &mut members.members {
-        if let Some(member) =
-            configured_members.iter().find(|member| member.node == raft_member.node)
+        if let Some(configured_member) = configured_members
+            .iter()
+            .find(|configured_member| configured_member.node == raft_member.node)
         {
-            raft_member.address = member.address.clone();
+            raft_member.address = configured_member.address.clone();
         }
     }
     members
@@ -51,9 +52,9 @@ pub(super) fn apply_membership(
     let removed = removed.map(|node| (node.0, ConfChangeType::RemoveNode));
     let changes: Vec<_> = voters.chain(learners).chain(removed).collect();
 
-    for (node_id, kind) in changes {
+    for (node_id, change_type) in changes {
         let mut change = ConfChange { node_id, ..ConfChange::default() };
-        change.set_change_type(kind);
+        change.set_change_type(change_type);
         let conf_state = raw_node.apply_conf_change(&change)?;
         raw_node.mut_store().set_conf_state(conf_state);
     }

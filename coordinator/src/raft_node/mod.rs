@@ -11,7 +11,8 @@
 //! - **The data on disk is always consistent.** Entries, hard state, snapshot and truncation are in one
 //!   redb file, and everything that must agree is written in one transaction. The records are not stored:
 //!   they result from the last snapshot and the committed entries after it.
-//! - **A request can be repeated.** The records contain the results of earlier requests.
+//! - **A request is safe to retry.** The records remember each request's result, so a duplicate is
+//!   not applied again.
 //! - **No caller waits forever.** On a leader without a majority, raft-rs accepts a proposal and
 //!   never resolves it. Every proposal therefore has a deadline, and fails when this node loses
 //!   leadership.
@@ -23,9 +24,9 @@
 //! ```
 //!
 //! The initial members come from cluster.toml, and later ones from a record; see [`membership`]. A
-//! coordinator whose folder was lost must not come back with its old id, because it could vote
-//! twice in one term. Every folder therefore has an identity that the other nodes remember; see
-//! [`folder`] and [`service`].
+//! coordinator whose data folder was lost must not come back with its old id, because it has
+//! forgotten its votes and could vote twice in one term. Every folder therefore has a random
+//! identity that the other nodes remember; see [`folder`] and [`service`].
 
 mod change_log;
 mod driver;
@@ -49,7 +50,9 @@ mod upgrade;
 pub use folder::RaftFolderError;
 pub(crate) use handle::{MAX_PROPOSALS, ProposeResult};
 pub use handle::{ProposeError, RaftHandle, RaftStatus, StopReason};
-pub(crate) use keys::{KEYS_LOCKED, TOKEN_RETIRED, keys_record, replace_keys_transaction};
+pub(crate) use keys::{
+    KEYS_LOCKED_MESSAGE, TOKEN_RETIRED_MESSAGE, keys_record, replace_keys_transaction,
+};
 pub use node::{RaftNode, RaftStartError};
 pub use options::RaftOptions;
 pub use restore::{UnpackError, unpack_records};

@@ -49,7 +49,7 @@ pub enum RaftStartError {
     #[error(transparent)]
     Connect(#[from] api::protocol::connect::ConnectError),
     /// According to the records, this node's token was retired.
-    #[error("{}", super::TOKEN_RETIRED)]
+    #[error("{}", super::TOKEN_RETIRED_MESSAGE)]
     RetiredToken,
     /// raft-rs rejects the stored state.
     #[error("the stored Raft state is not valid: {0}")]
@@ -84,7 +84,7 @@ impl RaftNode {
         let runtime =
             tokio::runtime::Handle::try_current().map_err(|_| RaftStartError::NoRuntime)?;
         let (store, records) = LogStore::open(&options)?;
-        let identity = store.identity();
+        let folder_identity = store.identity();
         let (shared, inputs) = create_shared_state(&options, &store, records);
         let raw_node = RawNode::new(&raft_config(&options, &store), store, &logger())?;
 
@@ -93,7 +93,8 @@ impl RaftNode {
             api::protocol::connect::endpoint(&member.address, &options.tls)?;
         }
 
-        let transport = Transport::new(options.clone(), Arc::clone(&shared), identity, runtime);
+        let transport =
+            Transport::new(options.clone(), Arc::clone(&shared), folder_identity, runtime);
         let service = RaftService::new(Arc::clone(&shared), &options);
         let handle = RaftHandle::new(Arc::clone(&shared));
         let mut driver = RaftDriver::new(DriverParts {
@@ -170,7 +171,8 @@ fn raft_config(options: &RaftOptions, store: &LogStore) -> raft::Config {
         id: options.section.node.0,
         election_tick: options.election_ticks(),
         heartbeat_tick: 1,
-        // The records start at the snapshot, so the commit index would be too high.
+        // The records reflect only the snapshot, so raft-rs must replay the committed entries after
+        // it.
         applied: store.snapshot_position().index,
         max_size_per_msg: MAX_APPEND_BYTES,
         max_inflight_msgs: MAX_APPENDS_IN_FLIGHT,

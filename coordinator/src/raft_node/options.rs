@@ -21,8 +21,8 @@ pub struct RaftOptions {
     pub seed: u64,
     /// Certificates for connections to the other nodes.
     pub tls: TlsSection,
-    /// The cluster's keys. Peers must present one of their tokens. The node keeps them in sync with
-    /// the records.
+    /// The cluster's tokens and signing keys, which the node keeps in sync with the records. Peers
+    /// must present one of the tokens.
     pub keys: SigningKeys,
 }
 

@@ -1,9 +1,10 @@
 //! The queue of outgoing messages for one peer. The Raft thread adds messages without blocking, and
 //! the peer's task sends them.
 //!
-//! A full queue drops its oldest message, since raft-rs resends whatever is still needed. raft-rs
-//! must always learn whether a snapshot was sent or lost, or it would never send to this peer
-//! again. Delivery reports are therefore flags, which cannot overflow.
+//! A full queue drops its oldest message, since raft-rs resends whatever is still needed. However,
+//! raft-rs must always learn whether a snapshot was sent or lost, or it would never send to this
+//! peer again. Delivery reports are therefore stored as flags, and not in a queue that could drop
+//! them.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -35,7 +36,7 @@ pub(super) struct DeliveryReports {
     pub(super) snapshot_sent: bool,
     /// A snapshot was dropped.
     pub(super) snapshot_lost: bool,
-    /// The peer's error message, if it knows this node under a different folder identity.
+    /// The peer's error message, if it has detected that this node's Raft data folder was replaced.
     pub(super) folder_rejection: Option<String>,
     /// The peer reports that this node is no longer a member.
     pub(super) is_removed: bool,
@@ -61,7 +62,7 @@ impl OutboxState {
 /// The queue of one peer.
 #[derive(Default)]
 pub(super) struct Outbox {
-    /// No method can panic between two changes, so the queue is always valid.
+    /// No method can panic halfway through an update, so lock poisoning can be ignored.
     state: Mutex<OutboxState>,
     message_added: Notify,
 }
@@ -112,7 +113,7 @@ impl Outbox {
         state.reports.unreachable = true;
     }
 
-    /// Records that the peer rejects this node because of its folder.
+    /// Records that the peer rejects this node because the node's data folder was replaced.
     pub(super) fn report_folder_rejection(&self, message: String) {
         lock(&self.state).reports.folder_rejection = Some(message);
     }

@@ -14,8 +14,8 @@ pub(super) struct ProbeThrottle(BTreeSet<u64>);
 
 impl ProbeThrottle {
     /// Returns whether a message is a repeated heartbeat response from a probed peer. Dropping it
-    /// is safe, since Raft tolerates message loss. A read that needs this peer waits for the next
-    /// tick.
+    /// is safe, since Raft tolerates message loss. At worst, a linearizable read that needs this
+    /// peer's confirmation waits for the next tick.
     pub(super) fn is_repeated_response(
         &mut self,
         raft: &Raft<impl Storage>,

@@ -15,8 +15,8 @@ use super::snapshot;
 use super::storage::{LogStore, WriteBatch};
 
 /// A restore advances the term, log index and membership counter by this much, because the previous
-/// cluster may have used the values that follow the backup. Store objects are named after terms,
-/// and workload ids after log indexes.
+/// cluster kept counting after the backup. Reusing its values would cause name collisions: store
+/// objects are named after terms, and workload ids after log indexes.
 const RESTORE_OFFSET: u64 = 1_000_000;
 
 /// Encodes the records in the backup format.
@@ -40,7 +40,7 @@ pub(crate) fn restore(
     options: &RaftOptions,
     mut records: Records,
     term: u64,
-    origin: &RestoreMarker,
+    restore_marker: &RestoreMarker,
     token_id: &str,
 ) -> Result<(), RaftFolderError> {
     let change_count = RaftMembership::from_records(&records)
@@ -48,19 +48,19 @@ pub(crate) fn restore(
         + RESTORE_OFFSET;
     let members = RaftMembership {
         change_count,
-        restored_from: origin.backup_id.clone(),
+        restored_from: restore_marker.backup_id.clone(),
         ..RaftMembership::bootstrap(&options.section.members)
     };
     let index = records.applied_index() + RESTORE_OFFSET;
     let term = term + RESTORE_OFFSET;
 
     let mut transaction = members.to_transaction();
-    transaction.writes.push(origin.to_write());
+    transaction.writes.push(restore_marker.to_write());
     // Disable cleanup rules, which would immediately delete the restored data again.
     transaction.writes.extend(cleanup::disable_all_rules(&records));
     transaction.writes.extend(backup::stop_all(&records));
-    // Record the backup's token, so that coordinators detect a different one, with which no key or
-    // secret would work.
+    // Record which token the backup was made with, so that a coordinator notices if it is started
+    // with another token. None of the restored keys or secrets would work with that token.
     if super::keys_record(&records).is_none() {
         transaction
             .writes

@@ -3,9 +3,9 @@
 //! Invariant: a message is decoded only if its sender presents the cluster token, names this
 //! cluster, and either is another member of the group or knows a newer membership than this node.
 //!
-//! A node whose folder was lost no longer knows its votes. With its old id, it could help to elect
-//! two leaders in one term. Therefore every node remembers the folder identity of each peer and
-//! rejects any other, and the rejected node stops.
+//! A node whose data folder was lost no longer knows its votes. With its old id, it could help to
+//! elect two leaders in one term. Each folder therefore has a random *identity*, which the peers
+//! remember. They reject a node whose identity has changed, and that node stops.
 
 use std::fmt;
 use std::sync::{Arc, Once};
@@ -28,7 +28,7 @@ use super::snapshot::MAX_SNAPSHOT_BYTES;
 use crate::rpc::token::{TokenCheck, token_error};
 
 /// gRPC metadata key of the sender's folder identity.
-pub(super) const FOLDER_KEY: &str = "cohort-raft-folder";
+pub(super) const FOLDER_IDENTITY_KEY: &str = "cohort-raft-folder";
 /// gRPC metadata key of the [`SenderInfo`]. Earlier releases do not send it.
 pub(super) const SENDER_KEY: &str = "cohort-raft-sender-bin";
 /// Large enough for a message with a snapshot.
@@ -94,12 +94,13 @@ impl RaftService {
         RaftServer::new(self).max_decoding_message_size(MAX_FRAME_BYTES)
     }
 
-    /// Validates a frame before its message is decoded. The folder identity is checked last,
-    /// because it also differs for nodes of other clusters.
+    /// Validates a frame before its message is decoded. The folder identity is checked last. It
+    /// also differs for a node of another cluster, which must not be told that it has lost its
+    /// folder.
     fn check_envelope(
         &self,
         frame: &RaftFrame,
-        identity: u64,
+        folder_identity: u64,
         sender: &SenderInfo,
     ) -> Result<(), Status> {
         if frame.cluster_id != *self.cluster_id {
@@ -112,8 +113,8 @@ impl RaftService {
 
         let from = NodeId(frame.from);
         let members = self.shared.members.borrow();
-        let has_just_joined = members.members.is_empty();
-        if !has_just_joined
+        let has_no_membership_yet = members.members.is_empty();
+        if !has_no_membership_yet
             && sender.origin.as_ref().is_some_and(|origin| *origin != members.restored_from)
         {
             return Err(Status::failed_precondition(format!(
@@ -125,11 +126,14 @@ impl RaftService {
             return Err(Status::permission_denied(format!("{from} was removed")));
         }
 
-        let is_known = has_just_joined
+        let may_be_member = has_no_membership_yet
             || members.member(from).is_some()
             || sender.changes > members.change_count;
         drop(members);
-        if frame.to != self.node.0 || from == self.node || !(is_known || frame.message.is_empty()) {
+        if frame.to != self.node.0
+            || from == self.node
+            || !(may_be_member || frame.message.is_empty())
+        {
             return Err(Status::failed_precondition(format!(
                 "{} received a message from {from} to {}: `coordinator.members` is not the same on both",
                 self.node,
@@ -138,9 +142,9 @@ impl RaftService {
         }
 
         match self.shared.peer_identity(from) {
-            Some(stored_identity) if stored_identity != identity => {
+            Some(stored_identity) if stored_identity != folder_identity => {
                 Err(Status::data_loss(format!(
-                    "{} expected folder {stored_identity:016x} of {from}, but found folder {identity:016x}",
+                    "{} expected folder {stored_identity:016x} of {from}, but found folder {folder_identity:016x}",
                     self.node
                 )))
             }
@@ -208,10 +212,12 @@ impl Raft for RaftService {
         let peer_token = peer_token.as_bytes().to_vec();
         self.token_check.check(&peer_token)?;
 
-        let identity = request.metadata().get(FOLDER_KEY).and_then(|value| value.to_str().ok());
-        let identity: u64 = identity
-            .and_then(|text| text.parse().ok())
-            .ok_or_else(|| Status::invalid_argument(format!("`{FOLDER_KEY}` is not a number")))?;
+        let folder_identity =
+            request.metadata().get(FOLDER_IDENTITY_KEY).and_then(|value| value.to_str().ok());
+        let folder_identity: u64 =
+            folder_identity.and_then(|text| text.parse().ok()).ok_or_else(|| {
+                Status::invalid_argument(format!("`{FOLDER_IDENTITY_KEY}` is not a number"))
+            })?;
         let sender = request.metadata().get_bin(SENDER_KEY).and_then(|it| it.to_bytes().ok());
         let mut sender: SenderInfo =
             sender.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
@@ -228,7 +234,7 @@ impl Raft for RaftService {
 
             // The token can be retired while the stream is open.
             self.token_check.check(&peer_token)?;
-            self.check_envelope(&frame, identity, &sender)?;
+            self.check_envelope(&frame, folder_identity, &sender)?;
             // An empty frame only checks whether its sender was removed.
             if frame.message.is_empty() {
                 continue;
@@ -244,7 +250,7 @@ impl Raft for RaftService {
                 .acquire_message_permit(frame.message.len())
                 .await
                 .ok_or_else(stopped_error)?;
-            let input = RaftInput::Message { identity, message, _permit: permit };
+            let input = RaftInput::Message { identity: folder_identity, message, _permit: permit };
             if !self.shared.send(input) {
                 return Err(stopped_error());
             }

@@ -1,7 +1,7 @@
-//! Stores Raft's log, hard state and snapshot in redb.
+//! Stores Raft's log, hard state (term, vote and commit index) and snapshot in redb.
 //!
 //! Invariants:
-//! - truncated ≤ snapshot ≤ commit ≤ last entry, and no entry after truncated is missing;
+//! - last truncated index ≤ snapshot index ≤ commit index ≤ last index, and the log has no gaps;
 //! - a [`WriteBatch`] (one raft-rs `Ready`) is fully on disk before the node acknowledges any part
 //!   of it;
 //! - the records are not stored, but rebuilt from the snapshot and the committed entries after it.
@@ -90,7 +90,8 @@ impl LogStore {
         Ok((Self { folder, cache }, records))
     }
 
-    /// Returns this folder's identity.
+    /// Returns the random number that identifies this data folder. Peers use it to detect a
+    /// replaced folder.
     pub(super) fn identity(&self) -> u64 {
         self.folder.identity
     }
@@ -119,8 +120,8 @@ impl LogStore {
         &self.cache.conf_state
     }
 
-    /// Sets the members in memory. They are stored with the next snapshot, and until then recovered
-    /// from the log.
+    /// Sets the members in memory only. They reach the disk with the next snapshot. A restart
+    /// before then recovers them from the log.
     pub(super) fn set_conf_state(&mut self, conf_state: ConfState) {
         self.cache.conf_state = conf_state;
     }
@@ -202,8 +203,8 @@ impl LogStore {
                 let position = LogPosition { index: metadata.index, term: metadata.term };
                 log.retain(|_, _| false)?;
                 transaction.open_table(SNAPSHOT)?.insert(SNAPSHOT_ROW, snapshot.get_data())?;
-                meta.insert(KEY_SNAPSHOT, message_bytes(KEY_SNAPSHOT, metadata)?.as_slice())?;
-                meta.insert(KEY_TRUNCATED, position_bytes(position).as_slice())?;
+                meta.insert(KEY_SNAPSHOT, encode_message(KEY_SNAPSHOT, metadata)?.as_slice())?;
+                meta.insert(KEY_TRUNCATED, encode_position(position).as_slice())?;
             }
 
             if let Some((first_index, _)) = rows.first() {
@@ -213,7 +214,7 @@ impl LogStore {
                 log.insert(index, bytes.as_slice())?;
             }
 
-            let hard_state = message_bytes(KEY_HARD_STATE, &self.cache.hard_state)?;
+            let hard_state = encode_message(KEY_HARD_STATE, &self.cache.hard_state)?;
             meta.insert(KEY_HARD_STATE, hard_state.as_slice())?;
         }
         transaction.commit()?;
@@ -266,10 +267,10 @@ impl LogStore {
             let transaction = self.folder.database.begin_write()?;
             {
                 let mut meta = transaction.open_table(META)?;
-                let hard_state = message_bytes(KEY_HARD_STATE, &self.cache.hard_state)?;
+                let hard_state = encode_message(KEY_HARD_STATE, &self.cache.hard_state)?;
                 meta.insert(KEY_HARD_STATE, hard_state.as_slice())?;
-                meta.insert(KEY_SNAPSHOT, message_bytes(KEY_SNAPSHOT, &metadata)?.as_slice())?;
-                meta.insert(KEY_TRUNCATED, position_bytes(truncated).as_slice())?;
+                meta.insert(KEY_SNAPSHOT, encode_message(KEY_SNAPSHOT, &metadata)?.as_slice())?;
+                meta.insert(KEY_TRUNCATED, encode_position(truncated).as_slice())?;
                 transaction.open_table(SNAPSHOT)?.insert(SNAPSHOT_ROW, snapshot_data)?;
                 transaction.open_table(LOG)?.retain_in(..=truncated.index, |_, _| false)?;
             }
@@ -396,12 +397,12 @@ impl raft::Storage for LogStore {
     }
 }
 
-fn message_bytes<M: protobuf::Message>(key: &str, message: &M) -> Result<Vec<u8>, redb::Error> {
+fn encode_message<M: protobuf::Message>(key: &str, message: &M) -> Result<Vec<u8>, redb::Error> {
     message.write_to_bytes().map_err(|cause| corruption_error(key, &cause))
 }
 
 pub(super) fn encode_entries(entries: &[Entry]) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
-    entries.iter().map(|entry| Ok((entry.index, message_bytes("log entry", entry)?))).collect()
+    entries.iter().map(|entry| Ok((entry.index, encode_message("log entry", entry)?))).collect()
 }
 
 fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, redb::Error> {
@@ -416,7 +417,7 @@ fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, redb::Error> {
     Ok(entry)
 }
 
-pub(super) fn position_bytes(position: LogPosition) -> Vec<u8> {
+pub(super) fn encode_position(position: LogPosition) -> Vec<u8> {
     [position.index.to_le_bytes(), position.term.to_le_bytes()].concat()
 }
 

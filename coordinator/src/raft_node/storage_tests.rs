@@ -81,6 +81,7 @@ fn log_survives_a_restart_and_conflicts_truncate_it() {
 
     let initial_entries: Vec<_> = (1..=5).map(|index| entry(index, 1)).collect();
     append(&mut store, &initial_entries, &hard_state(1, 2));
+    // An entry from term 2 conflicts with entry 4, and so replaces entries 4 and 5.
     append(&mut store, &[entry(4, 2)], &hard_state(2, 3));
     store.store_peer_identity(2, 77).expect("remembers");
 
@@ -106,10 +107,18 @@ fn entries_respects_the_size_limit_but_returns_at_least_one() {
     append(&mut store, &entries, &hard_state(1, 0));
 
     let size = entries[0].write_to_bytes().expect("encodes").len() as u64;
-    let read = |max: u64| {
+    let count_read_entries = |max: u64| {
         store.entries(1, 5, Some(max), GetEntriesContext::empty(false)).expect("in range").len()
     };
-    assert_eq!((read(0), read(2 * size), read(2 * size + 1), read(u64::MAX)), (1, 2, 2, 4));
+    assert_eq!(
+        (
+            count_read_entries(0),
+            count_read_entries(2 * size),
+            count_read_entries(2 * size + 1),
+            count_read_entries(u64::MAX)
+        ),
+        (1, 2, 2, 4)
+    );
 }
 
 #[test]
@@ -124,6 +133,7 @@ fn a_compacted_log_restarts_even_if_its_commit_index_was_never_stored() {
     }
 
     let data = snapshot::pack(&records).expect("small");
+    // Snapshot at entry 8, and keep the log from entry 5 on.
     store.compact(LogPosition { index: 8, term: 1 }, &data, 5).expect("compacts");
 
     let compacted_error = Err(raft::Error::Store(StorageError::Compacted));
@@ -242,63 +252,71 @@ fn a_damaged_file_is_an_error() {
 fn random_histories_equal_their_model() {
     for seed in 0..4_u64 {
         println!("seed {seed}");
-        let mut state = seed;
+        let mut rng_state = seed;
         let mut random_below = move |bound: u64| {
-            state = state
+            rng_state = rng_state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
-            (state >> 33) % bound
+            (rng_state >> 33) % bound
         };
 
         let dir = tempfile::tempdir().expect("a folder");
         let (mut store, mut records) = open(dir.path());
         // The model holds the term of every entry, plus the truncated and applied indexes.
-        let mut log = vec![0_u64];
+        let mut model_terms = vec![0_u64];
         let mut truncated = 0_u64;
         let mut applied = 0_u64;
         let mut term = 1_u64;
         for _ in 0..60 {
             match random_below(4) {
+                // Append entries, which may overwrite unapplied ones.
                 0 | 1 => {
                     term += random_below(2);
-                    let last = log.len() as u64 - 1;
+                    let last = model_terms.len() as u64 - 1;
                     let first = last + 1 - random_below(last - applied + 1);
                     let count = 1 + random_below(6);
-                    log.truncate(first as usize);
-                    log.extend((0..count).map(|_| term));
+                    model_terms.truncate(first as usize);
+                    model_terms.extend((0..count).map(|_| term));
                     let entries: Vec<_> =
                         (first..first + count).map(|index| entry(index, term)).collect();
                     append(&mut store, &entries, &hard_state(term, applied));
                 }
+                // Apply some entries and compact the log.
                 2 => {
-                    let last = log.len() as u64 - 1;
+                    let last = model_terms.len() as u64 - 1;
                     for index in applied + 1..=applied + random_below(last - applied + 1) {
                         records.apply(index, &transaction(index));
                         applied = index;
                     }
                     if applied > store.snapshot_position().index {
                         let keep_from = truncated + 1 + random_below(applied - truncated + 1);
-                        let position = LogPosition { index: applied, term: log[applied as usize] };
+                        let position =
+                            LogPosition { index: applied, term: model_terms[applied as usize] };
                         let data = snapshot::pack(&records).expect("small");
                         store.compact(position, &data, keep_from).expect("compacts");
                         truncated = keep_from - 1;
                     }
                 }
+                // Restart.
                 _ => {
-                    let at_snapshot = store.snapshot_position();
+                    let snapshot_position = store.snapshot_position();
                     drop(store);
                     let (reopened, restored_records) = open(dir.path());
                     store = reopened;
-                    assert_eq!(store.snapshot_position(), at_snapshot);
-                    assert_eq!(restored_records.applied_index(), at_snapshot.index);
+                    assert_eq!(store.snapshot_position(), snapshot_position);
+                    assert_eq!(restored_records.applied_index(), snapshot_position.index);
 
                     // Replaying the log restores everything applied since the snapshot.
                     let mut replayed_records = restored_records;
-                    let from = at_snapshot.index + 1;
-                    let range =
+                    let from = snapshot_position.index + 1;
+                    let entries_to_replay =
                         store.entries(from, applied + 1, None, GetEntriesContext::empty(false));
-                    let range = if from <= applied { range.expect("in range") } else { Vec::new() };
-                    for entry in range {
+                    let entries_to_replay = if from <= applied {
+                        entries_to_replay.expect("in range")
+                    } else {
+                        Vec::new()
+                    };
+                    for entry in entries_to_replay {
                         let transaction = Transaction::decode(&entry.data).expect("ours");
                         replayed_records.apply(entry.index, &transaction);
                     }
@@ -306,7 +324,8 @@ fn random_histories_equal_their_model() {
                 }
             }
 
-            let model = (truncated + 1..log.len() as u64).map(|index| (index, log[index as usize]));
+            let model = (truncated + 1..model_terms.len() as u64)
+                .map(|index| (index, model_terms[index as usize]));
             assert_eq!(indexes_and_terms(&store), model.collect::<Vec<_>>());
         }
         assert_raft_accepts(store);

@@ -1,7 +1,8 @@
 //! Sends messages to the peers: one task and one stream per peer, which reconnects after an error.
 //!
 //! Messages can be lost, in which case raft-rs is notified and resends them. Each stream presents
-//! the cluster token and this node's folder identity.
+//! the cluster token and this node's *folder identity*, a random number that changes if its data
+//! folder is replaced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,11 +19,11 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
-use super::TOKEN_RETIRED;
+use super::TOKEN_RETIRED_MESSAGE;
 use super::handle::{RaftHandle, SharedRaftState};
 use super::options::RaftOptions;
 use super::outbox::Outbox;
-use super::service::{FOLDER_KEY, MAX_FRAME_BYTES, SENDER_KEY, SenderInfo};
+use super::service::{FOLDER_IDENTITY_KEY, MAX_FRAME_BYTES, SENDER_KEY, SenderInfo};
 use crate::rpc::token::is_retired;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
@@ -34,7 +35,7 @@ const HEALTHY_STREAM_DURATION: Duration = Duration::from_secs(1);
 const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns whether any peer rejects `token` as retired, by opening an empty stream to each. A
-/// coordinator that was down cannot know this from its own records.
+/// coordinator that was down when the token was retired cannot tell from its own records.
 pub(crate) async fn is_token_retired(config: &ClusterConfig, token: &Secret) -> bool {
     let mut checks = Vec::new();
     for member in &config.coordinator.members {
@@ -73,11 +74,11 @@ impl Transport {
     pub(super) fn new(
         options: RaftOptions,
         shared: Arc<SharedRaftState>,
-        identity: u64,
+        folder_identity: u64,
         runtime: tokio::runtime::Handle,
     ) -> Self {
         Self {
-            local_node: Arc::new(LocalNode { options, shared, identity }),
+            local_node: Arc::new(LocalNode { options, shared, identity: folder_identity }),
             runtime,
             peers: BTreeMap::new(),
         }
@@ -156,7 +157,7 @@ impl PeerSender {
 
     /// Sends messages until the connection fails. The result is `Ok` only if the peer closes the stream.
     async fn run_stream(&self, auth_failures: usize) -> Result<(), Status> {
-        let LocalNode { options, shared, identity } = &*self.local_node;
+        let LocalNode { options, shared, identity: folder_identity } = &*self.local_node;
         // The address, its DNS entry and the certificates may all have changed since the last
         // attempt.
         let address = shared.address(self.to);
@@ -166,8 +167,8 @@ impl PeerSender {
         let channel = endpoint.connect().await.map_err(|e| Status::from_error(e.into()))?;
         let mut client = RaftClient::new(channel).max_encoding_message_size(MAX_FRAME_BYTES);
 
-        // Try each token in turn. A peer that was down during a renewal knows only an older one,
-        // and learns the new one from this stream.
+        // Try the next token after each authentication failure. A peer that was down during a token
+        // renewal accepts only an older token, and then learns the new token from this stream.
         let tokens = options.keys.accepted_tokens();
         let selected_token = tokens.get(auth_failures % tokens.len().max(1));
         let token = selected_token
@@ -176,7 +177,7 @@ impl PeerSender {
 
         let mut request = Request::new(self.frames());
         request.metadata_mut().insert(TOKEN_KEY, token);
-        request.metadata_mut().insert(FOLDER_KEY, (*identity).into());
+        request.metadata_mut().insert(FOLDER_IDENTITY_KEY, (*folder_identity).into());
         let sender =
             serde_json::to_vec(&SenderInfo::from_state(shared, self.from)).unwrap_or_default();
         request.metadata_mut().insert_bin(SENDER_KEY, MetadataValue::from_bytes(&sender));
@@ -187,7 +188,7 @@ impl PeerSender {
         if result.as_ref().is_err_and(is_retired)
             && selected_token == options.keys.accepted_tokens().first()
         {
-            RaftHandle::new(Arc::clone(shared)).fail(TOKEN_RETIRED.to_owned());
+            RaftHandle::new(Arc::clone(shared)).fail(TOKEN_RETIRED_MESSAGE.to_owned());
         }
         result.map(drop)
     }

@@ -1,14 +1,13 @@
 //! Detects a Raft folder's format version, and upgrades folders from earlier releases.
 //!
 //! Invariants:
-//! - A database is first read into memory, because redb writes to every file that it opens or
-//!
-//! repairs. A rejected folder is therefore not changed.
+//! - A rejected folder is never changed. Its database is inspected as an in-memory copy, because
+//!   redb writes to every file that it opens or repairs.
 //! - The upgraded database is written under a temporary name, read back and verified, and only then
 //!   renamed. After a crash at any point, the folder holds either the old database or the complete
 //!   new one.
-//! - Entries keep their indexes and terms, and the node keeps its vote and its identity. So the upgraded folders of a
-//!   group are still a group.
+//! - Entries keep their indexes and terms, and the node keeps its vote and its identity. Nodes that
+//!   are upgraded separately therefore still form one Raft group.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -28,13 +27,13 @@ use super::folder::{
 };
 use super::options::RaftOptions;
 use super::snapshot;
-use super::storage::{KEY_TRUNCATED, LogPosition, encode_entries, position_bytes, read_log};
+use super::storage::{KEY_TRUNCATED, LogPosition, encode_entries, encode_position, read_log};
 
 /// The format of release ffd6ef9. Format 2 was never released.
-const FIRST_FORMAT: u64 = 1;
-/// The format of release 2e51e9c. The upgrade changes only the version number, so that 2e51e9c
-/// rejects a folder with archived records.
-const PREVIOUS_FORMAT: u64 = 3;
+const FORMAT_1: u64 = 1;
+/// The format of release 2e51e9c. Upgrading from it changes only the version number. The new number
+/// makes that release reject the folder, which may now refer to archived records.
+const FORMAT_3: u64 = 3;
 
 /// Checks that this release supports a Raft folder's format, without modifying the folder.
 ///
@@ -50,16 +49,16 @@ pub fn check_format(path: &Path) -> Result<(), RaftFolderError> {
 
 /// Upgrades the database in a locked folder if needed, and checks that all its records can be read.
 pub(super) fn upgrade_if_needed(path: &Path, options: &RaftOptions) -> Result<(), RaftFolderError> {
-    let (copy, format) = open_in_memory(path)?;
-    check_identity(&copy, path, options)?;
+    let (in_memory_copy, format) = open_in_memory(path)?;
+    check_identity(&in_memory_copy, path, options)?;
     if format == FORMAT_VERSION {
-        return replay_log(&copy, path).map(drop);
+        return replay_log(&in_memory_copy, path).map(drop);
     }
 
     let temp_path = path.join(TEMP_DATABASE_FILE);
     // The original database is kept here until a user deletes it.
     let backup_path = path.join(format!("{DATABASE_FILE}.format{format}"));
-    if let Err(cause) = upgrade_database(&copy, format, path, &temp_path, &backup_path) {
+    if let Err(cause) = upgrade_database(&in_memory_copy, format, path, &temp_path, &backup_path) {
         // The partial file may be filling the disk. If this fails, the next start removes it.
         let _ = remove_if_exists(&temp_path);
         return Err(RaftFolderError::Upgrade { found: format, cause: Box::new(cause) });
@@ -75,14 +74,14 @@ fn open_in_memory(path: &Path) -> Result<(Database, u64), RaftFolderError> {
     let file = path.join(DATABASE_FILE);
     let memory = read_file(&file).map_err(io_error("read", &file))?;
     let open = || -> Result<_, redb::Error> {
-        let copy = database_builder().create_with_backend(memory)?;
-        let value = copy.begin_read()?.open_table(META)?.get(KEY_FORMAT)?;
+        let in_memory_copy = database_builder().create_with_backend(memory)?;
+        let value = in_memory_copy.begin_read()?.open_table(META)?.get(KEY_FORMAT)?;
         let format = decode_u64(KEY_FORMAT, value.as_ref().map(|found| found.value()))?;
-        Ok((copy, format))
+        Ok((in_memory_copy, format))
     };
 
     match open().map_err(|cause| database_error(path, cause))? {
-        supported @ (_, FIRST_FORMAT | PREVIOUS_FORMAT | FORMAT_VERSION) => Ok(supported),
+        supported @ (_, FORMAT_1 | FORMAT_3 | FORMAT_VERSION) => Ok(supported),
         (_, found) => Err(RaftFolderError::UnsupportedFormat { path: path.to_owned(), found }),
     }
 }
@@ -135,21 +134,22 @@ fn apply_entries(
 }
 
 fn upgrade_database(
-    copy: &Database,
+    in_memory_copy: &Database,
     format: u64,
     path: &Path,
     temp_path: &Path,
     backup_path: &Path,
 ) -> Result<(), RaftFolderError> {
     let wrap_error = |cause| database_error(path, cause);
-    let (position, snapshot_data, mut entries) = read_log(copy).map_err(wrap_error)?;
+    let (position, snapshot_data, mut entries) = read_log(in_memory_copy).map_err(wrap_error)?;
     let (snapshot_data, expected_records) = match format {
-        FIRST_FORMAT => convert_format_1(snapshot_data, &mut entries, path)?,
-        _ => (snapshot_data, replay_log(copy, path)?),
+        FORMAT_1 => convert_format_1(snapshot_data, &mut entries, path)?,
+        _ => (snapshot_data, replay_log(in_memory_copy, path)?),
     };
 
     remove_if_exists(temp_path)?;
-    write_database(copy, temp_path, position, snapshot_data, &entries).map_err(wrap_error)?;
+    write_database(in_memory_copy, temp_path, position, snapshot_data, &entries)
+        .map_err(wrap_error)?;
 
     let new_database = open_database(temp_path).map_err(wrap_error)?;
     if replay_log(&new_database, path)? != expected_records {
@@ -227,9 +227,10 @@ fn write_database(
             meta.insert(key.value(), value.value())?;
         }
         meta.insert(KEY_FORMAT, FORMAT_VERSION.to_le_bytes().as_slice())?;
-        // Entries inside the snapshot cannot be translated without the records before them. A follower that needs
-        // them gets the snapshot.
-        meta.insert(KEY_TRUNCATED, position_bytes(snapshot).as_slice())?;
+        // Drop the entries that the snapshot covers, since they cannot be converted without the
+        // earlier state of the records. A follower that needs those entries gets the snapshot
+        // instead.
+        meta.insert(KEY_TRUNCATED, encode_position(snapshot).as_slice())?;
 
         let mut peers = transaction.open_table(PEERS)?;
         for row in source.open_table(PEERS)?.iter()? {

@@ -2,8 +2,8 @@
 //! audit log.
 //!
 //! The coordinator that receives a call verifies the credential, and forwards the caller's
-//! identity. The coordinator that handles the call checks the permissions, so a key is valid
-//! exactly from its creation until its revocation.
+//! identity. The coordinator that handles the call then checks the permissions against its own
+//! records. A lagging follower therefore does not delay the creation or revocation of an API key.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -111,8 +111,8 @@ impl Authenticator {
             });
         }
 
-        let text = credential.to_str().unwrap_or_default();
-        match self.token_check.keys.verify(text).map(|it| it.caller()) {
+        let credential_text = credential.to_str().unwrap_or_default();
+        match self.token_check.keys.verify(credential_text).map(|it| it.caller()) {
             Some(key_owner) => Ok(Caller {
                 project: if claimed_caller.project.is_empty() {
                     key_owner.project
@@ -122,7 +122,7 @@ impl Authenticator {
                 is_name_check: claimed_caller.is_name_check,
                 ..key_owner
             }),
-            None if Credential::parse(text).is_some() => Err(Status::unauthenticated(
+            None if Credential::parse(credential_text).is_some() => Err(Status::unauthenticated(
                 "the key is damaged, retired or belongs to another cluster: `cluster login` takes another one",
             )),
             None => Err(self.token_check.rejection(credential.as_bytes())),
@@ -143,7 +143,8 @@ impl Authenticator {
         rejection_status(denial.into())
     }
 
-    /// Returns a caller's permissions. Fails for keys that may only call an endpoint.
+    /// Returns a caller's permissions. Fails for API keys that may only invoke an inference
+    /// endpoint.
     pub(crate) fn permissions(
         &self,
         caller: &Caller,
@@ -189,8 +190,8 @@ impl Authenticator {
         let visible_records =
             match permissions.name_scope(&records, kinds, name).map_err(rejection_status)? {
                 NameScope::Project(project) => records.scoped_to_project(&project),
-                // Report "not found" instead of a rejection, because clients look up a name before
-                // creating a record.
+                // Report "not found" instead of "access denied", because clients look up a name to
+                // check that it is free before they create a record.
                 NameScope::OtherProject(text)
                     if operation == "get"
                         || lookup(&permissions.readable_records(&records)).is_ok() =>
@@ -202,6 +203,8 @@ impl Authenticator {
                 }
             };
 
+        // If the record exists but is hidden from the caller, find it anyway, so that `authorize`
+        // reports the denial.
         let key = match lookup(&visible_records) {
             Err(not_found)
                 if not_found.code() == Code::NotFound && !permissions.is_administrator =>
@@ -265,9 +268,9 @@ impl Authenticator {
         if initial_permissions.caller.auth_method == AuthMethod::Token {
             // We do not know which token the caller used, so fail when any is retired. A client
             // with the current token retries.
-            let ring = self.token_check.keys.watch();
+            let key_ring = self.token_check.keys.watch();
             let retired_count =
-                move || ring.borrow().tokens.iter().filter(|it| it.is_retired).count();
+                move || key_ring.borrow().tokens.iter().filter(|it| it.is_retired).count();
             let initial_count = retired_count();
             return Box::pin(items.map(move |item| match retired_count() == initial_count {
                 true => item,
@@ -316,36 +319,36 @@ impl Authenticator {
 
         let too_long_error =
             || Status::invalid_argument(format!("the secret `{name:.80}` has more than 64 KiB"));
-        // Viewers can copy the ciphertext, so bind it to this project. Workers enforce that
-        // (`worker/src/tenant.rs`).
+        // Viewers can copy the ciphertext into another project, so include this project's name in
+        // the encrypted value. Workers check that name (`worker/src/tenant.rs`).
         let project_bound_value = Secret::new(format!("\0{project}\0{}", value.reveal()));
         let value = if name.starts_with("webhook ") { value } else { &project_bound_value };
         seal_secret(&self.token_check.keys.current_key(), name, value).ok_or_else(too_long_error)
     }
 
-    /// Checks that the caller may see the response to a change, and adds the secret for a new key.
-    /// The check is needed because a repeated request id returns the first request's record,
-    /// whatever the second request says.
+    /// Checks that the caller may see the response to a write, and adds the secret if the write
+    /// created an API key. The check is needed because a repeated request id returns the first
+    /// request's record. By reusing an id, a caller could otherwise read someone else's record.
     pub(crate) fn finalize_response(
         &self,
         permissions: &Permissions,
         operation: &str,
-        creates_key: bool,
+        creates_api_key: bool,
         json: Vec<u8>,
     ) -> Result<Vec<u8>, Status> {
-        if operation == "delete" || (permissions.is_administrator && !creates_key) {
+        if operation == "delete" || (permissions.is_administrator && !creates_api_key) {
             return Ok(json);
         }
 
         let internal_error = |error: serde_json::Error| Status::internal(error.to_string());
         let ListedRecord::<&RawValue> { kind, record, .. } =
             serde_json::from_slice(&json).map_err(internal_error)?;
-        if (creates_key && kind != ApiKey::NAME)
+        if (creates_api_key && kind != ApiKey::NAME)
             || !permissions.can_read(&self.raft.records(), &kind, record.get().as_bytes())
         {
             return Err(Status::aborted("the request id was used before: choose a new one"));
         }
-        if !creates_key {
+        if !creates_api_key {
             return Ok(json);
         }
 

@@ -18,7 +18,7 @@ use tonic::Status;
 
 use crate::index::{RecordIndex, required_position, resolve_kinds, run_blocking};
 use crate::raft_node::RaftHandle;
-use crate::rpc::reply::{to_json, to_recorded};
+use crate::rpc::reply::{to_json, to_versioned_record};
 use crate::rpc::status::leadership_lost;
 
 const MAX_CHANGES_PER_SCAN: usize = 1_000;
@@ -103,12 +103,12 @@ impl ChangeWatcher {
         let records = self.raft.records();
         let index = self.index.clone();
         let mut pending = std::mem::take(&mut self.pending);
-        let non_live_keys =
+        let archived_or_deleted_keys =
             pending.iter().filter(|key| records.get_live(&key.kind, &key.id).is_none());
         index
             .wait_for_position(required_position(
                 &records,
-                &Vec::from_iter(non_live_keys.map(|key| key.kind.as_str())),
+                &Vec::from_iter(archived_or_deleted_keys.map(|key| key.kind.as_str())),
             ))
             .await?;
 
@@ -121,8 +121,9 @@ impl ChangeWatcher {
                 && let Some(key) = pending.pop_first()
             {
                 let mut entry = index.current_record(&records, &key)?;
-                // Hide records that the caller may not see. A client watching just this record sees
-                // a deletion, since another project has taken its id.
+                // Hide records that the caller may not see. A client that watches only this id gets
+                // a deletion instead, because its record is gone and another project has reused the
+                // id.
                 if entry
                     .take_if(|it| !permissions.can_read(&records, &key.kind, &it.json))
                     .is_some()
@@ -131,7 +132,8 @@ impl ChangeWatcher {
                     continue;
                 }
 
-                let record = entry.as_ref().map(to_recorded).transpose()?.map(|it| it.record);
+                let record =
+                    entry.as_ref().map(to_versioned_record).transpose()?.map(|it| it.record);
                 let change = to_json(&RecordChange { kind: key.kind, id: key.id, record })?;
                 let change = super::short_names::shorten_names(&permissions, change);
                 bytes += change.len();

@@ -56,7 +56,8 @@ impl ClusterService {
         Ok(permissions)
     }
 
-    /// Checks that a caller may read the workload with this name, and replaces the name by its id.
+    /// Checks that a caller may read the workload with this name, and replaces the name with
+    /// `@<id>`.
     fn authorize_workload(
         &self,
         caller: &Caller,
@@ -77,8 +78,8 @@ impl ClusterService {
         Ok(permissions)
     }
 
-    /// Removes the points that the caller may not log. Returns the rejections, each with its run's
-    /// index in the request.
+    /// Removes the metric points that the caller may not log. Returns the rejections, each with its
+    /// run's index in the request.
     fn remove_unauthorized_points(
         &self,
         caller: &Caller,
@@ -132,6 +133,7 @@ impl Cluster for ClusterService {
     type WatchStream = ResponseStream<pb::JobEvent>;
 
     async fn execute(&self, request: Request<pb::ExecuteRequest>) -> RpcResult<pb::ExecuteReply> {
+        // Only clients of earlier releases omit the user.
         if request.get_ref().user.is_none() {
             return legacy::translate_request(self, request).await;
         }
@@ -189,13 +191,13 @@ impl Cluster for ClusterService {
         let handle_locally = async |leadership, request| {
             let store = self.logs.store.clone();
             let permissions = self.authenticator.permissions(&caller, "metrics")?;
-            let reader = super::metrics::RunResolver {
+            let run_resolver = super::metrics::RunResolver {
                 commands: &self.commands,
                 authenticator: &self.authenticator,
                 permissions,
             };
             let frames =
-                super::metrics::stream_metrics(&reader, leadership, store, &request).await?;
+                super::metrics::stream_metrics(&run_resolver, leadership, store, &request).await?;
             Ok(Box::pin(frames) as ResponseStream<_>)
         };
         let forward_to_leader = async |mut rpc: ClusterClient<Channel>, request| {
@@ -241,8 +243,8 @@ impl Cluster for ClusterService {
     ) -> RpcResult<ResponseStream<pb::ExecuteReply>> {
         let caller = caller_of(&request)?;
         let leadership = self.forwarder.leaderships.borrow().clone();
-        // On an empty stream, the calling coordinator falls back to a unary call, which waits for
-        // an election.
+        // If this coordinator is not the leader, return an empty stream. The calling coordinator
+        // then falls back to a unary call, which waits for an election.
         let Some(leadership) = leadership else {
             return Ok(Response::new(Box::pin(futures::stream::empty())));
         };
@@ -317,7 +319,7 @@ impl Cluster for ClusterService {
             let records = self.authenticator.raft.records();
             (hosts_json, (open_buckets, buckets_error)) = tokio::join!(
                 self.hosts.inspect_hosts(&records),
-                self.hosts.open_buckets(Arc::clone(&records))
+                self.hosts.list_unrestricted_buckets(Arc::clone(&records))
             );
         }
 
@@ -396,6 +398,7 @@ impl Cluster for ClusterService {
             .await
     }
 
+    // The remaining methods serve only clients of earlier releases.
     async fn submit(&self, request: Request<pb::SubmitRequest>) -> RpcResult<pb::Record> {
         let (call, pb::SubmitRequest { request_id, spec_json }) =
             legacy::split_request(self, request)?;
@@ -453,8 +456,8 @@ impl Cluster for ClusterService {
 
     async fn workers(&self, request: Request<pb::WorkersRequest>) -> RpcResult<pb::WorkersReply> {
         let (call, _) = legacy::split_request(self, request)?;
-        let views: Vec<_> = legacy::execute(call, None, Command::Workers).await?;
-        let workers_json = views.iter().map(legacy::worker_json).collect();
+        let worker_views: Vec<_> = legacy::execute(call, None, Command::Workers).await?;
+        let workers_json = worker_views.iter().map(legacy::worker_json).collect();
         Ok(Response::new(pb::WorkersReply { workers_json }))
     }
 
@@ -463,16 +466,17 @@ impl Cluster for ClusterService {
             legacy::split_request(self, request)?;
         let worker = legacy::parse_worker_name(&worker)?;
         let deadline = deadline_ms.map(TimeSpan::millis);
-        let view = legacy::execute(call, None, Command::Drain { worker, deadline, if_idle: false })
-            .await?;
-        Ok(Response::new(pb::DrainReply { worker_json: legacy::worker_json(&view) }))
+        let worker_view =
+            legacy::execute(call, None, Command::Drain { worker, deadline, if_idle: false })
+                .await?;
+        Ok(Response::new(pb::DrainReply { worker_json: legacy::worker_json(&worker_view) }))
     }
 
     async fn undrain(&self, request: Request<pb::UndrainRequest>) -> RpcResult<pb::DrainReply> {
         let (call, request) = legacy::split_request(self, request)?;
         let worker = legacy::parse_worker_name(&request.worker)?;
-        let view = legacy::execute(call, None, Command::Undrain { worker }).await?;
-        Ok(Response::new(pb::DrainReply { worker_json: legacy::worker_json(&view) }))
+        let worker_view = legacy::execute(call, None, Command::Undrain { worker }).await?;
+        Ok(Response::new(pb::DrainReply { worker_json: legacy::worker_json(&worker_view) }))
     }
 
     async fn flight(&self, request: Request<pb::FlightRequest>) -> RpcResult<pb::FlightReply> {

@@ -1,5 +1,6 @@
-//! Lets a host exchange an invitation for worker credentials: either its own identity or the
-//! cluster token. All other services require one of these.
+//! Lets a host exchange an invitation for worker credentials: either its own *identity* (a key and
+//! certificate) or the shared cluster token. This is the only service that a host can call without
+//! credentials.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::rpc::cluster_service::ClusterService;
 
-const HASH_DIGITS: usize = 64;
+const KEY_HASH_HEX_DIGITS: usize = 64;
 
 pub(crate) struct EnrolmentService {
     pub(crate) keys: SigningKeys,
@@ -44,7 +45,7 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
         &self,
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::JoinReply>, Status> {
-        let host =
+        let joining_host =
             Caller::default().with_source(Frontend::Cluster, gate::peer_ip(request.extensions()));
         let request = request.into_inner();
 
@@ -54,6 +55,7 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
             .iter()
             .find_map(|it| open_secret(it, EXPIRY_ENCRYPTION_LABEL, &request.pass));
         let payload = decrypted_invitation.as_ref().map_or("", Secret::reveal);
+        // The payload is the expiry time, optionally followed by the id of the invitation's record.
         let (expiry, id) = payload.split_once(' ').unwrap_or((payload, ""));
         match expiry.parse::<u64>().ok() {
             None => {
@@ -93,7 +95,7 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
         };
 
         let json = serde_json::to_vec(&settings).map_err(|it| Status::internal(it.to_string()))?;
-        self.audit.record_change(&host, "join", &audit_target);
+        self.audit.record_change(&joining_host, "join", &audit_target);
         Ok(Response::new(pb::JoinReply { json }))
     }
 }
@@ -131,6 +133,7 @@ impl EnrolmentService {
         let ClusterConfig { cluster, coordinator, worker, mut store, serve, .. } =
             self.config.clone();
         store.uri = self.config.store_uri();
+        // With an S3 role, the worker does not get the store's permanent keys.
         if !store.s3.role.is_empty() {
             store.s3 = store.s3.without_keys(None);
         }
@@ -143,8 +146,8 @@ impl EnrolmentService {
             serve,
             ..ClusterConfig::default()
         };
-        let sealed_tls = issued_certificate.map(|it| it.encrypted_bundle);
-        WorkerSettings { token: Secret::new(""), encrypted_tls: sealed_tls, tls: None, config }
+        let encrypted_tls = issued_certificate.map(|it| it.encrypted_bundle);
+        WorkerSettings { token: Secret::new(""), encrypted_tls, tls: None, config }
     }
 
     /// Records the identity of a new worker. Returns its certificate, if the cluster has TLS.
@@ -153,8 +156,11 @@ impl EnrolmentService {
         invitation: RecordOf<Invitation>,
         request: &pb::JoinRequest,
     ) -> Result<Option<IssuedCertificate>, Status> {
-        let name =
-            request.worker.parse::<Name>().ok().filter(|_| request.key_hash.len() == HASH_DIGITS);
+        let name = request
+            .worker
+            .parse::<Name>()
+            .ok()
+            .filter(|_| request.key_hash.len() == KEY_HASH_HEX_DIGITS);
         let name = name.ok_or_else(|| {
             Status::unauthenticated(
                 "this host has an earlier release, which needs the token: upgrade it",
@@ -200,9 +206,9 @@ impl EnrolmentService {
         mut invitation: RecordOf<Invitation>,
     ) -> Result<u32, Status> {
         loop {
-            let InvitationSpec { max_uses: uses, use_count: used, .. } = invitation.spec;
-            if used >= uses {
-                let hosts = api::format_count(uses, "host");
+            let InvitationSpec { max_uses, use_count, .. } = invitation.spec;
+            if use_count >= max_uses {
+                let hosts = api::format_count(max_uses, "host");
                 return Err(invitation_error(&format!(
                     "the invitation was for {hosts}, and is used up"
                 )));
@@ -213,9 +219,12 @@ impl EnrolmentService {
             let revision = invitation.revision;
             let apply = ApplyRequest::new(Invitation::NAME, name, json!(invitation.spec));
             let apply = ApplyRequest { expected: Precondition::Revision(revision), ..apply };
-            let Err(status) = self.execute(Command::Apply(apply)).await else { return Ok(used) };
+            let Err(status) = self.execute(Command::Apply(apply)).await else {
+                return Ok(use_count);
+            };
 
             invitation = self.get_invitation(&invitation.id).await?;
+            // An unchanged revision means that the failure was not caused by a concurrent join.
             if invitation.revision == revision {
                 return Err(status);
             }

@@ -32,7 +32,7 @@ pub(crate) fn stream_job_events(
     let (_, record, version) = find_workload(&records(), &format!("@{id}"))?;
 
     let (sink, events) = mpsc::channel(MAX_BUFFERED_EVENTS);
-    // Omit the tracking data, as later status events do.
+    // Omit the experiment tracking data, which the later status events do not carry either.
     let status = JobStatus { tracking: Default::default(), ..record.status };
     let sender = JobEventSender { reader, version, status, sink };
     tokio::spawn(sender.run(leadership.term_ended.clone()));
@@ -54,7 +54,8 @@ impl JobEventSender {
             () = self.send_events() => {}
             () = sink.closed() => {}
             () = term_ended.cancelled() => {
-                // A client that does not read this error finds the stream closed.
+                // If the channel is full, the client misses this error and only sees the stream
+                // close.
                 let _ = sink.try_send(Err(leadership_lost()));
             }
         }
@@ -104,6 +105,7 @@ impl JobEventSender {
         }
     }
 
+    /// Sends one event. Returns `false` if the client has disconnected.
     async fn send(&self, event: &JobEvent) -> bool {
         let event = match serde_json::to_vec(event) {
             Ok(json) => Ok(pb::JobEvent { json }),

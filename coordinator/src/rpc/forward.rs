@@ -74,6 +74,7 @@ impl LeaderForwarder {
 
                 let leader = status.borrow_and_update().leader;
                 if let Some(leader) = leader.filter(|leader| *leader != self.peers.node) {
+                    // Forward a call at most once, so that it cannot loop between coordinators.
                     if was_forwarded {
                         return Err(Status::unavailable("the leader has changed: try again"));
                     }

@@ -41,11 +41,13 @@ impl HostInspector {
         Self { config: config.clone(), store, probe_requests, report_channels: Mutex::default() }
     }
 
-    /// Returns the key of the marker object by which workers recognise the store. Returns `None` if
-    /// the configured store is not a copy of the cluster's, and so has no marker.
+    /// Returns the key of the marker object by which workers recognise the cluster's store. Returns
+    /// `None` if `store.uri` points to an unrelated store, which has no such marker.
     pub(super) fn store_marker_key(&self, records: &Records) -> Option<String> {
-        let base = StoreBase::from_records(records)?;
-        StoreMove::between(&base.uri, &self.config.store_uri()).is_none().then(|| base.marker_key())
+        let store_base = StoreBase::from_records(records)?;
+        StoreMove::between(&store_base.uri, &self.config.store_uri())
+            .is_none()
+            .then(|| store_base.marker_key())
     }
 
     /// Returns a JSON report for each host, starting with this coordinator's.
@@ -57,7 +59,7 @@ impl HostInspector {
         reports.iter().filter_map(|facts| serde_json::to_vec(facts).ok()).collect()
     }
 
-    async fn run_probe(self: Arc<Self>, base: Option<StoreBase>) -> Vec<HostFacts> {
+    async fn run_probe(self: Arc<Self>, store_base: Option<StoreBase>) -> Vec<HostFacts> {
         let key = format!("probe/{}-doctor", store::nonce());
         let write_result =
             timeout(STORE_TEST_TIMEOUT, self.store.put(&key, key.clone().into())).await;
@@ -80,9 +82,9 @@ impl HostInspector {
         lock(&self.report_channels).insert(key.clone(), sender);
         let worker_count = self.probe_requests.send(key.clone()).unwrap_or(0);
 
-        let mut workers = Vec::new();
+        let mut worker_reports = Vec::new();
         let deadline = Instant::now() + WORKER_REPORT_TIMEOUT;
-        while workers.len() < worker_count
+        while worker_reports.len() < worker_count
             && let Ok(Some(mut facts)) = timeout_at(deadline, reports.recv()).await
         {
             if !is_written {
@@ -90,7 +92,7 @@ impl HostInspector {
                 facts.store_uri = String::new();
                 facts.store_error = None;
             }
-            workers.push(facts);
+            worker_reports.push(facts);
         }
 
         lock(&self.report_channels).remove(&key);
@@ -100,11 +102,12 @@ impl HostInspector {
             tracing::warn!(%error, "cannot delete the object with which the store was tested");
         }
 
-        // The leader updates the records for a copied store, so a different URI there means that
-        // this store is not a copy.
+        // When the store is copied to a new URI, the leader records that URI. If the recorded URI
+        // still differs from the configured one, the configured store is therefore not a copy.
         let uri = self.config.store_uri();
-        let wrong_store_error =
-            base.and_then(|base| StoreMove::between(&base.uri, &uri)).map(|relocation| {
+        let wrong_store_error = store_base
+            .and_then(|store_base| StoreMove::between(&store_base.uri, &uri))
+            .map(|relocation| {
                 format!(
                     "the cluster's files are in `{}`, and this is no copy of that",
                     relocation.from
@@ -116,13 +119,16 @@ impl HostInspector {
             ..HostFacts::gather(&self.config, &uri, error.or(wrong_store_error))
         };
         let local_facts = tokio::task::spawn_blocking(gather_local_facts).await;
-        local_facts.into_iter().chain(workers).collect()
+        local_facts.into_iter().chain(worker_reports).collect()
     }
 
-    /// Returns the URIs of the buckets that the default project can use without claiming them, or
-    /// of all buckets if roles are disabled. Also returns why the list may be incomplete, or an
-    /// empty string.
-    pub(super) async fn open_buckets(&self, records: Arc<Records>) -> (Vec<String>, String) {
+    /// Returns the URIs of the buckets that belong to no project and that the default project can
+    /// use. If roles are disabled, returns all buckets. The second value is the listing error, or
+    /// an empty string if the list is complete.
+    pub(super) async fn list_unrestricted_buckets(
+        &self,
+        records: Arc<Records>,
+    ) -> (Vec<String>, String) {
         if team::is_strict(&records) {
             return Default::default();
         }
@@ -182,10 +188,10 @@ impl HostInspector {
 
     /// Accepts a worker's report, which was sent at `time_ms` on the worker's clock.
     pub(super) fn submit_report(&self, key: &str, time_ms: u64, facts: HostFacts) {
-        let ahead_ms = time_ms.wrapping_sub(api::now_ms()).cast_signed();
+        let clock_offset_ms = time_ms.wrapping_sub(api::now_ms()).cast_signed();
         if let Some(sender) = lock(&self.report_channels).get(key) {
             // The probe may have timed out.
-            let _ = sender.send(HostFacts { clock_offset_ms: ahead_ms, ..facts });
+            let _ = sender.send(HostFacts { clock_offset_ms, ..facts });
         }
     }
 }

@@ -25,8 +25,8 @@ use tracing::warn;
 
 use crate::rpc::status::rejection_status;
 
-/// A session prunes workloads that are no longer in Raft once its set exceeds the record count by
-/// this much.
+/// How far a session's set of known workloads may exceed the total record count. Beyond that,
+/// workloads that are no longer in Raft are removed from the set.
 const MAX_STALE_WORKLOADS: usize = 1024;
 
 /// The credentials presented by a caller that claims to be a worker.
@@ -83,11 +83,11 @@ impl WorkerClaim {
             WorkerMessage::Logs { task, lines } if !self.runs_workload(&task.workload, records) => {
                 lines.clear()
             }
-            WorkerMessage::Task { task, event: TaskEvent::Saved { checkpoint: fact } }
-                if fact.is_some() && !self.runs_workload(&task.workload, records) =>
+            WorkerMessage::Task { task, event: TaskEvent::Saved { checkpoint } }
+                if checkpoint.is_some() && !self.runs_workload(&task.workload, records) =>
             {
                 warn!(worker = %self.worker, %task, "ignored a checkpoint of a task that is not the worker's");
-                *fact = None;
+                *checkpoint = None;
             }
             _ => {}
         }
@@ -117,8 +117,9 @@ impl WorkerClaim {
                 && known_workloads.insert(workload.clone()))
     }
 
-    /// Pins a worker's key to its first project if the worker cannot confine jobs, because those
-    /// jobs can read the key. Returns the command that records this.
+    /// Restricts a worker's key to the project that the worker first serves, if the worker cannot
+    /// sandbox its jobs. That project's jobs can read the key, so it must not give access to other
+    /// projects. Returns the command that records the restriction.
     pub(crate) fn pin_to_project(
         &self,
         identity: RecordOf<WorkerIdentity>,
@@ -146,7 +147,10 @@ impl WorkerClaim {
 
     /// Returns the command that invalidates the worker's previous credentials, if it has presented
     /// its new ones.
-    pub(crate) fn finish_renewal(&self, identity: RecordOf<WorkerIdentity>) -> Option<Command> {
+    pub(crate) fn finish_renewal_command(
+        &self,
+        identity: RecordOf<WorkerIdentity>,
+    ) -> Option<Command> {
         identity.spec.previous.as_ref().filter(|_| identity.spec.current == self.hashes)?;
         let spec = json!(IdentitySpec { previous: None, ..identity.spec });
         let apply = ApplyRequest::new(WorkerIdentity::NAME, identity.name, spec);

@@ -28,6 +28,7 @@ pub(crate) async fn translate_request(
 
     let reply = service.execute(request).await?;
     let is_model = command["kind"] == KIND_MODEL || command["command"] == "register";
+    // Only models and endpoints need translating. A spec with `listen` is an endpoint's.
     if !is_model && command["kind"] != KIND_REPLICAS && command["spec"]["listen"].is_null() {
         return Ok(reply);
     }

@@ -42,8 +42,10 @@ pub(crate) async fn advance_change(
         else {
             continue;
         };
-        // The leader's cluster.toml may use other addresses for the same hosts, and its own entry
-        // there is only its listen address.
+        // `members` has the addresses from the leader's cluster.toml, which can differ from the
+        // recorded ones. For the leader itself, use the recorded address, because cluster.toml has
+        // only its listen address. If the request names an existing member by its recorded address,
+        // substitute the address in `members`, so that the two match.
         if *node == peers.node {
             raft_member.address = address.clone();
         }
@@ -77,7 +79,7 @@ pub(crate) async fn advance_change(
             if let Some(new_member) =
                 change.add.filter(|new_member| members.member(new_member.node).is_none())
             {
-                check_store(store, new_member.node).await?;
+                check_same_store(store, new_member.node).await?;
             }
 
             let result = leadership.change_members(next_members.clone()).await;
@@ -162,11 +164,12 @@ async fn query_statuses(
     let probes =
         addresses.into_iter().map(|(node, address)| peers.probe(node, address, STATUS_TIMEOUT));
     for reply in join_all(probes).await.into_iter().flatten() {
-        let can_change = !reply.cluster_id.is_empty();
+        // Releases without membership changes do not report a cluster id.
+        let supports_membership_changes = !reply.cluster_id.is_empty();
         let is_waiting_to_join = reply.members.is_empty() && reply.applied_index == 0;
         let is_ready = reply.has_archive && reply.changes >= members.change_count;
         let status = MemberReport {
-            supports_membership_changes: can_change,
+            supports_membership_changes,
             is_waiting_to_join,
             is_ready,
             applied_index: reply.applied_index,
@@ -176,8 +179,9 @@ async fn query_statuses(
     statuses
 }
 
-/// Checks that the new coordinator uses the same store, without which it would lack the archive.
-async fn check_store(store: &Store, node: NodeId) -> Result<(), Status> {
+/// Checks that the new coordinator uses the same object store, by looking for the object that it
+/// writes there. With another store, it could not read the archived records.
+async fn check_same_store(store: &Store, node: NodeId) -> Result<(), Status> {
     store.size(&history::records::witness_key(node)).await.map(drop).map_err(|error| {
         Status::unavailable(match error.is_not_found() {
             true => format!(

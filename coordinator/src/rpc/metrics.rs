@@ -69,7 +69,9 @@ impl RunResolver<'_> {
 
         let may_search_all_projects =
             !matches!(name_scope, NameScope::Project(_)) && !permissions.is_administrator;
-        let (run_and_sources, is_own) =
+        // If the run is not in the caller's projects, search all projects, so that `authorize`
+        // below can report the denial.
+        let (run_and_sources, found_in_own_projects) =
             match find_run(commands, &lookup_permissions, kind, name).await {
                 Err(not_found)
                     if not_found.code() == tonic::Code::NotFound && may_search_all_projects =>
@@ -98,7 +100,7 @@ impl RunResolver<'_> {
         }
 
         match name_scope {
-            NameScope::OtherProject(text) if !is_own => Err(Status::not_found(text)),
+            NameScope::OtherProject(text) if !found_in_own_projects => Err(Status::not_found(text)),
             _ => Ok(run_and_sources),
         }
     }
@@ -123,6 +125,7 @@ pub(crate) async fn stream_metrics(
     }
 
     leadership.journal.wait_for_replay().await?;
+    // Workers buffer the points of idle endpoints, so have them upload those points before reading.
     let mut uploads = Vec::new();
     for (_, sources) in runs.iter().filter(|(run, _)| run.kind == KIND_ENDPOINT) {
         for CurveSource { id, status, .. } in sources {
@@ -157,7 +160,7 @@ pub(crate) async fn stream_metrics(
             );
         tokio::spawn(async move {
             // Report panics too, so that the client does not mistake partial curves for complete
-            // ones. Sending fails if it has disconnected.
+            // ones. Sending fails only if the client has disconnected.
             let _ = match read_task.await {
                 Ok(Ok(())) => Ok(()),
                 Ok(Err(error)) => frame_tx.send(Err(error)).await,
@@ -218,17 +221,21 @@ async fn find_run(
     // Suggestions are slow, so compute them only after all lookups have failed.
     let kinds_without_match =
         kinds.iter().filter(|kind| locate_record(&records, storage_kind(kind), name).is_none());
-    let mut misses =
+    let mut not_found_hints =
         kinds_without_match.map(|kind| not_found_hint(&records, storage_kind(kind), name));
-    Err(Status::not_found(match misses.find(|it| kind.is_some() || it.suggestion.is_some()) {
-        Some(miss) => miss.message,
-        None => format!(
-            "there is no job, command or endpoint `{name}`, and no other run: `cluster runs` and `cluster endpoints` \
+    Err(Status::not_found(
+        match not_found_hints.find(|it| kind.is_some() || it.suggestion.is_some()) {
+            Some(hint) => hint.message,
+            None => format!(
+                "there is no job, command or endpoint `{name}`, and no other run: `cluster runs` and `cluster endpoints` \
              list them"
-        ),
-    }))
+            ),
+        },
+    ))
 }
 
+/// Returns the record kind under which metrics are stored. An endpoint's metrics belong to its
+/// replica sets.
 fn storage_kind(kind: &str) -> &str {
     if kind == KIND_ENDPOINT { KIND_REPLICAS } else { kind }
 }
@@ -248,6 +255,7 @@ async fn find_external_run(
             permissions,
             KIND_RUN,
             Condition::new("title", Operator::Equal, name),
+            // Two matches are enough to show that the name is ambiguous.
             2,
         )
         .await?;
@@ -284,7 +292,7 @@ fn read_record<T: DeserializeOwned>(
     name: &str,
 ) -> Result<Option<T>, Status> {
     let entry = locate_record(records, kind, name).and_then(|key| records.get(kind, &key.id));
-    records.check_archive_reads().map_err(|fault| rejection_status(fault.into()))?;
+    records.check_archive_reads().map_err(|error| rejection_status(error.into()))?;
     entry.map(|entry| serde_json::from_slice(&entry.json).map_err(internal_error)).transpose()
 }
 
@@ -343,7 +351,7 @@ fn run_from_workloads(
     }
     run.label = if run.name == name { name } else { &run.id }.to_owned();
 
-    let source = |workload: Workload<WorkloadSpec>| {
+    let to_source = |workload: Workload<WorkloadSpec>| {
         let variant = match workload.spec {
             WorkloadSpec::Replicas(replicas) => replicas.variant.unwrap_or_default(),
             _ => String::new(),
@@ -355,5 +363,5 @@ fn run_from_workloads(
             unflushed_points: [].into(),
         }
     };
-    (run, workloads.into_iter().map(source).collect())
+    (run, workloads.into_iter().map(to_source).collect())
 }

@@ -31,7 +31,7 @@ pub(crate) struct PeerClients {
     pub(crate) cluster_id: String,
     pub(crate) tls: TlsSection,
     pub(crate) raft: RaftHandle,
-    links: Mutex<HashMap<Address, LazyConnection>>,
+    connections: Mutex<HashMap<Address, LazyConnection>>,
 }
 
 impl PeerClients {
@@ -39,7 +39,7 @@ impl PeerClients {
     pub(crate) fn new(config: &ClusterConfig, raft: RaftHandle) -> Self {
         let node = config.coordinator.node;
         let cluster_id = config.cluster.id.clone();
-        Self { node, cluster_id, tls: config.tls.clone(), raft, links: Mutex::default() }
+        Self { node, cluster_id, tls: config.tls.clone(), raft, connections: Mutex::default() }
     }
 
     /// Returns the leader's address, unless the leader is unknown or is this coordinator.
@@ -56,20 +56,20 @@ impl PeerClients {
     }
 
     fn client_at(&self, address: Address) -> Result<ClusterClient<Channel>, Status> {
-        let mut links = lock(&self.links);
-        let link = match links.get(&address) {
-            Some(link) => link.clone(),
+        let mut connections = lock(&self.connections);
+        let connection = match connections.get(&address) {
+            Some(connection) => connection.clone(),
             None => {
-                let link = LazyConnection::new(&address, &self.tls).map_err(|error| {
+                let connection = LazyConnection::new(&address, &self.tls).map_err(|error| {
                     Status::unavailable(format!(
                         "cannot reach the coordinator at {address}: {error}"
                     ))
                 })?;
-                links.entry(address).or_insert(link).clone()
+                connections.entry(address).or_insert(connection).clone()
             }
         };
 
-        Ok(ClusterClient::new(link.channel()).max_decoding_message_size(MAX_REPLY_BYTES))
+        Ok(ClusterClient::new(connection.channel()).max_decoding_message_size(MAX_REPLY_BYTES))
     }
 
     /// Builds a request with the cluster token and the forwarding header.
@@ -106,6 +106,7 @@ impl PeerClients {
         let mut rpc = self.client_at(address).ok()?;
         let status_call = rpc.status(self.forwarded_request(pb::StatusRequest::default()));
         let reply = tokio::time::timeout(timeout, status_call).await.ok()?.ok()?.into_inner();
+        // Earlier releases do not report a cluster id.
         let is_same_cluster = reply.cluster_id.is_empty() || reply.cluster_id == self.cluster_id;
         (reply.node == node.0 && is_same_cluster).then_some(reply)
     }

@@ -1,5 +1,6 @@
 //! Rotates the cluster token and the signing keys, on the leader. *Renewing* adds a new version of
-//! a secret, and *retiring* stops accepting the older versions.
+//! a secret, and *retiring* stops accepting the older versions. The *ring* holds all versions of
+//! both secrets.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,7 +26,7 @@ use store::signing::{SecretRing, SecretVersion, active_index, token_id};
 use tonic::{Code, Status};
 
 use crate::leader::leadership::LeaderHandle;
-use crate::raft_node::{KEYS_LOCKED, keys_record};
+use crate::raft_node::{KEYS_LOCKED_MESSAGE, keys_record};
 use crate::rpc::authenticator::Authenticator;
 use crate::rpc::peers::PeerClients;
 use crate::token_file::token_id_in_file;
@@ -46,7 +47,7 @@ pub(crate) struct SecretRotation<'a> {
     pub(crate) has_store_role: bool,
     pub(crate) caller: &'a Caller,
     pub(crate) request_id: &'a str,
-    pub(crate) subject: SecretKind,
+    pub(crate) secret_kind: SecretKind,
 }
 
 /// A host, key or workload that stops working when a secret is retired.
@@ -63,64 +64,71 @@ fn format_names(items: impl ExactSizeIterator<Item = String>) -> String {
 }
 
 impl SecretRotation<'_> {
-    pub(crate) async fn execute_step(
+    pub(crate) async fn execute_action(
         &self,
-        step: RenewalAction,
+        action: RenewalAction,
     ) -> Result<RenewalResponse, Status> {
-        let is_new_token = (self.subject, step) == (SecretKind::Token, RenewalAction::Renew);
-        if is_new_token && self.caller.auth_method != AuthMethod::Token {
+        let is_token_renewal =
+            (self.secret_kind, action) == (SecretKind::Token, RenewalAction::Renew);
+        if is_token_renewal && self.caller.auth_method != AuthMethod::Token {
             let text = "this needs the cluster's token, not a key";
             self.authenticator.audit.record_refusal(self.caller, "renew", "token", text);
             return Err(Status::permission_denied(text));
         }
 
         // Clients resend a slow request to other coordinators, so several copies of it can run here
-        // at once.
-        let (keys, request_version) = loop {
+        // at once. Each change stores its request id in the ring, and the loop ends as soon as that
+        // id appears.
+        let (keys, version_changed_by_request) = loop {
             // Read the keys from the record itself, because the coordinator's copy lags slightly
             // behind.
             let stored_json =
                 keys_record(&self.peers.raft.records()).map(|it| Arc::clone(&it.json));
             let keys = SigningKeys::from_token(self.peers.raft.keys().current_token());
-            let is_locked = stored_json.as_ref().is_some_and(|it| !keys.load(it));
-            if is_locked
-                && (self.subject, step) != (SecretKind::SigningKey, RenewalAction::ForceRetire)
+            let cannot_decrypt = stored_json.as_ref().is_some_and(|it| !keys.load(it));
+            if cannot_decrypt
+                && (self.secret_kind, action)
+                    != (SecretKind::SigningKey, RenewalAction::ForceRetire)
             {
-                return Err(Status::failed_precondition(KEYS_LOCKED));
+                return Err(Status::failed_precondition(KEYS_LOCKED_MESSAGE));
             }
 
             let mut ring = keys.ring();
             let versions = self.versions(&mut ring);
-            let request_version = versions.iter().find(|it| it.request == self.request_id).cloned();
-            if request_version.is_some() || step == RenewalAction::List {
-                break (keys, request_version);
+            let version_changed_by_request =
+                versions.iter().find(|it| it.request == self.request_id).cloned();
+            if version_changed_by_request.is_some() || action == RenewalAction::List {
+                break (keys, version_changed_by_request);
             }
 
-            let operation = if step == RenewalAction::Renew { "renew" } else { "retire" };
-            match step {
+            let operation = if action == RenewalAction::Renew { "renew" } else { "retire" };
+            match action {
                 // The token that decrypts the keys is lost, so start over from the current token.
-                _ if is_locked => self.request_id.clone_into(&mut versions[0].request),
+                _ if cannot_decrypt => self.request_id.clone_into(&mut versions[0].request),
                 RenewalAction::Renew => self.renew(versions).await?,
-                _ => self.retire(&keys, versions, step == RenewalAction::ForceRetire).await?,
+                _ => self.retire(&keys, versions, action == RenewalAction::ForceRetire).await?,
             }
 
-            let sealed_ring = ring.seal().ok_or_else(|| {
+            let encrypted_ring = ring.seal().ok_or_else(|| {
                 Status::failed_precondition("the cluster cannot store more tokens and signing keys")
             })?;
-            if self.leadership.replace_keys(stored_json, sealed_ring).await? {
+            if self.leadership.replace_keys(stored_json, encrypted_ring).await? {
                 self.authenticator.audit.record_change(
                     self.caller,
                     operation,
-                    self.subject.subcommand_name(),
+                    self.secret_kind.subcommand_name(),
                 );
             }
         };
 
-        let wait_ms =
-            request_version.as_ref().map_or(0, |it| (it.since_ms + 1).saturating_sub(now_ms()));
+        // Respond only once the new version has taken effect.
+        let wait_ms = version_changed_by_request
+            .as_ref()
+            .map_or(0, |it| (it.since_ms + 1).saturating_sub(now_ms()));
         tokio::time::sleep(Duration::from_millis(wait_ms.min(2 * ACTIVATION_DELAY_MS))).await;
 
         let mut ring = keys.ring();
+        // True if only one of the original token and the original signing key is retired.
         let is_half_retired = ring.tokens[0].is_retired != ring.keys[0].is_retired;
         let versions = self.versions(&mut ring);
         let current_number = active_index(versions);
@@ -143,19 +151,19 @@ impl SecretRotation<'_> {
             }
         });
 
-        let token = request_version.filter(|_| is_new_token).map(|it| it.secret);
+        let token = version_changed_by_request.filter(|_| is_token_renewal).map(|it| it.secret);
         Ok(RenewalResponse { versions: version_infos.collect(), token, is_half_retired })
     }
 
     fn versions<'r>(&self, ring: &'r mut SecretRing) -> &'r mut Vec<SecretVersion> {
-        match self.subject {
+        match self.secret_kind {
             SecretKind::Token => &mut ring.tokens,
             SecretKind::SigningKey => &mut ring.keys,
         }
     }
 
     async fn renew(&self, versions: &mut Vec<SecretVersion>) -> Result<(), Status> {
-        let coordinators = self.token_ids().await;
+        let coordinators = self.coordinator_token_ids().await;
         let outdated_coordinators = coordinators.iter().filter(|(_, id)| id.as_deref() == Some(""));
         let workers = self
             .authenticator
@@ -171,7 +179,7 @@ impl SecretRotation<'_> {
         if !outdated_hosts.is_empty() {
             return Err(Status::failed_precondition(format!(
                 "hosts of an earlier release cannot follow a new {}: first upgrade {}",
-                self.subject.display_name(),
+                self.secret_kind.display_name(),
                 format_names(outdated_hosts.into_iter())
             )));
         }
@@ -194,18 +202,18 @@ impl SecretRotation<'_> {
         is_forced: bool,
     ) -> Result<(), Status> {
         let current_number = active_index(versions);
-        let noun = self.subject.display_name();
+        let noun = self.secret_kind.display_name();
         if versions[..current_number].iter().all(|it| it.is_retired) {
             return Err(Status::failed_precondition(format!(
                 "there is no former {noun} to retire: first run `cluster {} renew`",
-                self.subject.subcommand_name()
+                self.secret_kind.subcommand_name()
             )));
         }
 
         let dependents =
             if is_forced { Vec::new() } else { self.find_dependents(keys, versions).await };
         if !dependents.is_empty() {
-            let advice = match self.subject {
+            let advice = match self.secret_kind {
                 SecretKind::Token => "copy the new token to their cluster.token_file",
                 SecretKind::SigningKey => "replace and revoke the keys, and let the programs end",
             };
@@ -215,7 +223,7 @@ impl SecretRotation<'_> {
             )));
         }
 
-        if self.subject == SecretKind::SigningKey {
+        if self.secret_kind == SecretKind::SigningKey {
             self.revoke_user_keys(keys, current_number).await?;
         }
         for version in versions[..current_number].iter_mut().filter(|it| !it.is_retired) {
@@ -269,7 +277,7 @@ impl SecretRotation<'_> {
             return Vec::new();
         };
 
-        let candidates = match self.subject {
+        let candidates = match self.secret_kind {
             SecretKind::Token => self.token_dependents(versions, oldest_accepted).await,
             SecretKind::SigningKey => signing_key_dependents(
                 &self.peers.raft.records(),
@@ -299,13 +307,14 @@ impl SecretRotation<'_> {
                 .max(oldest_accepted)
         };
 
-        let coordinators = self.token_ids().await.into_iter().map(|(name, id)| match id {
-            Some(id) => SecretDependent { number: version_of(&id), description: name },
-            None => SecretDependent {
-                number: oldest_accepted,
-                description: format!("{name} (does not answer)"),
-            },
-        });
+        let coordinators =
+            self.coordinator_token_ids().await.into_iter().map(|(name, id)| match id {
+                Some(id) => SecretDependent { number: version_of(&id), description: name },
+                None => SecretDependent {
+                    number: oldest_accepted,
+                    description: format!("{name} (does not answer)"),
+                },
+            });
         let workers = self.authenticator.token_check.workers.all().into_iter().map(|worker| {
             SecretDependent {
                 number: version_of(&token_id(&worker.token)),
@@ -317,7 +326,7 @@ impl SecretRotation<'_> {
 
     /// Returns the id of the token that each coordinator would restart with. The id is empty for an
     /// earlier release, and `None` for an unreachable coordinator.
-    async fn token_ids(&self) -> BTreeMap<String, Option<String>> {
+    async fn coordinator_token_ids(&self) -> BTreeMap<String, Option<String>> {
         let probes = self.peers.raft.members().members.into_iter().map(|member| async move {
             let id = match member.node == self.peers.node {
                 true => Some(token_id_in_file(self.token_file)),
@@ -380,8 +389,10 @@ fn may_run_user_code(records: &Records, spec: &WorkloadSpec) -> bool {
         WorkloadSpec::Replicas(replicas) => {
             let model = records.read::<RecordOf<Model>>(KIND_MODEL, &replicas.model.to_string());
             model.ok().flatten().is_none_or(|(_, model)| {
-                let fact = to_flat_record(&model).fact;
-                fact.program.is_some() || fact.chain.is_some() || fact.multi_model_uri.is_some()
+                let artifact = to_flat_record(&model).fact;
+                artifact.program.is_some()
+                    || artifact.chain.is_some()
+                    || artifact.multi_model_uri.is_some()
             })
         }
     }

@@ -13,18 +13,20 @@ use tonic::Status;
 use crate::rpc::status::rejection_status;
 
 /// Wraps a record for a response, without deserializing its JSON.
-pub(crate) fn to_recorded(entry: &VersionedRecord) -> Result<RecordWithVersion<&RawValue>, Status> {
+pub(crate) fn to_versioned_record(
+    entry: &VersionedRecord,
+) -> Result<RecordWithVersion<&RawValue>, Status> {
     let record = serde_json::from_slice(&entry.json)
         .map_err(|error| Status::internal(format!("a record is not valid JSON: {error}")))?;
     Ok(RecordWithVersion { version: entry.version, record })
 }
 
-/// Like [`to_recorded`], but also includes the record's kind.
-pub(crate) fn to_listed<'a>(
+/// Like [`to_versioned_record`], but also includes the record's kind.
+pub(crate) fn to_listed_record<'a>(
     key: &RecordKey,
     entry: &'a VersionedRecord,
 ) -> Result<ListedRecord<&'a RawValue>, Status> {
-    let RecordWithVersion { version, record } = to_recorded(entry)?;
+    let RecordWithVersion { version, record } = to_versioned_record(entry)?;
     Ok(ListedRecord { kind: key.kind.clone(), version, record, is_discarded: false })
 }
 
@@ -38,13 +40,14 @@ pub(crate) fn to_json<T: Serialize>(response: &T) -> Result<Vec<u8>, Status> {
 pub(crate) fn find_key(
     records: &Records,
     kind: &str,
-    reference: &str,
+    name_or_id: &str,
 ) -> Result<RecordKey, Status> {
-    coordinator_core::find_record(records, kind, reference).map_err(rejection_status)
+    coordinator_core::find_record(records, kind, name_or_id).map_err(rejection_status)
 }
 
 /// Returns the record with this key.
 pub(crate) fn get_record(records: &Records, key: &RecordKey) -> Result<VersionedRecord, Status> {
+    // Use a clone, so that the check below reports only archive read errors from this lookup.
     let records = records.clone();
     let entry = records.get(&key.kind, &key.id);
     records.check_archive_reads().map_err(|error| rejection_status(error.into()))?;
@@ -57,12 +60,13 @@ pub(crate) fn get_record(records: &Records, key: &RecordKey) -> Result<Versioned
 /// prefers one that has not ended.
 pub(crate) fn find_workload(
     records: &Records,
-    reference: &str,
+    name_or_id: &str,
 ) -> Result<(RecordKey, Workload<IgnoredAny>, u64), Status> {
     let read_workload = |kind: &&str| {
-        // Clone the records, so that archive errors are tracked separately for each kind.
+        // A clone starts without archive read errors, so a failed read for one kind does not fail
+        // the other kinds.
         let records = &records.clone();
-        let key = find_key(records, kind, reference)?;
+        let key = find_key(records, kind, name_or_id)?;
         let result = records.read::<Workload<IgnoredAny>>(&key.kind, &key.id);
         let entry = result.map_err(|error| Status::internal(error.to_string()))?;
         let (version, record) = entry.ok_or_else(|| Status::not_found("it was deleted"))?;
@@ -71,6 +75,8 @@ pub(crate) fn find_workload(
 
     let mut candidates: Vec<Result<_, Status>> =
         WorkloadSpec::KINDS.iter().map(read_workload).collect();
+    // The lowest key wins. A lookup error outranks an ended workload, because it may hide a running
+    // one.
     candidates.sort_by_key(|candidate| match candidate {
         Ok((_, record, _)) if !record.status.phase.is_terminal() => 0,
         Err(status) if status.code() != tonic::Code::NotFound => 1,

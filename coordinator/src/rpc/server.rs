@@ -156,7 +156,7 @@ impl GrpcServices {
                 None => token_check.call(request),
             };
 
-        // Raft and enrolment need no interceptor: one checks the token itself, the other an
+        // Two services need no interceptor: Raft checks the token itself, and enrolment checks an
         // invitation.
         let routes = Routes::new(self.raft.into_server())
             .add_service(InterceptedService::new(cluster, authenticator))
@@ -182,12 +182,14 @@ impl GrpcServices {
     }
 }
 
-/// Serves the HTTP API on the gRPC port, but only for AWS-style requests and those with a key,
-/// because the HTTP routes otherwise trust loopback callers. Logins and jobs then need only the
-/// coordinators' addresses, whatever `http.listen` is.
+/// Also serves the HTTP API on the gRPC port, so that users and jobs need to know only the
+/// coordinators' addresses, and not `http.listen`. Only requests that are authenticated by their
+/// content are passed on, such as AWS-style requests and those with an API key. Other requests must
+/// not reach the HTTP routes, which trust loopback callers.
 ///
-/// This grants no extra access, since keys and jobs can use this port anyway. Keys that only name a
-/// user, and store keys, are accepted only from the cluster's own hosts, which have the token.
+/// This grants no extra access, since key holders and jobs can use this port anyway. Two kinds of
+/// key are accepted only from the cluster's own hosts, which have the cluster token anyway: the
+/// object store's keys, and keys that state a user name without proving it.
 async fn serve_authenticated_http(
     axum::extract::State((gate, routes)): axum::extract::State<(AccessGate, HttpRoutes)>,
     mut request: Request,
@@ -197,7 +199,8 @@ async fn serve_authenticated_http(
     let extensions = request.extensions_mut();
     let lacks_certificate = extensions.get::<EncryptedTransport>().is_some()
         && extensions.get::<ClusterCertified>().is_none();
-    // An HTTP/1 request may come through a worker's tunnel, which any program on that host can use.
+    // Ignore the certificate of an HTTP/1 request. The request may come through a worker's tunnel,
+    // which any program on that host can use.
     if !is_http2 {
         extensions.remove::<ClusterCertified>();
     }
@@ -207,8 +210,8 @@ async fn serve_authenticated_http(
         bearer_token(request.headers()).is_some_and(|text| gate.identify_caller(text).is_some());
     // This route also accepts a worker's key.
     let is_store_key_request = request.uri().path() == store::sts::CREDENTIALS_PATH;
-    // Registry clients first try without credentials, and then send them as a password. The
-    // registry trusts no address.
+    // Container registry clients first try without credentials, and then send them as a password.
+    // Passing these requests on is safe, because the registry does not trust loopback callers.
     let is_registry_request = request.uri().path().starts_with("/v2/");
     if !(is_probe
         || has_key
@@ -255,8 +258,8 @@ async fn audit_auth_failures(
     response
 }
 
-/// Requires a certificate for everything but the client service, which then requires a key instead.
-/// A worker certificate only opens services that do further checks.
+/// Requires a cluster certificate for every service but the client service, which accepts an API
+/// key instead. A worker's own certificate gives access only to services that do further checks.
 async fn require_certificate(mut request: Request, next: Next) -> Response {
     let mut is_exempt = request.uri().path().starts_with("/cohort.v1.Cluster/");
     if request.extensions().get::<WorkerCertificate>().is_some() {

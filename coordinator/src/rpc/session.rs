@@ -39,8 +39,9 @@ use crate::rpc::token::{TokenCheck, token_error};
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// With a single coordinator, how long a connecting worker waits for the term to start.
 const TERM_START_TIMEOUT: Duration = Duration::from_secs(2);
-/// Log lines count as a heartbeat this often, because they bypass the leader and real heartbeats
-/// can queue up behind them.
+/// Log lines also count as a heartbeat, at most this often. A worker's real heartbeats can queue up
+/// behind its log lines, and the leader does not see log lines, so a busy worker would otherwise
+/// look dead.
 const LOG_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Implements the `WorkerSession` gRPC service.
@@ -67,8 +68,8 @@ impl WorkerSession for SessionService {
         request: Request<Streaming<WorkerFrame>>,
     ) -> Result<Response<FrameStream>, Status> {
         let mut leaderships = self.leaderships.clone();
-        // A single coordinator is about to become leader, and a rejection would make the worker
-        // back off.
+        // The only coordinator of a cluster is certain to become leader soon, so wait for that. A
+        // rejection would make the worker back off.
         if self.peers.raft.members().members.len() == 1 {
             let _ = tokio::time::timeout(TERM_START_TIMEOUT, leaderships.wait_for(Option::is_some))
                 .await;
@@ -82,11 +83,12 @@ impl WorkerSession for SessionService {
         let probe_requests = self.hosts.probe_requests.subscribe();
         let (mut handle, writer) = open_session(&leadership.term_ended, members, probe_requests);
 
-        // Verify the claim only on the leader, because a follower may not know the worker yet.
+        // Verify the worker's own credentials (its *claim*) only on the leader, because a follower
+        // may not know the worker yet.
         handle.claim = WorkerClaim::from_request(&request);
         if let Some(claim) = &handle.claim {
             let identity = claim.verify(&self.peers.raft.records())?;
-            if let Some(command) = claim.finish_renewal(identity) {
+            if let Some(command) = claim.finish_renewal_command(identity) {
                 tokio::spawn(finish_renewal(leadership.clone(), command));
             }
         }
@@ -95,8 +97,8 @@ impl WorkerSession for SessionService {
         let reader = SessionReader { session, service: self.clone(), leadership, handle };
         tokio::spawn(reader.run(request.into_inner()));
 
-        // Respond without waiting for the hello, because the worker needs the marker to check its
-        // store first.
+        // Respond without waiting for the hello. The response names a marker object, and the worker
+        // first looks for that object to check that it uses the cluster's store.
         let frames: FrameStream = Box::pin(stream::unfold(writer, SessionWriter::next_frame));
         let mut response = Response::new(frames);
         let marker = self.hosts.store_marker_key(&self.peers.raft.records());
@@ -125,7 +127,8 @@ fn open_session(
     mut members: watch::Receiver<RaftMembership>,
     probe_requests: broadcast::Receiver<String>,
 ) -> (SessionHandle, SessionWriter) {
-    // The worker already knows the initial members from its cluster.toml.
+    // Send the coordinators' addresses only if they have ever changed. The worker knows the initial
+    // ones from its cluster.toml.
     if members.borrow().change_count > 0 {
         members.mark_changed();
     }
@@ -146,7 +149,7 @@ fn open_session(
         handle,
         SessionWriter {
             messages,
-            acknowledged,
+            acknowledged_rx: acknowledged,
             members,
             probe_requests,
             is_finished: false,
@@ -159,7 +162,7 @@ fn open_session(
 /// Sends orders and acknowledgements to the worker.
 struct SessionWriter {
     messages: mpsc::Receiver<CoordinatorMessage>,
-    acknowledged: watch::Receiver<u64>,
+    acknowledged_rx: watch::Receiver<u64>,
     members: watch::Receiver<RaftMembership>,
     /// The probe keys broadcast by [`HostInspector`].
     probe_requests: broadcast::Receiver<String>,
@@ -177,6 +180,7 @@ impl SessionWriter {
 
         let mut members_changed = false;
         let mut probe_key = String::new();
+        // Empty JSON means a frame without an order. `None` means that the session has closed.
         let json = tokio::select! {
             biased;
             Ok(()) = self.members.changed() => {
@@ -190,13 +194,13 @@ impl SessionWriter {
                 probe_key = key;
                 Some(Ok(Vec::new()))
             }
-            Ok(()) = self.acknowledged.changed() => Some(Ok(Vec::new())),
+            Ok(()) = self.acknowledged_rx.changed() => Some(Ok(Vec::new())),
             else => None,
         };
 
         let frame = match json {
             Some(Ok(json)) => {
-                let acknowledged = *self.acknowledged.borrow_and_update();
+                let acknowledged = *self.acknowledged_rx.borrow_and_update();
                 let mut frame = CoordinatorFrame {
                     acknowledged,
                     json,
@@ -287,12 +291,13 @@ impl SessionReader {
 
         // Keep the secret out of the leader's state.
         hello.token = Secret::new("");
-        // Heavy tasks need the token.
+        // Background tasks that the leader offloads need the cluster token, which a worker with its
+        // own credentials lacks.
         hello.supports_offloads &= self.handle.claim.is_none();
 
         let worker = hello.name.to_string();
-        let tasks = hello.tasks.len();
-        info!(session = self.session.0, %worker, tasks, "a worker has connected");
+        let task_count = hello.tasks.len();
+        info!(session = self.session.0, %worker, tasks = task_count, "a worker has connected");
         self.handle.acknowledgements.mark_forwarded(sequence);
         let session = self.session;
         let mut handle = self.handle.clone();
@@ -371,19 +376,19 @@ impl SessionReader {
                 Ok(())
             }
             // Query responses are not recorded, so they are not acknowledged.
-            WorkerMessage::Flight { request, task, log, missing_reason: why } => {
+            WorkerMessage::Flight { request, task, log, missing_reason } => {
                 self.service.rank_queries.deliver_response(
                     request,
                     &task,
-                    log.map(RankResponse::Flight).ok_or(why),
+                    log.map(RankResponse::Flight).ok_or(missing_reason),
                 );
                 Ok(())
             }
-            WorkerMessage::Stacks { request, task, dump, missing_reason: why } => {
+            WorkerMessage::Stacks { request, task, dump, missing_reason } => {
                 self.service.rank_queries.deliver_response(
                     request,
                     &task,
-                    dump.map(RankResponse::Stacks).ok_or(why),
+                    dump.map(RankResponse::Stacks).ok_or(missing_reason),
                 );
                 Ok(())
             }

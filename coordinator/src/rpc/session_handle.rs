@@ -70,8 +70,8 @@ impl AckTracker {
         let mut progress = lock(&self.progress);
         change(&mut progress);
 
-        let is_idle = progress.committed >= progress.forwarded;
-        let logged = if is_idle { progress.logged } else { 0 };
+        let is_fully_committed = progress.committed >= progress.forwarded;
+        let logged = if is_fully_committed { progress.logged } else { 0 };
         let sequence = progress.committed.max(logged);
         self.acknowledged.send_if_modified(|value| {
             let is_newer = sequence > *value;
@@ -102,7 +102,7 @@ pub(crate) struct SessionHandle {
     pub(crate) offloads: Arc<Mutex<PendingOffloads>>,
     /// `None` if the worker does not buffer metric points.
     pub(crate) uploads: Option<Arc<PendingUploads>>,
-    /// `None` if the worker uses the cluster token.
+    /// The worker's own credentials, or `None` if it uses the cluster token.
     pub(crate) claim: Option<WorkerClaim>,
 }
 
@@ -113,7 +113,7 @@ pub(crate) struct PendingUploads {
     reply_channels: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
-/// The heavy tasks that a worker runs for the leader.
+/// The expensive background tasks that the leader has offloaded to a worker.
 #[derive(Default)]
 pub(crate) struct PendingOffloads {
     last_request_id: u64,
@@ -127,6 +127,7 @@ impl Drop for OffloadCancelGuard<'_> {
     fn drop(&mut self) {
         let Self(session, request_id) = *self;
         if lock(&session.offloads).reply_channels.remove(&request_id).is_some() {
+            // An offload message without a task cancels the request.
             session.send(CoordinatorMessage::Offload { request: request_id, task: None });
         }
     }

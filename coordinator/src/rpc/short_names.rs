@@ -15,24 +15,26 @@ type JsonObject = BTreeMap<String, Box<RawValue>>;
 /// limited to one project, for whom short names are unambiguous.
 pub(crate) fn shorten_names(permissions: &Permissions, json: Vec<u8>) -> Vec<u8> {
     // Other frontends put names into URLs, so they need the full name.
-    let shows_names =
+    let uses_short_names =
         matches!(permissions.caller.frontend, Frontend::CommandLine | Frontend::SageMaker);
-    let shortened_json = permissions.only_project().filter(|_| shows_names).and_then(|project| {
-        let text =
-            str::from_utf8(&json).ok().filter(|it| it.contains(full_name::PROJECT_SEPARATOR))?;
-        let mut response: JsonObject = serde_json::from_str(text).ok()?;
-        match response.get_mut("records") {
-            Some(page) => {
-                let mut entries: Vec<JsonObject> = serde_json::from_str(page.get()).ok()?;
-                for entry in &mut entries {
-                    shorten_record_name(entry, project);
+    let shortened_json =
+        permissions.only_project().filter(|_| uses_short_names).and_then(|project| {
+            let text = str::from_utf8(&json)
+                .ok()
+                .filter(|it| it.contains(full_name::PROJECT_SEPARATOR))?;
+            let mut response: JsonObject = serde_json::from_str(text).ok()?;
+            match response.get_mut("records") {
+                Some(page) => {
+                    let mut entries: Vec<JsonObject> = serde_json::from_str(page.get()).ok()?;
+                    for entry in &mut entries {
+                        shorten_record_name(entry, project);
+                    }
+                    *page = to_raw_value(&entries).ok()?;
                 }
-                *page = to_raw_value(&entries).ok()?;
+                None => shorten_record_name(&mut response, project)?,
             }
-            None => shorten_record_name(&mut response, project)?,
-        }
-        serde_json::to_vec(&response).ok()
-    });
+            serde_json::to_vec(&response).ok()
+        });
     shortened_json.unwrap_or(json)
 }
 

@@ -1,13 +1,13 @@
 //! Converts errors to gRPC statuses, and records rejections so that a repeated request gets the
-//! same one.
+//! same error.
 
 use api::Address;
 use api::protocol::connect::LEADER_KEY;
 use coordinator_core::{RecordKey, Rejection, Transaction};
 use tonic::{Code, Status};
 
-/// The kind of a rejected request's transaction subject. The subject's id holds the status code and
-/// message.
+/// A transaction's *subject* is the record key that is remembered as the request's result. For a
+/// rejected request, the key has this kind, and its id holds the status code and message.
 pub(crate) const KIND_REJECTION: &str = "refusal";
 /// Longer messages are truncated before they are recorded.
 const MAX_REJECTION_CHARS: usize = 500;
@@ -34,7 +34,7 @@ pub(crate) fn leadership_lost() -> Status {
     Status::unavailable("this coordinator no longer leads: try again")
 }
 
-/// Converts a rejection from the decision core.
+/// Converts a rejection from the leader's state machine to a gRPC status.
 pub(crate) fn rejection_status(rejection: Rejection) -> Status {
     match rejection {
         Rejection::NotFound(message) => Status::not_found(message),

@@ -42,6 +42,8 @@ impl TokenWorkers {
         let name = hello.name.to_string();
         let token = hello.token.clone();
         let worker = TokenWorker { name, token, is_earlier_release: !hello.accepts_task_secrets };
+        // The ring holds every version of the token and the signing key. A second version means
+        // that there has been a renewal.
         let ring = keys.ring();
         if worker.is_earlier_release && (ring.keys.len() > 1 || ring.tokens.len() > 1) {
             return Err(Status::permission_denied(
@@ -51,11 +53,11 @@ impl TokenWorkers {
 
         let workers = self.clone();
         let token = worker.token.clone();
-        let mut changes = keys.watch();
+        let mut ring_changes = keys.watch();
         lock(&self.0).insert(session, worker);
         tokio::spawn(async move {
             let wait_for_retirement = async {
-                let retirement = changes.wait_for(|ring| {
+                let retirement = ring_changes.wait_for(|ring| {
                     ring.tokens.iter().any(|it| it.is_retired && it.secret == token)
                 });
                 retirement.await.is_ok()

@@ -18,18 +18,19 @@ const LOCAL_PROJECT_ROOTS: [&str; 2] =
 /// The parent of all project folders in any other store.
 const BUCKET_PROJECT_ROOT: &str = "files/projects";
 
-/// Handles [`SET_ASIDE`](coordinator_core::kinds::team::SET_ASIDE_TASK). Does blocking I/O.
+/// Handles [`SET_ASIDE_TASK`](coordinator_core::kinds::team::SET_ASIDE_TASK). Does blocking I/O.
 pub(super) async fn set_aside(
     section: &StoreSection,
-    leftovers: RemovedProjectFiles,
+    removed_files: RemovedProjectFiles,
 ) -> Result<(), StoreError> {
-    let RemovedProjectFiles { project, folder, ownership } = leftovers;
+    let RemovedProjectFiles { project, folder: target_folder, ownership } = removed_files;
     // Disable encryption, so that objects are moved byte for byte.
     let unencrypted_section =
         StoreSection { encryption: EncryptionSection::default(), ..section.clone() };
     let store = Store::open(&unencrypted_section, &unencrypted_section.uri)?;
 
-    // Another cluster may have a project of this name.
+    // In a shared store, leave the files in place, because another cluster may have a project of
+    // this name.
     if let Some(cluster_ownership) = &ownership
         && is_store_shared(&store, Some(cluster_ownership)).await?
     {
@@ -43,14 +44,14 @@ pub(super) async fn set_aside(
 
     if let Some(root) = store.folder() {
         for parent in LOCAL_PROJECT_ROOTS.map(|parent| root.join(parent)) {
-            rename_if_exists(&parent.join(&project), &parent.join(&folder))?;
+            rename_if_exists(&parent.join(&project), &parent.join(&target_folder))?;
         }
     } else {
         let source_prefix = format!("{BUCKET_PROJECT_ROOT}/{project}");
         for object in store.list(&source_prefix).await? {
             let Some(rest) = object.key.strip_prefix(&source_prefix) else { continue };
             let source_object = store.open_object(&object.key).await?;
-            let target_key = format!("{BUCKET_PROJECT_ROOT}/{folder}{rest}");
+            let target_key = format!("{BUCKET_PROJECT_ROOT}/{target_folder}{rest}");
             store
                 .put_stream(
                     &target_key,

@@ -37,16 +37,21 @@ const MAX_SETTLE_PERIODS: u64 = 10;
 /// Suffixes of files that are still being written.
 const PARTIAL_FILE_SUFFIXES: [&str; 4] = [".tmp", ".part", ".partial", ".crdownload"];
 
-/// Maps each object version's hash to the time it was first seen, or to 0 once it is no longer new.
+/// Maps each object version's hash to the time it was first seen. The time is 0 if the trigger has
+/// already fired for it, or ignores it as pre-existing.
 type SeenObjects = BTreeMap<[u8; 16], u64>;
 
-/// Handles [`LOOK`](coordinator_core::kinds::trigger::SCAN_TASK). Does blocking I/O.
+/// Handles [`SCAN_TASK`](coordinator_core::kinds::trigger::SCAN_TASK). Does blocking I/O.
 pub(super) async fn scan(
     section: &StoreSection,
     request: ScanRequest,
 ) -> Result<ScanResult, StoreError> {
-    let ScanRequest { objects, folder, listing_key: seen_list_key, listing_number: number } =
-        request;
+    let ScanRequest {
+        objects: watch,
+        folder,
+        listing_key: seen_list_key,
+        listing_number: list_number,
+    } = request;
     let store = Store::open(section, &section.uri)?;
     let seen_objects = match &seen_list_key {
         Some(key) => Some(read_seen_objects(&store, key).await?),
@@ -54,9 +59,9 @@ pub(super) async fn scan(
     };
 
     let started_ms = api::now_ms();
-    let (location, listing) = list_objects(section, &objects).await?;
+    let (location, listing) = list_objects(section, &watch).await?;
     let ScanDiff { seen_objects, batches, next_scan_ms } =
-        diff_listing(&objects, &location.uri, listing, seen_objects, started_ms, api::now_ms());
+        diff_listing(&watch, &location.uri, listing, seen_objects, started_ms, api::now_ms());
     let Some(seen_objects) = seen_objects else {
         return Ok(ScanResult { next_scan_ms, ..ScanResult::default() });
     };
@@ -64,14 +69,15 @@ pub(super) async fn scan(
     let entries = seen_objects
         .iter()
         .flat_map(|(hash, first_seen_ms)| hash.iter().copied().chain(first_seen_ms.to_le_bytes()));
-    let key = format!("{folder}/{}-{}", number + 1, store::nonce());
+    let key = format!("{folder}/{}-{}", list_number + 1, store::nonce());
     store.put(&key, [FORMAT_VERSION].into_iter().chain(entries).collect()).await?;
 
-    // A replaced leader has an older list number, so it cannot delete a list that is still needed.
+    // Delete the lists before the one that this scan read. A deposed leader that is still scanning
+    // has a lower list number, so it cannot delete a list that the new leader needs.
     let number_of = |key: &str| key.rsplit('/').next()?.split('-').next()?.parse::<u64>().ok();
-    store.delete_prefix(&folder, |key| number_of(key).is_none_or(|it| it >= number)).await?;
+    store.delete_prefix(&folder, |key| number_of(key).is_none_or(|it| it >= list_number)).await?;
 
-    let events = batches.iter().map(|batch| event_fields(&objects, &location, batch)).collect();
+    let events = batches.iter().map(|batch| event_fields(&watch, &location, batch)).collect();
     Ok(ScanResult { listing_key: Some(key), events, next_scan_ms })
 }
 
@@ -100,14 +106,15 @@ struct ListingRoot {
 /// Lists the objects that can fire the trigger.
 async fn list_objects(
     section: &StoreSection,
-    objects: &ObjectWatch,
+    watch: &ObjectWatch,
 ) -> Result<(ListingRoot, Vec<BucketObject>), StoreError> {
     let missing_error =
         |what: &str| StoreError::InvalidAddress(format!("there is no {what} on the leader's host"));
-    let (location, prefix) = match bucket_and_key(&objects.uri) {
+    let (location, prefix) = match bucket_and_key(&watch.uri) {
         Some((bucket, prefix)) => {
             let uri = format!("{}/", bucket_uri(bucket));
-            // This creates the cluster's own bucket, which is the only one of a new project.
+            // Called for its side effect: it creates the cluster's own bucket if needed. A new
+            // project has no other bucket to watch.
             buckets_root_for(&uri, section);
             let folder = match BucketBackend::for_uri(section, &uri) {
                 BucketBackend::Folder(buckets_root) => Some(
@@ -119,7 +126,7 @@ async fn list_objects(
             (ListingRoot { uri, folder }, prefix)
         }
         None => {
-            let path = objects.uri.trim_start_matches("file://");
+            let path = watch.uri.trim_start_matches("file://");
             confined::check_path(Path::new(path))?;
             if !Path::new(path).is_dir() {
                 return Err(missing_error(&format!("folder `{path}`")));
@@ -134,13 +141,16 @@ async fn list_objects(
         }
     };
 
-    let start = prefix.rfind('/').map_or(0, |slash| slash + 1);
+    let prefix_folder_len = prefix.rfind('/').map_or(0, |slash| slash + 1);
     let is_eligible = |key: &str| {
-        let is_hidden =
-            key.get(start..).unwrap_or_default().split('/').any(|it| it.starts_with('.'));
+        let is_hidden = key
+            .get(prefix_folder_len..)
+            .unwrap_or_default()
+            .split('/')
+            .any(|it| it.starts_with('.'));
         let is_unfinished =
-            objects.suffix.is_empty() && PARTIAL_FILE_SUFFIXES.iter().any(|it| key.ends_with(it));
-        key.ends_with(&objects.suffix) && !key.ends_with('/') && !is_hidden && !is_unfinished
+            watch.suffix.is_empty() && PARTIAL_FILE_SUFFIXES.iter().any(|it| key.ends_with(it));
+        key.ends_with(&watch.suffix) && !key.ends_with('/') && !is_hidden && !is_unfinished
     };
 
     let listing = match &location.folder {
@@ -211,15 +221,15 @@ struct ScanDiff {
 /// Compares a listing with the previously seen objects, and batches the new ones that have settled.
 /// `root` is the common URI prefix. The listing was made between `started_ms` and `ended_ms`.
 fn diff_listing(
-    objects: &ObjectWatch,
+    watch: &ObjectWatch,
     root: &str,
     listing: Vec<BucketObject>,
     previously_seen: Option<SeenObjects>,
     started_ms: u64,
     ended_ms: u64,
 ) -> ScanDiff {
-    let interval_ms = objects.scan_interval.as_millis();
-    let settle_ms = objects.settle_time.as_millis();
+    let interval_ms = watch.scan_interval.as_millis();
+    let settle_ms = watch.settle_time.as_millis();
     let mut seen_objects = SeenObjects::new();
     let mut new_objects = Vec::new();
     let mut has_changed = previously_seen.is_none();
@@ -228,7 +238,7 @@ fn diff_listing(
         let hash = digest.first_chunk().copied().unwrap_or_default();
         let first_seen_ms = previously_seen
             .as_ref()
-            .map_or((!objects.include_existing).then_some(0), |it| it.get(&hash).copied());
+            .map_or((!watch.include_existing).then_some(0), |it| it.get(&hash).copied());
         has_changed |= first_seen_ms.is_none();
         let first_seen_ms = first_seen_ms.unwrap_or(ended_ms);
         seen_objects.insert(hash, first_seen_ms);
@@ -242,7 +252,7 @@ fn diff_listing(
     // Emit only full batches until a burst is over, so that it causes as few events as possible.
     let is_burst_over = settled_count == new_objects.len()
         || new_objects[0].0 + MAX_SETTLE_PERIODS * settle_ms <= started_ms;
-    let batch_size = objects.batch_size as usize;
+    let batch_size = watch.batch_size as usize;
     let ready_count =
         if is_burst_over { settled_count } else { settled_count - settled_count % batch_size };
     let mut next_scan_ms = ended_ms
@@ -277,19 +287,19 @@ fn diff_listing(
 }
 
 fn event_fields(
-    objects: &ObjectWatch,
+    watch: &ObjectWatch,
     location: &ListingRoot,
     batch: &[BucketObject],
 ) -> EventFields {
     let uri = |object: &BucketObject| format!("{}{}", location.uri, object.key);
     let mut fields = vec![
-        ("prefix", json!(objects.uri.trim_start_matches("file://"))),
+        ("prefix", json!(watch.uri.trim_start_matches("file://"))),
         ("uris", batch.iter().map(uri).collect()),
         ("count", batch.len().into()),
         ("bytes", batch.iter().map(|object| object.bytes).sum::<u64>().into()),
     ];
 
-    if let ([single_object], 1) = (batch, objects.batch_size) {
+    if let ([single_object], 1) = (batch, watch.batch_size) {
         fields.extend([("uri", json!(uri(single_object))), ("key", json!(single_object.key))]);
         fields.extend(
             location
@@ -307,7 +317,8 @@ mod tests {
 
     use super::*;
 
-    /// Objects are written in pieces, and the leader loses some results before it has committed them.
+    /// Objects are rewritten at random times, and some scan results are lost before they are
+    /// committed.
     #[test]
     fn each_version_fires_once_after_it_settles() {
         let mut seed = 3_u64;
@@ -316,16 +327,16 @@ mod tests {
             (seed >> 33) % end
         };
 
-        for batch in [1, 3, 1_000] {
-            let every = TimeSpan::seconds(1);
-            let settle = TimeSpan::seconds(3);
+        for batch_size in [1, 3, 1_000] {
+            let scan_interval = TimeSpan::seconds(1);
+            let settle_time = TimeSpan::seconds(3);
             let uri = String::new();
-            let objects = ObjectWatch {
+            let watch = ObjectWatch {
                 uri,
                 suffix: String::new(),
-                scan_interval: every,
-                settle_time: settle,
-                batch_size: batch,
+                scan_interval,
+                settle_time,
+                batch_size,
                 include_existing: false,
             };
             let mut write_times: BTreeMap<String, u64> =
@@ -341,19 +352,21 @@ mod tests {
 
                 let object = |(key, time): (&String, &u64)| BucketObject {
                     key: key.clone(),
+                    // The size stands in for the version, so that each write changes it.
                     bytes: *time,
                     etag: String::new(),
                 };
                 let listing = write_times.iter().map(object).collect();
-                let change =
-                    diff_listing(&objects, "", listing, seen_objects.clone(), now, now + 10);
+                let diff = diff_listing(&watch, "", listing, seen_objects.clone(), now, now + 10);
                 if second > 1 && random_below(4) == 0 {
                     continue;
                 }
 
-                seen_objects = change.seen_objects.or(seen_objects);
-                assert!(change.batches.iter().all(|it| (1..=batch as usize).contains(&it.len())));
-                for BucketObject { key, bytes: time, .. } in change.batches.concat() {
+                seen_objects = diff.seen_objects.or(seen_objects);
+                assert!(
+                    diff.batches.iter().all(|it| (1..=batch_size as usize).contains(&it.len()))
+                );
+                for BucketObject { key, bytes: time, .. } in diff.batches.concat() {
                     assert!(time + 3_000 <= now, "{key} of {time} at {now}");
                     assert_ne!(
                         fired_versions.insert(key.clone(), time),
@@ -364,7 +377,7 @@ mod tests {
             }
 
             write_times.retain(|key, _| key.starts_with("new"));
-            assert_eq!(fired_versions, write_times, "batches of {batch}");
+            assert_eq!(fired_versions, write_times, "batches of {batch_size}");
         }
     }
 }

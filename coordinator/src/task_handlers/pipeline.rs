@@ -141,11 +141,11 @@ impl StepCache {
         lookup: &CacheLookup,
         keys: &SigningKeys,
     ) -> Result<(StepInputs, CodeFilter), String> {
-        let mut files = BTreeMap::new();
+        let mut property_values = BTreeMap::new();
         let action = loop {
             let steps = &lookup.dependencies;
             let item = step.item.as_ref();
-            let read = |file: &FileValueRef| files.get(file).cloned();
+            let read = |file: &FileValueRef| property_values.get(file).cloned();
             let resolution =
                 StepScope { steps, item, read_file_value: &read, ..lookup.context.scope() }
                     .resolve(&step.action);
@@ -154,33 +154,38 @@ impl StepCache {
                 Err(ResolveError::Invalid(reason)) => return Err(reason),
                 Err(ResolveError::NeedsFile(file)) => {
                     let value = self.read_property(&file).await.map_err(|error| error.message);
-                    files.insert(file, value);
+                    property_values.insert(file, value);
                 }
             }
         };
 
         let mut code_filter =
             CodeFilter::new(step.cache.code.as_ref(), &lookup.non_code_paths, &action);
+        // With an empty `code` list, the filter selects only the files that the action itself
+        // names.
         let entry_points = CodeFilter::new(Some(&Vec::new()), &[], &action);
         let mut parts = CacheKeyParts::from_step(step, action, lookup)?;
         if let Some(source) = parts.inputs.source.clone() {
             let read_error = |error: StoreError| format!("its code cannot be read: {error}");
             let index = self.source_index(&source).await.map_err(read_error)?;
             index.add_imports(&self.store, &mut code_filter).await.map_err(read_error)?;
-            let files = index.selected_digests(&code_filter);
-            let mut external_links = files.iter().filter(|(_, target)| target.starts_with('/'));
+            let code_digests = index.selected_digests(&code_filter);
+            // A symlink's digest is its target, so a leading `/` marks a link out of the source
+            // folder.
+            let mut external_links =
+                code_digests.iter().filter(|(_, target)| target.starts_with('/'));
             external_links.try_for_each(|(_, target)| parts.add_mentions(target))?;
             for (path, text) in
                 index.reachable_text_files(&self.store, entry_points).await.map_err(read_error)?
             {
                 parts.add_code_mentions(path, &text);
             }
-            parts.inputs.code = digest(&json!(files));
+            parts.inputs.code = digest(&json!(code_digests));
         }
 
         let CacheKeyParts { mut inputs, secrets, uses_shell, has_program, .. } = parts;
-        // Key each secret's digest, so that nobody can test guesses against it. Always use the
-        // first signing key, because switching keys would invalidate the cache.
+        // Use a keyed hash for secrets, so that nobody can test guessed values against the digest.
+        // Always use the first signing key, because switching keys would invalidate the cache.
         let secret_digest = |(name, ciphertext): &(String, String)| {
             let value = keys.decrypt_secret(name, ciphertext);
             let value = value.as_ref().map_or(ciphertext.as_str(), Secret::reveal);
@@ -199,7 +204,7 @@ impl StepCache {
             }
         }
 
-        self.digest_named_before_run(&mut inputs).await?;
+        self.digest_named_files_before_run(&mut inputs).await?;
         if has_program {
             inputs.mark_unchecked(inputs.describe_unchecked());
         }
@@ -218,12 +223,12 @@ impl StepCache {
             return Err("the run does not use the cache".into());
         }
 
-        let CacheLookup { pipeline, project_prefix: project_folder, .. } = lookup;
+        let CacheLookup { pipeline, project_prefix, .. } = lookup;
         let Some(mut entry) =
-            self.read_entry(&entry_key(pipeline, project_folder, &inputs.key())).await?
+            self.read_entry(&entry_key(pipeline, project_prefix, &inputs.key())).await?
         else {
             let previous =
-                self.read_entry(&latest_entry_key(pipeline, project_folder, &step.name)).await?;
+                self.read_entry(&latest_entry_key(pipeline, project_prefix, &step.name)).await?;
             let previous = previous.ok_or("it has no earlier result")?;
             let changes = self.describe_changes(inputs, &previous.inputs, code_filter).await;
             return Err(format!("changed since run `{}`: {}", previous.run, changes.join(", ")));
@@ -292,8 +297,8 @@ impl StepCache {
         changes
     }
 
-    /// Lists the first few source files that differ between two runs, or returns `None` if none are
-    /// known to.
+    /// Lists up to three source files that differ between two runs. Returns `None` if no file
+    /// differs or the sources cannot be compared.
     async fn format_edited_files(
         &self,
         current: &StepInputs,
@@ -320,7 +325,7 @@ impl StepCache {
     /// Stores a step's result in the cache. The error explains why the result was not cached.
     async fn store_result(
         &self,
-        CacheStoreRequest { pipeline, project_prefix: project_folder, step, mut entry }: CacheStoreRequest,
+        CacheStoreRequest { pipeline, project_prefix, step, mut entry }: CacheStoreRequest,
     ) -> Result<(), String> {
         // If an input changed during the run, we cannot know which version the step read.
         for data in &entry.inputs.data {
@@ -329,15 +334,15 @@ impl StepCache {
             }
         }
 
-        self.digest_named_after_run(&mut entry.inputs).await?;
+        self.digest_named_files_after_run(&mut entry.inputs).await?;
         for output in &mut entry.outputs {
             output.digest = self.data_digest(output).await?;
         }
 
         let json = json!(entry).to_string();
         let keys = [
-            entry_key(&pipeline, &project_folder, &entry.inputs.key()),
-            latest_entry_key(&pipeline, &project_folder, &step),
+            entry_key(&pipeline, &project_prefix, &entry.inputs.key()),
+            latest_entry_key(&pipeline, &project_prefix, &step),
         ];
         let writes = keys.iter().map(|key| self.store.put(key, json.clone().into()));
         futures::future::try_join_all(writes).await.map(drop).map_err(|error| error.to_string())
@@ -450,14 +455,14 @@ impl StepCache {
     }
 }
 
-fn entry_key(pipeline: &Name, project_folder: &str, name: &str) -> String {
-    format!("{}/{project_folder}{name}.json", cache_folder(pipeline))
+fn entry_key(pipeline: &Name, project_prefix: &str, name: &str) -> String {
+    format!("{}/{project_prefix}{name}.json", cache_folder(pipeline))
 }
 
-fn latest_entry_key(pipeline: &Name, project_folder: &str, step: &str) -> String {
+fn latest_entry_key(pipeline: &Name, project_prefix: &str, step: &str) -> String {
     entry_key(
         pipeline,
-        project_folder,
+        project_prefix,
         &format!("last/{}", step.replace('[', ".").replace(']', "")),
     )
 }

@@ -16,9 +16,9 @@ use store::SigningKeys;
 /// The time limit for a whole delivery attempt.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Validates a webhook secret and returns the name under which it is encrypted. The name includes
-/// the URL, so that nobody can redirect the signed requests elsewhere. The error is a message for
-/// the user.
+/// Validates a webhook secret and returns the name under which it is encrypted. Decryption needs
+/// the same name, which includes the URL, so the secret cannot be used to sign requests to another
+/// URL. The error is a message for the user.
 pub fn secret_name(url: &str, secret: &Secret) -> Result<String, WebhookSecretError> {
     decode_signing_key(secret).map(|_| format!("webhook {url}"))
 }
@@ -36,11 +36,11 @@ fn signature(secret: &Secret, id: &str, timestamp: u64, body: &str) -> Result<St
     Ok(format!("v1,{}", BASE64_STANDARD.encode(mac.finalize().into_bytes())))
 }
 
-/// Handles [`DELIVER`](coordinator_core::kinds::trigger::DELIVER_TASK). Errors reveal neither the URL
-/// nor the response body.
+/// Handles [`DELIVER_TASK`](coordinator_core::kinds::trigger::DELIVER_TASK). Errors reveal neither
+/// the URL nor the response body.
 pub(super) async fn deliver(
     keys: &SigningKeys,
-    WebhookDelivery { url, secret, id, body, allowlist: rules }: WebhookDelivery,
+    WebhookDelivery { url, secret, id, body, allowlist }: WebhookDelivery,
 ) -> Result<(), String> {
     let secret = keys.decrypt_secret(&format!("webhook {url}"), &secret).ok_or(
         "its secret was encrypted for another address or token: give it again with --update",
@@ -53,14 +53,14 @@ pub(super) async fn deliver(
 
     let client =
         Client::builder().user_agent("cohort").redirect(redirect::Policy::none()).timeout(TIMEOUT);
-    let client = match rules {
-        // Pin the checked addresses. A second DNS lookup, or a proxy's, could return different
-        // ones.
-        Some(rules) => {
+    let client = match allowlist {
+        // Connect only to the addresses that passed the allowlist. A second DNS lookup, by the
+        // client or by a proxy, could return different addresses.
+        Some(allowlist) => {
             let port = url.port_or_known_default().unwrap_or_default();
             client
                 .no_proxy()
-                .resolve_to_addrs(host, &resolve_allowed_addresses(&rules, host, port).await?)
+                .resolve_to_addrs(host, &resolve_allowed_addresses(&allowlist, host, port).await?)
         }
         None if is_loopback => client.no_proxy(),
         None => client,
@@ -84,16 +84,16 @@ pub(super) async fn deliver(
     }
 }
 
-/// Resolves a host and returns the addresses that the webhook rules allow.
+/// Resolves a host and returns the addresses that the allowlist permits.
 async fn resolve_allowed_addresses(
-    rules: &[String],
+    allowlist: &[String],
     host: &str,
     port: u16,
 ) -> Result<Vec<SocketAddr>, String> {
     let lookup = tokio::time::timeout(TIMEOUT, tokio::net::lookup_host((host, port))).await;
     let addresses = lookup.ok().and_then(Result::ok).into_iter().flatten();
     let allowed_addresses =
-        Vec::from_iter(addresses.filter(|it| webhooks::allows(rules, host, it.ip(), port)));
+        Vec::from_iter(addresses.filter(|it| webhooks::allows(allowlist, host, it.ip(), port)));
 
     // Do not reveal the resolved addresses, which may belong to a private network.
     let text = "the webhook's host has no address to which webhooks may go: check its name, or ask an administrator \

@@ -42,7 +42,7 @@ pub async fn write_manifests(
     let CaptureWindow { source, labels, start_ms, end_ms, manifests, .. } = window;
     let now = api::now_ms();
     let root_folder = BTreeSet::from([String::new()]);
-    // A replica's clock may be ahead of ours.
+    // List up to an hour into the future, because a serving replica's clock may be ahead of ours.
     let until_ms = now + HOUR_MS;
     let list_requests = async |from_ms, to_ms| {
         let mut files =
@@ -53,11 +53,11 @@ pub async fn write_manifests(
         Ok::<_, StoreError>(files)
     };
 
-    let mut contents = GatheredInputs::default();
+    let mut inputs = GatheredInputs::default();
     let (request_files, label_files) = match (&window.selection, labels) {
         (FileSelection::Hours, _) => {
             let request_files = list_requests(*start_ms, *end_ms).await?;
-            contents.files = request_files.len() as u64;
+            inputs.files = request_files.len() as u64;
             match labels {
                 Some(uri) => (
                     request_files,
@@ -75,15 +75,16 @@ pub async fn write_manifests(
             };
 
             let store = Store::open(section, &section.uri)?;
-            let (new_files, hour_ms, seen_hashes) = select_new_files(
+            let (new_files, listing_start_ms, seen_hashes) = select_new_files(
                 listing,
                 cursor.hour_ms,
                 &read_seen_hashes(&store, cursor).await?,
                 now,
             );
             let seen_list_key = write_seen_hashes(&store, folder, cursor, &seen_hashes).await?;
-            contents.cursor = Some(WindowCursor { time_ms: *end_ms, hour_ms, seen_list_key });
-            contents.files = new_files.len() as u64;
+            inputs.cursor =
+                Some(WindowCursor { time_ms: *end_ms, hour_ms: listing_start_ms, seen_list_key });
+            inputs.files = new_files.len() as u64;
 
             match new_files.first().filter(|_| labels.is_some()) {
                 None if labels.is_none() => (new_files, HourlyFiles::new()),
@@ -98,7 +99,7 @@ pub async fn write_manifests(
         }
     };
 
-    contents.missing_data_reason = match (labels, source.is_batch) {
+    inputs.missing_data_reason = match (labels, source.is_batch) {
         (Some(uri), _) if label_files.is_empty() => {
             Some(format!("no labels have arrived in `{uri}`"))
         }
@@ -106,16 +107,16 @@ pub async fn write_manifests(
         (_, false) => Some("no requests were captured".into()),
         (_, true) => Some("no batch transform has ended".into()),
     };
-    if contents.missing_data_reason.is_some() {
-        return Ok(contents);
+    if inputs.missing_data_reason.is_some() {
+        return Ok(inputs);
     }
 
-    let names = |files: HourlyFiles| Vec::from_iter(files.into_iter().map(|(_, name)| name));
+    let file_names = |files: HourlyFiles| Vec::from_iter(files.into_iter().map(|(_, name)| name));
     let request_files = match source.is_batch {
-        true => read_batch_manifests(section, &source.uri, names(request_files)).await?,
-        false => (source.uri.clone(), names(request_files)),
+        true => read_batch_manifests(section, &source.uri, file_names(request_files)).await?,
+        false => (source.uri.clone(), file_names(request_files)),
     };
-    let label_channel = labels.clone().map(|uri| (LABELS_CHANNEL, (uri, names(label_files))));
+    let label_channel = labels.clone().map(|uri| (LABELS_CHANNEL, (uri, file_names(label_files))));
     let buckets = match BucketBackend::from_config(section) {
         BucketBackend::Folder(buckets_root) => Some(buckets_root),
         BucketBackend::Server(_) => None,
@@ -124,17 +125,18 @@ pub async fn write_manifests(
     for (channel, (prefix, names)) in
         [(DATA_CHANNEL, request_files)].into_iter().chain(label_channel)
     {
-        // Reuse one file for the long list of several days' requests. A previous leader's version
-        // of it is just as good.
+        // When new labels are matched to requests, the request manifest spans several days and is
+        // long, so every run overwrites the same file. If a previous leader overwrites it late,
+        // that version works too.
         let file = match (channel, labels, &window.selection) {
             (DATA_CHANNEL, Some(_), FileSelection::New { .. }) => "requests.json".to_owned(),
             _ => format!("{}/{channel}-{}.json", hour_folder(window.time_ms), store::nonce()),
         };
         put_manifest(section, manifests, &file, &prefix, names).await?;
         let selection = ObjectSelection { rule: SelectionRule::Manifest, buckets: buckets.clone() };
-        contents.channels.insert(channel.into(), (format!("{manifests}/{file}"), selection));
+        inputs.channels.insert(channel.into(), (format!("{manifests}/{file}"), selection));
     }
-    Ok(contents)
+    Ok(inputs)
 }
 
 /// Returns the new files, the hour at which the next listing starts, and the hashes of the files
@@ -151,15 +153,16 @@ fn select_new_files(
     let selected_files: HourlyFiles = new_files.by_ref().take(MAX_FILES).collect();
 
     let oldest_open_hour_ms = now_ms.saturating_sub(MAX_LATENESS_MS) / HOUR_MS * HOUR_MS;
-    let hour_ms = new_files
+    let listing_start_ms = new_files
         .next()
         .map_or(oldest_open_hour_ms, |(deferred_hour_ms, _)| {
             deferred_hour_ms.min(oldest_open_hour_ms)
         })
         .max(first_hour_ms);
-    let seen_hashes = old_files.iter().chain(&selected_files).filter(|(hour, _)| *hour >= hour_ms);
+    let seen_hashes =
+        old_files.iter().chain(&selected_files).filter(|(hour, _)| *hour >= listing_start_ms);
     let seen_hashes = seen_hashes.map(|(_, name)| hash_name(name)).collect();
-    (selected_files, hour_ms, seen_hashes)
+    (selected_files, listing_start_ms, seen_hashes)
 }
 
 fn hash_name(name: &str) -> NameHash {
@@ -187,7 +190,8 @@ async fn write_seen_hashes(
     cursor: &WindowCursor,
     seen_hashes: &BTreeSet<NameHash>,
 ) -> Result<Option<String>, StoreError> {
-    // A replaced leader has an older cursor, so it cannot delete a list that is still needed.
+    // A deposed leader that is still running has an older cursor, so it cannot delete a list that
+    // the new leader needs.
     let time_of = |key: &str| key.rsplit('/').next()?.split('-').next()?.parse::<u64>().ok();
     let is_needed = |key: &str| {
         Some(key) == cursor.seen_list_key.as_deref()
@@ -345,11 +349,13 @@ mod tests {
     fn excess_files_wait_for_the_next_window_and_listings_cover_one_day() {
         let files: HourlyFiles =
             (0..=200_000).map(|number| (HOUR_MS, number.to_string())).collect();
-        let (selected_files, hour_ms, seen_hashes) =
+        let (selected_files, listing_start_ms, seen_hashes) =
             select_new_files(files.clone(), 0, &BTreeSet::new(), 50 * HOUR_MS);
-        assert_eq!((selected_files.len(), hour_ms), (200_000, HOUR_MS));
-        let (rest, hour_ms, _) = select_new_files(files, hour_ms, &seen_hashes, 50 * HOUR_MS);
-        assert_eq!((rest.len(), hour_ms), (1, 26 * HOUR_MS));
+        assert_eq!((selected_files.len(), listing_start_ms), (200_000, HOUR_MS));
+        let (rest, listing_start_ms, _) =
+            select_new_files(files, listing_start_ms, &seen_hashes, 50 * HOUR_MS);
+        // Once no files are deferred, the next listing starts 24 hours before now (hour 50).
+        assert_eq!((rest.len(), listing_start_ms), (1, 26 * HOUR_MS));
     }
 
     /// Files arrive up to 20 hours late, monitor runs start at random times, and some runs fail.
@@ -363,7 +369,7 @@ mod tests {
             let mut now = 30 * HOUR_MS;
             let mut files = HourlyFiles::new();
             let mut analyzed_files = Vec::new();
-            let mut hour_ms = 0;
+            let mut listing_start_ms = 0;
             let mut seen_hashes = BTreeSet::new();
 
             for round in 0..60 {
@@ -375,11 +381,12 @@ mod tests {
                     ));
                 }
 
-                let listing = files.iter().filter(|(hour, _)| *hour >= hour_ms).cloned().collect();
-                let (new_files, next_ms, next_seen) =
-                    select_new_files(listing, hour_ms, &seen_hashes, now);
+                let listing =
+                    files.iter().filter(|(hour, _)| *hour >= listing_start_ms).cloned().collect();
+                let (new_files, next_listing_start_ms, next_seen) =
+                    select_new_files(listing, listing_start_ms, &seen_hashes, now);
                 if round == 59 || random_below(4) > 0 {
-                    hour_ms = next_ms;
+                    listing_start_ms = next_listing_start_ms;
                     seen_hashes = next_seen;
                     analyzed_files.extend(new_files);
                 }

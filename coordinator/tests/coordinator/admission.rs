@@ -28,18 +28,19 @@ async fn rejects_a_wrong_token_or_cluster_id_without_printing_tokens() {
     let config = ClusterConfig::default();
     let attach =
         |token: &'static str, hello| FakeWorker::attach_with(address, token, hello, &config);
+    // `hello` takes the worker's name, its slot count and its running tasks.
     let status =
         attach(WRONG_TOKEN, hello("w1", 1, Vec::new())).await.err().expect("a wrong token");
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
 
-    let mut other_token = hello("w1", 1, Vec::new());
-    other_token.token = Secret::new(WRONG_TOKEN);
-    let status = attach(TOKEN, other_token).await.err().expect("a wrong token in the hello");
+    let mut wrong_token_hello = hello("w1", 1, Vec::new());
+    wrong_token_hello.token = Secret::new(WRONG_TOKEN);
+    let status = attach(TOKEN, wrong_token_hello).await.err().expect("a wrong token in the hello");
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
 
-    let mut other_cluster = hello("w1", 1, Vec::new());
-    other_cluster.cluster_id = "elsewhere".into();
-    let status = attach(TOKEN, other_cluster).await.err().expect("another cluster's worker");
+    let mut wrong_cluster_hello = hello("w1", 1, Vec::new());
+    wrong_cluster_hello.cluster_id = "elsewhere".into();
+    let status = attach(TOKEN, wrong_cluster_hello).await.err().expect("another cluster's worker");
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
     assert!(status.message().contains("`elsewhere`") && status.message().contains("`cohort`"));
 
@@ -139,7 +140,7 @@ async fn with_certificates_all_traffic_is_mutual_tls() {
         assert_eq!(error.exit_class(), ExitClass::Unavailable, "{error}");
     }
 
-    // Only a key works without a certificate.
+    // The cluster token needs a client certificate. Only a user's API key works without one.
     let ca_only = TlsSection { ca: tls.ca.clone(), ..TlsSection::default() };
     let connection = ClusterClient::connect(&addresses, &ca_only, Secret::new(TOKEN));
     let error = with_timeout("connect", connection).await.expect_err("no certificate");

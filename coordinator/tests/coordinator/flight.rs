@@ -17,6 +17,7 @@ type PendingReport = JoinHandle<Result<FlightReport, ClientError>>;
 fn request_report(client: &ClusterClient, job: &str) -> PendingReport {
     let client = client.clone();
     let job = name(job);
+    // Request the latest generation (start of the job's ranks), without live stack traces.
     tokio::spawn(async move { client.flight_report(&job, None, false).await })
 }
 
@@ -24,7 +25,7 @@ async fn await_report(pending_report: PendingReport) -> Result<FlightReport, Cli
     with_timeout("an answer", pending_report).await.expect("no panic")
 }
 
-/// Receives the flight log query for each rank, and returns its id.
+/// Receives the flight log query for each rank, and returns the query id that they share.
 async fn receive_queries(worker: &mut FakeWorker, ranks: usize) -> u64 {
     let mut query_id = None;
     for _ in 0..ranks {
@@ -50,6 +51,7 @@ async fn flight_queries_work_through_a_follower_without_a_commit() {
     let follower = (1..=3).find(|node| *node != leader).expect("a follower");
     let client = group.client_for(&[group.address(follower)]).await;
 
+    // A worker with 2 slots and no running tasks, for a job with 2 ranks.
     let worker_hello = hello("w1", 2, Vec::new());
     let mut worker =
         FakeWorker::attach(group.address(leader), worker_hello).await.expect("attaches");
@@ -63,11 +65,16 @@ async fn flight_queries_work_through_a_follower_without_a_commit() {
     let commit_index_before = leader_client.status().await.expect("answers").commit_index;
 
     let pending_report = request_report(&client, "a");
-    let request = receive_queries(&mut worker, 2).await;
+    let query_id = receive_queries(&mut worker, 2).await;
     for (task, tag) in tasks.iter().zip(["one", "two"]) {
         let (task, log) = (task.clone(), flight_log(task, tag));
         worker
-            .send(WorkerMessage::Flight { request, task, log, missing_reason: String::new() })
+            .send(WorkerMessage::Flight {
+                request: query_id,
+                task,
+                log,
+                missing_reason: String::new(),
+            })
             .await;
     }
 
@@ -80,10 +87,10 @@ async fn flight_queries_work_through_a_follower_without_a_commit() {
 
     // One rank has no log and the other never responds. The report must still arrive in time.
     let pending_report = request_report(&client, "a");
-    let request = receive_queries(&mut worker, 2).await;
+    let query_id = receive_queries(&mut worker, 2).await;
     let task = tasks[0].clone();
-    let why = "it is stopped".to_owned();
-    worker.send(WorkerMessage::Flight { request, task, log: None, missing_reason: why }).await;
+    let missing_reason = "it is stopped".to_owned();
+    worker.send(WorkerMessage::Flight { request: query_id, task, log: None, missing_reason }).await;
 
     let report = await_report(pending_report).await.expect("a report");
     assert!(report.verdict[0].starts_with("rank 0 has no flight log: it is stopped"), "{report:?}");

@@ -27,6 +27,7 @@ async fn full_journal_rejects_points_and_damaged_journal_warns() {
     group.coordinators.insert(1, handle);
 
     let mut rpc = connect_raw(group.address(1)).await;
+    // With 1 KiB metric names, the journal must fill up after 120,000 to 140,000 points.
     let mut accepted_count = 0;
     let rejection = loop {
         let point = |step| pb::LoggedPoint { metric: metric.clone(), step, ..Default::default() };
@@ -52,6 +53,7 @@ async fn full_journal_rejects_points_and_damaged_journal_warns() {
 
     let client = group.client().await;
     let stored_points = client.logged_points(&run, &metric).await.expect("points");
+    // Only the one request in the damaged file is lost.
     assert_eq!(stored_points.len() as i64, accepted_count - POINTS_PER_REQUEST);
 
     let selection = CurveSelection { runs: vec![run], ..CurveSelection::default() };

@@ -1,5 +1,9 @@
 //! Tests one coordinator against a mock worker over gRPC: a job's lifecycle, its logs and events,
 //! retried requests, and that secrets are never stored.
+//!
+//! A *gang* is all the ranks of a job, and an *order* is a message from the coordinator to a
+//! worker. The number passed to `hello` is the worker's slot count, and the number passed to
+//! `job_spec` is the job's rank count.
 
 use crate::support::{
     CoordinatorGroup, FakeWorker, TOKEN, checkpoint, connect_raw, execute_request, folder_contains,
@@ -55,6 +59,7 @@ async fn a_worker_whose_heartbeats_wait_behind_log_lines_is_not_lost() {
     client.submit(&job_spec("digits", 1)).await.expect("accepted");
     let (task, _) = worker.expect_start().await;
 
+    // Send only log lines, and no heartbeat, for one and a half leases.
     for line in 0..60 {
         let sequence = worker.send_logs(&task, line, &["text"]).await;
         worker.wait_for_ack(sequence).await;
@@ -84,6 +89,7 @@ async fn job_runs_to_completion_without_storing_secrets() {
     assert_eq!(secret.len(), 64, "256 bits in hex");
     wait_for_event(&mut events, |event| is_phase(event, Phase::Running)).await;
 
+    // Follow the logs of all ranks.
     let mut log_stream = client.logs(&job, None, true).await.expect("follows");
     worker.send_logs(&tasks[0], 0, &["zero", "one"]).await;
     worker.send_logs(&tasks[1], 0, &["of the other rank"]).await;
@@ -103,6 +109,7 @@ async fn job_runs_to_completion_without_storing_secrets() {
     assert!(lines[3].starts_with("r0 4 gap 2 lines are missing"), "{lines:?}");
     assert_eq!(lines[4], "r0 5 stdout five");
 
+    // Read the logs of rank 1, without following.
     let rank_stream = client.logs(&job, Some(1), false).await.expect("reads");
     let rank_lines: Vec<_> =
         with_timeout("the lines of one rank", rank_stream.collect::<Vec<_>>()).await;
@@ -110,15 +117,19 @@ async fn job_runs_to_completion_without_storing_secrets() {
     assert_eq!(texts, ["of the other rank"]);
 
     worker.report(&tasks[0], RankReport::Step(step_metrics(1))).await;
-    wait_for_event(&mut events, |event| matches!(event, JobEvent::Step(m) if m.step == Step(1)))
-        .await;
+    wait_for_event(
+        &mut events,
+        |event| matches!(event, JobEvent::Step(metrics) if metrics.step == Step(1)),
+    )
+    .await;
 
-    let fact = checkpoint(&tasks[0], 50);
-    let sequence = worker.report(&tasks[0], RankReport::Checkpoint(fact.clone())).await;
+    let checkpoint_info = checkpoint(&tasks[0], 50);
+    let sequence = worker.report(&tasks[0], RankReport::Checkpoint(checkpoint_info.clone())).await;
     worker.wait_for_ack(sequence).await;
     let checkpoints = client.checkpoints(&job).await.expect("lists");
-    let facts: Vec<_> = checkpoints.into_iter().map(|(_, record)| record.fact).collect();
-    assert_eq!(facts, [fact], "acknowledged before it was recorded");
+    let recorded_checkpoints: Vec<_> =
+        checkpoints.into_iter().map(|(_, record)| record.fact).collect();
+    assert_eq!(recorded_checkpoints, [checkpoint_info], "acknowledged before it was recorded");
 
     worker.finish_job(&tasks).await;
     let mut last_event = None;
@@ -134,16 +145,18 @@ async fn job_runs_to_completion_without_storing_secrets() {
 
     // A late watcher gets the final status, the buffered events, and then the final status again.
     let late_stream = client.watch(&job).await.expect("watches");
-    let late_results: Vec<_> =
+    let late_event_results: Vec<_> =
         with_timeout("the late events", late_stream.collect::<Vec<_>>()).await;
     let late_events: Vec<_> =
-        late_results.into_iter().map(|event| event.expect("an event")).collect();
+        late_event_results.into_iter().map(|event| event.expect("an event")).collect();
     assert!(
         is_phase(&late_events[0], Phase::Succeeded)
             && is_phase(&late_events[late_events.len() - 1], Phase::Succeeded)
     );
     assert!(
-        late_events.iter().any(|event| matches!(event, JobEvent::Step(m) if m.step == Step(1)))
+        late_events
+            .iter()
+            .any(|event| matches!(event, JobEvent::Step(metrics) if metrics.step == Step(1)))
     );
 
     let address = group.address(1);
@@ -224,6 +237,7 @@ async fn invalid_requests_give_clear_errors() {
     assert_eq!(usage_error.exit_class(), ExitClass::Usage);
     assert!(usage_error.to_string().contains("divination"), "{usage_error}");
 
+    // Each rank needs at least one *lane* (a fixed slice of the batch), and this job has 8.
     let mut too_many_ranks = job_spec("other", 1);
     too_many_ranks.resources.ranks = api::job::RankCount::Fixed(9.try_into().expect("not zero"));
     let usage_error = client.submit(&too_many_ranks).await.expect_err("more ranks than lanes");
@@ -276,8 +290,8 @@ async fn running_job_survives_a_coordinator_restart() {
         FakeWorker::attach(address, hello("w1", 1, Vec::new())).await.expect("attaches");
     group.client().await.submit(&job_spec("a", 1)).await.expect("accepted");
     let (tasks, _) = worker.run_gang(1).await;
-    let fact = checkpoint(&tasks[0], 50);
-    let sequence = worker.report(&tasks[0], RankReport::Checkpoint(fact.clone())).await;
+    let checkpoint_info = checkpoint(&tasks[0], 50);
+    let sequence = worker.report(&tasks[0], RankReport::Checkpoint(checkpoint_info.clone())).await;
     worker.wait_for_ack(sequence).await;
 
     let mut events = group.client().await.watch(&job).await.expect("watches");
@@ -293,7 +307,7 @@ async fn running_job_survives_a_coordinator_restart() {
     assert!(!worker.buffered_orders().iter().any(is_start), "a running rank was started again");
     let (_, record) = group.client().await.job(&job).await.expect("exists");
     assert_eq!((record.status.phase, record.status.restarts), (Phase::Succeeded, 0));
-    assert_eq!(record.status.checkpoint, Some(fact));
+    assert_eq!(record.status.checkpoint, Some(checkpoint_info));
 
     // The watcher's stream outlived the restart.
     wait_for_event(&mut events, |event| is_phase(event, Phase::Succeeded)).await;
@@ -309,8 +323,8 @@ async fn stop_resume_and_deploy_reach_the_worker() {
         FakeWorker::attach(group.address(1), hello("w1", 1, Vec::new())).await.expect("attaches");
     client.submit(&job_spec("a", 1)).await.expect("accepted");
     let (tasks, first_secret) = worker.run_gang(1).await;
-    let fact = checkpoint(&tasks[0], 50);
-    let sequence = worker.report(&tasks[0], RankReport::Checkpoint(fact.clone())).await;
+    let checkpoint_info = checkpoint(&tasks[0], 50);
+    let sequence = worker.report(&tasks[0], RankReport::Checkpoint(checkpoint_info.clone())).await;
     // After the acknowledgement, the leader knows that the rank is running.
     worker.wait_for_ack(sequence).await;
 
@@ -326,7 +340,7 @@ async fn stop_resume_and_deploy_reach_the_worker() {
     client.resume(&job, None).await.expect("resumes");
     let (task, assignment) = worker.expect_start().await;
     assert!(task.generation > tasks[0].generation, "a generation was used twice");
-    assert_eq!(assignment.restore, Some(fact));
+    assert_eq!(assignment.restore, Some(checkpoint_info));
     let second_secret = assignment.secret.reveal();
     assert!(second_secret.len() == 64 && second_secret != first_secret);
 
@@ -372,9 +386,9 @@ async fn stop_resume_and_deploy_reach_the_worker() {
     let stop_response =
         execute_legacy(Command::Stop { kind: "endpoint".into(), name: "a-endpoint".into() }).await;
     assert_eq!(stop_response["record"]["status"]["phase"], "stopping");
-    let (_, owner) =
+    let (_, endpoint_record) =
         client.get::<api::records::AnyRecord>("endpoint", "a-endpoint").await.expect("recorded");
-    assert_eq!(owner.desired_state, api::records::DesiredState::Stopped);
+    assert_eq!(endpoint_record.desired_state, api::records::DesiredState::Stopped);
     group.stop_all().await;
 }
 
@@ -399,7 +413,8 @@ async fn concurrent_requests_execute_once_and_in_order() {
     let jobs = client.jobs().await.expect("lists");
     assert_eq!(jobs.len(), 50);
 
-    // Effects follow their commit, so a job whose rank has started is already recorded as starting.
+    // The leader sends orders only after their commit, so a job whose rank has started is already
+    // recorded as starting.
     let (task, _) = worker.expect_start().await;
     let (_, job) = client.job(&task.workload).await.expect("exists");
     assert_eq!((job.status.phase, job.status.generation), (Phase::Starting, task.generation));

@@ -1,4 +1,6 @@
 //! Tests Raft groups: elections, replication, catching up, and rejecting unauthorized peers.
+//!
+//! The tests refer to nodes by index, so index 0 is the node `n1`.
 
 use std::time::Duration;
 
@@ -19,7 +21,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-/// Large enough that no test makes a snapshot by accident.
+/// A snapshot interval, in log entries, that is large enough that no test creates a snapshot by
+/// accident.
 const NO_SNAPSHOTS: u64 = 100_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,8 +45,10 @@ async fn commits_replicate_and_followers_reject_proposals() {
 
     let leader = group.leader().await;
     let follower = (leader + 1) % 3;
-    let follower_status =
-        wait_for_status(group.handle(follower), "a leader is known", |s| s.leader.is_some()).await;
+    let follower_status = wait_for_status(group.handle(follower), "a leader is known", |status| {
+        status.leader.is_some()
+    })
+    .await;
     let result = group.handle(follower).propose(create_counter(99), Duration::from_secs(5)).await;
     match result {
         Err(ProposeError::NotLeader { leader }) => assert_eq!(leader, follower_status.leader),
@@ -77,6 +82,7 @@ async fn a_new_leader_takes_over_and_the_old_one_catches_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_the_compacted_log_catches_up_by_snapshot() {
+    // Create a snapshot every 8 entries.
     let mut group = RaftTestGroup::start(3, 8).await;
     group.commit(create_counter(1)).await;
     group.wait_for_convergence().await;
@@ -152,7 +158,8 @@ async fn node_with_a_lost_folder_stops_and_the_others_continue() {
     group.commit(create_counter(1)).await;
     group.wait_for_convergence().await;
 
-    // The follower has acknowledged an entry, so the leader knows its folder identity.
+    // The follower has acknowledged an entry, so the leader has stored its folder identity (a
+    // random number that changes if the data folder is replaced).
     let wiped_node = (group.leader().await + 1) % 3;
     group.stop(wiped_node).await;
     std::fs::remove_dir_all(group.dir(wiped_node)).expect("removable");
@@ -161,9 +168,9 @@ async fn node_with_a_lost_folder_stops_and_the_others_continue() {
     let reason = with_timeout("the wiped node stops", group.handle(wiped_node).stopped()).await;
     let StopReason::Failed(text) = reason else { panic!("stopped as if asked to") };
     assert!(text.contains("was lost") && text.contains("old id"), "{text}");
-    let late_result =
+    let result_after_stop =
         group.handle(wiped_node).propose(create_counter(9), Duration::from_secs(5)).await;
-    assert_eq!(late_result, Err(ProposeError::Stopped));
+    assert_eq!(result_after_stop, Err(ProposeError::Stopped));
 
     group.stop(wiped_node).await;
     group.commit(create_counter(2)).await;
@@ -212,6 +219,7 @@ async fn unauthorized_peers_are_rejected_before_decoding() {
             let token = token.parse().expect("ascii");
             request.metadata_mut().insert(api::protocol::connect::TOKEN_KEY, token);
         }
+        // An arbitrary folder identity, which differs from node 2's real one.
         request.metadata_mut().insert("cohort-raft-folder", 5.into());
 
         let rejection = with_timeout("a refusal", client.step(request)).await.expect_err("let in");
@@ -237,6 +245,7 @@ async fn send_as_node_2(group: &RaftTestGroup, index: usize, messages: Vec<Messa
     let mut request = Request::new(tokio_stream::iter(frames.collect::<Vec<_>>()));
     let token = "right-token".parse().expect("ascii");
     request.metadata_mut().insert(api::protocol::connect::TOKEN_KEY, token);
+    // Any folder identity works, since the real n2 has never connected.
     request.metadata_mut().insert("cohort-raft-folder", 5.into());
 
     let address = format!("http://{}", group.members[index].address);
@@ -271,15 +280,15 @@ async fn raft_panic_stops_the_node_and_unlocks_its_folder() {
         append
     };
 
-    let first = append(8, Entry { term: 8, index: 1, ..Entry::default() });
-    send_as_node_2(&group, 0, vec![first]).await;
+    let valid_append = append(8, Entry { term: 8, index: 1, ..Entry::default() });
+    send_as_node_2(&group, 0, vec![valid_append]).await;
     wait_for_applied(group.handle(0), 1).await;
 
     // This message claims to follow entry 1, but overwrites it.
-    let mut second = append(9, Entry { term: 9, index: 1, ..Entry::default() });
-    second.index = 1;
-    second.log_term = 8;
-    send_as_node_2(&group, 0, vec![second]).await;
+    let mut conflicting_append = append(9, Entry { term: 9, index: 1, ..Entry::default() });
+    conflicting_append.index = 1;
+    conflicting_append.log_term = 8;
+    send_as_node_2(&group, 0, vec![conflicting_append]).await;
 
     let reason = with_timeout("the node stops", group.handle(0).stopped()).await;
     let StopReason::Failed(text) = reason else { panic!("stopped as if asked to") };
@@ -314,7 +323,7 @@ impl Raft for RecordingPeer {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_lost_on_the_way_is_sent_again() {
-    // n2 is played by this test.
+    // This test acts as n2. The other nodes create a snapshot every 8 entries.
     let group = RaftTestGroup::start_some(3, &[0, 2], 8).await;
     for number in 1..=30 {
         group.commit(create_counter(number)).await;
@@ -387,7 +396,8 @@ async fn single_node_leads_immediately_and_survives_restarts() {
         let status = wait_for_status(&handle, "leading", |status| status.is_leader).await;
         assert_eq!(counters(&handle), expected, "after {round} restarts: {status:?}");
 
-        // Two processes in one folder would be two nodes with one vote.
+        // A second node on the same folder must be rejected, because both would vote under the same
+        // id.
         let error = RaftNode::start(options.clone()).expect_err("the folder is in use");
         assert!(matches!(error, RaftStartError::Folder(_)), "{error}");
         assert!(error.to_string().contains("in use by another process"), "{error}");
@@ -397,15 +407,18 @@ async fn single_node_leads_immediately_and_survives_restarts() {
         let proposals =
             numbers.iter().map(|n| handle.propose(create_counter(*n), Duration::from_secs(30)));
         let outcomes = with_timeout("commits", futures::future::join_all(proposals)).await;
-        assert!(outcomes.iter().all(|o| *o == Ok(TransactionOutcome::Committed)), "{outcomes:?}");
+        assert!(
+            outcomes.iter().all(|outcome| *outcome == Ok(TransactionOutcome::Committed)),
+            "{outcomes:?}"
+        );
         expected.extend(numbers);
         assert_eq!(counters(&handle), expected);
 
         wait_for_applied(&handle, handle.status().commit_index).await;
         with_timeout("stop", handle.stop()).await;
         assert_eq!(handle.stopped().await, StopReason::Requested);
-        let late_result = handle.propose(create_counter(1000), Duration::from_secs(5)).await;
-        assert_eq!(late_result, Err(ProposeError::Stopped));
+        let result_after_stop = handle.propose(create_counter(1000), Duration::from_secs(5)).await;
+        assert_eq!(result_after_stop, Err(ProposeError::Stopped));
     }
 }
 

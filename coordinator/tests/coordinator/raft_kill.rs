@@ -103,7 +103,8 @@ fn acknowledged_commits_survive_kills() {
     let mut acknowledged_count = 0;
     for round in 0..KILL_COUNT {
         let mut node = ChildNode::start(dir.path());
-        // Kill one in five during startup, while the log is being created, repaired or replayed.
+        // In one of five rounds, kill the node during startup, while the log is being created,
+        // repaired or replayed.
         if rng.below(5) == 0 {
             spin(Duration::from_micros(rng.below(40_000)));
         } else {

@@ -54,33 +54,34 @@ async fn runs_are_listed_by_their_experiments_in_raft_and_in_the_archive() {
     let client = group.client().await;
 
     let job = JobSpec { experiment: Some("0".into()), ..job_spec("job", 1) };
-    let id =
+    let experiment_id =
         client.submit(&job).await.expect("accepted").status.tracking.experiment.expect("an id");
-    // This title is also the id of the default experiment.
-    assert_eq!(client.experiment_named("0").await.expect("created").id, id);
+    // The job's experiment has the title "0", which must not be confused with the default
+    // experiment, whose id is "0".
+    assert_eq!(client.experiment_named("0").await.expect("created").id, experiment_id);
     assert_eq!(client.experiment("0").await.expect("always there").title, "Default");
 
-    let edit = ExperimentEdit { id: Some(id.clone()), ..ExperimentEdit::default() };
+    let edit = ExperimentEdit { id: Some(experiment_id.clone()), ..ExperimentEdit::default() };
     client
         .edit_experiment(ExperimentEdit { title: Some("rates".into()), ..edit.clone() })
         .await
         .expect("renamed");
 
-    for (title, experiment, rate, is_discarded) in [
-        ("a", &*id, "1e-3", false),
-        ("b", &*id, "0.0010", true),
+    for (title, experiment, learning_rate, is_discarded) in [
+        ("a", &*experiment_id, "1e-3", false),
+        ("b", &*experiment_id, "0.0010", true),
         ("c", "0", "2", false),
         ("d", "0", "x", true),
     ] {
-        let log = RunEdit {
+        let run_edit = RunEdit {
             create_run: true,
             title: Some(title.into()),
             experiment: Some(experiment.into()),
-            parameters: BTreeMap::from([("lr".into(), rate.into())]),
+            parameters: BTreeMap::from([("lr".into(), learning_rate.into())]),
             is_discarded: Some(is_discarded),
             ..RunEdit::default()
         };
-        client.log_run(log).await.expect("created");
+        client.log_run(run_edit).await.expect("created");
     }
 
     let archive_folder = group.dir.path().join("store/records");
@@ -95,12 +96,13 @@ async fn runs_are_listed_by_their_experiments_in_raft_and_in_the_archive() {
 
     for fields in [["title", "hyperparameters.lr"], ["title", "hyperparameters."]] {
         let (rows, _) = client
-            .run_cells(&query("title in (a, b)"), &fields.map(String::from))
+            .run_field_values(&query("title in (a, b)"), &fields.map(String::from))
             .await
             .expect("cells");
         let cells = Vec::from_iter(
             rows.iter().map(|it| json!([it["title"], it["hyperparameters.lr"], it.len()])),
         );
+        // The last number is how many cells the row has.
         assert_eq!(json!(cells), json!([["a", "1e-3", 5], ["b", "0.0010", 5]]));
     }
     for (limit, has_hyperparameter) in [(None, true), (Some(9), false)] {
@@ -122,7 +124,10 @@ async fn runs_are_listed_by_their_experiments_in_raft_and_in_the_archive() {
         .await
         .expect("restored");
     assert_eq!(list_names(&client, "discarded = true").await, "[b] [d]");
-    assert!(matches!(client.delete("experiment", &id).await, Err(ClientError::Conflict(_))));
+    assert!(matches!(
+        client.delete("experiment", &experiment_id).await,
+        Err(ClientError::Conflict(_))
+    ));
     group.stop_all().await;
 }
 
@@ -142,7 +147,8 @@ async fn archived_command_retains_its_source_for_reruns() {
     wait_until("a segment", || store.join("records").exists()).await;
     group.stop_all().await;
 
-    // Weeks are deleted in order, so once week 2 is gone, week 1 has been considered.
+    // Uploaded source code is grouped by week, and the garbage collector deletes weeks in order.
+    // Once week 2 is gone, it has therefore decided about week 1.
     let [needed_file, unused_file] =
         [1, 2].map(|week| store.join(format!("source/{week}/content/a")));
     for file in [&needed_file, &unused_file] {

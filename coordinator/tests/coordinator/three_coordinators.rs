@@ -2,8 +2,8 @@
 //! disturb a running job.
 
 use crate::support::{
-    CoordinatorGroup, FakeWorker, GENERATION, checkpoint, hello, job_spec, name, step_metrics,
-    task_views, with_timeout,
+    CoordinatorGroup, FIRST_GENERATION, FakeWorker, checkpoint, hello, job_spec, name,
+    step_metrics, task_views, with_timeout,
 };
 use api::protocol::events::JobEvent;
 use api::protocol::session::{CoordinatorMessage, RankReport, WorkerMessage};
@@ -27,14 +27,15 @@ async fn follower_forwards_every_call_to_the_leader() {
     let result = FakeWorker::attach(group.address(follower), hello("w1", 1, Vec::new())).await;
     let redirect = result.err().expect("a follower takes no worker");
     assert_eq!(redirect.code(), Code::FailedPrecondition);
-    let hint = redirect.metadata().get(api::protocol::connect::LEADER_KEY).expect("a hint");
-    assert_eq!(hint.to_str().expect("text"), group.address(leader).to_string());
+    let leader_hint = redirect.metadata().get(api::protocol::connect::LEADER_KEY).expect("a hint");
+    assert_eq!(leader_hint.to_str().expect("text"), group.address(leader).to_string());
     let addresses = group.addresses();
     let mut worker = FakeWorker::attach_to_leader(&addresses, hello("w1", 1, Vec::new())).await;
 
     let job = name("a");
     client.submit(&job_spec("a", 1)).await.expect("accepted");
     let mut events = client.watch(&job).await.expect("watches");
+    // Follow the logs of all ranks.
     let mut lines = client.logs(&job, None, true).await.expect("follows");
     let (tasks, _) = worker.run_gang(1).await;
     assert_eq!(client.workers().await.expect("lists").len(), 1);
@@ -75,8 +76,9 @@ async fn leader_loss_neither_restarts_ranks_nor_repeats_stream_items() {
 
     let sequence = worker.send_logs(&tasks[0], 0, &["before"]).await;
     worker.report(&tasks[0], RankReport::Step(step_metrics(1))).await;
-    let fact = checkpoint(&tasks[0], 50);
-    let checkpoint_sequence = worker.report(&tasks[0], RankReport::Checkpoint(fact)).await;
+    let checkpoint_info = checkpoint(&tasks[0], 50);
+    let checkpoint_sequence =
+        worker.report(&tasks[0], RankReport::Checkpoint(checkpoint_info)).await;
     worker.wait_for_ack(sequence.max(checkpoint_sequence)).await;
     let line = with_timeout("a line", lines.next()).await.expect("one").expect("a line");
     assert_eq!(line.text, "before");
@@ -92,8 +94,8 @@ async fn leader_loss_neither_restarts_ranks_nor_repeats_stream_items() {
     };
     assert_ne!(session_error.code(), Code::Unauthenticated, "{session_error}");
 
-    // Like a real worker, reconnect with the same incarnation, list the running tasks, and resend
-    // unacknowledged messages.
+    // Like a real worker whose process has not restarted, reconnect, list the running tasks, and
+    // resend unacknowledged messages.
     let mut worker =
         FakeWorker::attach_to_leader(&addresses, hello("w1", 2, task_views(&tasks))).await;
     assert_ne!(group.leader().await, leader);
@@ -122,7 +124,7 @@ async fn leader_loss_neither_restarts_ranks_nor_repeats_stream_items() {
     }
 
     let last_status = last_status.expect("a status");
-    assert_eq!((last_status.phase, last_status.generation), (Phase::Succeeded, GENERATION));
+    assert_eq!((last_status.phase, last_status.generation), (Phase::Succeeded, FIRST_GENERATION));
     assert_eq!(steps, [1, 2], "steps were lost or repeated");
     assert_eq!(client.checkpoints(&job).await.expect("lists").len(), 1);
     group.stop_all().await;

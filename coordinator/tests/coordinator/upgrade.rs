@@ -17,6 +17,7 @@ use crate::support::with_timeout;
 
 /// Encodes a transaction or snapshot in the ffd6ef9 format.
 fn encode_legacy(value: impl bincode::Encode) -> Vec<u8> {
+    // The first byte is the format version.
     bincode::encode_to_vec((1_u8, value), bincode::config::standard()).expect("encodes")
 }
 
@@ -49,6 +50,7 @@ fn write_legacy_folder(dir: &Path, node: u64, snapshot_index: u64, commit: u64, 
 
     let mut encoded_records = encode_legacy((snapshot_index, snapshot_index, 0_u64));
     for number in 1..=snapshot_index {
+        // `[1..]` drops the version byte, which appears only once per snapshot.
         encoded_records
             .extend(&encode_legacy((counter_key(number), number, number.to_string()))[1..]);
     }
@@ -76,10 +78,12 @@ fn write_legacy_folder(dir: &Path, node: u64, snapshot_index: u64, commit: u64, 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upgraded_folders_with_different_logs_converge() {
+    // Start no nodes yet. The last argument is a snapshot interval that the test never reaches.
     let mut group = RaftTestGroup::start_some(3, &[], 100_000).await;
     let entry = |index| legacy_entry(index, if index > 8 { 3 } else { 1 }, index);
     let log: Vec<Entry> = (1..=12).map(entry).collect();
 
+    // The numbers are the node id, the snapshot index and the commit index.
     write_legacy_folder(&group.dir(0), 1, 8, 12, &log[4..]);
     // Node 2 received an entry from an upgraded leader before its own upgrade.
     let upgraded_entry = Entry { data: create_counter(13).encode().into(), ..entry(13) };
@@ -108,6 +112,7 @@ async fn legacy_entries_are_rejected_before_they_are_stored() {
     request
         .metadata_mut()
         .insert(api::protocol::connect::TOKEN_KEY, "right-token".parse().expect("ascii"));
+    // An arbitrary identity for the sender's data folder.
     request.metadata_mut().insert("cohort-raft-folder", 5.into());
 
     let address = format!("http://{}", group.members[0].address);

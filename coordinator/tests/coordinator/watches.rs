@@ -14,13 +14,13 @@ use crate::support::{CoordinatorGroup, job_spec, with_timeout};
 /// Each job's phase as seen by a watcher, or `None` if the job was deleted.
 type ObservedPhases = BTreeMap<String, Option<Phase>>;
 
-async fn read_until(
+async fn read_until_phase(
     stream: &mut ChangeStream<JobRecord>,
     phases: &mut ObservedPhases,
     id: &str,
-    state: Option<Phase>,
+    phase: Option<Phase>,
 ) {
-    while phases.get(id) != Some(&state) {
+    while phases.get(id) != Some(&phase) {
         let changes =
             with_timeout("a change", stream.next()).await.expect("it never ends").expect("changes");
         phases.extend(
@@ -63,7 +63,7 @@ async fn a_watch_and_a_cursor_continue_on_a_new_leader() {
             1
         );
     }
-    read_until(&mut stream, &mut phases, "c", Some(Phase::Stopped)).await;
+    read_until_phase(&mut stream, &mut phases, "c", Some(Phase::Stopped)).await;
 
     let leader = group.leader().await;
     let wait_for_archive = async {
@@ -88,11 +88,11 @@ async fn a_watch_and_a_cursor_continue_on_a_new_leader() {
         (stream, phases),
         (client.watch_changes(watch.clone()).await.expect("watches"), ObservedPhases::new()),
     ] {
-        for (id, state) in expected {
-            read_until(&mut stream, &mut phases, id, state).await;
+        for (id, phase) in expected {
+            read_until_phase(&mut stream, &mut phases, id, phase).await;
         }
         phases.remove("d");
-        assert_eq!(phases, expected.map(|(id, state)| (id.to_owned(), state)).into());
+        assert_eq!(phases, expected.map(|(id, phase)| (id.to_owned(), phase)).into());
     }
 
     // The cursor still works, although the first page's last record was deleted.
@@ -152,6 +152,7 @@ async fn watch_that_would_miss_changes_is_rejected() {
                 after,
             })
             .await;
+        // The error may come from opening the watch, or as the stream's first item.
         if let Ok(stream) = &mut watch {
             watch = Err(with_timeout("an error", stream.next())
                 .await

@@ -9,7 +9,7 @@ use crate::commands::import::on_demand::convert_for_sagemaker;
 /// Returns the options for a process on this host. The instance types and the catalogue from
 /// cluster.toml are left empty.
 pub fn from_host(
-    OffloadHost { coordinators, tls, token, store, staging_dir: staging, .. }: OffloadHost,
+    OffloadHost { coordinators, tls, token, store, staging_dir, .. }: OffloadHost,
 ) -> ApiOptions {
     ApiOptions {
         coordinators,
@@ -17,7 +17,7 @@ pub fn from_host(
         keys: SigningKeys::from_token(token),
         buckets: BucketBackend::from_config(&store),
         store,
-        staging_dir: staging,
+        staging_dir,
         instance_types: Default::default(),
         catalogue: Default::default(),
         algorithms: algorithms::algorithm_schemas().into(),

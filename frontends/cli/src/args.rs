@@ -1,8 +1,9 @@
 //! Command-line arguments, with one struct per command. Settings live in files; flags select those
 //! files and override single values.
 //!
-//! Where the help names a "command" as a workload, it means a user's program started with
-//! `cluster run`. A "job" trains a built-in algorithm from a job file.
+//! In the help texts, a "command" is often a workload: a user's program started with `cluster run`.
+//! A "job" trains a built-in algorithm from a job file, and a "generation" is one start of a job's
+//! ranks. A "slot" is a worker's capacity for one process.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

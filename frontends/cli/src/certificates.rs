@@ -108,47 +108,49 @@ impl CertificateAuthority {
         Ok(Self { folder: folder.to_owned(), issuer: Issuer::new(params, key_pair) })
     }
 
-    /// Returns the certificate of a host, which it uses as a client and as a server. Creates one if there is none, or
-    /// if it lacks one of the `names` by which HTTP clients reach the host.
-    pub fn issue(&self, host: &str, names: &[String]) -> Result<TlsSection> {
-        self.write_host_certificate(host, names, true)
+    /// Returns the files of a host's certificate, which the host uses both as a client and as a
+    /// server. Creates the certificate if it is missing, or does not cover all the `extra_names` by
+    /// which HTTP clients reach the host.
+    pub fn issue(&self, host: &str, extra_names: &[String]) -> Result<TlsSection> {
+        // `true`: reuse the existing key and certificate if possible.
+        self.write_host_certificate(host, extra_names, true)
     }
 
     /// Gives a host a new key and a new certificate.
-    pub fn renew(&self, host: &str, names: &[String]) -> Result<TlsSection> {
-        self.write_host_certificate(host, names, false)
+    pub fn renew(&self, host: &str, extra_names: &[String]) -> Result<TlsSection> {
+        self.write_host_certificate(host, extra_names, false)
     }
 
     fn write_host_certificate(
         &self,
         host: &str,
-        names: &[String],
+        extra_names: &[String],
         reuse_existing: bool,
     ) -> Result<TlsSection> {
-        let section = TlsSection {
+        let tls_files = TlsSection {
             ca: self.folder.join("ca.pem"),
             certificate: self.folder.join(format!("{host}.pem")),
             key: self.folder.join(format!("{host}.key")),
         };
 
         let mut is_up_to_date =
-            reuse_existing && section.certificate.exists() && section.key.exists();
-        for name in names {
-            // Check a wildcard by way of one name that it matches.
+            reuse_existing && tls_files.certificate.exists() && tls_files.key.exists();
+        for name in extra_names {
+            // A wildcard is not a valid server name, so check an example name that it matches.
             let server_name = ServerName::try_from(
                 name.strip_prefix("*.").map_or(name.clone(), |it| format!("any.{it}")),
             );
             let server_name = server_name
                 .or_usage(format!("`{name}` is neither a DNS name nor an IP address"))?;
-            is_up_to_date = is_up_to_date && is_valid_for(&section.certificate, &server_name);
+            is_up_to_date = is_up_to_date && is_valid_for(&tls_files.certificate, &server_name);
         }
         if is_up_to_date {
-            return Ok(section);
+            return Ok(tls_files);
         }
 
         let default_names =
             [CERTIFICATE_NAME, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned);
-        let mut params = CertificateParams::new([&default_names[..], names].concat())
+        let mut params = CertificateParams::new([&default_names[..], extra_names].concat())
             .or_internal(CERTIFICATE_CREATION_ERROR)?;
         params.distinguished_name.push(DnType::CommonName, host);
         params.extended_key_usages =
@@ -157,19 +159,19 @@ impl CertificateAuthority {
         params.use_authority_key_identifier_extension = true;
 
         // Reuse the key, so that the host needs only the new certificate.
-        let key = fs::read_to_string(&section.key).ok().filter(|_| reuse_existing);
+        let key = fs::read_to_string(&tls_files.key).ok().filter(|_| reuse_existing);
         let key = key.map_or_else(KeyPair::generate, |text| KeyPair::from_pem(&text));
-        let key = key.or_usage(format!("cannot use `{}`", section.key.display()))?;
+        let key = key.or_usage(format!("cannot use `{}`", tls_files.key.display()))?;
 
         let certificate =
             params.signed_by(&key, &self.issuer).or_internal(CERTIFICATE_CREATION_ERROR)?;
-        write_private(&section.key, key.serialize_pem().as_bytes())?;
-        write_private(&section.certificate, certificate.pem().as_bytes())?;
-        Ok(section)
+        write_private(&tls_files.key, key.serialize_pem().as_bytes())?;
+        write_private(&tls_files.certificate, certificate.pem().as_bytes())?;
+        Ok(tls_files)
     }
 
     /// Returns a new worker certificate, its key and its fingerprint. The certificate is valid only
-    /// for `WORKER_NAME`, so it cannot be used to impersonate a coordinator.
+    /// for `WORKER_CERTIFICATE_NAME`, so it cannot be used to impersonate a coordinator.
     pub fn issue_worker(&self) -> Result<(String, String, String)> {
         let mut params = worker_params("worker")?;
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -221,11 +223,12 @@ fn is_valid_for(certificate: &Path, name: &ServerName<'_>) -> bool {
         .is_ok_and(|parsed_certificate| verify_server_name(&parsed_certificate, name).is_ok())
 }
 
-/// Returns the parameters of the authority's certificate. They never change, so the key alone is
-/// enough to issue more certificates.
+/// Returns the parameters of the authority's certificate. They never change, so `open` can rebuild
+/// the issuer from `ca.key` without parsing `ca.pem`.
 fn authority_params() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "Cohort cluster authority");
+    // A path length of 0 forbids intermediate authorities.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

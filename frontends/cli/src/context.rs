@@ -43,13 +43,13 @@ pub struct ClusterAccess {
     /// The cluster.toml that the cluster was started with, which holds any S3 store settings.
     #[serde(default)]
     pub config: Option<PathBuf>,
-    /// The process that runs the cluster on this machine, or 0 for any other cluster.
+    /// The id of the process that runs the cluster on this machine, or 0 for any other cluster.
     pub pid: u32,
     /// The selected project, or an empty string if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
-    /// For a job, the URL of its worker's tunnel. For a login, an HTTP URL from the time of the
-    /// login, which may be stale.
+    /// The cluster's HTTP URL. Inside a job, this is a tunnel that the job's worker provides. After
+    /// a login, it is the URL from the time of the login, which may be stale.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub http: String,
     /// The key in [`KEY_VARIABLE`].
@@ -74,8 +74,8 @@ pub fn login_folder() -> Option<PathBuf> {
 /// Parses an API key, ignoring surrounding whitespace, quotes and a byte order mark. `origin` names
 /// its source in error messages.
 pub fn parse_api_key(text: &str, origin: &str) -> Result<Credential> {
-    let is_noise = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
-    Credential::parse(text.trim_matches(is_noise)).ok_or_else(|| {
+    let is_ignorable = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
+    Credential::parse(text.trim_matches(is_ignorable)).ok_or_else(|| {
         CliError::usage(format!("{origin} is no key, or not a whole one"))
             .with_hint("expected the line that `cluster key create` prints: key-ID.SECRET")
     })
@@ -174,6 +174,7 @@ impl ClusterAccess {
     /// Returns this client's store settings. After a login, the store is reached through a
     /// coordinator, and otherwise directly.
     pub fn store_config(&self) -> Result<StoreSection> {
+        // A login has no store URI.
         if self.store_uri.is_empty()
             && let Some(credential) = self.credential()?
         {
@@ -310,8 +311,9 @@ impl ClusterAccess {
             return Ok(self.connect().await?.encrypt_secret(name, value).await?);
         }
 
-        let too_long = || CliError::usage(format!("--secret {name}: it has more than 64 KiB"));
-        store::seal_secret(&self.token()?, name, value).ok_or_else(too_long)
+        let too_long_error =
+            || CliError::usage(format!("--secret {name}: it has more than 64 KiB"));
+        store::seal_secret(&self.token()?, name, value).ok_or_else(too_long_error)
     }
 
     /// Connects to the cluster, in the selected project.
@@ -324,8 +326,9 @@ impl ClusterAccess {
         };
         let client = client.with_notices();
 
-        // A run may have a private view of its folder. A cluster that the run started itself shares
-        // that view.
+        // This process may be part of a run that has a private view of its folder. The client must
+        // know this if the cluster is in another mount namespace. A cluster that the run started
+        // itself is in the same namespace, and sees the same files.
         let mount_namespace =
             |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
         let client = match std::env::var_os(api::protocol::environment::PRIVATE_DIR_VARIABLE) {

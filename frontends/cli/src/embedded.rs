@@ -106,7 +106,8 @@ impl EmbeddedOptions {
         }
 
         let mut config = config.unwrap_or_default();
-        // Reading must not change anything: the jobs of lost workers stay as they are, and nothing expires.
+        // Reading must not change anything. A long grace period keeps the jobs of the absent
+        // workers as they are, and a retention of 0 disables expiry.
         config.coordinator.grace_period = TimeSpan::seconds(24 * 3600);
         config.coordinator.retention = TimeSpan::seconds(0);
         Ok(Self {
@@ -186,6 +187,7 @@ impl EmbeddedCluster {
     /// a failed start does not damage a cluster that already runs there.
     pub async fn start(options: EmbeddedOptions) -> Result<Self> {
         let dir = absolute_path(&options.dir)?;
+        // Inside a notebook, refuse to take over the folder that connects it to its own cluster.
         if std::env::var_os(PORT_FILE_VARIABLE)
             .is_some_and(|it| Path::new(&it).parent() == Some(&*dir))
         {
@@ -229,8 +231,9 @@ impl EmbeddedCluster {
         let listen_ip = config.http.listen.ip();
         let reachable_ip =
             if listen_ip.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen_ip };
-        let names = Vec::from_iter((!listen_ip.is_loopback()).then(|| reachable_ip.to_string()));
-        config.tls = authority.issue("host", &names)?;
+        let certificate_names =
+            Vec::from_iter((!listen_ip.is_loopback()).then(|| reachable_ip.to_string()));
+        config.tls = authority.issue("host", &certificate_names)?;
 
         config.store.uri = config.store_uri();
         probe_store(&config).await?;
@@ -386,11 +389,11 @@ impl EmbeddedCluster {
         // A full disk must not keep the cluster from stopping.
         let _ = File::create(&stopping_file);
 
-        let workers = self.workers.stop("the workers", timeout).await;
+        let workers_result = self.workers.stop("the workers", timeout).await;
         coordinator::finish_publishing(STOP_MARGIN).await;
-        let coordinators = self.coordinators.stop("the coordinators", STOP_MARGIN).await;
+        let coordinators_result = self.coordinators.stop("the coordinators", STOP_MARGIN).await;
         let _ = std::fs::remove_file(stopping_file);
-        workers.and(coordinators)
+        workers_result.and(coordinators_result)
     }
 }
 
@@ -407,8 +410,8 @@ async fn lock_cluster_folder(dir: &Path, is_read_only: bool) -> Result<Vec<Flock
         ),
     };
 
-    // A read-only cluster tries only once. Its caller then checks whether the real cluster has
-    // started.
+    // A read-only cluster tries only once, because the lock holder may be the real cluster, which
+    // has just started. The caller checks for that.
     let attempts = if is_read_only { 1 } else { RECORDS_LOCK_ATTEMPTS };
     let lock_future = wait_for_lock(dir, RECORDS_LOCK_FILE, attempts);
     let records_lock =

@@ -154,8 +154,8 @@ impl From<store::StoreError> for CliError {
     }
 }
 
-/// For commands that read a checkpoint outside of a job. There, a mismatch means that the
-/// checkpoint is damaged.
+/// Used by commands that read a checkpoint outside of a job. No job spec is involved there, so a
+/// mismatch can only mean that the checkpoint is damaged.
 impl From<checkpoint::RestoreError> for CliError {
     fn from(error: checkpoint::RestoreError) -> Self {
         use checkpoint::RestoreError as E;

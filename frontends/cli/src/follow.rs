@@ -107,8 +107,9 @@ pub async fn follow_job(client: &ClusterClient, job: &str, json: bool) -> Result
     })
 }
 
-/// Prints at most one line per [`LINE_INTERVAL`]. The latest line is delayed but never dropped, because it may explain
-/// a long wait. An empty line withdraws a pending one.
+/// Prints at most one line per [`LINE_INTERVAL`]. The latest line is delayed but never dropped,
+/// because it may explain a long wait. Sending an empty line cancels the line that is waiting to be
+/// printed.
 async fn print_throttled(mut lines: watch::Receiver<String>) -> Infallible {
     while lines.changed().await.is_ok() {
         let line = lines.borrow_and_update().clone();
@@ -131,7 +132,7 @@ pub async fn follow_record(
     let bar = if json { ProgressBar::hidden() } else { ProgressBar::new(0) };
     set_template(&bar, "  [{bar:24}] {percent}% {wide_msg}");
     let (latest_line, lines) = watch::channel(String::new());
-    let mut previous = String::new();
+    let mut previous_text = String::new();
     #[allow(clippy::borrowed_box, reason = "the type of the watched records")]
     let update_and_check_finished = |record: &Box<RawValue>| {
         let Ok(ListEntry { row, .. }) = ListEntry::new(kind.to_owned(), record.clone()) else {
@@ -143,7 +144,7 @@ pub async fn follow_record(
         bar.set_position(done.unwrap_or(0));
         bar.set_message(text.clone());
 
-        if text != previous {
+        if text != previous_text {
             if json {
                 output::print_json(&json!({
                     "event": "progress", "phase": row.phase, "reason": row.reason, "done": done, "total": total,
@@ -154,7 +155,7 @@ pub async fn follow_record(
             } else if bar.is_hidden() && row.ended_ms.is_none() {
                 latest_line.send_replace(text.clone());
             }
-            previous = text;
+            previous_text = text;
         }
         row.ended_ms.is_some()
     };
@@ -189,16 +190,16 @@ pub async fn follow_or_detach(
     }
 }
 
-/// Sleeps, then fetches the reasons why work is waiting. Returns `None` on failure, because the
-/// caller's concurrent watch reports a lost cluster.
+/// Sleeps, then fetches the reasons why work is waiting. Returns `None` on failure. Callers also
+/// watch a record, and that watch reports a lost connection.
 pub async fn poll_wait_reasons(client: &ClusterClient) -> Option<WaitReasons> {
     tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
     client.wait_reasons().await.ok()
 }
 
-/// Polls until the workload appears in the queue, and returns its entry. Polling is needed because
-/// only the first workloads in the queue have their reasons in their records. `name` is a name or
-/// an id, with or without `@`.
+/// Polls until the workload appears in the queue, and returns its entry. Watching the record is not
+/// enough: only workloads near the head of the queue have their wait reason in their record. `name`
+/// is a name or an id, with or without `@`.
 pub async fn poll_queue_entry(client: &ClusterClient, name: &str) -> QueueEntry {
     loop {
         tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
@@ -220,7 +221,8 @@ pub fn print_waiting(kind: &str, id: &str, reason: &str, step: Option<&str>) {
     );
 }
 
-/// Prints why a record waits, whenever that changes: as an event with `json`, or else above the bar.
+/// Prints why a record waits, whenever the reason changes. Prints JSON events if `json` is set, and
+/// otherwise lines above the progress bar.
 pub async fn report_wait_reasons(
     client: &ClusterClient,
     bar: &ProgressBar,
@@ -243,14 +245,17 @@ async fn print_queue_reasons(
 ) -> Infallible {
     let mut last_message = String::new();
     loop {
-        let waits = poll_wait_reasons(client).await.unwrap_or_default();
+        let wait_reasons = poll_wait_reasons(client).await.unwrap_or_default();
         if let Some(reason) =
-            waits.message_for(kind, id).as_deref().filter(|reason| *reason != last_message)
+            wait_reasons.message_for(kind, id).as_deref().filter(|reason| *reason != last_message)
         {
             match json {
-                true => {
-                    print_waiting(kind, id, waits.queue_reason(kind, id).unwrap_or(reason), None)
-                }
+                true => print_waiting(
+                    kind,
+                    id,
+                    wait_reasons.queue_reason(kind, id).unwrap_or(reason),
+                    None,
+                ),
                 false => bar.suspend(|| eprintln!("{kind} `{id}`: {}", output::sanitize(reason))),
             }
             reason.clone_into(&mut last_message);
@@ -364,7 +369,7 @@ impl ProgressView {
             }
             JobEvent::Note { text, .. } => self.print_line(text),
             JobEvent::Checkpoint(checkpoint) => {
-                // Above a progress bar, these would be too many lines.
+                // Print checkpoints only in plain-line mode. They would clutter the progress bar.
                 if let Self::Lines { .. } = self {
                     let size = output::format_bytes(checkpoint.bytes);
                     self.print_line(&format!("checkpoint at step {} ({size})", checkpoint.step.0));
@@ -409,13 +414,14 @@ impl ProgressView {
                 bar.set_position(step);
                 bar.set_message(format!("{loss}{:.1} steps/s", rate.update(step)));
             }
-            Self::Lines { last_printed_at: last, .. } => {
+            Self::Lines { last_printed_at, .. } => {
                 if step != last_step
-                    && last.is_some_and(|printed_at| printed_at.elapsed() < LINE_INTERVAL)
+                    && last_printed_at
+                        .is_some_and(|printed_at| printed_at.elapsed() < LINE_INTERVAL)
                 {
                     return;
                 }
-                *last = Some(Instant::now());
+                *last_printed_at = Some(Instant::now());
                 let speed = match metrics.tokens_per_second {
                     0.0 => format!("{:.0} samples/s", metrics.samples_per_second),
                     tokens => format!("{tokens:.0} tokens/s"),

@@ -27,10 +27,14 @@ pub fn build_frontends(
 ) -> Result<(Frontends, TaskHandlers)> {
     let store_config = config.store_section();
     let uri = &store_config.uri;
-    let host =
+    // Describes how to run the leader's expensive tasks in a separate process.
+    let offload_host =
         OffloadHost::new(config, &config.cluster.dir, current_binary()?, keys.current_token());
-    let host =
-        OffloadHost { coordinators: coordinators.to_vec(), store: store_config.clone(), ..host };
+    let offload_host = OffloadHost {
+        coordinators: coordinators.to_vec(),
+        store: store_config.clone(),
+        ..offload_host
+    };
 
     let catalogue =
         Catalogue::load(config.cluster.catalogue.as_deref()).map_err(CliError::usage)?;
@@ -38,20 +42,22 @@ pub fn build_frontends(
         catalogue: catalogue.clone(),
         keys: keys.clone(),
         instance_types: config.instance_types.clone(),
-        ..api_options::from_host(host.clone())
+        ..api_options::from_host(offload_host.clone())
     };
 
     // The client connects lazily, because this process's coordinator has not started yet.
     let client = ClusterClient::with_keys(coordinators, &config.tls, keys)?;
-    // The cluster's internal requests refer to records by id.
+    // Mark this client's requests as internal to the cluster. Such requests refer to records by id.
     let client =
         client.as_caller(client.caller().clone().with_source(api::caller::Frontend::Cluster, None));
 
     let current_keys = keys.clone();
-    let spawn: SpawnHeavyTask = Arc::new(move |task| {
-        Box::pin(OffloadHost { token: current_keys.current_token(), ..host.clone() }.run(task))
+    let spawn_heavy_task: SpawnHeavyTask = Arc::new(move |task| {
+        Box::pin(
+            OffloadHost { token: current_keys.current_token(), ..offload_host.clone() }.run(task),
+        )
     });
-    let mut handlers = TaskHandlers::new(config, keys, spawn);
+    let mut handlers = TaskHandlers::new(config, keys, spawn_heavy_task);
     task_handlers::register_light_handlers(&mut handlers, &options, &client);
     let reports = Some(task_handlers::metrics::spawn_report_writer(client.clone()));
 
@@ -69,13 +75,13 @@ pub fn build_frontends(
     tokio::spawn(oci::sweep_forever(client.clone(), store.clone()));
 
     let apps_url = config.http.apps_url.trim_end_matches('/');
-    let hosts = coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone());
+    let host_names = coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone());
     let urls = [apps_url, config.openid.console_url.trim_end_matches('/')].into_iter();
-    let hosts = hosts
+    let host_names = host_names
         .chain(urls.filter_map(|url| Some(url.split_once("://")?.1.replace("*.", ""))))
         .collect();
 
-    let apps = Arc::new(AppProxy::new(&config.tls, apps_url).or_usage("cannot use [tls]")?);
+    let app_proxy = Arc::new(AppProxy::new(&config.tls, apps_url).or_usage("cannot use [tls]")?);
     let is_encrypted = !config.http.listen.ip().is_loopback();
     let openid = config.openid.clone();
     let objects = store::objects::ObjectClient::from_config(&store_config);
@@ -87,9 +93,9 @@ pub fn build_frontends(
         store_config,
         objects,
         keys: keys.clone(),
-        hosts,
+        hosts: host_names,
         is_encrypted,
-        apps,
+        apps: app_proxy,
     };
     let apps = Some(console::apps_router(console.clone()));
     let console = console::router(console);

@@ -40,14 +40,15 @@ pub async fn base_url(access: &ClusterAccess, client: &ClusterClient) -> Result<
     }))
 }
 
-/// Like [`base_url`], for programs that send the CLI's credentials. With an API key, they can also
-/// use a coordinator's main port.
+/// Like [`base_url`], for programs that send the CLI's credentials. A program with an API key can
+/// also send HTTP to a coordinator's main port (7070 by default). That port is used if the HTTP
+/// port is unreachable from this host.
 pub async fn url_for_programs(
     access: &ClusterAccess,
     client: &ClusterClient,
 ) -> Result<Option<String>> {
-    let proof = access.credential()?.map(|credential| credential.caller().auth_method);
-    if matches!(proof, Some(AuthMethod::Job(_))) && !access.http.is_empty() {
+    let auth_method = access.credential()?.map(|credential| credential.caller().auth_method);
+    if matches!(auth_method, Some(AuthMethod::Job(_))) && !access.http.is_empty() {
         return Ok(Some(access.http.clone()));
     }
 
@@ -55,12 +56,12 @@ pub async fn url_for_programs(
     else {
         return Ok(None);
     };
-    if proof.is_some()
+    if auth_method.is_some()
         && access.tls.is_enabled()
         && is_remote_loopback(listen_address, &reachable_address)
     {
         // Probe the main port first. It is unusable if the coordinator runs an earlier release, or
-        // its certificate lacks this name.
+        // if its certificate lacks the host name in this URL.
         let main_port_url = format!("https://{reachable_address}");
         let client_builder = cluster_tls_client(&access.tls)?;
         let http_client = client_builder
@@ -84,13 +85,14 @@ async fn find_http_coordinator(
 ) -> Result<Option<(SocketAddr, Address)>> {
     let known_addresses = &access.coordinators;
     let coordinators = client.status().await?.coordinators;
-    let is_direct = |coordinator: &CoordinatorView| {
+    let serves_http_at_known_address = |coordinator: &CoordinatorView| {
         coordinator.http.is_some()
             && known_addresses.iter().any(|address| address.to_string() == coordinator.address)
     };
 
-    // The cluster knows its coordinators by other names, so try each address to see which is alive.
-    if known_addresses.len() > 1 && !coordinators.iter().any(is_direct) {
+    // No known address matches an advertised one, so the status does not show which known address
+    // is alive. Try each of them.
+    if known_addresses.len() > 1 && !coordinators.iter().any(serves_http_at_known_address) {
         for single_address in known_addresses.chunks(1) {
             let single_client = ClusterClient::new(single_address, &access.tls, &access.token()?)?;
             if let Ok(status) = single_client.status().await
@@ -108,7 +110,8 @@ async fn find_http_coordinator(
 
 /// Returns whether the HTTP port listens only on another host's loopback interface.
 fn is_remote_loopback(listen_address: SocketAddr, reachable_address: &Address) -> bool {
-    // Only an address of this host can be bound.
+    // Binding succeeds only for an address of this host, so a failure means that the address is
+    // remote.
     let is_remote = |address: SocketAddr| UdpSocket::bind((address.ip(), 0)).is_err();
     listen_address.ip().is_loopback() && reachable_address.resolve().is_ok_and(is_remote)
 }
@@ -192,7 +195,8 @@ pub fn request(
     let mut parsed_url = Url::parse(url).or_usage(url)?;
     let addresses =
         parsed_url.socket_addrs(|| None).map_err(|error| no_response_error(url, &error))?;
-    // This name is in every certificate of the cluster.
+    // The URL's host may be missing from the certificate. Use the name that all of the cluster's
+    // certificates have, and resolve it to the host's addresses.
     parsed_url.set_host(Some(CERTIFICATE_NAME)).or_usage(url)?;
     let client = cluster_tls_client(tls)?.resolve_to_addrs(CERTIFICATE_NAME, &addresses).build();
     let client = client.map_err(|error| no_response_error(url, &error))?;
@@ -216,9 +220,9 @@ pub async fn warn_if_unreachable(access: &ClusterAccess, url: &str) -> Result<()
 /// Checks whether an HTTP port responds at `url`. The outer error is a problem with this machine's
 /// certificates or token.
 pub async fn ping(access: &ClusterAccess, url: &str) -> Result<Result<()>> {
-    let is_plain = url.starts_with("http:");
+    let is_plain_http = url.starts_with("http:");
     let client =
-        if is_plain { Client::builder().no_proxy() } else { cluster_tls_client(&access.tls)? };
+        if is_plain_http { Client::builder().no_proxy() } else { cluster_tls_client(&access.tls)? };
     let client =
         client.timeout(PROBE_TIMEOUT).build().map_err(|error| no_response_error(url, &error))?;
     let ping = client.get(format!("{url}/ping")).bearer_auth(access.token()?.reveal());

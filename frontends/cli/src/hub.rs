@@ -51,8 +51,8 @@ pub struct PinnedModel {
 pub struct CachedModel {
     /// The model's folder or GGUF file.
     pub path: PathBuf,
-    /// Files missing from the cache that the model may have, which could not be checked without the
-    /// hub.
+    /// Optional files that are not in the cache. The hub was unreachable, so it is unknown whether
+    /// the model has them.
     pub possibly_missing: Vec<&'static str>,
 }
 
@@ -90,9 +90,9 @@ impl HuggingFaceHub {
         Self::new(token.or_else(read_saved_token).as_deref(), None)
     }
 
-    /// Opens the hub with an explicit token and cache, as a coordinator does for a request. The
-    /// host's own token and cache do not belong to the caller, and could expose gated models.
-    /// `cache` therefore replaces the host's cache, unless HF_HUB_OFFLINE is set.
+    /// Opens the hub with an explicit token and cache, as a coordinator does for a user's request.
+    /// The host's own token and cache could expose gated models to that user. `cache` therefore
+    /// replaces the host's cache, unless HF_HUB_OFFLINE is set.
     pub fn new(token: Option<&str>, cache: Option<&Path>) -> Result<Self> {
         let is_truthy = |text: String| ["1", "on", "yes", "true"].contains(&&*text.to_lowercase());
         let is_online = !env_var("HF_HUB_OFFLINE").is_some_and(is_truthy);
@@ -159,7 +159,7 @@ impl HuggingFaceHub {
     /// imported is downloaded for Python to serve instead.
     pub async fn fetch(
         &self,
-        PinnedModel { uri: address, source }: &PinnedModel,
+        PinnedModel { uri, source }: &PinnedModel,
         allow_python: bool,
     ) -> Result<CachedModel> {
         let repository_dir = self.repository_dir(&source.repository);
@@ -172,7 +172,7 @@ impl HuggingFaceHub {
         let is_cached =
             path.is_file() || [WEIGHTS_FILE, INDEX_FILE].iter().any(|it| path.join(it).exists());
         // A download that was interrupted between two shards is incomplete, and must continue.
-        let cached_shards = || shard_files(address, &read_json(&path.join(INDEX_FILE)).ok()?).ok();
+        let cached_shards = || shard_files(uri, &read_json(&path.join(INDEX_FILE)).ok()?).ok();
         let is_complete =
             is_cached && cached_shards().into_iter().flatten().all(|it| path.join(it).exists());
 
@@ -181,7 +181,7 @@ impl HuggingFaceHub {
                 .list_files(&source.repository, &source.commit, is_complete)
                 .await
                 .map(|it| (client, it)),
-            Err(reason) => Err(self.not_cached_error(address, reason)),
+            Err(reason) => Err(self.not_cached_error(uri, reason)),
         };
         let (client, files) = match listing {
             Ok((client, listing)) => (client, listing.files),
@@ -191,15 +191,16 @@ impl HuggingFaceHub {
                     return Err(error);
                 }
 
-                let is_known = |name: &&str| {
+                let is_cached_or_known_absent = |name: &&str| {
                     [&path, &missing_markers_dir].iter().any(|it| it.join(name).exists())
                 };
-                let possibly_missing =
-                    METADATA_FILES.into_iter().filter(|it| path.is_dir() && !is_known(it));
+                let possibly_missing = METADATA_FILES
+                    .into_iter()
+                    .filter(|it| path.is_dir() && !is_cached_or_known_absent(it));
                 let possibly_missing = Vec::from_iter(possibly_missing);
                 if !possibly_missing.is_empty() {
                     eprintln!(
-                        "warning: the cache lacks {}: if `{address}` has them, its responses may differ",
+                        "warning: the cache lacks {}: if `{uri}` has them, its responses may differ",
                         possibly_missing.join(", ")
                     );
                 }
@@ -210,7 +211,7 @@ impl HuggingFaceHub {
         let download_named =
             |name: &str| download::download_file(client, source, name.to_owned(), &repository_dir);
         if source.file.is_none() {
-            check_files(address, &files)?;
+            check_files(uri, &files)?;
             download_named("config.json").await?;
         }
         match &source.file {
@@ -221,15 +222,14 @@ impl HuggingFaceHub {
             }
             Some(file) if files.contains(file) => download_named(file).await?,
             Some(file) => {
-                return Err(missing_file_error(address, &format!("the file `{file}`"), &files));
+                return Err(missing_file_error(uri, &format!("the file `{file}`"), &files));
             }
             None => {
                 let config = read_json(&snapshot.join("config.json"))?;
                 import::check_config(&config).map_err(|error| {
-                    CliError::usage(format!("`{address}`: {error}"))
-                        .with_hint(UNSUPPORTED_MODEL_HINT)
+                    CliError::usage(format!("`{uri}`: {error}")).with_hint(UNSUPPORTED_MODEL_HINT)
                 })?;
-                check_weights(address, &files)?;
+                check_weights(uri, &files)?;
 
                 for name in METADATA_FILES {
                     match files.contains(name) {
@@ -249,16 +249,16 @@ impl HuggingFaceHub {
                     if files.contains(WEIGHTS_FILE) { WEIGHTS_FILE } else { INDEX_FILE };
                 download_named(weights_entry).await?;
                 if weights_entry == INDEX_FILE {
-                    for shard in shard_files(address, &read_json(&snapshot.join(INDEX_FILE))?)? {
+                    for shard in shard_files(uri, &read_json(&snapshot.join(INDEX_FILE))?)? {
                         download_named(&shard).await?;
                     }
                 }
             }
         }
 
-        if !is_commit(&address.revision) {
+        if !is_commit(&uri.revision) {
             download::write_cache_metadata(
-                &repository_dir.join("refs").join(&address.revision),
+                &repository_dir.join("refs").join(&uri.revision),
                 &source.commit,
             )?;
         }
@@ -305,6 +305,7 @@ fn check_weights(uri: &HubUri, files: &BTreeSet<String>) -> Result<()> {
             None => missing_file_error(uri, WEIGHTS_FILE, files),
         });
     }
+    // `METADATA_FILES[0]` is tokenizer.json.
     if files.contains(METADATA_FILES[0]) {
         Ok(())
     } else {

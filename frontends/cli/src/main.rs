@@ -97,8 +97,8 @@ fn main() -> ExitCode {
     warn_about_relative_libraries();
     let json = cli.global.json;
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // Idle threads take turns at blocking work, so with the default ten-second keep-alive, the
-    // threads from a burst would never exit.
+    // Blocking work rotates through all idle threads. With the default ten-second keep-alive, even
+    // occasional work would keep every thread from an earlier burst alive.
     let runtime = runtime.thread_keep_alive(Duration::from_millis(200)).enable_all().build();
     let runtime = runtime.or_internal("cannot start threads");
 
@@ -118,7 +118,7 @@ fn main() -> ExitCode {
 }
 
 /// Returns the arguments with `--administrator false` rewritten as `--administrator=false`. Clap
-/// accepts only that form, because such a flag may also stand alone before a name.
+/// requires the `=`, because the value is optional and the next word could be a positional name.
 fn args_with_joined_bool_values() -> Vec<OsString> {
     let mut words: Vec<OsString> = Vec::new();
     for word in std::env::args_os() {
@@ -159,9 +159,9 @@ fn raise_file_limit() {
 /// Logs go to standard error; only results go to standard output.
 fn start_logging(global: &GlobalArgs, command: &Command) {
     let level = match global.verbose {
-        // s3s logs each refused request as two errors, although the audit log already has it. The
-        // verifier logs each connection with a bad certificate, which duplicates the connection's
-        // error.
+        // Silence duplicate messages. s3s (the S3 server library) logs two errors for each refused
+        // request, which is already in the audit log. The TLS verifier logs each bad certificate,
+        // which the connection's own error already reports.
         0 => "warn,s3s::ops=off,rustls_platform_verifier=off",
         1 => "info",
         2 => "debug",

@@ -36,8 +36,8 @@ pub fn print_line(text: &str) {
     }
 }
 
-/// Returns whether a write failed because the terminal closed. That also sends SIGHUP, which ends
-/// the command as Ctrl-C does.
+/// Returns whether a write failed because the terminal closed. Such an error can be ignored: the
+/// terminal also sends SIGHUP, which ends the command as Ctrl-C does.
 fn is_closed_terminal(error: &std::io::Error) -> bool {
     let is_device = |metadata: std::fs::Metadata| metadata.file_type().is_char_device();
     error.raw_os_error() == Some(nix::errno::Errno::EIO as i32)

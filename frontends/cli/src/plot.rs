@@ -33,6 +33,7 @@ pub struct Point {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Marker {
     Gap,
+    /// A value of 0 or less on a logarithmic axis.
     NotPositive,
     NegativeInfinity,
     Infinity,
@@ -67,6 +68,7 @@ struct Trace {
     colour: usize,
     /// The runs of connected points. Each has at least one point.
     strokes: Vec<Vec<(f64, f64)>>,
+    /// Each marker with its x position.
     markers: Vec<(f64, Marker)>,
 }
 
@@ -150,6 +152,7 @@ fn shorten(text: &str, max_chars: usize) -> String {
 mod tests {
     use super::*;
 
+    /// Builds a one-line chart with a gap after the point at x = 4.
     fn test_chart(title: &str, scale: AxisScale, values: &[f64]) -> Chart {
         let point = |(x, y): (u32, &f64)| Point { x: x.into(), y: *y, precedes_gap: x == 4 };
         let points = (0..).zip(values).map(point).collect();

@@ -101,7 +101,7 @@ impl ClusterProcesses {
         let mut processes = Self::default();
         for process in all_processes() {
             let pid = process.pid;
-            let Some((command, config)) = command_line(pid) else { continue };
+            let Some((command, config)) = read_subcommand_and_config(pid) else { continue };
             match command.as_str() {
                 "up" | "submit" | "resume" if pid.as_raw() as u32 == embedded_pid => {
                     processes.embedded = Some(process);
@@ -136,7 +136,7 @@ fn all_processes() -> impl Iterator<Item = Process> {
 }
 
 /// Returns a process's subcommand and `--config` value, if it runs the `cluster` binary.
-fn command_line(pid: Pid) -> Option<(String, Option<String>)> {
+fn read_subcommand_and_config(pid: Pid) -> Option<(String, Option<String>)> {
     let executable = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
     // The kernel appends " (deleted)" to the name if the file was replaced.
     let name = executable.file_name()?.to_str()?;
@@ -218,6 +218,7 @@ fn accepting_inodes(listening_sockets: &[(SocketAddr, String)], address: SocketA
 fn parse_listening_socket(line: &str) -> Option<(SocketAddr, String)> {
     /// From the kernel's include/net/tcp_states.h.
     const LISTEN: &str = "0A";
+    // Field 1 is the local address, 3 the state, and 9 the inode.
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (address, port) = fields.get(1)?.rsplit_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
@@ -242,8 +243,8 @@ pub fn current_binary() -> Result<PathBuf> {
     std::env::current_exe().or_internal("cannot find the file of this program")
 }
 
-/// The environment variable in which a replay passes its process id to the processes that it
-/// starts.
+/// The environment variable in which a replay passes its process id to its children. A replay is a
+/// `cluster chaos` run that starts its own cluster to replay a trace of spot nodes.
 pub const REPLAY_PID_VARIABLE: &str = "COHORT_DIES_WITH";
 
 /// Makes the kernel kill this coordinator or worker when the replay that started it ends.

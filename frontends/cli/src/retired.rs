@@ -22,9 +22,9 @@ pub fn warn_about_settings(file: Option<&Path>, overrides: &[String]) {
     let text = file.and_then(|path| document::read_text(path).ok()).unwrap_or_default();
     let mut table: toml::Table = text.parse().unwrap_or_default();
     let _ = api::job::apply_overrides(&mut table, overrides);
-    for RetiredSetting { section, key, explanation: why } in SETTINGS {
+    for RetiredSetting { section, key, explanation: reason } in SETTINGS {
         if table.get(section).is_some_and(|section| section.get(key).is_some()) {
-            warn(&format!("{section}.{key}"), why);
+            warn(&format!("{section}.{key}"), reason);
         }
     }
 }

@@ -37,9 +37,9 @@ impl Signals {
         }
     }
 
-    /// Waits for the next signal. SIGHUP counts only as the first signal. When a terminal closes,
-    /// both the kernel and the shell send it, and a second signal would end this process before its
-    /// jobs have saved.
+    /// Waits for the next signal. Once any signal has arrived, SIGHUP is ignored. A closing
+    /// terminal causes two SIGHUPs, from the kernel and from the shell, and the second would end
+    /// this process before its jobs have saved.
     pub async fn wait(&mut self) {
         std::future::poll_fn(|context| {
             let has_arrived = |(_, signal): &mut (_, Signal)| signal.poll_recv(context).is_ready();

@@ -54,8 +54,9 @@ pub async fn run_heavy_task(
 ) -> Result<Value, TaskError> {
     let mut handlers = TaskHandlers::default();
     let options = crate::api_options::from_host(host);
-    // Publishing keeps the shared staging folder, because one workload's publications must find
-    // each other's files.
+    // Publishing (copying a workload's outputs to their URIs) uses the shared staging folder
+    // instead of this task's scratch folder. Publications of the same workload must find each
+    // other's files.
     handlers.register(&PUBLISH_TASK, &options, publish);
 
     let options = ApiOptions { staging_dir: scratch, ..options };
@@ -74,8 +75,8 @@ pub async fn run_heavy_task(
         load::run_load_test(options, test).await.map_err(TaskError::permanent)
     });
 
-    let confinement = task.access_scope.map(|reach| Confinement {
-        scope: reach,
+    let confinement = task.access_scope.map(|access_scope| Confinement {
+        scope: access_scope,
         store_uri: task.store_uri,
         access_check: None,
     });

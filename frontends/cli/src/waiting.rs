@@ -18,8 +18,9 @@ use tokio_stream::StreamExt;
 use crate::output;
 
 /// Shorter waits need no message.
-const QUIET_TIME: Duration = Duration::from_secs(2);
-/// A setup step that began this long before the wait may still be running.
+const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
+/// How far back to search the log, because a setup step that began before the wait may still be
+/// running.
 const LOOK_BACK_MS: u64 = 10_000;
 /// How often to check whether a newer workload has started.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,7 +34,7 @@ const NESTED_KINDS: [&str; 3] = [Analysis::NAME, Transform::NAME, Tuning::NAME];
 /// Awaits `work`, and prints "waiting for DESCRIPTION" if it takes a while.
 pub async fn announce_if_slow<T>(description: &str, work: impl Future<Output = T>) -> T {
     let mut work = Box::pin(work);
-    if let Ok(result) = tokio::time::timeout(QUIET_TIME, &mut work).await {
+    if let Ok(result) = tokio::time::timeout(ANNOUNCE_DELAY, &mut work).await {
         return result;
     }
     eprintln!("waiting for {}", output::sanitize(description));
@@ -51,9 +52,9 @@ pub async fn print_setup_steps(
     let since_ms = api::now_ms().saturating_sub(LOOK_BACK_MS);
     let mut printed_steps = BTreeSet::new();
     loop {
-        tokio::time::sleep(QUIET_TIME).await;
+        tokio::time::sleep(ANNOUNCE_DELAY).await;
 
-        // The caller's own watch reports errors.
+        // Ignore errors: the caller watches the record at the same time, and reports them.
         let Ok(Some(workload)) = newest_active_workload(client, kind, id).await else { continue };
         let request = LogsRequest {
             job: format!("@{workload}"),

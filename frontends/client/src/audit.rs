@@ -8,7 +8,7 @@ use crate::error::Result;
 
 impl ClusterClient {
     /// Returns the newest matching entries, and any integrity problems in the entries that were
-    /// read. Without a search, the whole log is verified.
+    /// read. If `search` is `None`, the whole log is verified.
     ///
     /// # Errors
     /// `Denied` unless the caller is an administrator.

@@ -1,5 +1,8 @@
 //! [`ClusterClient`] and its basic methods, most of which are thin wrappers around
 //! [`ClusterClient::execute`].
+//!
+//! A `Command` is a request to the leader. In "a job, an endpoint or a command", the word instead
+//! means a workload that runs a user's program.
 
 use std::sync::{Arc, Mutex};
 
@@ -37,7 +40,9 @@ const REQUEST_ID_BYTES: usize = 16;
 #[derive(Clone)]
 pub struct ClusterClient {
     pub(crate) coordinators: CoordinatorPool,
+    /// Metric points that are waiting to be sent.
     pub(crate) outbox: Arc<Mutex<Outbox>>,
+    /// Set if this process belongs to a run that has a private view of its working folder.
     isolated_folder: Option<Arc<IsolatedFolder>>,
     /// Whether to print the leader's notices.
     prints_notices: bool,
@@ -248,11 +253,11 @@ impl ClusterClient {
         &self,
         name: Name,
         algorithm: &str,
-        model_info: ModelArtifact,
+        artifact: ModelArtifact,
     ) -> Result<RecordOf<Model>> {
         let algorithm = algorithm.to_owned();
-        let model_info = Box::new(model_info);
-        self.execute_change(&Command::Register { name, algorithm, fact: model_info }).await
+        let artifact = Box::new(artifact);
+        self.execute_change(&Command::Register { name, algorithm, fact: artifact }).await
     }
 
     /// Returns the workers that the leader knows.
@@ -266,7 +271,7 @@ impl ClusterClient {
     /// Returns the workers, including those that are lost or have left.
     ///
     /// # Errors
-    /// `Invalid` if the leader has an earlier release.
+    /// `Invalid` if the leader runs an older release that lacks this request.
     pub async fn all_workers(&self) -> Result<Vec<WorkerView>> {
         self.execute(&Command::AllWorkers).await
     }
@@ -323,7 +328,8 @@ impl ClusterClient {
         self.read_logs(pb::LogsRequest { job, rank, follow, ..Default::default() }).await
     }
 
-    /// Streams the lines that `request` selects, and any gaps that may hide such lines.
+    /// Streams the lines that `request` selects. The stream also reports gaps (ranges of lost
+    /// lines) that may have contained matches.
     ///
     /// # Errors
     /// As for [`logs`](Self::logs), and `Invalid`.
@@ -332,8 +338,8 @@ impl ClusterClient {
         follow_lines(self.coordinators.clone(), request, false).await
     }
 
-    /// Streams the newest `count` lines that `request` selects. Also returns their start position
-    /// in each process that has earlier lines.
+    /// Streams the newest `count` lines that `request` selects. For each process whose log has
+    /// earlier lines, also returns the position at which the streamed lines start.
     ///
     /// # Errors
     /// As for [`read_logs`](Self::read_logs).
@@ -360,8 +366,8 @@ impl ClusterClient {
         follow_events(self.coordinators.clone(), request).await
     }
 
-    /// Returns the flight recorder logs of a job's ranks, with a diagnosis. With `stacks`, also
-    /// returns their current thread stacks.
+    /// Returns the flight recorder logs of a job's ranks, with a diagnosis. `generation` selects
+    /// one launch of the job's ranks. With `stacks`, also returns their current thread stacks.
     ///
     /// # Errors
     /// `NotFound`, or `Conflict` if the job has not run or has no flight log.
@@ -378,12 +384,13 @@ impl ClusterClient {
     /// Resolves a workload name to `@ID`, so that a reconnecting stream does not switch to a later
     /// workload with the same name.
     async fn resolve_workload_id(&self, name: &str) -> Result<String> {
-        let (_, response) = self.get::<Workload<IgnoredAny>>(KIND_WORKLOAD, name).await?;
-        Ok(format!("@{}", response.id))
+        let (_, workload) = self.get::<Workload<IgnoredAny>>(KIND_WORKLOAD, name).await?;
+        Ok(format!("@{}", workload.id))
     }
 
-    /// Configures the client for a run whose new files the cluster cannot see yet. `run_dir` is the
-    /// value of `COHORT_APART`.
+    /// Configures the client for a run with a private view of its working folder, whose new files
+    /// other workloads cannot see yet. `run_dir` comes from the `COHORT_APART` environment
+    /// variable.
     #[must_use]
     pub fn with_isolated_folder(self, run_dir: &std::path::Path) -> Self {
         Self { isolated_folder: IsolatedFolder::from_run_dir(run_dir).map(Arc::new), ..self }

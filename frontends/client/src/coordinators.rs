@@ -1,6 +1,6 @@
 //! Manages the connections to a cluster's coordinators. Requests are hedged: they go to one
-//! coordinator after another with a short delay in between, and the first response wins. An
-//! unresponsive coordinator costs that delay only once.
+//! coordinator after another with a short delay in between, and the first response wins. The next
+//! request starts with the winner, so an unresponsive coordinator costs that delay only once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -39,7 +39,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct Membership {
     /// The connections. New ones are appended, so indexes stay valid.
-    links: Vec<(Address, LazyConnection)>,
+    connections: Vec<(Address, LazyConnection)>,
     tls: TlsSection,
     /// The number of membership changes that `members` reflects.
     version: u64,
@@ -50,8 +50,8 @@ struct Membership {
 impl Membership {
     fn add(&mut self, addresses: &[Address]) -> Result<()> {
         for address in addresses {
-            if self.links.iter().all(|(existing, _)| existing != address) {
-                self.links.push((address.clone(), LazyConnection::new(address, &self.tls)?));
+            if self.connections.iter().all(|(existing, _)| existing != address) {
+                self.connections.push((address.clone(), LazyConnection::new(address, &self.tls)?));
             }
         }
         Ok(())
@@ -94,14 +94,16 @@ impl CoordinatorPool {
     /// Fetches the member list, so that later requests can also go to new coordinators.
     pub(crate) async fn refresh_members(&self) -> Result<()> {
         let send_rpc = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
+        // `false`: try each coordinator only once.
         let reply =
             self.call_hedged(pb::StatusRequest::default(), send_rpc, STATUS_TIMEOUT, false).await?;
         let members: Vec<Address> =
             reply.members.iter().flat_map(|it| it.address.parse()).collect();
 
         let mut membership = self.lock_membership();
-        // Behind a forwarded port, the members' advertised addresses are unreachable.
-        let is_direct = membership.links.iter().any(|(address, _)| members.contains(address));
+        // If no address in use is an advertised one, the client may be behind a forwarded port. The
+        // advertised addresses would then be unreachable, so they are not added.
+        let is_direct = membership.connections.iter().any(|(address, _)| members.contains(address));
         if reply.changes > membership.version && is_direct {
             membership.add(&members)?;
             membership.address_book.save_members(reply.changes, &members);
@@ -158,7 +160,7 @@ impl CoordinatorPool {
             async move { (index, response.await) }
         };
 
-        let count = self.lock_membership().links.len();
+        let count = self.lock_membership().connections.len();
         let first_index = self.preferred_index.load(Ordering::Relaxed);
         let mut untried = (0..count).map(|offset| (first_index + offset) % count).peekable();
         let mut next_send_at = Instant::now();
@@ -232,7 +234,7 @@ impl CoordinatorPool {
     {
         let send_to =
             |index| send_rpc(self.rpc_client(index), self.authenticated_request(request.clone()));
-        let count = self.lock_membership().links.len();
+        let count = self.lock_membership().connections.len();
         let mut in_flight: FuturesUnordered<_> = (0..count).map(send_to).collect();
 
         let mut give_up_at = Instant::now() + timeout;
@@ -255,7 +257,7 @@ impl CoordinatorPool {
     }
 
     fn rpc_client(&self, index: usize) -> Rpc<Channel> {
-        let channel = self.lock_membership().links[index].1.channel();
+        let channel = self.lock_membership().connections[index].1.channel();
         Rpc::new(channel).max_decoding_message_size(MAX_REPLY_BYTES)
     }
 
@@ -269,7 +271,7 @@ impl CoordinatorPool {
     }
 
     pub(crate) fn addresses(&self) -> Vec<Address> {
-        self.lock_membership().links.iter().map(|(address, _)| address.clone()).collect()
+        self.lock_membership().connections.iter().map(|(address, _)| address.clone()).collect()
     }
 }
 

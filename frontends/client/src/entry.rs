@@ -13,7 +13,7 @@ use crate::error::{ClientError, Result};
 /// A record in a list.
 #[derive(Debug)]
 pub struct ListEntry {
-    /// The record's kind, such as `job`.
+    /// The record type, such as `job`.
     pub kind: String,
     /// The fields that all records share.
     pub envelope: Envelope,

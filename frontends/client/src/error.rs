@@ -56,7 +56,7 @@ pub enum ClientError {
 
 pub(crate) type Result<T, E = ClientError> = std::result::Result<T, E>;
 
-/// Extends the results of requests whose record may not exist.
+/// An extension trait for the result of a request for a record that may not exist.
 pub trait Optional<T> {
     /// Turns [`ClientError::NotFound`] into `None`.
     fn optional(self) -> Result<Option<T>>;

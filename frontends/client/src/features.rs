@@ -117,6 +117,7 @@ impl ClusterClient {
         only_store: Option<TargetStore>,
         check_only: bool,
     ) -> Result<WriteSummary, BatchError> {
+        // Only a batch with a single oversized record can exceed the limit.
         if batch.records.len() > MAX_BATCH_BYTES {
             let problem = format!(
                 "the record has {} bytes, more than fit into a request",
@@ -128,9 +129,9 @@ impl ClusterClient {
         }
 
         let only_store = json!(only_store);
-        let key = random_hex::<16>().map_err(ClientError::from)?;
+        let idempotency_key = random_hex::<16>().map_err(ClientError::from)?;
         let json_prefix = format!(
-            r#"{{"write":{{"only":{only_store},"check_only":{check_only},"key":"{key}","first_row":1,"put":["#
+            r#"{{"write":{{"only":{only_store},"check_only":{check_only},"key":"{idempotency_key}","first_row":1,"put":["#
         );
         self.send_with_row_error(group, [json_prefix.as_bytes(), &batch.records, b"]}}"].concat())
             .await
@@ -164,6 +165,7 @@ impl ClusterClient {
 
     /// Waits until all previously acknowledged writes are in the offline store's files.
     pub async fn flush_features(&self, group: &str) -> Result<()> {
+        // While the flush is incomplete, each response names the position to keep waiting for.
         let mut flush_through = None;
         loop {
             let progress: FlushProgress = self

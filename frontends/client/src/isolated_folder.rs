@@ -1,8 +1,10 @@
-//! Lets a search trial or a scheduled run submit work that reads files which the run has written.
+//! Lets a run (a hyperparameter search trial or a scheduled run) submit workloads that read files
+//! which the run has written.
 //!
-//! Such a run has an isolated view of its working folder, so submitted work would otherwise read
-//! the previous version of a file. Input data is copied for the work. For any other use of a file,
-//! the worker first publishes the run's changes to the user's folder.
+//! Such a run has an isolated view of its working folder, so a submitted workload would otherwise
+//! read the previous version of a file. The workload gets a copy of its input data. For any other
+//! use of a file, the worker first publishes the run's changes, that is, copies them to the user's
+//! folder.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -58,7 +60,7 @@ impl IsolatedFolder {
             Command::Submit { spec, .. } => !matches!(spec, WorkloadSpec::Replicas(_)),
             Command::Apply(apply) => match apply.kind.as_str() {
                 "analysis" | "tuning" | KIND_TRANSFORM => true,
-                // Monitors and pipelines would outlive a copy.
+                // Copies are deleted after a week, and monitors and pipelines can exist for longer.
                 "monitor" | "pipeline" => false,
                 _ => return Ok(None),
             },
@@ -78,8 +80,8 @@ impl IsolatedFolder {
     /// Publishes the run's changes. Fails if the work would get another run's version of one of
     /// `paths_to_publish`.
     fn publish(&self, paths_to_publish: &[PathBuf]) -> io::Result<()> {
-        for withheld_path in request_sync(&self.run_dir, SYNC_PUBLISH)? {
-            let file = self.user_folder.join(withheld_path);
+        for unpublished_path in request_sync(&self.run_dir, SYNC_PUBLISH)? {
+            let file = self.user_folder.join(unpublished_path);
             let conflict = format!(
                 "this run has written `{}`, but its jobs would find the version that another run still uses; give \
                  each run's file its own name, or pass it with --data",
@@ -125,7 +127,7 @@ impl IsolatedFolder {
                 // A command that is uploaded with its folder already has the run's files.
                 let is_uploaded = fields.get("source").is_some_and(|it| !it.is_null());
                 let folder = fields.get("folder").and_then(Value::as_str).filter(|_| !is_uploaded);
-                // So does a command that runs in the run's own copy of the folder.
+                // A command that runs inside `run_dir` also sees the run's files already.
                 if let Some(folder) =
                     folder.map(Path::new).filter(|it| !it.starts_with(&self.run_dir))
                 {
@@ -157,9 +159,9 @@ impl IsolatedFolder {
     fn path_if_changed(&self, path: &Path) -> Option<PathBuf> {
         let path = path.canonicalize().ok()?;
         let written_path = self.written_dir.join(path.strip_prefix(&self.user_folder).ok()?);
-        let is_empty =
+        let has_no_writes =
             path == self.user_folder && fs::read_dir(&written_path).ok()?.next().is_none();
-        (written_path.exists() && !is_empty).then_some(path)
+        (written_path.exists() && !has_no_writes).then_some(path)
     }
 
     /// Copies `path` and returns the copy's location, or `None` if it is too large or contains the
@@ -205,6 +207,7 @@ fn request_sync(run_dir: &Path, action: &str) -> io::Result<Vec<String>> {
             .suffix(&suffix)
             .tempfile_in(run_dir.join(PRIVATE_REQUESTS_DIR))?;
 
+        // The worker writes its response into the request file, and then unlinks the file.
         let deadline = Instant::now() + SYNC_TIMEOUT;
         while request.path().exists() {
             if Instant::now() > deadline {

@@ -107,15 +107,16 @@ impl LinkedRecord {
         Self { vertex, links: links.unwrap_or_default(), ended_ms: row.ended_ms }
     }
 
-    fn read_ms(&self) -> u64 {
+    fn read_at_ms(&self) -> u64 {
         self.links.read_ms.unwrap_or(self.vertex.created_ms)
     }
 
     /// Returns the inputs and when they were read, or the outputs and when they were written.
     fn links_towards(&self, direction: Direction) -> (&[LineageLink], Option<u64>) {
         match direction {
-            Direction::Up => (&self.links.inputs, Some(self.read_ms())),
-            // The outputs of a failed or unfinished record have no readers.
+            Direction::Up => (&self.links.inputs, Some(self.read_at_ms())),
+            // The outputs of a failed or unfinished record have no readers. `u64::MAX` stands for
+            // "never written".
             Direction::Down => {
                 let has_written = self.vertex.state != Some(Phase::Failed);
                 (&self.links.outputs, self.ended_ms.filter(|_| has_written).or(Some(u64::MAX)))
@@ -152,8 +153,8 @@ fn contains(outer: &LineageNode, inner: &LineageNode) -> bool {
 /// child URI.
 fn search_strings(node: &LineageNode) -> Vec<String> {
     let LineageNode::Data(uri) = node else { return vec![node.index_line()] };
-    let root = uri.find("://").map_or(0, |offset| offset + 3);
-    let ancestors = uri.match_indices('/').filter(|(offset, _)| *offset > root);
+    let scheme_end = uri.find("://").map_or(0, |offset| offset + 3);
+    let ancestors = uri.match_indices('/').filter(|(offset, _)| *offset > scheme_end);
     let ancestors =
         ancestors.map(|(offset, _)| LineageNode::Data(uri[..offset].to_owned()).index_line());
     ancestors.chain([node.index_line(), format!("\n{uri}/")]).collect()
@@ -214,10 +215,12 @@ impl LineageWalk<'_> {
             Query { filter: filter.collect(), order: Some("ended".into()), ..query.clone() }
         };
 
-        let mut overwritten_ms = u64::MAX;
+        let mut overwritten_at_ms = u64::MAX;
         match time_ms {
+            // The data was never written.
             Some(u64::MAX) => return Ok(Vec::new()),
             _ if is_data && is_up => query = writers_query(Operator::LessOrEqual, time_ms),
+            // Going downstream, only readers up to the next overwrite saw this version.
             Some(_) => {
                 let later_writers = writers_query(Operator::Greater, time_ms);
                 let later_writers = Query { descending: false, limit: Some(1), ..later_writers };
@@ -226,7 +229,7 @@ impl LineageWalk<'_> {
                     .await?;
                 if let Some(end_ms) = next_writers.first().and_then(|writer| writer.ended_ms) {
                     query.filter.push(Condition::new("created", Operator::Less, end_ms));
-                    overwritten_ms = end_ms;
+                    overwritten_at_ms = end_ms;
                 }
             }
             None => {}
@@ -241,8 +244,12 @@ impl LineageWalk<'_> {
                     &query,
                 )
                 .await?;
-            let predates_write =
-                |last: &LinkedRecord| time_ms.is_some_and(|since| last.read_ms() < since);
+            // Further pages matter only if they could add neighbours. Upstream of data, older
+            // writers are hidden unless they wrote other child URIs. Downstream, readers that
+            // predate the write are irrelevant.
+            let predates_write = |last: &LinkedRecord| {
+                time_ms.is_some_and(|written_at_ms| last.read_at_ms() < written_at_ms)
+            };
             self.lineage.is_truncated |= has_more
                 && match is_data && is_up {
                     true => search_string.ends_with('/'),
@@ -254,7 +261,10 @@ impl LineageWalk<'_> {
         let mut candidates: Vec<LinkedRecord> = records_by_key.into_values().collect();
         candidates.sort_by_key(|it| std::cmp::Reverse((it.ended_ms, it.vertex.created_ms)));
         candidates.retain(|it| {
-            is_up || time_ms.is_none_or(|since| (since..overwritten_ms).contains(&it.read_ms()))
+            is_up
+                || time_ms.is_none_or(|written_at_ms| {
+                    (written_at_ms..overwritten_at_ms).contains(&it.read_at_ms())
+                })
         });
 
         // A newer writer hides the older writers of the same data.
@@ -289,6 +299,8 @@ impl LineageWalk<'_> {
         direction: Direction,
         depth: u32,
     ) -> Result<()> {
+        // Each item is (node, its record, when the data was read or written, distance from
+        // `start`).
         let mut queue = VecDeque::from([(start.clone(), self.fetch_record(start).await?, None, 0)]);
         let mut seen = BTreeSet::from([(start.clone(), None)]);
 
@@ -363,19 +375,21 @@ impl ClusterClient {
             walk.traverse(start, *direction, depth).await?;
         }
 
-        // Drop implied edges: a registered version also links directly to its run, in case the
-        // original model is deleted.
+        // A registered model version links both to the original model and to the run that trained
+        // it, in case the original is deleted. Drop the direct edge from the run if the path
+        // through the original exists.
         let all_edges = walk.lineage.edges.clone();
         let is_implied = |edge: &Edge| {
-            let mut originals =
+            let mut sibling_edges =
                 all_edges.iter().filter(|it| it.from == edge.from && it.label == edge.label);
             edge.to.starts_with(KIND_MODEL)
-                && originals.any(|original| {
-                    all_edges.iter().any(|it| it.from == original.to && it.to == edge.to)
+                && sibling_edges.any(|sibling| {
+                    all_edges.iter().any(|it| it.from == sibling.to && it.to == edge.to)
                 })
         };
         walk.lineage.edges.retain(|edge| !is_implied(edge));
 
+        // A start vertex without a record has no creation time, so use the earliest in the graph.
         let earliest_ms = walk.lineage.vertices.iter().skip(1).map(|it| it.created_ms).min();
         if let Some(start_vertex) =
             walk.lineage.vertices.first_mut().filter(|it| it.state.is_none())
@@ -413,6 +427,7 @@ impl ClusterClient {
         let mut lineage = Lineage::default();
 
         for field in [INPUTS_FIELD, OUTPUTS_FIELD] {
+            // Every non-empty link field contains a newline.
             let (records, has_more) =
                 walk.find_records_containing(field, "\n", &newest_query).await?;
             lineage.is_truncated |= has_more;

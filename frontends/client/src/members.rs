@@ -17,7 +17,8 @@ const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for one step of a membership change, such as catching up.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
-/// This timeout exceeds the time that a coordinator waits for its store and its workers.
+/// The timeout for host diagnostics. It exceeds the time that a coordinator waits for its store and
+/// its workers to respond.
 const DIAGNOSTICS_TIMEOUT: Duration = Duration::from_secs(55);
 
 impl ClusterClient {

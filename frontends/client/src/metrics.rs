@@ -18,7 +18,8 @@ impl ClusterClient {
         loop {
             attempts += 1;
             let mut runs = Vec::new();
-            match self.read_metrics(selection, |part| part.add_to(&mut runs)).await {
+            match self.read_metrics(selection, |message| message.add_to(&mut runs)).await {
+                // The stream broke partway, so start over.
                 Err(ClientError::Unavailable(_)) if !runs.is_empty() && attempts < MAX_ATTEMPTS => {
                 }
                 result => return result.map(|()| runs),
@@ -26,11 +27,11 @@ impl ClusterClient {
         }
     }
 
-    /// Streams the selected curves to `on_part`, so that they need not all fit in memory.
+    /// Streams the selected curves to `on_message`, so that they need not all fit in memory.
     pub async fn read_metrics(
         &self,
         selection: &CurveSelection,
-        mut on_part: impl FnMut(CurveMessage),
+        mut on_message: impl FnMut(CurveMessage),
     ) -> Result<()> {
         let json =
             serde_json::to_vec(selection).map_err(|e| ClientError::Invalid(e.to_string()))?;
@@ -43,14 +44,14 @@ impl ClusterClient {
         };
         let incomplete_error = || ClientError::Protocol("the curves are incomplete".into());
 
-        let mut unpacker = MessageDecoder::default();
+        let mut decoder = MessageDecoder::default();
         while let Some(frame) = frames.message().await.map_err(stream_error)? {
-            unpacker
+            decoder
                 .push(&frame.packed)
                 .ok_or_else(incomplete_error)?
                 .into_iter()
-                .for_each(&mut on_part);
+                .for_each(&mut on_message);
         }
-        unpacker.is_between_messages().then_some(()).ok_or_else(incomplete_error)
+        decoder.is_between_messages().then_some(()).ok_or_else(incomplete_error)
     }
 }

@@ -1,10 +1,10 @@
 //! Resolves a model reference, such as `NAME:VERSION` or `runs:/RUN/PATH`, to a model in the
 //! cluster.
 //!
-//! A *logged model* is one that MLflow's `log_model` saved, and can be used like any other.
-//! Endpoints and transforms need immutable files, so on first such use it is copied to a registry
-//! version. That version is named after the model's id: under the job's name, it would hide the
-//! model that the job logs next.
+//! A *logged model* is a model that MLflow's `log_model` saved. Endpoints and batch transforms need
+//! immutable files, so the first time they use a logged model, it is copied to a registry version.
+//! That version is named after the model's id, not after the job. Registry names are resolved
+//! before job names, so a version with the job's name would hide any model that the job logs later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ use crate::error::{ClientError, Optional, Result};
 
 /// The tag in which MLflow 2 lists the models among the artifacts of a run.
 const HISTORY_TAG: &str = "mlflow.log-model.history";
-const PARENT_FIELD: &str = "tags.mlflow.parentRunId";
+const PARENT_RUN_FIELD: &str = "tags.mlflow.parentRunId";
 /// The maximum number of models suggested in an error message.
 const MAX_CHOICES: usize = 10;
 
@@ -107,7 +107,7 @@ impl LoggedModelInfo {
         name_from_title(self.id.trim_start_matches("runs:/"))
     }
 
-    fn to_metadata(&self) -> ModelAnnotations {
+    fn to_annotations(&self) -> ModelAnnotations {
         let uri = self.uri.clone();
         let run = self.run.clone();
         let metrics = self.metrics.clone();
@@ -123,7 +123,7 @@ impl LoggedModelInfo {
     /// Represents the model as an unnumbered version, for lists.
     pub fn as_version_record(&self) -> VersionRecord {
         let files = Some(ModelFiles::default());
-        let spec = ModelSpec { files, annotations: self.to_metadata(), ..ModelSpec::default() };
+        let spec = ModelSpec { files, annotations: self.to_annotations(), ..ModelSpec::default() };
         let version = VersionRecord::from_parts(
             self.id.clone(),
             self.version_name(),
@@ -138,12 +138,13 @@ impl LoggedModelInfo {
 pub fn describe_model_kind(version: &VersionRecord) -> String {
     let summary = model::to_flat_record(version);
     let spec = &version.spec;
-    let variable = |name| summary.fact.program.as_ref()?.environment.get(name).map(String::as_str);
+    let env_variable =
+        |name| summary.fact.program.as_ref()?.environment.get(name).map(String::as_str);
     // A version that was registered from another version has no URI of its own.
     let is_logged = spec.annotations.uri.starts_with("mlflow-artifacts:")
-        || variable("COHORT_IMAGE") == Some("mlflow");
+        || env_variable("COHORT_IMAGE") == Some("mlflow");
     // Jobs that train with a Python library set this variable, and name their algorithm in a tag.
-    let library = variable("COHORT_SEED").and(version.tags.get("algorithm"));
+    let library = env_variable("COHORT_SEED").and(version.tags.get("algorithm"));
 
     match (&summary.fact.chain, library) {
         (Some(chain), _) => chain.to_string(),
@@ -174,7 +175,7 @@ impl ClusterClient {
     ) -> Result<ResolvedModel> {
         let reference = match reference.strip_prefix("models:/").map(|it| it.trim_end_matches('/'))
         {
-            Some(path) if !is_logged_id(path) => {
+            Some(path) if !is_logged_model_id(path) => {
                 return Ok(ResolvedModel::Version(self.resolve_registry_path(path).await?.into()));
             }
             other => other.unwrap_or(reference),
@@ -194,7 +195,7 @@ impl ClusterClient {
             };
         }
 
-        let record = match is_logged_id(reference) {
+        let record = match is_logged_model_id(reference) {
             true => self.record::<LoggedModel>(reference).await.optional()?,
             false => None,
         };
@@ -226,6 +227,7 @@ impl ClusterClient {
     /// Returns the version for `NAME:VERSION` or `NAME@ALIAS`, or the newest version of `NAME`.
     pub async fn model_version(&self, reference: &str) -> Result<VersionRecord> {
         let not_found = match self.record::<Model>(reference).await {
+            // Only improve the error for references without `@ALIAS`. A leading `@` marks an id.
             Err(ClientError::NotFound(not_found)) if reference.find('@') <= Some(0) => not_found,
             result => return result,
         };
@@ -255,7 +257,7 @@ impl ClusterClient {
 
         let spec = ModelSpec {
             is_registered: true,
-            annotations: logged_model.to_metadata(),
+            annotations: logged_model.to_annotations(),
             ..ModelSpec::default()
         };
         let client =
@@ -306,7 +308,7 @@ impl ClusterClient {
             )));
         };
 
-        // The versions that a job saves have no group.
+        // Fall back to the title, because the versions that a job saves have no model group.
         let name = self
             .model_group_by_title(title)
             .await?
@@ -338,7 +340,8 @@ impl ClusterClient {
         reference: &str,
         notify: &(dyn Fn(String) + Sync),
     ) -> Result<Option<ResolvedModel>> {
-        // A group's name must resolve only to its versions, which may need approval.
+        // A model group's name must not fall back to a run of the same name, because that would
+        // bypass the approval that the group's versions may need.
         if let Ok(name) = model::parse_name(reference)
             && (name.as_str() != reference || self.model_group_by_name(&name).await?.is_some())
         {
@@ -361,7 +364,7 @@ impl ClusterClient {
 
         let mut candidates = self.models_logged_by(&run).await?;
         if candidates.is_empty() {
-            let filter = vec![Condition::new(PARENT_FIELD, Operator::Equal, run.id.as_str())];
+            let filter = vec![Condition::new(PARENT_RUN_FIELD, Operator::Equal, run.id.as_str())];
             let mut child_runs = self.runs(&Query { filter, ..Query::default() }).await?.0;
             // Check the user, because anybody can claim this run as a parent.
             child_runs.retain(|it| it.user == run.user && it.phase == Phase::Succeeded);
@@ -431,7 +434,7 @@ impl ClusterClient {
     }
 }
 
-fn is_logged_id(reference: &str) -> bool {
+fn is_logged_model_id(reference: &str) -> bool {
     reference.strip_prefix("m-").is_some_and(run::is_external_run_id)
 }
 

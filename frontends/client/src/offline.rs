@@ -1,4 +1,5 @@
-//! Builds the commands that work on the offline feature store by running `python/cohort/features`.
+//! Builds the commands (workloads that run a program) that query the offline feature store with
+//! `python/cohort/features`.
 //!
 //! The task is passed as a file in the command's source folder, because SQL can exceed the size
 //! limit of an argument or environment variable.
@@ -35,7 +36,7 @@ pub struct OfflineTask<'a> {
     pub task: Value,
     /// The groups whose history the task reads.
     pub groups: Vec<&'a FeatureGroupRecord>,
-    /// The URIs of additional tables, by channel name.
+    /// The URIs of additional tables, by the name of their input channel.
     pub channels: BTreeMap<String, String>,
     /// The bucket folder that receives the result.
     pub output: Option<String>,
@@ -192,7 +193,7 @@ impl ClusterClient {
             let mut channel = None;
             if let Some(uri) = &group.status.offline_uri {
                 self.flush_features(display_title(group)).await?;
-                // A channel must not be empty.
+                // An input channel must contain files, so a group without files gets no channel.
                 if !BucketBackend::for_uri(store_config, uri).list_objects(uri).await?.is_empty() {
                     channels.insert(format!("group{index}"), uri.clone());
                     channel = Some(format!("group{index}"));

@@ -1,7 +1,7 @@
 //! Logs and reads the metric points of runs.
 //!
-//! A client has one request in flight per caller. Calls that arrive meanwhile are batched into the
-//! next request, since they would share the leader's next write anyway.
+//! A client has one request in flight per caller identity. `log_points` calls that arrive meanwhile
+//! are batched into the next request. The leader would store them in a single write anyway.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -20,8 +20,8 @@ use crate::client::ClusterClient;
 use crate::coordinators::CoordinatorPool;
 use crate::error::{ClientError, Result};
 
-/// The maximum size of one call. A request takes no more calls once it reaches this size, so it
-/// stays below twice the size.
+/// The maximum size of one `log_points` call (1.5 MiB). Calls are added to a request until it
+/// reaches this size, so a request is always smaller than twice this limit.
 const MAX_CALL_BYTES: usize = 3 << 19;
 /// An upper bound on the encoded size of a point or a run, excluding its name.
 const OVERHEAD_BYTES: usize = 40;
@@ -81,11 +81,14 @@ impl ClusterClient {
         };
 
         let run = self.metrics(&selection).await?.pop().unwrap_or_default();
+        // Logged points are stored under a reserved generation (restart number). A gap there means
+        // that some of them are missing.
         if let Some(gap) = run.gaps.iter().find(|gap| gap.generation == logged::GENERATION.0) {
             return Err(ClientError::Protocol(gap.to_string()));
         }
 
         let curves = run.curves.into_iter().filter(|curve| curve.metric == metric);
+        // Prefer a logged curve over a captured one, and then the lowest rank.
         let preferred_curve =
             curves.min_by_key(|it| (!it.last.is_some_and(|it| it.is_logged()), it.rank));
         let to_measurement = |point: CurvePoint| Measurement {

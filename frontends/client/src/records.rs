@@ -1,4 +1,4 @@
-//! Requests that work for records of any kind.
+//! Requests that work for records of any kind (record type, such as job or model).
 
 use std::collections::BTreeMap;
 
@@ -59,6 +59,7 @@ impl ClusterClient {
             {
                 Err(conflict @ ClientError::Conflict(_)) => {
                     record = self.record::<K>(name).await?;
+                    // No concurrent update caused the conflict, so a retry would fail too.
                     if record.revision == revision {
                         return Err(conflict.into());
                     }
@@ -68,7 +69,7 @@ impl ClusterClient {
         }
     }
 
-    /// Returns all trials of a search, ordered by number.
+    /// Returns all trials of a hyperparameter search, ordered by number.
     pub async fn trials(&self, search: &RecordOf<Tuning>) -> Result<Vec<Trial>> {
         let mut pages = Vec::new();
         for id in tuning::page_ids(search) {

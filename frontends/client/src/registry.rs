@@ -53,7 +53,8 @@ impl ClusterClient {
         tags: BTreeMap<String, String>,
     ) -> Result<GroupRecord> {
         let base_name = model_group::name_from_title(&spec.title);
-        // The group adopts existing models of the same name only if its title is itself that name.
+        // A group owns all model versions that have its name. It may take a name that already has
+        // versions only if the title spells exactly that name, ignoring case.
         let title_is_valid_name = base_name.as_str().eq_ignore_ascii_case(&spec.title);
 
         let mut name = base_name.clone();
@@ -72,7 +73,8 @@ impl ClusterClient {
     pub async fn delete_group(&self, name: &Name) -> Result<()> {
         let mut versions = self.models(Some(name)).await?;
         versions.retain(model::is_in_registry);
-        // Try served versions first: the leader rejects their deletion, so nothing is deleted.
+        // Try served versions first. The leader rejects their deletion, which ends the loop before
+        // any other version is deleted.
         versions.sort_by_key(|version| model::serving_endpoints(version).is_empty());
         for version in versions {
             self.delete(KIND_MODEL, &version.id).await?;

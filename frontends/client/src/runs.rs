@@ -25,7 +25,8 @@ impl ClusterClient {
     pub async fn run(&self, name: &str) -> Result<Run> {
         let command = Command::Get { kind: KIND_ANY_RUN.to_owned(), id: name.to_owned() };
         let not_found = match self.execute(&command).await {
-            // The title of one of the caller's runs can equal the name of another project's job.
+            // Also try titles after `Denied`: the name may have matched another project's job,
+            // although the caller has a run with this title.
             Err(not_found @ (ClientError::NotFound(_) | ClientError::Denied(_)))
                 if !name.starts_with('@') =>
             {
@@ -57,9 +58,9 @@ impl ClusterClient {
         Ok((records.into_iter().map(parse_run).collect::<Result<_, _>>()?, cursor))
     }
 
-    /// Returns one page with each record's `kind`, `id`, `created` and `fields`. `metrics.` stands
-    /// for all metrics.
-    pub async fn run_cells(
+    /// Returns one page with each run's `kind`, `id`, `created` and the requested `fields`. The
+    /// field name `metrics.` selects all metrics.
+    pub async fn run_field_values(
         &self,
         query: &Query,
         fields: &[String],
@@ -68,8 +69,8 @@ impl ClusterClient {
         Ok((page.records.into_iter().map(|item| item.record).collect(), page.cursor))
     }
 
-    /// Returns the sorted field names of the records on a page, or of all records of the kinds if
-    /// the query has no limit.
+    /// Returns the sorted names of the fields that occur on one page of runs. If the query has no
+    /// limit, covers all records of the queried kinds.
     pub async fn run_field_names(&self, query: &Query) -> Result<Vec<String>> {
         self.execute(&Command::Query(run_query(query, QueryProjection::FieldNames))).await
     }
@@ -127,8 +128,8 @@ impl ClusterClient {
     }
 }
 
-fn run_query(query: &Query, wanted: QueryProjection) -> Query {
-    let mut query = Query { projection: wanted, ..query.clone() };
+fn run_query(query: &Query, projection: QueryProjection) -> Query {
+    let mut query = Query { projection, ..query.clone() };
     if query.kinds.is_empty() {
         query.kinds = RUN_KINDS.map(String::from).into();
     }

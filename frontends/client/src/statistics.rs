@@ -61,8 +61,12 @@ impl ClusterClient {
                 periods.has_curves = !run.metric_names.is_empty();
             }
             (MetricOwner::Host(host), Some(pattern)) => {
-                let (job, number) = host.split_once("/algo-").unwrap_or_default();
-                let rank = number.parse::<u32>().ok().and_then(|number| number.checked_sub(1));
+                // SageMaker names hosts `JOB/algo-N`, where N is the rank plus one.
+                let (job, host_number) = host.split_once("/algo-").unwrap_or_default();
+                let rank = host_number
+                    .parse::<u32>()
+                    .ok()
+                    .and_then(|host_number| host_number.checked_sub(1));
                 if rank.is_some() {
                     let selection =
                         CurveSelection { rank, ..periods.selection(vec![pattern.to_owned()]) };
@@ -77,16 +81,16 @@ impl ClusterClient {
     }
 
     /// Returns the datapoints that an alarm evaluates, oldest first.
-    pub async fn datapoints(&self, reading: &MetricQuery) -> Result<Vec<Option<Datapoint>>> {
+    pub async fn datapoints(&self, query: &MetricQuery) -> Result<Vec<Option<Datapoint>>> {
         let mut periods =
-            PeriodSeries::ending_at(reading.end_ms, reading.period_seconds, reading.periods);
-        self.read_metric(&reading.metric, &mut periods).await?;
-        Ok(periods.datapoints(reading.statistic).into_iter().map(|(_, point)| point).collect())
+            PeriodSeries::ending_at(query.end_ms, query.period_seconds, query.periods);
+        self.read_metric(&query.metric, &mut periods).await?;
+        Ok(periods.datapoints(query.statistic).into_iter().map(|(_, point)| point).collect())
     }
 
     /// Returns the names of a run's curves, or none if the run does not exist.
     pub async fn curve_names(&self, job: &str) -> Result<Vec<String>> {
-        // No metric has an empty name, so no points are read.
+        // Select the empty name, which matches no metric, to get the names without any points.
         let selection =
             CurveSelection { metrics: vec![String::new()], ..CurveSelection::default() };
         Ok(self.job_curves(job, selection).await?.metric_names)
@@ -151,6 +155,7 @@ pub fn metric_unit(metric: &Metric) -> &'static str {
     match metric.owner() {
         MetricOwner::Job(_) | MetricOwner::User => "None",
         _ if usage_pattern(&metric.name).is_some() => "Percent",
+        // Element 2 of a definition is its unit.
         _ => endpoints::metric_definition(&metric.name).map_or("None", |row| row.2),
     }
 }
@@ -216,7 +221,7 @@ fn group_into_reports(run: &RunCurves, is_wanted: impl Fn(&str) -> bool) -> Proc
     reports
 }
 
-/// An alarm or scaling policy cannot follow a metric.
+/// Why an alarm or scaling policy cannot track a metric.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum FollowedMetricError {
     /// The metric is malformed.

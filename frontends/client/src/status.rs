@@ -66,6 +66,7 @@ impl ClusterStatus {
     pub(crate) fn from_replies(replies: &[pb::StatusReply]) -> Self {
         let highest_term_reply = replies.iter().max_by_key(|reply| (reply.term, reply.leader));
         let (term, leader) = highest_term_reply.map_or((0, 0), |reply| (reply.term, reply.leader));
+        // `changes` is the number of membership changes that a coordinator has seen.
         let membership_freshness =
             |it: &&pb::StatusReply| (it.changes, it.members.len(), it.node == leader);
         let freshest_reply = replies.iter().max_by_key(membership_freshness);
@@ -141,7 +142,7 @@ impl fmt::Display for ClusterStatus {
 mod tests {
     use super::*;
 
-    /// Builds the status reply of `node` in a three-member cluster.
+    /// Builds the status reply of `node` in a three-member cluster. A `leader` of 0 means none.
     fn reply(node: u64, term: u64, leader: u64, responding: &[u64]) -> pb::StatusReply {
         let member = |node| pb::Member {
             node,

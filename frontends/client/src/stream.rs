@@ -38,8 +38,8 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often to check for a majority.
 const MAJORITY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Streams log lines. With `include_start_positions`, the initial reply that says where a tail
-/// starts is also forwarded.
+/// Streams log lines. If the request asks only for the last lines (`tail`), the first reply holds
+/// their start positions. That reply is forwarded only with `include_start_positions`.
 pub(crate) async fn follow_lines(
     coordinators: CoordinatorPool,
     request: pb::LogsRequest,
@@ -47,9 +47,10 @@ pub(crate) async fn follow_lines(
 ) -> Result<LineStream> {
     // The next expected sequence number for each generation (restart) and rank.
     let mut next_sequences = HashMap::new();
-    let is_new = move |line: &pb::LogLine, retry_request: &mut pb::LogsRequest, _| {
+    let should_forward = move |line: &pb::LogLine, retry_request: &mut pb::LogsRequest, _| {
         if retry_request.tail.take().is_some() {
-            // On a new connection the tail would begin later, and lines would be lost.
+            // Retry from these fixed positions. The log keeps growing, so requesting the last lines
+            // again after a reconnection would skip some.
             retry_request.starts.extend(&line.starts);
             return include_start_positions;
         }
@@ -61,7 +62,7 @@ pub(crate) async fn follow_lines(
     };
 
     let open = async |mut rpc: Rpc<_>, request| rpc.logs(request).await;
-    stream_with_reconnect(coordinators, request, open, is_new, Ok).await
+    stream_with_reconnect(coordinators, request, open, should_forward, Ok).await
 }
 
 pub(crate) async fn follow_events(
@@ -72,7 +73,7 @@ pub(crate) async fn follow_events(
     // repeats events: equal events on the same connection are distinct.
     let hasher = RandomState::new();
     let mut hashes = VecDeque::new();
-    let is_new = move |event: &pb::JobEvent, _: &mut _, has_reconnected: bool| {
+    let should_forward = move |event: &pb::JobEvent, _: &mut _, has_reconnected: bool| {
         let hash = hasher.hash_one(&event.json);
         let is_known = hashes.contains(&hash);
         if !is_known {
@@ -87,14 +88,14 @@ pub(crate) async fn follow_events(
         let parsed = serde_json::from_slice(&event.json);
         parsed.map_err(|error| ClientError::Protocol(format!("an event: {error}")))
     };
-    stream_with_reconnect(coordinators, request, open, is_new, parse).await
+    stream_with_reconnect(coordinators, request, open, should_forward, parse).await
 }
 
 pub(crate) async fn follow_changes<T: DeserializeOwned + Send + 'static>(
     coordinators: CoordinatorPool,
     RecordWatch { kinds, id, after }: RecordWatch,
 ) -> Result<ChangeStream<T>> {
-    let is_new = |reply: &pb::ChangesReply, request: &mut pb::ChangesRequest, _| {
+    let should_forward = |reply: &pb::ChangesReply, request: &mut pb::ChangesRequest, _| {
         request.after = reply.version;
         true
     };
@@ -111,20 +112,20 @@ pub(crate) async fn follow_changes<T: DeserializeOwned + Send + 'static>(
         coordinators,
         pb::ChangesRequest { kinds, id, after },
         open,
-        is_new,
+        should_forward,
         parse,
     )
     .await
 }
 
-/// Opens a stream, and reopens it when its coordinator is lost. `is_new` decides whether to forward
-/// an item. That callback may update the request for the next connection, and its last argument is
-/// whether the stream has reconnected.
+/// Opens a stream, and reopens it when its coordinator is lost. `should_forward` filters the items,
+/// and may update the request for the next connection. Its last argument is whether the stream has
+/// reconnected.
 async fn stream_with_reconnect<Q, W, T, F, Fut>(
     coordinators: CoordinatorPool,
     mut request: Q,
     open: F,
-    mut is_new: impl FnMut(&W, &mut Q, bool) -> bool + Send + 'static,
+    mut should_forward: impl FnMut(&W, &mut Q, bool) -> bool + Send + 'static,
     convert: fn(W) -> Result<T>,
 ) -> Result<ReceiverStream<Result<T>>>
 where
@@ -143,7 +144,7 @@ where
             let mut reconnects_without_progress = 0;
             loop {
                 match stream.message().await {
-                    Ok(Some(item)) if is_new(&item, &mut request, has_reconnected) => {
+                    Ok(Some(item)) if should_forward(&item, &mut request, has_reconnected) => {
                         reconnects_without_progress = 0;
                         if sink.send(convert(item)).await.is_err() {
                             return Ok(());

@@ -24,8 +24,8 @@ impl ClusterClient {
         client
     }
 
-    /// Like `as_caller`, for credentials that only name a user. These are rejected while roles are
-    /// on.
+    /// Like `as_caller`, for credentials that carry only a user name. The cluster rejects such
+    /// callers while role-based access control is enabled.
     #[must_use]
     pub fn as_user(&self, user: &str) -> Self {
         self.as_caller(Caller::from_user_name(user))

@@ -47,7 +47,8 @@ const QUEUED_PREFIX: &str = "queued: ";
 const OWNS_QUEUED_PREFIX: &str = "it has work in the queue: ";
 
 impl WaitReasons {
-    /// Returns why a record is waiting, or why the first of its workloads in the queue is.
+    /// Returns why a record is waiting. For a record that owns workloads, this is the reason of the
+    /// first workload in the queue.
     pub fn message_for(&self, kind: &str, id: &str) -> Option<String> {
         self.find(kind, id).map(WaitReason::message)
     }
@@ -139,7 +140,8 @@ impl ClusterClient {
 
         for entry in queue_entries {
             let key = (entry.kind, entry.id.to_string());
-            // An endpoint that is only missing some replicas does not block anything.
+            // Skip queue entries whose record is not in the queued phase, such as a running
+            // endpoint that is only waiting for more replicas.
             let Some(mut parent) = parents.remove(&key) else { continue };
             reasons.insert(key, WaitReason::Queued(entry.reason.clone()));
             while let Some(owner) = parent.take() {

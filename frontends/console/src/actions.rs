@@ -35,11 +35,12 @@ pub(crate) fn action_buttons(
     phase: Phase,
 ) -> Markup {
     let is_workload = WorkloadSpec::KINDS.contains(&kind);
-    let is_active = is_workload || kinds::by_name(kind).is_some_and(|kind| kind.is_reconciled());
+    let is_stoppable = is_workload || kinds::by_name(kind).is_some_and(|kind| kind.is_reconciled());
     let is_unfinished = !phase.is_terminal();
     let is_model = [KIND_MODEL, KIND_LOGGED_MODEL].contains(&kind);
     let is_default_experiment = (kind, id) == (KIND_EXPERIMENT, DEFAULT_EXPERIMENT);
 
+    // Each entry is (action in the URL, button label, whether to offer it).
     let actions = [
         ("deploy", "Deploy", is_model && phase == Phase::Succeeded),
         (
@@ -49,7 +50,7 @@ pub(crate) fn action_buttons(
                 && matches!(phase, Phase::Stopped | Phase::Failed),
         ),
         ("start", "Start", kind == Notebook::NAME && !is_unfinished),
-        ("stop", "Stop", is_active && is_unfinished && phase != Phase::Stopping && !is_model),
+        ("stop", "Stop", is_stoppable && is_unfinished && phase != Phase::Stopping && !is_model),
         (
             "delete",
             "Delete",
@@ -249,6 +250,8 @@ pub(crate) async fn perform_action(
             }
             "run" => {
                 let request_run = |monitor: &mut RecordOf<Monitor>| {
+                    // The update restarts a stopped monitor. Pause its schedule, so that it runs
+                    // only once.
                     monitor.spec.paused |= monitor.status.ended_ms.is_some();
                     monitor.spec.runs_now = true;
                     Ok::<_, ClientError>(())
@@ -260,6 +263,7 @@ pub(crate) async fn perform_action(
             }
             "start" => {
                 let start = |notebook: &mut RecordOf<Notebook>| {
+                    // Changing the counter requests a start.
                     notebook.spec.start_counter = notebook.spec.start_counter.wrapping_add(1);
                     Ok::<_, ClientError>(())
                 };

@@ -21,8 +21,8 @@ const MIN_CHART_PERIODS: u32 = 60;
 pub(crate) fn state_badge(state: &str) -> Markup {
     let styles = [(AlarmState::Ok, "succeeded", "ok"), (AlarmState::Alarm, "failed", "alarm")];
     let style = styles.iter().find(|(candidate, ..)| candidate.to_string() == state);
-    let (tone, text) = style.map_or(("stopped", "not enough data"), |it| (it.1, it.2));
-    html! { span class={ "state " (tone) } title=(state) { (text) } }
+    let (css_class, text) = style.map_or(("stopped", "not enough data"), |it| (it.1, it.2));
+    html! { span class={ "state " (css_class) } title=(state) { (text) } }
 }
 
 pub(crate) async fn fill_page(

@@ -9,7 +9,7 @@ use regex::Regex;
 /// CSS class names for the eight terminal colours. Each has one shade per theme, so bright variants
 /// look the same.
 const COLORS: [&str; 8] = ["grey", "red", "green", "yellow", "blue", "magenta", "cyan", "white"];
-/// The codes that switch an effect on and off, and its class.
+/// For each text effect: the code that enables it, the code that disables it, and its CSS class.
 const EFFECTS: [(u32, u32, &str); 5] =
     [(1, 22, "bold"), (2, 22, "dim"), (3, 23, "italic"), (4, 24, "underline"), (7, 27, "inverse")];
 
@@ -40,6 +40,7 @@ impl TextStyle {
                 code @ (40..=47 | 100..=107) => self.background = Some(code as usize % 10),
                 38 => self.foreground = extended_color(),
                 48 => self.background = extended_color(),
+                // The underline colour is unsupported, but its parameters must be consumed.
                 58 => _ = extended_color(),
                 39 => self.foreground = None,
                 49 => self.background = None,
@@ -69,6 +70,7 @@ fn parse_extended_color(numbers: &mut impl Iterator<Item = u32>) -> Option<usize
         2 => Some(nearest_color([numbers.next()?, numbers.next()?, numbers.next()?])),
         5 => Some(match numbers.next()? {
             basic @ 0..16 => basic as usize % 8,
+            // A 6x6x6 colour cube. Each level from 0 to 5 is scaled to 0..=255.
             cube @ 16..232 => nearest_color([36, 6, 1].map(|unit| (cube - 16) / unit % 6 * 51)),
             grey => nearest_color([(grey.min(255) - 232) * 10; 3]),
         }),
@@ -80,6 +82,7 @@ fn parse_extended_color(numbers: &mut impl Iterator<Item = u32>) -> Option<usize
 /// and blue.
 fn nearest_color(rgb: [u32; 3]) -> usize {
     let (min, max) = rgb.iter().fold((u32::MAX, 0), |(a, b), it| (a.min(*it), b.max(*it)));
+    // Colours with little saturation become grey (0) or white (7).
     if max - min < 40 {
         return if max < 170 { 0 } else { 7 };
     }
@@ -92,7 +95,7 @@ fn parse_styled_line(line: &str) -> (String, Vec<(Range<usize>, TextStyle)>) {
     let mut spans = Vec::new();
     let mut style = TextStyle::default();
     for frame in line.split('\r') {
-        let mut overwrites = true;
+        let mut is_frame_start = true;
         for piece in split_segments(frame) {
             match piece {
                 // Private sequences, such as those for the keyboard.
@@ -102,7 +105,7 @@ fn parse_styled_line(line: &str) -> (String, Vec<(Range<usize>, TextStyle)>) {
                 OutputSegment::Text(fragment) => {
                     // A carriage return overwrites the line, so only a progress bar's last frame
                     // remains.
-                    if std::mem::take(&mut overwrites) {
+                    if std::mem::take(&mut is_frame_start) {
                         text.clear();
                         spans.clear();
                     }
@@ -121,21 +124,22 @@ pub(crate) fn render_line(raw_line: &str, search: Option<&Regex>) -> Markup {
     let matches = search.iter().flat_map(|regex| regex.find_iter(&text)).map(|it| it.range());
     let matches: Vec<_> = matches.filter(|range| !range.is_empty()).collect();
 
-    let highlight = |part: &Range<usize>| {
-        let later_matches = matches[matches.partition_point(|it| it.end <= part.start)..].iter();
-        let mut position = part.start;
+    let highlight = |span_range: &Range<usize>| {
+        let later_matches =
+            matches[matches.partition_point(|it| it.end <= span_range.start)..].iter();
+        let mut position = span_range.start;
         html! {
-            @for range in later_matches.take_while(|range| range.start < part.end) {
-                @let (start, end) = (range.start.max(part.start), range.end.min(part.end));
+            @for range in later_matches.take_while(|range| range.start < span_range.end) {
+                @let (start, end) = (range.start.max(span_range.start), range.end.min(span_range.end));
                 (text[std::mem::replace(&mut position, end)..start]) mark { (text[start..end]) }
             }
-            (text[position..part.end])
+            (text[position..span_range.end])
         }
     };
 
     html! {
-        @for (part, style) in &spans {
-            @if *style == TextStyle::default() { (highlight(part)) } @else { span class=(style.classes()) { (highlight(part)) } }
+        @for (span_range, style) in &spans {
+            @if *style == TextStyle::default() { (highlight(span_range)) } @else { span class=(style.classes()) { (highlight(span_range)) } }
         }
     }
 }

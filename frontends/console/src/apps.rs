@@ -1,8 +1,8 @@
-//! Locates apps and forwards requests to them. An app is a user command that serves HTTP, such as
-//! JupyterLab.
+//! Locates apps and forwards requests to them. An app is a command (a workload that runs a user's
+//! program) that serves HTTP, such as JupyterLab.
 //!
-//! Browsers reach apps on a separate port ([`port`]), so that an app's scripts cannot act as the
-//! console. [`entry`] redirects there.
+//! Browsers reach apps on a separate port, which the [`port`] module serves, so that an app's
+//! scripts cannot act as the console. The routes in [`entry`] redirect to that port.
 
 mod entry;
 mod headers;
@@ -42,9 +42,10 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Proxies requests to the cluster's apps.
 pub struct AppProxy {
-    relay: ReverseProxy,
+    reverse_proxy: ReverseProxy,
     /// `http.apps_url`, without a trailing `/`.
     url: String,
+    /// The cached location of each app by name, with the time at which it was cached.
     locations: Mutex<HashMap<String, (Instant, AppLocation)>>,
 }
 
@@ -86,7 +87,7 @@ impl AppProxy {
     /// If the certificates cannot be used.
     pub fn new(tls: &TlsSection, url: &str) -> Result<Self, TlsError> {
         let url = url.trim_end_matches('/').to_owned();
-        Ok(Self { relay: ReverseProxy::new(tls)?, url, locations: Mutex::default() })
+        Ok(Self { reverse_proxy: ReverseProxy::new(tls)?, url, locations: Mutex::default() })
     }
 
     fn lock_locations(&self) -> MutexGuard<'_, HashMap<String, (Instant, AppLocation)>> {
@@ -189,7 +190,7 @@ async fn forward_request(
         request.headers_mut().insert(header, value);
     }
 
-    options.apps.relay.forward(address, request).await.map_err(|failure| {
+    options.apps.reverse_proxy.forward(address, request).await.map_err(|failure| {
         let message = format!("`{name}` {failure}");
         let ReplicaError::Unreachable(_) = failure else { return AppError::Failed(message) };
         options.apps.lock_locations().remove(name);

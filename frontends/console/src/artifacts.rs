@@ -144,6 +144,7 @@ pub(crate) async fn file_browser(
                         @let path = entry.path.as_str();
                         li {
                             @match entry.bytes {
+                                // An entry without a size is a folder.
                                 None => a.folder href=(query_with("folder", path).to_url("")) { (base_name(path)) "/" },
                                 Some(bytes) => a href=(query_with("file", path).with("after", after).to_url("")) aria-current=[(selected_file == Some(path)).then_some("true")] {
                                     span { (base_name(path)) } small.muted { (display::format_bytes(bytes)) }

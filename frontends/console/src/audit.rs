@@ -22,7 +22,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
     let outcome = outcome.transpose()?;
     let before = query.get("before").map(str::parse).transpose();
 
-    let search = AuditFilter {
+    let filter = AuditFilter {
         text: text.unwrap_or_default().to_owned(),
         user: user.unwrap_or_default().to_owned(),
         outcome,
@@ -31,7 +31,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
         ..AuditFilter::default()
     };
 
-    let results = context.client.audit(Some(search)).await?;
+    let results = context.client.audit(Some(filter)).await?;
     let next_cursor =
         results.entries.get(ENTRIES_PER_PAGE).map(|next| (next.number + 1).to_string());
 
@@ -41,8 +41,8 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
                 th scope="row" { (number) }
                 td { (parts::time_ago(event.time_ms)) }
                 @let actor = event.actor.display_name();
-                @let (user, proof) = actor.split_at(actor.rfind(" (").unwrap_or(actor.len()));
-                td { (parts::render_truncated(user, 30)) br; small.muted { (parts::render_truncated(proof, 30)) } }
+                @let (user, credential) = actor.split_at(actor.rfind(" (").unwrap_or(actor.len()));
+                td { (parts::render_truncated(user, 30)) br; small.muted { (parts::render_truncated(credential, 30)) } }
                 td { (event.actor.project) }
                 td { (event.actor.frontend) br; small.muted { (event.actor.address) } }
                 td { (parts::render_truncated(&event.action, 24)) }

@@ -106,7 +106,7 @@ fn format_score(scores: &Scores, metric: &str) -> String {
 /// left alone.
 fn replace_flags_with_labels(message: &str) -> String {
     let replace_flag =
-        |text: String, (option, title): &(&str, &str)| text.replace(option, &format!("“{title}”"));
+        |text: String, (flag, label): &(&str, &str)| text.replace(flag, &format!("“{label}”"));
     let rewrite_part = |(index, text): (usize, &str)| match index % 2 {
         0 => FIELD_LABELS.iter().fold(text.to_owned(), replace_flag),
         _ => text.to_owned(),
@@ -121,10 +121,10 @@ impl AutoMlResult {
         let store = &context.options.store;
         let tree =
             FileTree::load_model(store, Some(model_key).filter(|it| !it.is_empty())?).await.ok()?;
-        let key =
+        let object_key_of =
             |name: &str| tree.files().find(|(path, _)| *path == name).map(|(_, it)| it.key.clone());
-        let report_key = key(REPORT_FILE)?;
-        let flow_key = key(FLOW_FILE);
+        let report_key = object_key_of(REPORT_FILE)?;
+        let flow_key = object_key_of(FLOW_FILE);
 
         let report_bytes = store.get_bounded(&report_key, MAX_FILE_BYTES).await.ok()?;
         let report: AutoMlReport = serde_json::from_slice(&report_bytes).ok()?;
@@ -270,7 +270,7 @@ pub(crate) async fn render_pipeline_summary(
     page: &mut Page,
 ) -> Result<Markup> {
     let Some(step) = training_step(definition, steps) else { return Ok(html! {}) };
-    // A live page must load these assets even before it has plots.
+    // A live page refreshes only its content, so it must load these assets before the plots appear.
     page.assets.extend(["charts.css"].into_iter().chain(pictures::ASSETS));
 
     let Some(record) = step.status.record.as_ref().filter(|it| it.kind == KIND_COMMAND) else {

@@ -23,7 +23,8 @@ const MAX_RUNS: usize = MAX_PAGE_RECORDS as usize;
 const MAX_SIDE_BY_SIDE_RUNS: usize = 5;
 /// Maximum number of table cells per section.
 const MAX_SECTION_CELLS: usize = 1_500;
-const MIN_SECTION_LINES: usize = 6;
+/// A section may show this many attributes even if that exceeds the cell limit.
+const MIN_SECTION_ATTRIBUTES: usize = 6;
 /// The number of colours defined in `charts.css`.
 const PALETTE_SIZE: usize = 10;
 
@@ -59,6 +60,7 @@ pub(crate) async fn selected_rows<'a>(
 ) -> Result<Vec<RunRow>> {
     let fields: Vec<_> = fields.map(str::to_owned).collect();
     match runs::read_rows(context, &selection_query(&context.query)?, &fields).await? {
+        // A cursor means that the runs do not fit on one page.
         (_, Some(_)) => Err(too_many_runs_error()),
         (rows, _) if rows.is_empty() => Err(PageError::not_found("none of these runs exists")),
         (rows, _) => Ok(rows),
@@ -92,7 +94,8 @@ pub(crate) fn distinct_values(values: &[Option<String>]) -> (Vec<&str>, Vec<Opti
     let mut positions = vec![None; values.len()];
     for (number, _, index) in order {
         let value = values[index].as_deref().unwrap_or_default();
-        // Long integers can differ although they have the same nearest float.
+        // Different long integers can parse to the same float. Compare exactly with each earlier
+        // value that sorts as equal.
         let mut candidates = unique_values
             .iter()
             .enumerate()
@@ -118,6 +121,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
         );
     }
 
+    // Fail early if there are no runs or too many.
     selected_rows(&context, std::iter::empty()).await?;
     let mut runs = Vec::new();
     let mut query = selection_query(fields)?;
@@ -134,12 +138,14 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
     let package_lists =
         store::read_packages(&context.options.store, runs.iter().filter_map(Run::packages_digest))
             .await;
-    let mut lines = compare(&runs, &package_lists);
-    lines.retain(|line| line.differs || line.section == AttributeSection::Metrics);
-    lines.sort_by_cached_key(|line| {
+    let mut attributes = compare(&runs, &package_lists);
+    attributes
+        .retain(|attribute| attribute.differs || attribute.section == AttributeSection::Metrics);
+    attributes.sort_by_cached_key(|attribute| {
         (
-            line.section,
-            (line.section == AttributeSection::Metrics).then(|| display_order(&line.name)),
+            attribute.section,
+            (attribute.section == AttributeSection::Metrics)
+                .then(|| display_order(&attribute.name)),
         )
     });
 
@@ -151,14 +157,14 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
         .map(|id| truncate(id, 64))
         .collect();
 
-    let source = fields.select(&["run", "all", "experiment", "state", "filter", "group"]);
+    let curves_query = fields.select(&["run", "all", "experiment", "state", "filter", "group"]);
     let body = html! {
         @if !selects_all && !missing_ids.is_empty() {
             p.notice.warning { "Left out, because there is no such run: " (missing_ids.join(", ")) }
         }
-        (charts::for_runs(&context, &source, group_selector(&lines, fields.get("group"))))
-        (parallel::parallel_card(&runs, &labels, &lines, fields))
-        section.card #differences { h2 { "What differs" } (differences_table(&runs, &labels, &lines, fields)) }
+        (charts::for_runs(&context, &curves_query, group_selector(&attributes, fields.get("group"))))
+        (parallel::parallel_card(&runs, &labels, &attributes, fields))
+        section.card #differences { h2 { "What differs" } (differences_table(&runs, &labels, &attributes, fields)) }
     };
 
     let command =
@@ -172,10 +178,11 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
 }
 
 /// Renders a selector for grouping by any parameter that differs.
-fn group_selector(lines: &[ComparisonRow], selected_field: Option<&str>) -> Markup {
-    let parameters = lines.iter().filter(|line| line.section == AttributeSection::Parameters);
+fn group_selector(attributes: &[ComparisonRow], selected_field: Option<&str>) -> Markup {
+    let parameters =
+        attributes.iter().filter(|attribute| attribute.section == AttributeSection::Parameters);
     let mut fields: Vec<String> =
-        parameters.map(|line| format!("{PARAMETER_PREFIX}{}", line.name)).collect();
+        parameters.map(|attribute| format!("{PARAMETER_PREFIX}{}", attribute.name)).collect();
     fields.extend(
         selected_field
             .filter(|selected_field| !fields.iter().any(|it| it == selected_field))
@@ -200,16 +207,18 @@ fn group_selector(lines: &[ComparisonRow], selected_field: Option<&str>) -> Mark
 fn differences_table(
     runs: &[Run],
     labels: &[String],
-    lines: &[ComparisonRow],
+    attributes: &[ComparisonRow],
     fields: &FormFields,
 ) -> Markup {
-    let max_lines = (MAX_SECTION_CELLS / runs.len().max(1)).max(MIN_SECTION_LINES);
-    let all_sections = lines.chunk_by(|a, b| a.section == b.section);
-    let sections: Vec<&[ComparisonRow]> =
-        all_sections.clone().map(|lines| &lines[..lines.len().min(max_lines)]).collect();
-    let truncated_sections = all_sections.filter(|lines| lines.len() > max_lines);
+    let max_attributes = (MAX_SECTION_CELLS / runs.len().max(1)).max(MIN_SECTION_ATTRIBUTES);
+    let all_sections = attributes.chunk_by(|a, b| a.section == b.section);
+    let sections: Vec<&[ComparisonRow]> = all_sections
+        .clone()
+        .map(|attributes| &attributes[..attributes.len().min(max_attributes)])
+        .collect();
+    let truncated_sections = all_sections.filter(|attributes| attributes.len() > max_attributes);
     let omissions: Vec<_> = truncated_sections
-        .map(|it| format!("{} more of {}", it.len() - max_lines, it[0].section.title()))
+        .map(|it| format!("{} more of {}", it.len() - max_attributes, it[0].section.title()))
         .collect();
 
     let run_link = |index: usize| {
@@ -232,28 +241,28 @@ fn differences_table(
                     tbody { tr { th scope="row" { "State" } @for run in runs { td { (parts::state_badge(run.phase)) } } } }
                     @for section in &sections { tbody {
                         tr { th scope="rowgroup" colspan=(runs.len() + 1) { (section[0].section.title()) } }
-                        @for line in *section {
-                            tr { th scope="row" { (parts::render_truncated(&line.name, 80)) } @for value in &line.display_values() { (cell(value, 200)) } }
+                        @for attribute in *section {
+                            tr { th scope="row" { (parts::render_truncated(&attribute.name, 80)) } @for value in &attribute.display_values() { (cell(value, 200)) } }
                         }
                     } }
                 }
             } @else {
-                @let formatted_lines: Vec<_> = sections.iter().copied().flatten().map(ComparisonRow::display_values).collect();
+                @let formatted_attributes: Vec<_> = sections.iter().copied().flatten().map(ComparisonRow::display_values).collect();
                 table {
                     thead {
                         tr { td colspan="2" {} @for section in &sections { th scope="colgroup" colspan=(section.len()) { (section[0].section.title()) } } }
                         tr {
                             th scope="col" { "Run" } th scope="col" { "State" }
-                            @for line in sections.iter().copied().flatten() { th scope="col" { (parts::render_truncated(&line.name, 32)) } }
+                            @for attribute in sections.iter().copied().flatten() { th scope="col" { (parts::render_truncated(&attribute.name, 32)) } }
                         }
                     }
                     tbody { @for (index, run) in runs.iter().enumerate() {
-                        tr { th scope="row" { (run_link(index)) } td { (parts::state_badge(run.phase)) } @for values in &formatted_lines { (cell(&values[index], 32)) } }
+                        tr { th scope="row" { (run_link(index)) } td { (parts::state_badge(run.phase)) } @for values in &formatted_attributes { (cell(&values[index], 32)) } }
                     } }
                 }
             }
         }
-        @if runs.len() > 1 && lines.iter().all(|line| line.section != AttributeSection::Parameters) { p.muted { "No parameter differs." } }
+        @if runs.len() > 1 && attributes.iter().all(|attribute| attribute.section != AttributeSection::Parameters) { p.muted { "No parameter differs." } }
         @if !omissions.is_empty() { p.muted { "Not shown: " (omissions.join(", ")) ". The command below lists all that differ." } }
     }
 }

@@ -110,8 +110,8 @@ impl RequestContext {
     }
 
     /// Returns whether workers can be expected to see this machine's files. A port without TLS is
-    /// only reachable by local browsers.
-    pub(crate) fn is_on_one_host(&self) -> bool {
+    /// reachable only locally, which suggests that the whole cluster runs on this machine.
+    pub(crate) fn is_single_host_cluster(&self) -> bool {
         !self.options.is_encrypted
     }
 

@@ -90,5 +90,6 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
         "--to",
         report.to.as_str(),
     ];
+    // "/" is the navigation section to highlight, and `command` is the equivalent CLI command.
     Ok(Page::new("Cost", body).with_section_and_command("/", command))
 }

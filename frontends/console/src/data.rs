@@ -25,33 +25,33 @@ const MAX_NAME_CHARS: usize = 100;
 const MAX_COLUMNS: usize = 200;
 
 pub(crate) async fn show(context: RequestContext) -> Result<Page> {
-    let address = match context.query.get("uri") {
+    let data_uri = match context.query.get("uri") {
         Some(uri) => DataUri::parse(uri)?,
         None => DataUri::upload_folder(&context)?,
     };
-    address.authorize(&context, Role::Viewer).await?;
+    data_uri.authorize(&context, Role::Viewer).await?;
 
-    let mut page = match address.is_folder() {
-        true => folder_page(&context, &address).await?,
-        false => file_page(&context, &address).await?,
+    let mut page = match data_uri.is_folder() {
+        true => folder_page(&context, &data_uri).await?,
+        false => file_page(&context, &data_uri).await?,
     };
 
-    page.body = html! { (breadcrumbs(&context, &address)) (page.body) };
+    page.body = html! { (breadcrumbs(&context, &data_uri)) (page.body) };
     page.section = DATA_PATH.to_owned();
     page.assets.push("data.css");
     Ok(page)
 }
 
 /// Renders a URI with a link for each parent folder that the user may list.
-fn breadcrumbs(context: &RequestContext, address: &DataUri) -> Markup {
+fn breadcrumbs(context: &RequestContext, data_uri: &DataUri) -> Markup {
     html! {
         nav.lead #trail aria-label="Folders" {
             "s3://"
-            @for folder in address.ancestors() {
+            @for folder in data_uri.ancestors() {
                 @if folder.is_allowed(context, Role::Viewer) { a href=(folder.link_to(DATA_PATH)) { (folder.name()) } } @else { (folder.name()) }
                 "/"
             }
-            (address.name()) @if address.is_folder() { "/" }
+            (data_uri.name()) @if data_uri.is_folder() { "/" }
         }
     }
 }
@@ -127,6 +127,7 @@ async fn file_page(context: &RequestContext, file: &DataUri) -> Result<Page> {
     };
 
     let may_change = file.is_allowed(context, Role::Member);
+    // A file that is too large to preview may still be a table.
     let is_table =
         table.as_ref().map_or_else(|error| error.is_too_large, |it| it.columns.len() > 1);
     let new_flow_url = file.to_query().with("name", Some(&file.suggested_name())).to_url("/flows");

@@ -83,6 +83,7 @@ pub(crate) async fn fill_page(
     page: &mut Page,
 ) -> Result<()> {
     let endpoint: EndpointRecord = entry.record()?;
+    // A host endpoint only groups other endpoints, its inference components, so list those.
     if endpoint.spec.is_host() {
         let endpoints = list_endpoints(context).await?;
         let components =
@@ -97,7 +98,7 @@ pub(crate) async fn fill_page(
         return Ok(());
     }
 
-    let name = encode_segment(&endpoint.id);
+    let encoded_name = encode_segment(&endpoint.id);
     let status = &endpoint.status;
     let selected_minutes = window_minutes(context);
     let mut rows = Vec::new();
@@ -146,8 +147,8 @@ pub(crate) async fn fill_page(
         (page.actions)
     };
 
-    // Disable live updates here, because each would query a replica again and keep it from going
-    // idle.
+    // Disable live updates if the page fetched its example request from a replica. Each update
+    // would query the replica again and keep it from going idle.
     page.is_live &= context.query.get(call::EXAMPLE_PARAMETER).is_none();
     page.body = html! {
         @if let Some(host) = endpoint.spec.host_id() { p { "An inference component of " a href=(record_path(KIND_ENDPOINT, host)) { (host) } "." } }
@@ -165,12 +166,12 @@ pub(crate) async fn fill_page(
                     @for (minutes, label) in TIME_WINDOWS { a href={ "?minutes=" (minutes) } aria-current=[(minutes == selected_minutes).then_some("true")] { (label) } }
                 }
             }
-            .charts data-keep data-source={ "/traffic/" (name) "?minutes=" (selected_minutes) } data-live {}
+            .charts data-keep data-source={ "/traffic/" (encoded_name) "?minutes=" (selected_minutes) } data-live {}
         }
         (scaling::section(context, &endpoint).await?)
         (capture::section(context, &endpoint).await?)
         (crate::monitor::endpoint_monitors(context, &endpoint.id).await?)
-        @if may_change { (request_form(&name, &html! { (containers::container_selector(&chains)) (multi_model::model_selector(&model_locations)) })) }
+        @if may_change { (request_form(&encoded_name, &html! { (containers::container_selector(&chains)) (multi_model::model_selector(&model_locations)) })) }
     };
 
     page.assets.extend(crate::charts::ASSETS.into_iter().chain(may_change.then_some("try.js")));
@@ -188,12 +189,12 @@ pub(crate) async fn fill_page(
 }
 
 /// Renders the form for sending a test request.
-fn request_form(name: &str, extra_fields: &Markup) -> Markup {
+fn request_form(encoded_name: &str, extra_fields: &Markup) -> Markup {
     html! {
         section.card #try data-keep {
             h2 { "Try a request" }
             .columns {
-                form action={ "/try/" (name) } {
+                form action={ "/try/" (encoded_name) } {
                     label { "Body" textarea name="body" rows="5" spellcheck="false" {} }
                     .row {
                         label { "Content type" select name="type" { @for content_type in CONTENT_TYPES { option { (content_type) } } } }
@@ -225,16 +226,20 @@ pub(crate) async fn try_request(
     let container_header =
         header::HeaderName::from_static(api::spec::model::TARGET_CONTAINER_HEADER);
     let model_header = header::HeaderName::from_static(api::spec::serving::TARGET_MODEL_HEADER);
-    for name in [header::CONTENT_TYPE, header::CONTENT_LENGTH, container_header, model_header] {
-        request.headers_mut().extend(head.headers.get(&name).map(|value| (name, value.clone())));
+    for header_name in
+        [header::CONTENT_TYPE, header::CONTENT_LENGTH, container_header, model_header]
+    {
+        request
+            .headers_mut()
+            .extend(head.headers.get(&header_name).map(|value| (header_name, value.clone())));
     }
 
     let started_at = Instant::now();
     let response = gateway.oneshot(request).await.unwrap_or_else(|never| match never {});
     let status = response.status().to_string();
     let [notes, unknown_categories] =
-        ["x-cohort-notes", "x-cohort-unknown-categories"].map(|name| {
-            let values = response.headers().get_all(name).iter();
+        ["x-cohort-notes", "x-cohort-unknown-categories"].map(|header_name| {
+            let values = response.headers().get_all(header_name).iter();
             let values = values.map(|it| percent_decode(it.as_bytes()).decode_utf8_lossy());
             Vec::from_iter(values).join("; ")
         });
@@ -279,6 +284,7 @@ pub(crate) async fn traffic_charts(
 
     let times: Vec<u64> = (0..CHART_PERIODS).map(|index| start_ms + index * period_ms).collect();
     let line = |label: &str, periods: &mut PeriodSeries, statistic: Statistic| {
+        // Sums are counts, and default to zero. Percentiles are latencies, converted from µs to ms.
         let (scale, default_value) = if statistic == Sum { (1.0, Some(0.0)) } else { (1e-3, None) };
         let points = periods.datapoints(statistic).into_iter();
         let y: Vec<_> =

@@ -169,7 +169,7 @@ async fn apply_form(
             command.secrets.extend(draft.secrets.clone());
             command.tags.insert(FLOW_TAG.into(), name.to_string());
             let id = client.submit(&command).await?.id;
-            // Stop the preview, because the run may need its slot.
+            // Stop the preview app, because the run may need the worker slot that the app occupies.
             preview::stop_app(context, name).await?;
             return Ok(record_path(KIND_COMMAND, id.as_str()));
         }
@@ -182,8 +182,8 @@ async fn apply_form(
             // something else.
             let password = form.get("password").filter(|_| form.get("action").is_none());
             if let Some((secret, password)) = draft.secret_name(&part).zip(password) {
-                // Validate the secret's name first. The leader binds the secret to the flow's
-                // project.
+                // Validation also checks the secret's name, so it comes before encryption. The
+                // leader binds the encrypted secret to the flow's project.
                 draft.flow.validate().map_err(PageError::invalid)?;
                 let encrypted_password =
                     client.encrypt_secret(&secret, &Secret::new(password)).await?;
@@ -268,6 +268,7 @@ async fn render(
 /// Renders the list of sources and steps, with the table size after each.
 fn outline(draft: &FlowDraft, current_part: &FlowPart, preview: &FlowPreview) -> Markup {
     let flow = &draft.flow;
+    // `stage` indexes the preview's tables: 0 is the source, and N is the output of step N.
     let item = |part: FlowPart, title: &str, summary: &str, stage: Option<usize>| {
         let has_failed = preview.error.as_ref().is_some_and(|error| Some(error.step) == stage);
         html! {
@@ -281,8 +282,8 @@ fn outline(draft: &FlowDraft, current_part: &FlowPart, preview: &FlowPreview) ->
             } }
         }
     };
-    let file_name = |keys: &FlowSection| {
-        let uri = keys.get("uri").and_then(|uri| uri.as_str()).unwrap_or_default();
+    let file_name = |settings: &FlowSection| {
+        let uri = settings.get("uri").and_then(|uri| uri.as_str()).unwrap_or_default();
         uri.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_owned()
     };
 
@@ -290,7 +291,7 @@ fn outline(draft: &FlowDraft, current_part: &FlowPart, preview: &FlowPreview) ->
         nav.card aria-label="Parts of the flow" {
             ul {
                 (item(FlowPart::Source, "Source", &file_name(&flow.source), Some(0)))
-                @for (name, keys) in &flow.tables { (item(FlowPart::Table(name.clone()), &format!("Table {name}"), &file_name(keys), None)) }
+                @for (name, settings) in &flow.tables { (item(FlowPart::Table(name.clone()), &format!("Table {name}"), &file_name(settings), None)) }
                 @for (step, number) in flow.steps.iter().zip(1..) {
                     @let title = format!("{number}. {}", capitalize(edit::step_type_name(step)));
                     (item(FlowPart::Step(number), &title, &form::summary(step), Some(number)))

@@ -5,11 +5,13 @@ use maud::{Markup, html};
 
 const NODE_WIDTH: f64 = 216.0;
 const NODE_HEIGHT: f64 = 50.0;
-/// The width of the lane reserved for an edge that crosses a layer.
+/// The width of a lane, which is the space reserved for an edge in each layer that it passes
+/// through.
 const LANE_WIDTH: f64 = 6.0;
 const HORIZONTAL_GAP: f64 = 18.0;
 const ROW_HEIGHT: f64 = NODE_HEIGHT + 34.0;
-/// If the long edges need more lanes, they are drawn straight, behind the boxes.
+/// If the graph needs more lanes than this, edges get none, and are drawn straight behind the
+/// boxes.
 const MAX_LANES: usize = 2_000;
 
 /// A node, drawn as a box.
@@ -56,11 +58,11 @@ fn assign_layers(node_count: usize, edges: &[(usize, usize)]) -> Vec<usize> {
         }
     }
 
-    // Move each root down to just above its first use.
+    // Move each root down to the layer just above its topmost successor.
     for &node in order.iter().rev() {
-        let first_use = targets[node].iter().map(|to| layer[*to]).min();
+        let first_successor_layer = targets[node].iter().map(|to| layer[*to]).min();
         if layer[node] == 0 {
-            layer[node] = first_use.map_or(0, |first| first.saturating_sub(1));
+            layer[node] = first_successor_layer.map_or(0, |first| first.saturating_sub(1));
         }
     }
     layer

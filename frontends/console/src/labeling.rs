@@ -52,6 +52,7 @@ pub(crate) async fn fill_page(
 
     let Some(command) = &status.command else { return Ok(()) };
     let command_status = logs::command_status(context, command).await?.unwrap_or_default();
+    // `add_viewer` replaces the CLI command that the page shows, so restore it afterwards.
     let cli_command = page.command.clone();
     logs::add_viewer(context, command.as_str(), &command_status, page)?;
     page.command = cli_command;

@@ -52,12 +52,14 @@ pub use self::context::ConsoleOptions;
 pub use self::report::ModelReport;
 pub use self::session::{LINK_MINUTES, forwarding_page, sign_in_path};
 
-/// Declares the modules of the record kinds that customize the default list and page. Each kind may
-/// name a function that fills its page, and may override display options.
+/// Declares the modules of the record kinds (record types, such as `model`) that customize the
+/// default list and page. In `"kind" => function { option: value }`, the optional function fills
+/// the record's page, and the options override fields of the default layout.
 macro_rules! kinds {
     ($(mod $module:ident: $($kind:literal $(=> $draw:ident)? $({ $($field:ident: $value:expr),* })?),+;)*) => {
         $(mod $module;)*
 
+        /// Returns the display options for a record kind.
         fn look(kind: &str) -> records::KindLayout {
             match kind {
                 $($($kind => records::KindLayout { $($($field: $value,)*)? ..records::DEFAULT_LAYOUT },)+)*

@@ -25,6 +25,7 @@ pub(crate) fn button(kind: &str, id: &str) -> Markup {
 }
 
 fn vertex_url(vertex: &Vertex) -> String {
+    // Only an existing record has a state, and a page of its own.
     match vertex.state {
         Some(_) => record_path(&vertex.kind, &vertex.id),
         None => lineage_url(&vertex.kind, &vertex.id),

@@ -1,4 +1,5 @@
-//! The log viewer for a workload. `log.js` fetches the lines in pages, which are rendered here.
+//! The log viewer for a workload. `log.js` fetches the lines in pages, which are rendered here. A
+//! *gap* is a placeholder line that stands for missing lines.
 
 mod pages;
 
@@ -92,7 +93,8 @@ fn numeric_parameter(query: &FormFields, name: &str) -> Result<Option<u64>> {
     query.get(name).map(|text| text.parse().map_err(|_| invalid_number(text))).transpose()
 }
 
-/// Returns the number of ranks with logs, including spare processes, which are numbered last.
+/// Returns the number of ranks with logs. This includes spares (standby processes that replace
+/// failed ranks), which are numbered last.
 fn rank_count(status: &JobStatus) -> u32 {
     status.peak_ranks.saturating_add(status.peak_spares)
 }
@@ -139,7 +141,7 @@ pub(crate) fn add_viewer(
     page: &mut Page,
 ) -> Result<()> {
     let query = &context.query;
-    let source = format!("/logs/{}", encode_segment(id));
+    let base_url = format!("/logs/{}", encode_segment(id));
     let filter = ProcessFilter::from_query(query, status)?;
     let search_text = query.get("q").filter(|_| query.get("errors").is_none());
 
@@ -163,7 +165,7 @@ pub(crate) fn add_viewer(
                     button { "Search" }
                     button name="errors" value="1" { "First error" }
                 }
-                .log-frame data-keep data-source=(source) {
+                .log-frame data-keep data-source=(base_url) {
                     .log-search hidden {
                         .log-bar { span.grow role="status" {} button.quiet type="button" data-more hidden { "More matches" } }
                         .log-matches.terminal tabindex="0" role="group" aria-label="Matches" {}
@@ -172,7 +174,7 @@ pub(crate) fn add_viewer(
                         span.grow.log-status role="status" { "Loading…" }
                         button.quiet type="button" data-jump="newer" { "Beginning" }
                         button.quiet type="button" data-jump="end" { "End" }
-                        a href=(filter.to_query().to_url(&format!("{source}/download"))) { "Download" }
+                        a href=(filter.to_query().to_url(&format!("{base_url}/download"))) { "Download" }
                     }
                     .log-lines.terminal tabindex="0" role="group" aria-label="Lines" {}
                 }
@@ -188,7 +190,8 @@ pub(crate) fn add_viewer(
     Ok(())
 }
 
-/// Returns the status of the command that runs a record's work, or `None` if it was deleted.
+/// Returns the status of a command workload, such as the one that runs a notebook, or `None` if it
+/// was deleted.
 pub(crate) async fn command_status(
     context: &RequestContext,
     command: &Name,
@@ -238,8 +241,10 @@ pub(crate) async fn get_lines(
         (Some("newer"), ..) => pager.page_after(cursor).await?,
         (Some("matches"), ..) => {
             pager.request.patterns = pattern.iter().cloned().collect();
+            // Match against the text without its terminal escapes.
             pager.request.matches_plain = true;
-            // This avoids rescanning, from the start, the logs of processes that had no match.
+            // The cursor advances only in processes that had a match. `since` keeps the logs of the
+            // other processes from being rescanned from the start.
             pager.request.since_ms = numeric_parameter(query, "since")?.unwrap_or(0);
             pager.page_after(cursor).await?
         }

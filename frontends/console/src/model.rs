@@ -23,8 +23,8 @@ const MAX_VERSIONS: u32 = 30;
 /// Maximum number of metrics in the versions table.
 const MAX_METRIC_COLUMNS: usize = 3;
 
-/// Columns omitted from lists, because they exist only for filtering or are shown by the ID or
-/// lineage.
+/// Columns omitted from lists. Some exist only for filtering, and the others repeat information
+/// from the ID or the lineage.
 pub(crate) const HIDDEN_COLUMNS: [&str; 10] = {
     let [a, b, c, d, e, f] = model::HIDDEN_COLUMNS;
     [a, b, c, d, e, f, "version", "from", "job", "run"]
@@ -47,10 +47,10 @@ pub(crate) async fn fill_page(
     let serving_endpoints = model::serving_endpoints(&version);
     let approval = model::approval(&version);
     let endpoints = crate::endpoint::list_endpoints(context).await?;
-    let fact = model::to_flat_record(&version).fact;
+    let artifact = model::to_flat_record(&version).fact;
     let plots =
-        crate::pictures::render_section(context, (KIND_MODEL, &version.id), &fact.key).await;
-    let chain = fact.chain;
+        crate::pictures::render_section(context, (KIND_MODEL, &version.id), &artifact.key).await;
+    let chain = artifact.chain;
 
     let lineage_facts = [
         ("Group", group.as_ref().map(|it| record_link(ModelGroup::NAME, &it.id))),
@@ -97,7 +97,7 @@ pub(crate) async fn fill_page(
 
     page.is_live = true;
     page.assets.extend(["charts.css"].into_iter().chain(crate::pictures::ASSETS));
-    if model::has_approval(&version) || group.is_some() {
+    if model::has_approval_status(&version) || group.is_some() {
         page.title_badge = html! { (page.title_badge) (approval_badge(approval)) };
     }
     page.actions = html! { (review_buttons(context, &version)) (page.actions) };
@@ -217,8 +217,9 @@ async fn versions_card(
         ["Version"].into_iter().chain(group_columns(&["Approval", "Aliases"])).chain(["Serving"]);
     let header = header.chain(["Created"]).chain(group_columns(&["Action"]));
     let mut header: Vec<&str> = header.collect();
-    let metrics_column = if group.is_some() { 4 } else { 2 };
-    header.splice(metrics_column..metrics_column, metrics.iter().map(String::as_str));
+    // Insert the metrics after the "Serving" column.
+    let first_metric_column = if group.is_some() { 4 } else { 2 };
+    header.splice(first_metric_column..first_metric_column, metrics.iter().map(String::as_str));
 
     let all_versions_query =
         FormFields::default().with("filter", Some(&format!("name = '{name}'")));

@@ -1,4 +1,5 @@
-//! The pages for model monitors, their analyses (individual checks) and their HTML reports.
+//! The pages for model monitors, their analyses and their HTML reports. Each run of a monitor is
+//! one analysis. Its outcome is a *verdict* if the checks either passed or found violations.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,7 @@ const MAX_CHARTS: usize = 12;
 const MAX_REPORT_BYTES: u64 = 64 << 20;
 /// A report may come from a user's container, so it must not run scripts or load external
 /// resources.
-const REPORT_POLICY: &str =
+const REPORT_CONTENT_SECURITY_POLICY: &str =
     "sandbox; default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'";
 
 type AnalysisRecord = RecordOf<Analysis>;
@@ -79,7 +80,7 @@ fn violations_table(findings: &Findings) -> Markup {
 }
 
 /// Renders the number of columns that the verdict does not cover.
-fn untested_figure(findings: &Findings) -> Markup {
+fn untested_tile(findings: &Findings) -> Markup {
     let columns = findings.untested.len() + findings.more_untested;
     html! { @if columns > 0 { (stat_tile("Not tested", columns, &display::truncate(&findings.untested_names(), 80))) } }
 }
@@ -157,7 +158,7 @@ pub(crate) async fn fill_monitor_page(
             (stat_tile("Alarm", alarm_badge(status.alarm), &status.drifting_columns))
             (stat_tile("Last run", html! { @if let Some(last) = last_run { (outcome_badge(Some(last.outcome))) } @else { "none" } },
                 &last_run.map(|it| display::format_ago(it.ended_ms)).unwrap_or_default()))
-            @if let Some((_, findings)) = latest_verdict { (untested_figure(findings)) }
+            @if let Some((_, findings)) = latest_verdict { (untested_tile(findings)) }
             (stat_tile("Runs", status.runs, &spec.describe_schedule()))
         }
         @if let Some((run, findings)) = latest_verdict.filter(|(_, findings)| !findings.violations.is_empty()) {
@@ -213,6 +214,7 @@ fn outcome_strip(runs: &[AnalysisRecord]) -> Markup {
 
 /// Renders each metric over time, starting with those that have had a violation.
 fn trend_charts(runs: &[AnalysisRecord]) -> Markup {
+    // For each metric, the points as (run index, value, whether there was a violation).
     let mut curves = BTreeMap::<&str, Vec<(usize, f64, bool)>>::new();
     for (run_index, run) in runs.iter().rev().enumerate() {
         let Some(findings) = &run.status.findings else { continue };
@@ -242,6 +244,7 @@ fn trend_charts(runs: &[AnalysisRecord]) -> Markup {
 fn sparkline(name: &str, points: &[(usize, f64, bool)], run_count: usize) -> Markup {
     let (low, high) =
         points.iter().fold((0_f64, 0_f64), |(low, high), it| (low.min(it.1), high.max(it.1)));
+    // Map the points into the 240 x 64 view box, with a margin of 6.
     let x = |run_index: usize| 6.0 + 228.0 * (run_index as f64 + 0.5) / run_count as f64;
     let y = |value: f64| 58.0 - 52.0 * (value - low) / (high - low).max(f64::MIN_POSITIVE);
     let line = points
@@ -289,7 +292,7 @@ pub(crate) async fn fill_analysis_page(
                 (stat_tile("Outcome", outcome_badge(status.outcome()), &findings.violation_names()))
                 @if let Some(rows) = findings.rows { (stat_tile("Rows", rows, &format!("{} could not be read", findings.unreadable_rows))) }
                 @if findings.outcome.is_verdict() { (stat_tile("Violations", findings.violation_count, "")) }
-                (untested_figure(findings))
+                (untested_tile(findings))
             }
             @for note in &findings.notes { p.notice { (parts::render_message(note)) } }
             @if !findings.violations.is_empty() { (card("Violations", violations_table(findings))) }
@@ -359,5 +362,8 @@ pub(crate) async fn serve_saved_html(
         return Ok(None);
     };
     let page = store.get_bounded(&file.key, MAX_REPORT_BYTES).await?;
-    Ok(Some(([(header::CONTENT_SECURITY_POLICY, REPORT_POLICY)], Html(page)).into_response()))
+    Ok(Some(
+        ([(header::CONTENT_SECURITY_POLICY, REPORT_CONTENT_SECURITY_POLICY)], Html(page))
+            .into_response(),
+    ))
 }

@@ -23,6 +23,7 @@ pub(crate) async fn show_new_form(_: RequestContext) -> Page {
 }
 
 fn new_page(form: &FormFields, error: Option<&str>) -> Page {
+    // Each entry is (field name, input type, label, placeholder).
     let settings = [
         ("cpus", "number", "Processor cores", "no limit"),
         ("memory", "text", "Memory, such as 8GiB", "no limit"),

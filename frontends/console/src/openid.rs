@@ -114,26 +114,27 @@ pub(crate) async fn start_sign_in(
 
 /// Handles the provider's callback.
 pub(crate) async fn finish_sign_in(
-    authenticator: UnauthenticatedRequest,
+    auth_context: UnauthenticatedRequest,
     request: Request,
 ) -> Response {
-    let options = &*authenticator.options;
+    let options = &*auth_context.options;
     let query = FormFields::parse(request.uri().query().unwrap_or_default().as_bytes());
     let callback_uri = redirect_uri(options, &request);
     let seeds = session::cookie_values(options, ATTEMPT_COOKIE.0, request.headers());
 
     let authentication = async {
-        let person = identify(options, &query, &seeds, &callback_uri).await?;
-        let user = person.upsert_user(&authenticator).await?;
-        // Coordinator clocks can differ, so never date the session before the user's creation.
-        let proof = AuthMethod::Session { since_ms: now_ms().max(user.created_ms) };
-        Ok::<_, String>(Caller { auth_method: proof, ..Caller::from_user_name(&user.id) })
+        let identity = identify(options, &query, &seeds, &callback_uri).await?;
+        let user = identity.upsert_user(&auth_context).await?;
+        // A session that predates its user is invalid. Coordinator clocks can differ, so use the
+        // user's creation time if it is later than this clock.
+        let auth_method = AuthMethod::Session { since_ms: now_ms().max(user.created_ms) };
+        Ok::<_, String>(Caller { auth_method, ..Caller::from_user_name(&user.id) })
     };
     let caller = authentication
         .await
-        .map_err(|reason| authenticator.reject(&format!("The sign-in has failed: {reason}.")));
+        .map_err(|reason| auth_context.reject(&format!("The sign-in has failed: {reason}.")));
 
-    let mut response = authenticator.sign_in(caller, options.openid.session.0.as_secs()).await;
+    let mut response = auth_context.sign_in(caller, options.openid.session.0.as_secs()).await;
     if let Ok(expired_cookie) =
         HeaderValue::from_str(&session::format_cookie(options, ATTEMPT_COOKIE, "", 0))
     {

@@ -33,6 +33,7 @@ pub(crate) async fn fill_page(
     let link = html! { a.button href=(record_path(KIND_COMMAND, command.as_str())) { "Process" } };
     page.actions = html! { (link) (page.actions) };
 
+    // `add_viewer` replaces the CLI command that the page shows, so restore it afterwards.
     let page_command = page.command.clone();
     logs::add_viewer(context, command.as_str(), &command_status, page)?;
     page.command = page_command;

@@ -22,7 +22,7 @@ use crate::{annotations, records};
 /// Limits per group of runs.
 const MAX_SHOWN_RUNS: usize = 8;
 const MAX_COUNTED_RUNS: u32 = 100;
-/// Workers with a problem are listed first.
+/// The maximum number of workers listed. Workers with a problem come first.
 const MAX_SHOWN_WORKERS: usize = 200;
 const MAX_IDS_PER_FILTER: usize = 100;
 const DAY_MS: u64 = 86_400_000;
@@ -95,12 +95,14 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
     let state_in = |states: Value| Condition::new("state", Operator::In, states);
     let is_recent = || Condition::new("ended", Operator::Greater, now_ms() - DAY_MS);
     let not_discarded = || Condition::new("discarded", Operator::Equal, Value::Null);
-    // A workload that was deleted through MLflow still occupies slots and costs money.
-    let is_counted = || Condition { kind: Some(KIND_RUN.into()), ..not_discarded() };
+    // Exclude discarded runs (deleted through MLflow) only if they run outside the cluster. A
+    // discarded workload still occupies worker slots and costs money.
+    let not_discarded_external_run =
+        || Condition { kind: Some(KIND_RUN.into()), ..not_discarded() };
 
     let hidden_runs = HiddenRuns::read(&context, &FormFields::default()).await?;
-    // Queued or failed checks need attention, so they are listed. Trials are not: the row for their
-    // tuning search reports on them.
+    // The lists normally hide monitor checks and tuning trials. The queued and failed lists do show
+    // checks, which need attention. They still hide trials, which their tuning job's row covers.
     let exclude_trials = hidden_runs.exclude_trials();
     let exclude_hidden = hidden_runs.conditions();
     let read_group = |order, limit, filter: Vec<Condition>, extra_conditions: &[Condition]| {
@@ -108,15 +110,15 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
     };
 
     let is_active = Condition::new("ended", Operator::Equal, Value::Null);
-    let mut searches = records::render_tuning_jobs(&context, Some(is_active)).await?;
-    if searches.0.is_empty() {
-        searches = records::render_tuning_jobs(&context, Some(is_recent())).await?;
+    let mut tuning_jobs = records::render_tuning_jobs(&context, Some(is_active)).await?;
+    if tuning_jobs.0.is_empty() {
+        tuning_jobs = records::render_tuning_jobs(&context, Some(is_recent())).await?;
     }
 
     let queue = context.client.queue().await?.waiting;
     let wait_reasons = annotations::wait_reasons(&context).await;
     let running_filter =
-        || vec![state_in(json!(["starting", "running", "stopping"])), is_counted()];
+        || vec![state_in(json!(["starting", "running", "stopping"])), not_discarded_external_run()];
     let failed_filter = || vec![state_in(json!(["failed"])), is_recent(), not_discarded()];
     // The totals include the runs that the lists hide.
     let (all_running, all_failed) = tokio::try_join!(
@@ -136,7 +138,7 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
         read_group(
             "created",
             MAX_COUNTED_RUNS,
-            vec![state_in(json!(["queued"])), is_counted()],
+            vec![state_in(json!(["queued"])), not_discarded_external_run()],
             &exclude_trials
         ),
         read_group("ended", MAX_COUNTED_RUNS, failed_filter(), &exclude_trials),
@@ -157,7 +159,7 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
         read_workers(&context),
     )?;
 
-    let has_no_activity = searches.0.is_empty()
+    let has_no_activity = tuning_jobs.0.is_empty()
         && [&running_runs, &queued_runs, &failed_runs, &finished_runs]
             .iter()
             .all(|group| group.runs.is_empty());
@@ -212,7 +214,7 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
         }
         (running_runs.render_card("Running", Some("state in (starting, running, stopping)")))
         (queued_runs.render_card("Waiting", Some("state = queued")))
-        (searches)
+        (tuning_jobs)
         (failed_runs.render_card("Failed in the last 24 hours", Some("state = failed")))
         (finished_runs.render_card("Ended", None))
         (card("Workers", render_workers([lost_workers, workers].concat())))
@@ -232,10 +234,10 @@ async fn read_endpoints(
     wait_reasons: &WaitReasons,
 ) -> Result<(usize, Vec<EndpointRecord>)> {
     let kinds = vec![KIND_ENDPOINT.into()];
-    let wanted = QueryProjection::Fields(Vec::new());
+    let no_fields = QueryProjection::Fields(Vec::new());
     let all_endpoints = context.client.query_all::<IgnoredAny>(Query {
         kinds,
-        projection: wanted,
+        projection: no_fields,
         ..Query::default()
     });
 
@@ -269,8 +271,8 @@ async fn read_workers(context: &RequestContext) -> Result<Vec<WorkerView>> {
     Ok(workers)
 }
 
-/// Renders the cost of recently finished workloads: as money where workers have prices, otherwise
-/// as rank time.
+/// Renders the cost of recently finished workloads. If no worker has a price, shows the running
+/// time summed over all ranks instead.
 fn render_cost(group: &RunGroup) -> Markup {
     let costs = group.runs.iter().filter_map(|run| Some(run.workload.as_ref()?.1.cost.total()));
     let (amount, priced_ms, rank_ms) =
@@ -327,7 +329,7 @@ fn render_workers(mut workers: Vec<WorkerView>) -> Markup {
                     }
                     @if resources.gpus.is_empty() { span.muted { "none" } }
                 }
-                td { (worker.price.market) @if let Some(price_note) = worker.price.price { ", " (display::format_money(price_note)) " an hour" } }
+                td { (worker.price.market) @if let Some(price) = worker.price.price { ", " (display::format_money(price)) " an hour" } }
             }
         }
     };

@@ -27,8 +27,8 @@ pub(crate) fn record_path(kind: &str, id: &str) -> String {
 
 pub(crate) fn record_title(entry: &ListEntry) -> &str {
     let title = entry.row.columns.get("title").and_then(|title| title.as_str());
-    // People choose their own display names at the identity provider, so only the username
-    // identifies a user.
+    // For user records, show the username instead of the title. The title is a display name, which
+    // people can choose freely at the identity provider.
     title.filter(|title| !title.is_empty() && entry.kind != "user").unwrap_or(&entry.envelope.id)
 }
 

@@ -27,18 +27,18 @@ use crate::parts::{self, encode_segment};
 const PLOTS_FILE: &str = "pictures.json";
 const MAX_FILE_BYTES: u64 = 32 << 20;
 const MAX_PLOTS: usize = 24;
-/// The assets needed in addition to `charts.css`. A live page must load them even before it has
-/// plots.
+/// The assets needed in addition to `charts.css`. A live page refreshes only its content, so it
+/// must load these before any plots appear.
 pub(crate) const ASSETS: [&str; 2] = ["tuning.css", "pictures.css"];
 
-/// Renders a model's plots. `kind` and `id` identify the page's record; `model` is the model's
+/// Renders a model's plots. `kind` and `id` identify the page's record. `model_key` is the model's
 /// folder in the store.
 pub(crate) async fn render_section(
     context: &RequestContext,
     (kind, id): (&str, &str),
-    model: &str,
+    model_key: &str,
 ) -> Markup {
-    let plot_values = match read_plots(&context.options.store, model).await {
+    let plot_values = match read_plots(&context.options.store, model_key).await {
         Ok(plot_values) if plot_values.is_empty() => return html! {},
         Ok(plot_values) => plot_values,
         Err(error) => return render_read_error(&error.message),
@@ -51,7 +51,7 @@ pub(crate) async fn serve_image(
     context: RequestContext,
     Path((kind, id, number)): Path<(String, String, usize)>,
 ) -> Result<Response> {
-    let model = if kind == KIND_MODEL {
+    let model_key = if kind == KIND_MODEL {
         let entry = actions::find_record(&context, &kind, &id).await?;
         model::to_flat_record(&entry.record::<RecordOf<model::Model>>()?).fact.key
     } else {
@@ -59,7 +59,7 @@ pub(crate) async fn serve_image(
         workload.status.model.map(|model| model.key).unwrap_or_default()
     };
 
-    let plot_values = read_plots(&context.options.store, &model).await?;
+    let plot_values = read_plots(&context.options.store, &model_key).await?;
     let encoded_jpeg = plot_values.get(number).and_then(|plot| plot["jpeg"].as_str());
     let jpeg = encoded_jpeg
         .and_then(|encoded_jpeg| base64::prelude::BASE64_STANDARD.decode(encoded_jpeg).ok());
@@ -68,23 +68,23 @@ pub(crate) async fn serve_image(
     Ok(([(header::CONTENT_TYPE, "image/jpeg")], jpeg).into_response())
 }
 
-async fn read_plots(store: &Store, model: &str) -> Result<Vec<Value>> {
+async fn read_plots(store: &Store, model_key: &str) -> Result<Vec<Value>> {
     #[derive(Deserialize)]
     struct ModelDescriptor {
         #[serde(default)]
         pictures: Vec<Value>,
     }
 
-    if model.is_empty() {
+    if model_key.is_empty() {
         return Ok(Vec::new());
     }
 
     let result = match store
-        .get_bounded(&format!("{model}/{}", keys::MODEL_DESCRIPTOR), MAX_FILE_BYTES)
+        .get_bounded(&format!("{model_key}/{}", keys::MODEL_DESCRIPTOR), MAX_FILE_BYTES)
         .await
     {
         Err(error) if error.is_not_found() => {
-            let tree = FileTree::load_model(store, model).await?;
+            let tree = FileTree::load_model(store, model_key).await?;
             let Some((_, file)) = tree.files().find(|(path, _)| *path == PLOTS_FILE) else {
                 return Ok(Vec::new());
             };
@@ -120,8 +120,8 @@ pub(crate) fn draw_all(plot_values: Vec<Value>, path: &str) -> Markup {
     }
 }
 
-/// Parses a plot. JSON encodes non-finite numbers as `null`; these become infinite `f32` values,
-/// which are never drawn.
+/// Parses a plot. JSON encodes non-finite numbers as `null`. Each is replaced with `f64::MAX`,
+/// which overflows to infinity as an `f32` and is therefore not drawn.
 fn parse_plot(mut plot: Value) -> serde_json::Result<ModelChart> {
     fn replace_nulls(value: &mut Value) {
         match value {

@@ -40,6 +40,7 @@ fn state_css_class(state: StepState) -> &'static str {
 }
 
 fn format_step_duration(status: &StepStatus) -> Option<String> {
+    // A step whose result was reused from another run has no duration.
     let start = status.started_ms.filter(|_| status.from_run.is_none())?;
     Some(parts::format_duration(status.ended_ms.unwrap_or_else(api::now_ms).saturating_sub(start)))
 }
@@ -50,6 +51,7 @@ fn step_link(status: &StepStatus) -> Option<String> {
 
 fn render_graph(steps: &[StepNode], is_run: bool) -> Markup {
     let to_graph_node = |StepNode { name, kind, status, elements, .. }: &StepNode| {
+        // `elements` holds the per-item steps of a step that runs once for each item of a list.
         let finished_count = elements.iter().filter(|it| it.status.state.is_terminal()).count();
         let progress =
             (!elements.is_empty()).then(|| format!("{finished_count} of {}", elements.len()));
@@ -67,6 +69,7 @@ fn render_graph(steps: &[StepNode], is_run: bool) -> Markup {
 
     let step_indices: BTreeMap<_, usize> = steps.iter().map(|it| &it.name).zip(0..).collect();
     let mut edges = Vec::new();
+    // `ancestors[i][j]` is true if step `i` depends on step `j`, directly or indirectly.
     let mut ancestors = Vec::<Vec<bool>>::new();
     for (to, step) in steps.iter().enumerate() {
         let dependencies = step.after.iter().filter_map(|it| Some((it, *step_indices.get(it)?)));
@@ -142,6 +145,7 @@ async fn fill_run_page(
         crate::annotations::wait_reasons(context).await.annotate_steps(&mut run.status);
     }
 
+    // Use the copy of the definition that was saved for this run.
     let snapshot = context.client.record::<PipelineCopy>(&run.id).await?;
     let steps = pipeline::build_graph(&snapshot.spec.definition, Some(&run.status));
     let training_summary = crate::automl_result::render_pipeline_summary(

@@ -39,6 +39,7 @@ pub(crate) async fn fill_page(
 }
 
 fn render_chart(spec: &RecommendationSpec, status: &RecommendationStatus) -> Markup {
+    // Each entry of `costs` is (test index, cost, measurements).
     let (costs, unit) = LoadTestResult::costs(&status.tests);
     if costs.is_empty() {
         return html! { p.muted { "No test has a result." } };

@@ -61,8 +61,8 @@ const KINDS_BY_STAGE: [(&str, &[&str]); 7] = [
     ("Automate", &["pipeline", "pipeline-run", "schedule", "trigger", "function"]),
     ("Team", &["user", "project", "key", "bucket"]),
 ];
-/// Kinds that exist only to support other records or the SageMaker API, plus the run kinds, whose
-/// lists here hide no runs.
+/// Kinds that exist only to support other records or the SageMaker API. The run kinds are here too:
+/// their generic lists show every run, including those that the Runs page hides.
 const INTERNAL_KINDS: [&str; 18] = [
     "job",
     "command",
@@ -205,6 +205,7 @@ fn visible_columns(kind: &str) -> Vec<&'static str> {
     let all_columns = kinds::by_name(kind).map_or(&[][..], |kind| kind.columns()).iter().copied();
     let unhidden_columns = all_columns.filter(|column| !look(kind).hidden_columns.contains(column));
     unhidden_columns
+        // A name that ends in `.`, such as `metrics.`, is a prefix for many fields.
         .filter(|column| !column.ends_with('.') && !["title", "key", "listed"].contains(column))
         .collect()
 }
@@ -328,6 +329,7 @@ pub(crate) async fn show_record(
     page.title_badge = html! { @if has_state(&kind) { (parts::state_badge(row.phase)) } };
     page.actions = actions::action_buttons(&context, &kind, id, row.phase);
     page.is_live = row.ended_ms.is_none();
+    // Add the content that is specific to this kind.
     pictures_of(&context, &entry, &mut page).await?;
 
     let mut details = vec![

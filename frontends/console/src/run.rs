@@ -67,9 +67,9 @@ async fn render_page(context: &RequestContext, id: &str, tab: &str) -> Result<Pa
         ("", _) => overview::fill_page(context, &run, &mut page).await?,
         ("/artifacts", _) => fill_artifacts_tab(context, &run, &mut page).await?,
         ("/timeline", Some((_, status))) => {
-            let events =
+            let run_timeline =
                 timeline::RunTimeline::from_status(status, &read_checkpoints(context, &run).await?);
-            page.body = events.render_tab(id, context.query.get("type"))?;
+            page.body = run_timeline.render_tab(id, context.query.get("type"))?;
         }
         ("/logs", Some((_, status))) => logs::add_viewer(context, id, status, &mut page)?,
         ("/ranks", Some((spec, status))) => page.body = mesh::render_tab(id, spec, status),
@@ -132,6 +132,7 @@ async fn fill_artifacts_tab(context: &RequestContext, run: &Run, page: &mut Page
     };
 
     if run.workload.is_some() {
+        // Replace the subcommand of the equivalent CLI command.
         page.command[0] = if run.kind == KIND_JOB { "checkpoints" } else { "download" }.to_owned();
     }
     Ok(())

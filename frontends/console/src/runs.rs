@@ -71,7 +71,7 @@ pub(crate) async fn read_rows(
     query: &Query,
     fields: &[String],
 ) -> Result<(Vec<RunRow>, Option<String>)> {
-    let (rows, next_cursor) = context.client.run_cells(query, fields).await?;
+    let (rows, next_cursor) = context.client.run_field_values(query, fields).await?;
     Ok((rows.into_iter().map(RunRow).collect(), next_cursor))
 }
 
@@ -91,9 +91,9 @@ struct RunsTable {
     next_cursor: Option<String>,
     wait_reasons: WaitReasons,
     /// Whether to show each run's top quality metric, because the runs have no metric in common.
-    has_quality: bool,
-    /// The URL parameters. Links carry the default columns in `shown`, so that paging and sorting
-    /// do not change them.
+    shows_quality_column: bool,
+    /// The URL parameters. The default columns depend on the rows of the page, so links repeat them
+    /// in the `shown` parameter. This keeps the columns the same after paging or sorting.
     fields: FormFields,
 }
 
@@ -109,6 +109,7 @@ impl RunsTable {
         query.filter.extend(extra_conditions);
 
         let mut seen = BTreeSet::new();
+        // `column` holds the user's own selection, and `shown` the defaults from an earlier page.
         let column_param = if fields.get("column").is_some() { "column" } else { "shown" };
         let selected_columns: Vec<&str> =
             fields.get_all(column_param).filter(|it| seen.insert(*it)).collect();
@@ -131,26 +132,29 @@ impl RunsTable {
                 .chain([PARENT_FIELD])
                 .chain(quality_fields.iter().map(String::as_str)),
         );
-        let (page, next_cursor) = read_rows(context, &query, &requested_fields).await?;
+        let (page_rows, next_cursor) = read_rows(context, &query, &requested_fields).await?;
 
         let mut columns: Vec<String> = selected_columns.iter().map(|it| (*it).to_owned()).collect();
         let mut fields = fields.clone();
         if selected_columns.is_empty() {
-            columns = columns::choose_defaults(&query, &page);
+            columns = columns::choose_defaults(&query, &page_rows);
             fields.0.extend(columns.iter().map(|column| ("shown".to_owned(), column.clone())));
         }
         columns.retain(|column| column != "title" && column != "state");
 
-        let parent_ids: Vec<&str> =
-            page.iter().map(|row| row.text(PARENT_FIELD)).filter(|id| !id.is_empty()).collect();
+        let parent_ids: Vec<&str> = page_rows
+            .iter()
+            .map(|row| row.text(PARENT_FIELD))
+            .filter(|id| !id.is_empty())
+            .collect();
         let parents = match parent_ids.is_empty() {
             true => Vec::new(),
             false => read_rows(context, &query_by_ids(parent_ids), &["title".to_owned()]).await?.0,
         };
 
-        let has_quality =
+        let shows_quality_column =
             !quality_fields.is_empty() && !columns.iter().any(|it| it.starts_with(METRIC_PREFIX));
-        let has_queued = page.iter().any(|row| row.text("state") == "queued");
+        let has_queued = page_rows.iter().any(|row| row.text("state") == "queued");
         let wait_reasons = if has_queued {
             crate::annotations::wait_reasons(context).await
         } else {
@@ -160,11 +164,11 @@ impl RunsTable {
             query,
             columns,
             available_fields,
-            rows: page,
+            rows: page_rows,
             parents,
             next_cursor,
             wait_reasons,
-            has_quality,
+            shows_quality_column,
             fields,
         })
     }
@@ -200,7 +204,7 @@ impl RunsTable {
                         td { input #tick-page type="checkbox" aria-label="Tick all runs of this page"; }
                         (heading("title", ("Name", None)))
                         (heading("state", ("State", None)))
-                        @if self.has_quality { th scope="col" { "Quality" } }
+                        @if self.shows_quality_column { th scope="col" { "Quality" } }
                         @for column in &self.columns { (heading(column, columns::heading(column))) }
                     } }
                     tbody { @for row in &self.rows {
@@ -211,7 +215,7 @@ impl RunsTable {
                                 @let wait_reason = self.wait_reasons.display_reason(row.text("kind"), row.text("id"), "");
                                 @if !wait_reason.is_empty() { small.why { (parts::render_message(&truncate(&wait_reason, 300))) } }
                             }
-                            @if self.has_quality { td { (crate::quality::render_quality_cell(&row.0)) } }
+                            @if self.shows_quality_column { td { (crate::quality::render_quality_cell(&row.0)) } }
                             @for column in &self.columns { (row.render_cell(column, titles)) }
                         }
                     } }

@@ -60,6 +60,7 @@ pub(crate) fn format_cookie(
     value: &str,
     seconds: u64,
 ) -> String {
+    // Use the oldest key, so that the cookie's name survives a renewal of the token.
     let name = cookie_name(&options.keys.key_at(0), suffix);
     let secure = if options.is_encrypted { "; Secure" } else { "" };
     format!("{name}={value}; Path={path}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
@@ -131,7 +132,8 @@ impl UnauthenticatedRequest {
         &self,
         claimed_caller: &Caller,
     ) -> Result<AuthorizedRequest, AccessError> {
-        // A key holder can sign any username, so the name is ignored.
+        // Whoever holds an API key or a job's key can sign a ticket with any username. Ignore the
+        // name in such tickets, because the key identifies the user.
         let trusts_name =
             !matches!(claimed_caller.auth_method, AuthMethod::Key(_) | AuthMethod::Job(_));
         let user = if trusts_name { claimed_caller.user.clone() } else { String::new() };
@@ -271,10 +273,11 @@ pub(crate) async fn sign_in_with_link(
 /// Handles `POST /sign-in`, the form that takes a key.
 pub(crate) async fn sign_in_with_key(incoming: UnauthenticatedRequest, form: Bytes) -> Response {
     let form = FormFields::parse(&form);
-    let is_paste_artifact = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
+    let is_stray_pasted_char =
+        |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
     let claimed_caller = incoming
         .gate
-        .identify_caller(form.get("key").unwrap_or_default().trim_matches(is_paste_artifact));
+        .identify_caller(form.get("key").unwrap_or_default().trim_matches(is_stray_pasted_char));
     let claimed_caller = claimed_caller.ok_or_else(|| {
         incoming.reject("This is not a whole key of this cluster: expected the line that `cluster key create` prints.")
     });

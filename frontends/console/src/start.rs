@@ -60,7 +60,7 @@ fn required_name(form: &FormFields, key: &str) -> Result<Name> {
 /// this check, because it reveals which files exist.
 fn check_path_exists(context: &RequestContext, key: &str, uri: &str) -> Result<()> {
     let may_check_files =
-        context.is_on_one_host() && context.authorization.permissions().is_administrator;
+        context.is_single_host_cluster() && context.authorization.permissions().is_administrator;
     match uri.strip_prefix("file://").filter(|path| may_check_files && !Path::new(path).exists()) {
         Some(path) => Err(PageError::invalid(format!(
             "{key}: `{path}` does not exist: expected a file or folder of the workers, or `s3://bucket/key`"

@@ -28,10 +28,11 @@ pub(crate) async fn fill_schedule_page(
     settings.extend(describe_target(&spec.run, &spec.bindings, spec.overlap));
     settings.push(("Missed times", html! { (format!("{:?}", spec.missed).to_lowercase()) }));
 
-    let times = spec.parse_schedule().ok();
-    let upcoming_times = times.iter().flat_map(|times| {
-        let future_times = std::iter::successors(status.next_ms, |time| times.next_after(*time));
-        future_times.take(MAX_UPCOMING_TIMES).map(|time| times.format_local(time))
+    let timetable = spec.parse_schedule().ok();
+    let upcoming_times = timetable.iter().flat_map(|timetable| {
+        let future_times =
+            std::iter::successors(status.next_ms, |time| timetable.next_after(*time));
+        future_times.take(MAX_UPCOMING_TIMES).map(|time| timetable.format_local(time))
     });
 
     page.body = html! {
@@ -63,8 +64,8 @@ pub(crate) async fn fill_trigger_page(
     }
 
     let (count_label, runs_card) = match &spec.target {
-        TriggerTarget::Start { run, bindings: pass, overlap } => {
-            settings.extend(describe_target(run, pass, *overlap));
+        TriggerTarget::Start { run, bindings, overlap } => {
+            settings.extend(describe_target(run, bindings, *overlap));
             (
                 "Runs",
                 render_recent_runs(context, run, (TRIGGER_TAG, &id), ("Event", EVENT_TAG)).await?,
@@ -110,12 +111,13 @@ pub(crate) async fn fill_trigger_page(
 
 fn describe_target(
     run: &ChildSpec,
-    pass: &ParameterBindings,
+    bindings: &ParameterBindings,
     overlap: OverlapPolicy,
 ) -> Vec<(&'static str, Markup)> {
-    let passed_values = html! { @for (name, fact) in pass { code { (name) "=" (fact) } " " } };
+    let passed_values =
+        html! { @for (name, bound_value) in bindings { code { (name) "=" (bound_value) } " " } };
     let mut facts = vec![("Starts", html! { "the " (run.kind()) " " code { (run.name()) } })];
-    facts.extend((!pass.is_empty()).then_some(("Passes", passed_values)));
+    facts.extend((!bindings.is_empty()).then_some(("Passes", passed_values)));
     facts.push(("Overlap", html! { (format!("{overlap:?}").to_lowercase()) }));
     facts
 }

@@ -22,8 +22,8 @@ use crate::page::{Page, PageError, Result, TEAM_PATH, parse_field};
 use crate::parts::{self, card, record_path};
 use crate::session;
 
-/// The longest lifetime of a key that a non-administrator creates here. Only expiry revokes the key
-/// when the identity provider removes its owner.
+/// The longest lifetime of a key that a non-administrator creates here. A key keeps working after
+/// the identity provider removes its owner, so its expiry is what ends that access.
 const MAX_KEY_LIFETIME: TimeSpan = TimeSpan::seconds(90 * 86_400);
 
 pub(crate) async fn show_team(context: RequestContext) -> Result<Page> {
@@ -31,6 +31,7 @@ pub(crate) async fn show_team(context: RequestContext) -> Result<Page> {
 }
 
 async fn render_page(context: &RequestContext, notice: Markup) -> Result<Page> {
+    // The empty name selects no project, so that the lists cover all projects.
     let client = context.client.in_project("");
     let permissions = context.authorization.permissions();
     let (projects, users, keys) = tokio::try_join!(

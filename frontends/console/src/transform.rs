@@ -38,6 +38,7 @@ pub(crate) async fn fill_page(
         html! { a.button href=(record_path(KIND_COMMAND, command.as_str())) { "Processes" } };
     page.actions = html! { (link) (page.actions) };
 
+    // `add_viewer` replaces the CLI command that the page shows, so restore it afterwards.
     let page_command = page.command.clone();
     logs::add_viewer(context, command.as_str(), &command_status, page)?;
     page.command = page_command;
@@ -45,24 +46,23 @@ pub(crate) async fn fill_page(
 }
 
 fn render_stats(status: &TransformStatus, command_status: &JobStatus) -> Markup {
-    let TransformStatus { records, bytes, total_bytes: all_bytes, total_files: all_files, .. } =
-        *status;
+    let TransformStatus { records, bytes, total_bytes, total_files, .. } = *status;
     let percent = match status.phase {
         Phase::Succeeded => 100,
-        _ => (u128::from(bytes) * 100 / u128::from(all_bytes.max(1))).min(99),
+        _ => (u128::from(bytes) * 100 / u128::from(total_bytes.max(1))).min(99),
     };
     let progress_bar = html! { progress aria-label="Data that are answered" value=(percent) max="100" {} " " (percent) " %" };
     let size_note = format!(
         "of {} in {}",
-        display::format_bytes(all_bytes),
-        api::format_count(all_files, "file")
+        display::format_bytes(total_bytes),
+        api::format_count(total_files, "file")
     );
 
     let running_ms =
         command_status.running_since_ms.map_or(0, |since| api::now_ms().saturating_sub(since));
     let elapsed_ms = command_status.elapsed_ms + running_ms;
     let remaining_ms = (bytes > 0 && status.phase == Phase::Running)
-        .then(|| elapsed_ms as f64 * all_bytes.saturating_sub(bytes) as f64 / bytes as f64);
+        .then(|| elapsed_ms as f64 * total_bytes.saturating_sub(bytes) as f64 / bytes as f64);
     let note = match (remaining_ms, status.restarts) {
         (Some(remaining_ms), _) => {
             format!("about {} left", parts::format_duration(remaining_ms as u64))

@@ -125,6 +125,7 @@ fn render_stats(search: &RecordOf<Tuning>) -> Markup {
     };
 
     let value = |trial: &Trial| trial.value().map(display::format_metric).unwrap_or_default();
+    // `to_loss` negates a metric that is maximized, so its sign reveals the direction.
     let goal = format!(
         "{} {}",
         if spec.to_loss(1.0) > 0.0 { "lowest" } else { "highest" },

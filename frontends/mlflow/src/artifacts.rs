@@ -173,8 +173,8 @@ impl ArtifactLocation {
                 sanitize_for_message(uri)
             ))
         })?;
-        // Authorize the resolved location, because an experiment's creator controls this URI's
-        // prefix.
+        // Authorize the run or model that the URI actually points to. An experiment's creator
+        // chooses the URI's prefix, and could point it at another project's files.
         let location = Self { path: path.unwrap_or_default().to_owned(), ..Self::parse(uri_path)? };
         location.authorize(caller, Role::Viewer).await
     }
@@ -276,7 +276,8 @@ async fn upload(caller: MlflowCaller, request: Request) -> Result<Json<EmptyResp
 
     let write = async {
         let location = ArtifactLocation::resolve_for_write(&head.uri, &caller).await?;
-        // Require the run or model to exist, or its files would never be deleted.
+        // Require the run or model to exist. Files are deleted with their record, so files without
+        // a record would never be cleaned up.
         match location.is_model {
             true => drop(logged_models::find(&caller.client, location.id.as_str()).await?),
             false => drop(runs::find(&caller.client, location.id.as_str()).await?),

@@ -26,7 +26,7 @@ pub(crate) struct MlflowCaller {
     pub(crate) store: Store,
     /// Checks permissions for artifact requests, which do not go through the leader.
     pub(crate) authorization: AuthorizedRequest,
-    /// The calling process, if it belongs to a command on the cluster. `None` for an outside
+    /// The calling process, if it belongs to a workload on the cluster. `None` for an outside
     /// client.
     pub(crate) task: Option<TaskId>,
 }
@@ -59,7 +59,8 @@ impl FromRequestParts<MlflowOptions> for MlflowCaller {
                        MLFLOW_TRACKING_URI";
         let (credential, failure_message) = match scheme.to_ascii_lowercase().as_str() {
             "bearer" => (value.trim().to_owned(), unknown_credentials),
-            // MLflow prefers a password to a token.
+            // MLflow's client sends a configured password instead of the token, so a leftover
+            // password gets its own hint.
             "basic" => (
                 parse_basic_password(value).unwrap_or_default(),
                 "The password is not one of this cluster. Remove MLFLOW_TRACKING_PASSWORD or \
@@ -83,6 +84,7 @@ impl FromRequestParts<MlflowOptions> for MlflowCaller {
         };
 
         let authorization = gate.admit(with_origin(claimed_caller), &action).await?;
+        // Some read-only MLflow routes use POST.
         match head.method.is_safe() || path.contains("/search") || path.contains("/get-") {
             true => authorization.authorize(AccessRequest::AnyUser).await?,
             false => authorization.require_write_access().await?,
@@ -99,8 +101,8 @@ impl FromRequestParts<MlflowOptions> for MlflowCaller {
     }
 }
 
-/// Converts signed credentials to a caller. Credentials that name a process get its job's
-/// permissions, but are unrestricted while roles are off.
+/// Converts signed credentials to a caller. A job's process gets the job's permissions. If
+/// role-based access control is disabled, it is unrestricted instead.
 fn caller_from_identity(
     gate: &AccessGate,
     TrackingIdentity { user, task, worker }: &TrackingIdentity,

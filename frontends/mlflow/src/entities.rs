@@ -33,7 +33,7 @@ pub(crate) const ALL_PHASES: [Phase; 7] = [
     Phase::Succeeded,
     Phase::Failed,
 ];
-/// MLflow's `RunStatus`.
+/// MLflow's `RunStatus` values, as (name, protobuf number, corresponding phase).
 pub(crate) const STATUSES: [(&str, i64, Phase); 5] = [
     ("RUNNING", 1, Phase::Running),
     ("SCHEDULED", 2, Phase::Queued),
@@ -42,8 +42,8 @@ pub(crate) const STATUSES: [(&str, i64, Phase); 5] = [
     ("KILLED", 5, Phase::Stopped),
 ];
 
-/// Returns a run's phase and end time. A script can end its job's run like any other run; until it
-/// does, the job's values apply.
+/// Returns a run's phase and end time. If a job's script has ended its MLflow run, these are the
+/// values that the script reported. Otherwise they are the job's own.
 pub(crate) fn phase_and_end_time(run: &Run) -> (Phase, Option<u64>) {
     let end =
         run.tracking.details.get(END_DETAIL).and_then(|it| <(Phase, u64)>::deserialize(it).ok());
@@ -295,6 +295,7 @@ impl Serialize for RunEntity<'_> {
         let tags: Vec<KeyValue<'_>> =
             tags.map(|(key, value)| KeyValue { key, value }).chain([name]).collect();
 
+        // Only links to models that the run logged have a step.
         let models = |is_output: bool| {
             let links = run.tracking.models.iter().filter(move |it| it.step.is_some() == is_output);
             SerializeIter(

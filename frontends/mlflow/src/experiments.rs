@@ -112,12 +112,14 @@ fn to_entity(experiment: &Experiment) -> ExperimentEntity<'_> {
     }
 }
 
-fn parse_title(fields: &RequestFields, name: &str) -> Result<String> {
-    let title = fields.required(name)?;
+fn parse_title(fields: &RequestFields, field_name: &str) -> Result<String> {
+    let title = fields.required(field_name)?;
     if title.trim().is_empty() {
-        return Err(fields.invalid_error(name, "the name of an experiment must not be blank."));
+        return Err(
+            fields.invalid_error(field_name, "the name of an experiment must not be blank.")
+        );
     }
-    validation::check_length(name, title, MAX_NAME_LENGTH).map(|()| title.to_owned())
+    validation::check_length(field_name, title, MAX_NAME_LENGTH).map(|()| title.to_owned())
 }
 
 fn validate_tags(pairs: Vec<(&str, &str)>) -> Result<BTreeMap<String, Option<String>>> {
@@ -132,19 +134,20 @@ fn validate_tags(pairs: Vec<(&str, &str)>) -> Result<BTreeMap<String, Option<Str
 /// Parses `artifact_location`. Clients write to this location themselves; the cluster never opens
 /// it.
 fn parse_artifact_location(fields: &RequestFields) -> Result<Option<String>> {
-    let name = "artifact_location";
-    let Some(location) = fields.string(name)? else { return Ok(None) };
-    validation::check_length(name, location, MAX_LOCATION_LENGTH)?;
+    let field_name = "artifact_location";
+    let Some(location) = fields.string(field_name)? else { return Ok(None) };
+    validation::check_length(field_name, location, MAX_LOCATION_LENGTH)?;
     if location.starts_with("runs:") {
-        return Err(fields.invalid_error(name, "Artifact location cannot be a runs:/ URI."));
+        return Err(fields.invalid_error(field_name, "Artifact location cannot be a runs:/ URI."));
     } else if location.split('/').next().is_some_and(|first| first.contains(':')) {
+        // The location has a scheme, such as `s3:`.
         return Ok(Some(location.to_owned()));
     }
 
     // Make the path absolute, as MLflow does. A relative path would mean a different folder for
     // each client.
-    let path =
-        std::path::absolute(location).map_err(|it| fields.invalid_error(name, &it.to_string()))?;
+    let path = std::path::absolute(location)
+        .map_err(|it| fields.invalid_error(field_name, &it.to_string()))?;
     Ok(Some(path.display().to_string()))
 }
 
@@ -207,6 +210,7 @@ async fn rename(caller: MlflowCaller, fields: RequestFields) -> Result<Json<Empt
     Ok(empty_response())
 }
 
+/// Marks an experiment as deleted ("discarded" in the cluster's terms), or restores it.
 async fn set_deleted(
     caller: MlflowCaller,
     fields: RequestFields,

@@ -161,7 +161,8 @@ impl Predicate {
     }
 }
 
-/// Lowercases each character to exactly one character, so that `_` still matches it.
+/// Lowercases each character to exactly one character. Full Unicode lowercasing can produce
+/// several, which a single `_` in a `LIKE` pattern would no longer match.
 fn lower_case(text: &str) -> String {
     text.chars().filter_map(|character| character.to_lowercase().next()).collect()
 }
@@ -172,8 +173,8 @@ fn matches_like(text: &str, pattern: &str) -> bool {
     let mut text = text.chars();
     let mut pattern = pattern.chars();
 
-    // After a mismatch, the most recent `%` consumes one more character. Earlier wildcards never
-    // need to.
+    // The positions at the most recent `%`. After a mismatch, that `%` consumes one more character,
+    // and matching resumes. It is never necessary to backtrack to an earlier `%`.
     let mut backtrack = None;
     loop {
         let pattern_char = pattern.next();

@@ -66,30 +66,31 @@ pub(crate) async fn experiments_to_search(
 pub(crate) async fn create_or_adopt(
     caller: &MlflowCaller,
     job: Option<Run>,
-    mut log: RunEdit,
+    mut edit: RunEdit,
 ) -> Result<Run> {
     let task_and_job =
-        caller.task.as_ref().zip(job).filter(|_| !log.tags.contains_key(PARENT_RUN_TAG));
-    let Some((task, mut job)) = task_and_job else { return Ok(caller.client.log_run(log).await?) };
+        caller.task.as_ref().zip(job).filter(|_| !edit.tags.contains_key(PARENT_RUN_TAG));
+    let Some((task, mut job)) = task_and_job else { return Ok(caller.client.log_run(edit).await?) };
 
-    // The script may have deleted its first run.
+    // Skip adoption if the job is marked as deleted, which happens when the script deletes the run
+    // that adopted it. The loop repeats only after a conflicting update.
     while !job.tracking.is_discarded {
         let stored_adoption =
             job.tracking.details.get(ADOPTION_DETAIL_KEY).cloned().unwrap_or(Value::Null);
         let previous = Adoption::deserialize(&stored_adoption).ok();
-        let is_renamed = log.title.is_some() && log.title != job.tracking.title;
+        let is_renamed = edit.title.is_some() && edit.title != job.tracking.title;
         let Some(adoption) = next_adoption(previous, task, is_renamed) else { break };
 
-        let mut change = if adoption.has_other_runs { RunEdit::default() } else { log.clone() };
-        change.run = job.id.clone();
-        change.create_run = false;
-        change.details.insert(ADOPTION_DETAIL_KEY.into(), json!(adoption));
+        let mut job_edit = if adoption.has_other_runs { RunEdit::default() } else { edit.clone() };
+        job_edit.run = job.id.clone();
+        job_edit.create_run = false;
+        job_edit.details.insert(ADOPTION_DETAIL_KEY.into(), json!(adoption));
         if !adoption.has_other_runs {
-            change.details.insert(END_DETAIL.into(), Value::Null);
+            job_edit.details.insert(END_DETAIL.into(), Value::Null);
         }
-        change.expected_details.insert(ADOPTION_DETAIL_KEY.into(), stored_adoption.clone());
+        job_edit.expected_details.insert(ADOPTION_DETAIL_KEY.into(), stored_adoption.clone());
 
-        match caller.client.log_run(change).await {
+        match caller.client.log_run(job_edit).await {
             Ok(_) if adoption.has_other_runs => break,
             // All `torchrun` processes count as one rank, so another process may have adopted the
             // job first.
@@ -105,11 +106,11 @@ pub(crate) async fn create_or_adopt(
         }
     }
 
-    log.tags.insert(PARENT_RUN_TAG.into(), Some(job.id));
+    edit.tags.insert(PARENT_RUN_TAG.into(), Some(job.id));
     if task.rank != Rank(0) {
-        log.title.get_or_insert_with(|| format!("{} rank {}", job.name, task.rank.0));
+        edit.title.get_or_insert_with(|| format!("{} rank {}", job.name, task.rank.0));
     }
-    Ok(caller.client.log_run(log).await?)
+    Ok(caller.client.log_run(edit).await?)
 }
 
 /// Returns the new state when a process creates a top-level run, or `None` if nothing changes. The
@@ -126,14 +127,14 @@ fn next_adoption(previous: Option<Adoption>, task: &TaskId, is_renamed: bool) ->
     }
 }
 
-/// Adds the end status of a job's MLflow run to a status update. A job whose script started no run
-/// retains its own status.
+/// Adds the end status of a job's MLflow run to `edit`. This does nothing for a job whose script
+/// started no MLflow run, so such a job keeps reporting its own status.
 pub(crate) async fn record_end_state(
     caller: &MlflowCaller,
     id: &str,
-    log: &mut RunEdit,
+    edit: &mut RunEdit,
 ) -> Result<()> {
-    let Some(phase) = log.phase.filter(|_| !coordinator_core::kinds::run::is_external_run_id(id))
+    let Some(phase) = edit.phase.filter(|_| !coordinator_core::kinds::run::is_external_run_id(id))
     else {
         return Ok(());
     };
@@ -142,8 +143,8 @@ pub(crate) async fn record_end_state(
     if is_calling_job
         || runs::find(&caller.client, id).await?.tracking.details.contains_key(ADOPTION_DETAIL_KEY)
     {
-        let end = phase.is_terminal().then(|| (phase, log.ended_ms.unwrap_or_else(api::now_ms)));
-        log.details.insert(END_DETAIL.into(), json!(end));
+        let end = phase.is_terminal().then(|| (phase, edit.ended_ms.unwrap_or_else(api::now_ms)));
+        edit.details.insert(END_DETAIL.into(), json!(end));
     }
     Ok(())
 }

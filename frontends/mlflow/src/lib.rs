@@ -30,7 +30,7 @@ use crate::error::{ErrorCode, MlflowError, sanitize_for_message};
 pub use crate::registry::import::{download_logged, import_logged, logged_model_command};
 
 /// The MLflow version that the server reports. With a later version, clients would send trace
-/// spans.
+/// spans, which this server does not support.
 const MLFLOW_VERSION: &str = "3.0.0";
 
 /// The dependencies of the MLflow frontend.

@@ -29,7 +29,7 @@ use crate::{MlflowOptions, artifacts, experiments, job, validation};
 
 type LoggedModelRecord = RecordOf<LoggedModel>;
 
-/// MLflow's `LoggedModelStatus`.
+/// MLflow's `LoggedModelStatus` values, as (name, protobuf number, upload state).
 const STATUSES: [(&str, i64, UploadState); 3] = [
     ("LOGGED_MODEL_PENDING", 1, UploadState::Pending),
     ("LOGGED_MODEL_READY", 2, UploadState::Ready),
@@ -81,17 +81,16 @@ async fn update_spec(
 
 fn to_entity(model: &LoggedModelRecord) -> Value {
     let spec = &model.spec;
-    let metric =
-        |ModelMetric { name, measurement: measured, run, dataset, digest }: &ModelMetric| Metric {
-            key: name.clone(),
-            value: measured.value,
-            timestamp: measured.time_ms,
-            step: measured.step,
-            model_id: Some(model.id.clone()),
-            dataset_name: dataset.clone(),
-            dataset_digest: digest.clone(),
-            run_id: Some(run.clone()),
-        };
+    let metric = |ModelMetric { name, measurement, run, dataset, digest }: &ModelMetric| Metric {
+        key: name.clone(),
+        value: measurement.value,
+        timestamp: measurement.time_ms,
+        step: measurement.step,
+        model_id: Some(model.id.clone()),
+        dataset_name: dataset.clone(),
+        dataset_digest: digest.clone(),
+        run_id: Some(run.clone()),
+    };
 
     let mut info = json!({
         "model_id": model.id,
@@ -168,6 +167,7 @@ async fn create(caller: MlflowCaller, fields: RequestFields) -> Result<Json<Valu
     if spec.run.is_none()
         && let Some(job) = job::calling_job(&caller).await?.filter(|job| !job.tracking.is_discarded)
     {
+        // A link with a step marks the model as an output of the run.
         let models = vec![ModelLink { model: model.id.clone(), step: Some(0) }];
         if let Err(error) =
             caller.client.log_run(RunEdit { run: job.id, models, ..RunEdit::default() }).await

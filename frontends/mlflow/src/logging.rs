@@ -75,10 +75,10 @@ async fn record_metrics(
 async fn record_update(
     caller: &MlflowCaller,
     id: &str,
-    log: RunEdit,
+    edit: RunEdit,
 ) -> Result<Json<EmptyResponse>> {
-    let log = RunEdit { replaces_parameters: job::is_restarted_job(caller, id), ..log };
-    runs::apply_update(&caller.client, id, log).await.map(|_| empty_response())
+    let edit = RunEdit { replaces_parameters: job::is_restarted_job(caller, id), ..edit };
+    runs::apply_update(&caller.client, id, edit).await.map(|_| empty_response())
 }
 
 async fn log_metric(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
@@ -142,27 +142,29 @@ async fn delete_tag(caller: MlflowCaller, fields: RequestFields) -> Result<Json<
 async fn log_batch(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
     let id = runs::parse_run_id(&fields)?;
     let metrics = fields.list("metrics")?;
-    let pairs = fields.pairs("params")?;
+    let parameters = fields.pairs("params")?;
     let tags = fields.pairs("tags")?;
-    validation::check_batch_size(metrics.len(), pairs.len(), tags.len())?;
+    validation::check_batch_size(metrics.len(), parameters.len(), tags.len())?;
 
     let metrics: Result<Vec<Metric>> = metrics.iter().map(read_metric).collect();
     let metrics = metrics.map_err(|error| fields.invalid_error("metrics", &error.message))?;
-    let log = RunEdit {
-        parameters: validate_parameters(&pairs)?,
+    let edit = RunEdit {
+        parameters: validate_parameters(&parameters)?,
         tags: runs::validate_tags(&tags)?,
         ..RunEdit::default()
     };
 
     if metrics.is_empty() {
-        return record_update(&caller, id, log).await;
-    } else if log != RunEdit::default() {
-        // Record parameters first, so that a changed parameter rejects the whole batch.
-        let Json(EmptyResponse {}) = record_update(&caller, id, log).await?;
+        return record_update(&caller, id, edit).await;
+    } else if edit != RunEdit::default() {
+        // Record parameters before metrics. Changing an existing parameter is an error, and must
+        // fail the batch before any metric is stored.
+        let Json(EmptyResponse {}) = record_update(&caller, id, edit).await?;
     }
     record_metrics(&caller, id, metrics).await
 }
 
+/// Parses a dataset input. The numbers are the maximum lengths of its fields.
 fn read_dataset(input: &NestedFields<'_>) -> Result<Dataset> {
     let dataset = input.object("dataset")?.ok_or_else(|| input.missing_error("dataset"))?;
     let bounded_string = |name: &str, max_length| -> Result<Option<String>> {
@@ -189,6 +191,7 @@ fn read_dataset(input: &NestedFields<'_>) -> Result<Dataset> {
     })
 }
 
+/// Parses the models that a run logged (`is_output`) or used as inputs. Only outputs have a step.
 fn read_models(fields: &RequestFields, is_output: bool) -> Result<Vec<ModelLink>> {
     let link = |item: &NestedFields<'_>| {
         let model = item.required("model_id")?;

@@ -1,5 +1,6 @@
-//! Routes for registered models. Each is a model group in the cluster's registry, or a model name
-//! that has versions but no group record. MLflow's name for a model is the group's `title`.
+//! Routes for registered models. Each corresponds to a model group in the cluster's registry.
+//! Versions that share a name but have no group record form an *implicit* group. MLflow's name for
+//! a model is the group's `title`.
 
 pub(crate) mod import;
 mod search;
@@ -86,12 +87,12 @@ fn parse_tags(fields: &RequestFields) -> Result<BTreeMap<String, String>> {
 /// Returns the tags to set and the keys to remove for a set-tag or delete-tag request.
 fn parse_tag_change(
     fields: &RequestFields,
-    is_set: bool,
+    is_set_request: bool,
 ) -> Result<(BTreeMap<String, String>, Vec<String>)> {
     let key = fields.required("key")?;
     let value = fields.string("value")?.unwrap_or_default();
     validation::check_key(key)?;
-    let tags_to_set = is_set.then(|| (key.to_owned(), value.to_owned()));
+    let tags_to_set = is_set_request.then(|| (key.to_owned(), value.to_owned()));
     Ok((tags_to_set.into_iter().collect(), vec![key.to_owned()]))
 }
 
@@ -159,6 +160,7 @@ async fn ensure_group_record(client: &ClusterClient, fields: &RequestFields) -> 
 }
 
 fn to_entity(group: &GroupRecord, versions: &[VersionRecord]) -> Value {
+    // `false`: omit the versions' aliases.
     let latest =
         versions::latest_per_stage(versions).map(|it| versions::to_entity(group, it, false));
     let alias = |(alias, version): (&String, &u32)| json!({ "alias": alias, "version": version.to_string() });
@@ -271,9 +273,9 @@ async fn delete_model(
 async fn update_tag(
     MlflowCaller { client, .. }: MlflowCaller,
     fields: RequestFields,
-    is_set: bool,
+    is_set_request: bool,
 ) -> Result<Json<EmptyResponse>> {
-    let (tags_to_set, keys_to_remove) = parse_tag_change(&fields, is_set)?;
+    let (tags_to_set, keys_to_remove) = parse_tag_change(&fields, is_set_request)?;
     let name = ensure_group_record(&client, &fields).await?;
     client.tag(ModelGroup::NAME, name.as_str(), tags_to_set, keys_to_remove).await?;
     Ok(empty_response())

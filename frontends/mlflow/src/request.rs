@@ -117,12 +117,12 @@ impl RequestFields {
 }
 
 fn find_field<'a>(object: &'a JsonObject, name: &str) -> Option<&'a Value> {
-    let is_camel_case = |key: &str| {
+    let is_camel_case_of_name = |key: &str| {
         let name_bytes = name.bytes().filter(|byte| *byte != b'_');
         key.bytes().map(|byte| byte.to_ascii_lowercase()).eq(name_bytes)
     };
     let camel_case_value =
-        || object.iter().find(|(key, _)| is_camel_case(key)).map(|(_, value)| value);
+        || object.iter().find(|(key, _)| is_camel_case_of_name(key)).map(|(_, value)| value);
     object.get(name).or_else(camel_case_value).filter(|value| !value.is_null())
 }
 
@@ -235,6 +235,8 @@ impl<O: Borrow<JsonObject>> RequestFields<O> {
     pub(crate) fn pairs(&self, name: &str) -> Result<Vec<(&str, &str)>> {
         let mut pairs = Vec::new();
         for item in self.list(name)? {
+            // These two calls only validate. The values are read again below, to get references
+            // that outlive `item`.
             item.required("key")?;
             item.string("value")?;
             let text =

@@ -79,8 +79,8 @@ pub(crate) async fn translate_error(
     }
 }
 
-pub(crate) async fn apply_update(client: &ClusterClient, id: &str, log: RunEdit) -> Result<Run> {
-    match client.log_run(RunEdit { run: id.to_owned(), ..log }).await {
+pub(crate) async fn apply_update(client: &ClusterClient, id: &str, edit: RunEdit) -> Result<Run> {
+    match client.log_run(RunEdit { run: id.to_owned(), ..edit }).await {
         Ok(run) => Ok(run),
         Err(error) => Err(translate_error(client, id, error).await),
     }
@@ -129,8 +129,8 @@ async fn create(caller: MlflowCaller, fields: RequestFields) -> Result<Response>
         }
         (name, name_from_tag) => name.or(name_from_tag),
     };
-    // Inside a job, a top-level run gets no random name: it may adopt the job, which already has
-    // one.
+    // Inside a job, a top-level run gets no random name. The run may share the job's record (see
+    // the `job` module), and the job already has a name.
     let title = title.or_else(|| {
         (caller.task.is_none() || tags.contains_key(job::PARENT_RUN_TAG)).then(random_name)?
     });
@@ -148,7 +148,7 @@ async fn create(caller: MlflowCaller, fields: RequestFields) -> Result<Response>
         (ARTIFACTS_DETAIL, experiment.artifact_location.as_deref()),
     ];
     let details = details.into_iter().filter_map(|(name, text)| Some((name.into(), text?.into())));
-    let log = RunEdit {
+    let edit = RunEdit {
         create_run: true,
         details: details.collect(),
         experiment: Some(experiment.id),
@@ -158,7 +158,7 @@ async fn create(caller: MlflowCaller, fields: RequestFields) -> Result<Response>
         tags,
         ..RunEdit::default()
     };
-    Ok(run_response(&job::create_or_adopt(&caller, job, log).await?))
+    Ok(run_response(&job::create_or_adopt(&caller, job, edit).await?))
 }
 
 async fn get_run(caller: MlflowCaller, fields: RequestFields) -> Result<Response> {
@@ -167,15 +167,15 @@ async fn get_run(caller: MlflowCaller, fields: RequestFields) -> Result<Response
 
 async fn update(caller: MlflowCaller, fields: RequestFields) -> Result<Response> {
     let id = parse_run_id(&fields)?;
-    let mut log = RunEdit {
+    let mut edit = RunEdit {
         title: parse_run_name(&fields)?,
         phase: fields.enum_value("status", &STATUSES)?,
         ended_ms: fields.time("end_time")?,
         ..RunEdit::default()
     };
 
-    job::record_end_state(&caller, id, &mut log).await?;
-    let run = apply_update(&caller.client, id, log).await?;
+    job::record_end_state(&caller, id, &mut edit).await?;
+    let run = apply_update(&caller.client, id, edit).await?;
     Ok(Json(json!({ "run_info": RunInfo::from_run(&run) })).into_response())
 }
 
@@ -184,8 +184,8 @@ async fn set_deleted(
     fields: RequestFields,
     is_discarded: bool,
 ) -> Result<Json<EmptyResponse>> {
-    let log = RunEdit { is_discarded: Some(is_discarded), ..RunEdit::default() };
-    let run = apply_update(&caller.client, parse_run_id(&fields)?, log).await?;
+    let edit = RunEdit { is_discarded: Some(is_discarded), ..RunEdit::default() };
+    let run = apply_update(&caller.client, parse_run_id(&fields)?, edit).await?;
     if run.tracking.is_discarded && !is_discarded {
         // The run stays hidden while its experiment is deleted, so report that.
         experiments::find_active(&caller.client, &run.experiment).await?;

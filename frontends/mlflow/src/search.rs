@@ -144,7 +144,9 @@ async fn fill_page(
     let mut seen = HashSet::new();
     for plan::IndexScan { mut query, sorted_fields } in scans {
         let max_batch = MAX_PAGE_RECORDS as usize;
-        // The over-fetch grows when ties or filtered-out runs require further reads.
+        // Read a few more rows than needed. The surplus grows with each further read that ties or
+        // filtered-out runs make necessary. An unsorted scan must read everything, so it uses full
+        // batches.
         let mut extra_rows = if sorted_fields == 0 { max_batch } else { 2 };
         loop {
             query.limit = Some((pager.remaining_needed() + extra_rows).min(max_batch) as u32);

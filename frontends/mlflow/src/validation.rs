@@ -6,7 +6,8 @@ const MAX_KEY_LENGTH: usize = 250;
 const MAX_PARAMETER_LENGTH: usize = 6_000;
 const MAX_TAG_LENGTH: usize = 8_000;
 
-/// Checks the name of a metric, parameter or tag. Clients use these names as file paths.
+/// Checks the name of a metric, parameter or tag. Clients use these names as file paths, so a name
+/// must be a safe relative path.
 pub(crate) fn check_key(name: &str) -> Result<()> {
     if !name.chars().all(|character| character.is_alphanumeric() || "_-. :/".contains(character)) {
         let reason = "Names may only contain alphanumerics, underscores (_), dashes (-), periods (.), spaces ( ), \

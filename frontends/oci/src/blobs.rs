@@ -181,6 +181,7 @@ impl BlobStore {
         let is_valid_id = id.len() == 16 && id.bytes().all(|it| it.is_ascii_hexdigit());
         let folder = is_valid_id.then(|| self.upload_folder(id)).ok_or_else(unknown_upload)?;
         let mut chunks = self.store.list(&folder).await?;
+        // The `start` marker sorts after the chunks, whose names are digits.
         chunks.pop().filter(|last| last.key.ends_with("/start")).ok_or_else(unknown_upload)?;
         Ok(BlobUpload { id: id.to_owned(), chunks })
     }
@@ -220,7 +221,8 @@ impl BlobStore {
         let blob_stream = verify_digest(blob_stream.boxed(), digest.to_owned());
 
         let result = match self.open(digest).await? {
-            // The blob already exists, so only verify. Replacing it would break pulls in progress.
+            // The blob already exists, so only verify the uploaded data. Replacing the blob would
+            // break pulls in progress.
             Some(_) => blob_stream.try_for_each(|_| std::future::ready(Ok(()))).await,
             None => self.write(&key, blob_stream).await,
         };

@@ -77,7 +77,8 @@ impl ProjectImages {
         let project = project.unwrap_or(authorization.permissions().project()).to_owned();
         authorization.authorize(AccessRequest::InProject(role, &project)).await?;
 
-        // A new cluster opens its port before its first records exist.
+        // A new cluster opens its port before its first records exist, so wait for the record that
+        // locates its data in the store.
         let started_at = Instant::now();
         while StoreBase::from_records(&authorization.records()).is_none()
             && started_at.elapsed() < STARTUP_TIMEOUT
@@ -144,9 +145,10 @@ impl ProjectImages {
         self.apply(name, None, Precondition::Absent).await
     }
 
-    /// Removes a tag, or the image with a digest.
-    pub async fn remove(&self, name: &str, version: &str) -> Result<RecordOf<Image>> {
-        self.apply(name, Some(RepositoryEdit::Remove(version.to_owned())), Precondition::Any).await
+    /// Removes a tag, or the image with a digest. `reference` is that tag or digest.
+    pub async fn remove(&self, name: &str, reference: &str) -> Result<RecordOf<Image>> {
+        self.apply(name, Some(RepositoryEdit::Remove(reference.to_owned())), Precondition::Any)
+            .await
     }
 
     /// Deletes a repository with its images.
@@ -155,17 +157,17 @@ impl ProjectImages {
         Ok(())
     }
 
-    /// Reads the manifest with the tag or digest `version`.
-    pub(crate) async fn manifest(&self, name: &str, version: &str) -> Result<RawManifest> {
+    /// Reads the manifest with the tag or digest `reference`.
+    pub(crate) async fn manifest(&self, name: &str, reference: &str) -> Result<RawManifest> {
         let status = self.repository(name).await?.status;
         let manifest_unknown =
             |message: String| RegistryError::not_found("MANIFEST_UNKNOWN", message);
-        let (digest, media_type) = match status.find(version) {
+        let (digest, media_type) = match status.find(reference) {
             Some((digest, image)) => (digest.as_str(), image.media_type.as_str()),
-            None if status.is_listed_in_index(version) => (version, ""),
+            None if status.is_listed_in_index(reference) => (reference, ""),
             None => {
                 return Err(manifest_unknown(format!(
-                    "image `{name}` has no tag or digest `{version:.80}`"
+                    "image `{name}` has no tag or digest `{reference:.80}`"
                 )));
             }
         };
@@ -179,20 +181,20 @@ impl ProjectImages {
         )
     }
 
-    /// Adds an image whose blobs are already uploaded. `version` is its tag or digest, and `hosts`
-    /// are the registry's `HOST:PORT` names.
+    /// Adds an image whose blobs are already uploaded. `reference` is its tag or digest, and
+    /// `hosts` are the registry's `HOST:PORT` names.
     pub(crate) async fn push(
         &self,
         name: &str,
-        version: &str,
+        reference: &str,
         raw_manifest: &RawManifest,
         hosts: Vec<String>,
     ) -> Result<()> {
         let RawManifest { digest, media_type, content } = raw_manifest;
-        let tag = Some(version.to_owned()).filter(|it| !it.contains(':'));
+        let tag = Some(reference.to_owned()).filter(|it| !it.contains(':'));
         tag.as_deref().map(check_tag).transpose().map_err(invalid_manifest)?;
-        if tag.is_none() && version != digest {
-            let message = format!("the manifest has the digest {digest}, expected {version:.80}");
+        if tag.is_none() && reference != digest {
+            let message = format!("the manifest has the digest {digest}, expected {reference:.80}");
             return Err(RegistryError::invalid("DIGEST_INVALID", message));
         }
 
@@ -215,6 +217,7 @@ impl ProjectImages {
                     )));
                 }
                 Some(stored_bytes) => bytes += descriptor.map_or(0, |_| stored_bytes),
+                // A foreign layer is downloaded from its own URLs, so it need not be stored.
                 None if descriptor.is_some_and(|it| it.urls.is_some()) => {}
                 None => {
                     let message =

@@ -86,13 +86,13 @@ async fn route(options: &RegistryOptions, head: &Parts, body: Body) -> Result<Re
         (&Method::GET, "tags", "list") => {
             Ok(request.list_tags(&images.repository(name).await?.status))
         }
-        (&Method::GET | &Method::HEAD, "manifests", version) => {
+        (&Method::GET | &Method::HEAD, "manifests", reference) => {
             let RawManifest { digest, media_type, content } =
-                images.manifest(name, version).await?;
+                images.manifest(name, reference).await?;
             Ok(([(header::CONTENT_TYPE, media_type), (DIGEST_HEADER, digest)], content)
                 .into_response())
         }
-        (&Method::PUT, "manifests", version) => {
+        (&Method::PUT, "manifests", reference) => {
             let chunks = body_stream(body, MAX_MANIFEST_BYTES as u64).try_collect::<Vec<_>>().await;
             let manifest_bytes =
                 chunks.map_err(map_client_error("MANIFEST_INVALID"))?.concat().into();
@@ -101,12 +101,12 @@ async fn route(options: &RegistryOptions, head: &Parts, body: Body) -> Result<Re
                 request.header(header::CONTENT_TYPE).unwrap_or_default(),
             )?;
             images
-                .push(name, version, &pushed, registry_hosts(options, &authorization, head).await)
+                .push(name, reference, &pushed, registry_hosts(options, &authorization, head).await)
                 .await?;
             Ok(request.created_response("manifests", &pushed.digest))
         }
-        (&Method::DELETE, "manifests", version) => {
-            images.remove(name, version).await.map(|_| StatusCode::ACCEPTED.into_response())
+        (&Method::DELETE, "manifests", reference) => {
+            images.remove(name, reference).await.map(|_| StatusCode::ACCEPTED.into_response())
         }
         (&Method::GET | &Method::HEAD, "blobs", digest) => request.get_blob(digest).await,
         (&Method::DELETE, "blobs", _) => {
@@ -131,7 +131,8 @@ async fn registry_hosts(
     let request_host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let request_host =
         request_host.or(head.uri.authority().map(|it| it.as_str())).filter(|it| it.len() < 256);
-    // A job connects through its worker's tunnel, whose port may later belong to another registry.
+    // Omit the caller's host if the caller is a job. A job connects through its worker's tunnel,
+    // whose temporary port may later belong to another registry.
     let is_job = matches!(authorization.caller().auth_method, AuthMethod::Job(_));
     let mut hosts = Vec::from_iter(request_host.filter(|_| !is_job).map(str::to_owned));
 

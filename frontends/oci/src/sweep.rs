@@ -76,8 +76,8 @@ pub async fn sweep_forever(client: ClusterClient, store: Store) {
 }
 
 async fn sweep(client: &ClusterClient, store: &Store) -> Result<()> {
-    // The folder name includes the cluster's unique mark, because another cluster may share the
-    // store.
+    // Read the cluster's unique id from its `store` record. The images folder is named after this
+    // id, because another cluster may share the store.
     let list = Command::List { kind: "store".into(), id_prefix: String::new() };
     let store_records =
         client.execute::<Vec<RecordWithVersion<StoreBase>>>(&list).await.unwrap_or_default();
@@ -156,6 +156,7 @@ async fn collect_used_blobs(
         );
     }
 
+    // A project's folder is named `PROJECT.CREATION_TIME`.
     let is_in_project =
         |it: &RecordOf<Image>| blobs.folder.contains(&format!("/{}.", it.project()));
     let repositories = client.all_records::<Image>().await?.into_iter().filter(is_in_project);

@@ -10,7 +10,7 @@ pub fn deploy_edit(
     capture: Option<Value>,
 ) -> EndpointEdit {
     let serving = capture.map(|it| ("capture".to_owned(), it)).into_iter().collect();
-    let (listen, target_requests, targets, gpus, caution) = Default::default();
+    let (listen, target_requests, targets, gpus, trial_mode) = Default::default();
     EndpointEdit::Deploy {
         model,
         listen,
@@ -19,6 +19,6 @@ pub fn deploy_edit(
         targets,
         gpus,
         serving,
-        trial_mode: caution,
+        trial_mode,
     }
 }

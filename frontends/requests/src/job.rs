@@ -25,8 +25,8 @@ pub fn explain_parse_error(error: JobError) -> RequestError {
     RequestError::usage(error.to_string().replace(serde_message, friendly_message))
 }
 
-/// Returns whether [`resolve`] can use the model in `[model]`. Library algorithms reject that
-/// table.
+/// Returns whether [`resolve`] can use the base model in the job file's `[model]` section. Library
+/// algorithms reject that section.
 pub fn accepts_base_model(spec: &JobSpec) -> Result<bool> {
     Ok(library::schema_for_job(spec)?.engine != Engine::Library)
 }
@@ -84,7 +84,8 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
     })
 }
 
-/// Plans a resolved job's parallelism and validates it. Returns the plan's assumption, if any.
+/// Plans a resolved job's parallelism and validates the job. If the planner had to make an
+/// assumption, returns a note about it for the user.
 pub fn plan_and_validate(spec: &mut JobSpec) -> Result<Option<String>> {
     let assumption = match library::for_job(spec) {
         Some(library) => library.build_command(spec).map(|_| None).map_err(RequestError::usage)?,

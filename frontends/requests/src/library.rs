@@ -69,6 +69,8 @@ pub(crate) fn set_hyperparameter(
     text: &str,
 ) -> Result<(), String> {
     let mut schema = library.schema.clone();
+    // Only this value is validated, so drop the other required hyperparameters, which would be
+    // reported as missing.
     schema.hyperparameters.retain(|it| !it.required || it.name == name);
     let check = |value| schema.resolve(&[(name.to_owned(), value)].into()).map(drop);
     let parsed_value =

@@ -127,7 +127,7 @@ pub fn build_request(
     }
 
     let problem = PROBLEM_TYPES.iter().find(|(name, _)| Some(*name) == args.problem.as_deref());
-    let (baseline, check) = program::build_monitor_commands(
+    let (baseline, check_command) = program::build_monitor_commands(
         subject,
         &name,
         &args.baseline,
@@ -137,7 +137,7 @@ pub fn build_request(
     let default_labels_uri =
         || format!("{default_bucket_uri}labels/{}", args.endpoint.to_lowercase());
     let output = args.output.clone().unwrap_or_else(|| format!("{default_bucket_uri}monitors"));
-    let command = check.with_env("min_rows", Some(args.min_rows)).into_spec();
+    let command = check_command.with_env("min_rows", Some(args.min_rows)).into_spec();
     let defaults = MonitorSpec::new(subject, input, command, output);
 
     let spec = MonitorSpec {

@@ -14,8 +14,8 @@ where
     PossibleValuesParser::new(names).try_map(|name| serde_json::from_value::<T>(name.into()))
 }
 
-/// Converts a path or URI to an absolute URI. A value that starts with a placeholder is returned
-/// unchanged.
+/// Converts a path or URI to an absolute URI. A value that starts with a placeholder (`{…}` or
+/// `$…`) is returned unchanged, because it is substituted later.
 pub fn absolute_uri(name: &str, text: &str) -> Result<String> {
     if text.starts_with(['{', '$']) {
         return Ok(text.to_owned());

@@ -83,8 +83,8 @@ impl RerunRequest<'_> {
         let sagemaker_request = original_job.requested.take();
         remove_scheduler_tags(&mut original_job.tags);
 
-        // Jobs from releases that predate these hyperparameters behaved like these values, which
-        // are no longer the defaults.
+        // A job from an older release lacks these hyperparameters. Set the values that reproduce
+        // that release's behaviour, because the defaults have changed since.
         if original_job.algorithm == "transformer" {
             for (name, value) in [("text_layout", "joined"), ("loss_on", "windows")] {
                 original_job
@@ -164,7 +164,8 @@ async fn check_base_model_exists(client: &ClusterClient, job: &JobSpec) -> Resul
         .with_hint("if it was deleted, import it again, and add --set model.from=NAME"))
 }
 
-/// Removes schedule and trigger tags, because neither started the rerun.
+/// Removes the tags that a schedule or trigger put on the original, because a user starts the
+/// rerun.
 fn remove_scheduler_tags(tags: &mut BTreeMap<String, String>) {
     if tags.remove(TIME_TAG).is_some() {
         tags.remove(SCHEDULE_TAG);

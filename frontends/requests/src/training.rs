@@ -26,8 +26,9 @@ pub struct TrainingPipeline<'a> {
 }
 
 impl TrainingPipeline<'_> {
-    /// Returns whether the pipeline creates a drift monitor. A database cannot be a baseline, and
-    /// forecast requests always drift, because time advances.
+    /// Returns whether the pipeline creates a drift monitor. There is none for data from a database
+    /// (no `data_uri`), which cannot be a baseline. There is none for a forecast (`horizon`)
+    /// either, because the dates in its requests always drift.
     pub fn has_monitor(&self) -> bool {
         self.deploys && self.training.data_uri.is_some() && self.training.horizon.is_none()
     }

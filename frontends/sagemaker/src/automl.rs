@@ -42,7 +42,8 @@ const TRAINING_NAME_FIELD: &str = "TrainingJobName";
 /// The response field that lists problems in a job that did not fail.
 const PARTIAL_FAILURES_FIELD: &str = "PartialFailureReasons";
 const MAX_PARTIAL_FAILURES: usize = 5;
-/// A job is in progress until its model is deployed.
+/// The phases that each SageMaker status can correspond to. `InProgress` includes `Succeeded`,
+/// because a job that has finished training is in progress until its model is deployed.
 const STATUSES: &[(&str, &[Phase])] = &[
     ("Completed", &[Phase::Succeeded]),
     ("Failed", &[Phase::Failed]),
@@ -78,11 +79,13 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
             }
             Ok(json!({}))
         }
+        // `DescribeAutoMLJob` and `DescribeAutoMLJobV2`.
         _ => {
             find(api, name).await?;
             let job = jobs::wait_for_completion(api, caller, TRAINING_NAME_FIELD, name).await?;
             let mut response = describe(api, caller, &job).await?;
-            // Either API version can describe any job, because the SDK mixes them.
+            // The SDK mixes API versions, so either version must describe any job. The response has
+            // the fields of both, so keep only those of the requested version.
             if let ShapeLayout::Structure(members) =
                 model::shape_layout(model::output_shape(operation))
             {
@@ -94,8 +97,13 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
     }
 }
 
-pub(crate) async fn find_tags(api: &ApiContext, _: &ApiCaller, arn: &str, name: &str) -> TagLookup {
-    if arn != ARN_TYPE {
+pub(crate) async fn find_tags(
+    api: &ApiContext,
+    _: &ApiCaller,
+    arn_type: &str,
+    name: &str,
+) -> TagLookup {
+    if arn_type != ARN_TYPE {
         return Ok(None);
     }
     find(api, name).await.map(|job| Some((KIND_COMMAND, format!("@{}", job.id), job.tags)))
@@ -111,7 +119,7 @@ async fn create(call: OperationCall<'_>) -> Result<Value> {
     let OperationCall { api, caller, request, .. } = call;
     let name = get_str(request, NAME_FIELD);
     let spec = request::build_workload(api, caller, request).await?;
-    if jobs::find_api_job(&api.probing(), spec.name()).await?.is_some() {
+    if jobs::find_api_job(&api.for_name_check(), spec.name()).await?.is_some() {
         let message = format!("A job with the name {name} exists already: choose another name.");
         return Err(ApiError::new(IN_USE, message));
     }

@@ -1,9 +1,11 @@
 //! The S3 API.
 //!
 //! If the cluster's store is a folder, this module is the server: each bucket is a subfolder and
-//! each object a file. If the store is S3, the buckets are that server's. Clients that have the
-//! cluster's keys for the server use it directly, and all other requests are forwarded, as are
-//! requests for the single bucket of a Google or Azure store.
+//! each object a file.
+//!
+//! If the store is on an S3 server, the buckets are on that server too. Clients that have
+//! credentials for the server use it directly. This module forwards the requests of all other
+//! clients. It also forwards requests for the single bucket of a Google or Azure store.
 
 mod access;
 mod built_in;

@@ -21,7 +21,8 @@ use crate::training::rules;
 use crate::values::{RESERVED_HYPERPARAMETER_PREFIX, get_str, parse_tags, reject_if_used};
 use crate::{images, instances, jobs};
 
-/// Returns the native algorithm that trains a request, or `None` if the request runs as a command.
+/// Returns the schema of the native algorithm that the request selects, or `None` if the job runs
+/// an external program instead.
 pub(crate) fn native_schema<'a>(
     api: &'a ApiContext,
     request: &Value,
@@ -78,6 +79,7 @@ pub(crate) async fn build_job(
         Engine::Network => notes.extend(image_classification::translate(request, &mut spec)?),
         _ => {
             spec.hyperparameters = values::parse_hyperparameters(schema, request);
+            // Lanes are the fixed parts that a batch is split into. Each rank needs at least one.
             let lanes =
                 instance_count.clamp(DEFAULT_LANES, spec.batch.global.get()).next_power_of_two();
             spec.batch.lanes = at_least_one(lanes);
@@ -112,13 +114,13 @@ pub(crate) async fn build_job(
             .chain(rules::unsupported_rules_note(request)),
     );
     let note = notes.into_iter().reduce(|combined, next_note| format!("{combined}; {next_note}"));
-    let requested = SageMakerRequest {
+    let sagemaker_request = SageMakerRequest {
         selections: sources.selections,
         instance,
         note,
         ..SageMakerRequest::default()
     };
-    spec.requested = Some(Box::new(requested.with_request(request.clone())));
+    spec.requested = Some(Box::new(sagemaker_request.with_request(request.clone())));
     spec.tags = parse_tags(request);
     spec.rules = rules::from_request(request);
 
@@ -149,7 +151,7 @@ fn validation_error(error: impl ToString) -> ApiError {
     ApiError::validation(error.to_string())
 }
 
-/// Rejects requests that would otherwise silently behave differently than asked.
+/// Rejects unsupported settings that cannot be ignored without changing what the job does.
 fn reject_unsupported(schema: &AlgorithmSchema, request: &Value) -> Result<()> {
     if has_entry_point(request) {
         let name = &schema.name;

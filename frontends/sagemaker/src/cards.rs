@@ -1,5 +1,5 @@
-//! SageMaker's model card operations. The leader creates the versions; see
-//! `coordinator_core::kinds::model_card`.
+//! SageMaker's model card operations. A card's versions are created by the leading coordinator, not
+//! here; see `coordinator_core::kinds::model_card`.
 
 mod exports;
 mod pdf;
@@ -97,6 +97,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
             values::reject_if_used(&[("IncludedData=MetadataOnly", is_metadata_only)])?;
             describe(caller, &card, &request["ModelCardVersion"])
         }
+        // `ListModelCardVersions`.
         _ => {
             let versions = model_card::versions(&card).map(|(version, _)| version);
             let versions = versions.zip(1_usize..).filter(|(it, _)| {
@@ -106,6 +107,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
             let summaries = versions.map(|(version, number)| {
                 let mut entry = summarize(caller, &card, version, version.created_ms);
                 entry.insert("ModelCardVersion".to_owned(), number.into());
+                // Zero-padding makes the sort key order numerically.
                 (format!("{number:020}"), Value::Object(entry))
             });
 
@@ -115,6 +117,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
                 "ModelCardVersionSummaryList",
                 summaries.collect(),
                 is_ascending,
+                // The default page size.
                 100,
             )
         }
@@ -123,11 +126,12 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 
 /// Returns all cards as documents for the `Search` operation.
 pub(crate) async fn search_documents(api: &ApiContext, caller: &ApiCaller) -> Result<Vec<Value>> {
-    let document = |card: CardRecord| -> Result<Value> {
+    let to_document = |card: CardRecord| -> Result<Value> {
         let content: Value = serde_json::from_str(&card.spec.content).unwrap_or_default();
         let package = &content["model_package_details"];
         let model = content["model_overview"]["model_id"].as_str();
         let arn = package["model_package_arn"].as_str();
+        // The ARN ends in `model-package/<group>/<version>`.
         let group = arn.and_then(|arn| Some(arn.split_once('/')?.1.split_once('/')?.0));
 
         let mut document = values::non_null_fields(describe(caller, &card, &Value::Null)?);
@@ -141,7 +145,7 @@ pub(crate) async fn search_documents(api: &ApiContext, caller: &ApiCaller) -> Re
     };
 
     let cards: Vec<CardRecord> = api.client.records(ModelCard::NAME, Vec::new()).await?;
-    cards.into_iter().map(document).collect()
+    cards.into_iter().map(to_document).collect()
 }
 
 /// Finds the card that a request refers to by name or ARN.

@@ -85,12 +85,12 @@ fn default_instance_type() -> String {
     instances::UNIVERSAL_INSTANCE_TYPE.into()
 }
 
-/// Explains why a model without [`CatalogueEntry::deploy`] cannot be deployed.
+/// Returns the error message for deploying a model whose [`CatalogueEntry::deploy`] is false.
 pub fn untrained_model_message(model: &str) -> String {
     format!("`{model}` knows no classes yet, so its answers would be random: fine-tune it first")
 }
 
-/// Strips the framework and task from an id, to name a job or an endpoint.
+/// Shortens an id of the form `framework-task-name` to `name`, for use as a job or endpoint name.
 pub fn short_name(id: &str) -> String {
     id.splitn(3, '-').last().unwrap_or_default().to_lowercase()
 }
@@ -140,34 +140,40 @@ impl CatalogueEntry {
     pub fn example_commands(&self, shell_quote: impl Fn(&str) -> String) -> String {
         let id = &self.id;
         let ExampleRequest { content_type, body } = &self.example;
-        let model = if self.deploy { format!("{SCHEME}{id}") } else { self.tuned_name() };
+        let model =
+            if self.deploy { format!("{SCHEME}{id}") } else { self.fine_tuned_model_name() };
         let header = shell_quote(&format!("Content-Type: {content_type}"));
         let body = shell_quote(body);
         format!("cluster deploy {model}\ncurl -H {header} --data-binary {body} URL")
     }
 
-    fn tuned_name(&self) -> String {
+    fn fine_tuned_model_name(&self) -> String {
         format!("my-{}", short_name(&self.id))
     }
 
     /// Returns a job file that fine-tunes the model, if it supports fine-tuning.
     pub fn fine_tune_job_file(&self) -> Option<String> {
-        let name = self.tuned_name();
+        let name = self.fine_tuned_model_name();
         let model = &self.model;
-        let classifier = format!("pretrained_model = \"{model}\"\nepochs = 3");
-        let lora = format!(
+        let classifier_settings = format!("pretrained_model = \"{model}\"\nepochs = 3");
+        let lora_settings = format!(
             "lora_rank = 16\nlearning_rate = 0.0005\n\n[model]\nfrom = \"hf://{model}\"\n\n\
              [batch]\nglobal = 8\n\n[stop]\nmax_epochs = 3"
         );
-        let rows = "Rows with `messages`, `prompt` and `completion`, or `text`";
+        let text_data_hint = "Rows with `messages`, `prompt` and `completion`, or `text`";
 
         let (algorithm, data_hint, uri, settings) = match self.task.as_str() {
             _ if !self.fine_tune => return None,
-            TEXT_GENERATION_TASK => ("transformer", rows, "train.jsonl", lora),
+            TEXT_GENERATION_TASK => ("transformer", text_data_hint, "train.jsonl", lora_settings),
             "text-classification" => {
-                (CLASSIFIER_ALGORITHM, "Rows of class and text", "data.csv", classifier)
+                (CLASSIFIER_ALGORITHM, "Rows of class and text", "data.csv", classifier_settings)
             }
-            _ => (CLASSIFIER_ALGORITHM, "A folder of images for each class", "images", classifier),
+            _ => (
+                CLASSIFIER_ALGORITHM,
+                "A folder of images for each class",
+                "images",
+                classifier_settings,
+            ),
         };
 
         Some(format!(

@@ -1,4 +1,5 @@
-//! Converts a request's data sources to the input channels of a job or command.
+//! Converts a request's data sources to input channels (named inputs). Both native training jobs
+//! and commands, which run an external program, have channels.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +13,12 @@ use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
 use crate::values::get_str;
 
-/// The `S3DataType` of a file whose lines are the records.
+/// The `S3DataType` of a JSON Lines file with one training record per line.
 const AUGMENTED_MANIFEST: &str = "AugmentedManifestFile";
 
-/// Returns the content type if `channel` is an augmented manifest. Its lines are the records,
-/// regardless of how SageMaker would wrap them in transit.
-pub(crate) fn manifest_type(channel: &Value) -> Option<String> {
+/// Returns the content type if `channel` is an augmented manifest. The type is always JSON Lines,
+/// even if the request asks SageMaker to wrap the records in another format.
+pub(crate) fn manifest_content_type(channel: &Value) -> Option<String> {
     let source = &channel["DataSource"]["S3DataSource"];
     (source["S3DataType"] == AUGMENTED_MANIFEST).then(|| {
         match attribute_names(source).join(",").as_str() {
@@ -74,12 +75,13 @@ impl InputChannels {
             _ => SelectionRule::Prefix,
         };
 
-        let bucket = uri.split('/').take(3).collect::<Vec<_>>().join("/");
+        let bucket_uri = uri.split('/').take(3).collect::<Vec<_>>().join("/");
         let (buckets, is_accessible) = match &api.options.buckets {
-            BucketBackend::Folder(folder) if object_local_path(folder, &bucket).is_some() => {
+            BucketBackend::Folder(folder) if object_local_path(folder, &bucket_uri).is_some() => {
                 (Some(folder.clone()), true)
             }
-            // Only the workers have keys for other buckets.
+            // Only the workers have credentials for external buckets, so these cannot be checked
+            // here.
             BucketBackend::Folder(_) => (None, false),
             BucketBackend::Server(_) => (None, true),
         };

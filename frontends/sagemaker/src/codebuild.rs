@@ -1,6 +1,6 @@
-//! The subset of CodeBuild that `sm-docker build` uses. A project is stored as an artifact record
-//! without a source. A build runs the same command as `cluster build`, which reads its options from
-//! the source's `buildspec.yml`.
+//! The subset of CodeBuild that `sm-docker build` uses. A CodeBuild project is stored as an
+//! artifact record that has no source URI. A build runs the same program as `cluster build`. That
+//! program reads its options from `buildspec.yml` in the uploaded source code.
 
 use api::records::{Phase, Workload};
 use api::spec::WorkloadSpec;
@@ -16,8 +16,8 @@ use crate::error::{ApiError, Result};
 use crate::resources;
 use crate::values::{get_str, to_epoch_seconds, to_record_id, to_record_name};
 
-/// `sm-docker` polls only every 30 seconds, so a response waits for the build to finish until the
-/// build is this old.
+/// Until a build is this old, a status request blocks until the build finishes. Otherwise even a
+/// quick build would take 30 seconds, which is how often `sm-docker` polls.
 const LONG_POLL_WINDOW_MS: u64 = 20_000;
 /// The field of the artifact's request that holds the project.
 const PROJECT_FIELD: &str = "codebuild";
@@ -120,6 +120,7 @@ async fn start_build(api: &ApiContext, project: &Value) -> Result<Value> {
         ..CommandSpec::from_module(
             to_record_name(&format!("build-{suffix}"))?,
             BUILD_MODULE,
+            // No arguments.
             [""; 0],
         )
     };
@@ -154,6 +155,7 @@ async fn describe_build(api: &ApiContext, id: &str) -> Result<Option<Value>> {
         _ => "IN_PROGRESS",
     };
     let mut logs = json!({ "deepLink": format!("`cluster logs {}`", build.name) });
+    // A log stream exists only once a process has started.
     if status.peak_ranks > 0 {
         logs["groupName"] = format!("/aws/codebuild/{project}").into();
         logs["streamName"] = format!("{}/algo-1-{}", build.name, status.submitted_ms / 1000).into();

@@ -1,5 +1,5 @@
-//! SageMaker Neo compilation jobs. Each runs as a cluster optimisation that reads a model archive
-//! and writes a new one.
+//! SageMaker Neo compilation jobs. Each runs as an optimization job, like those of
+//! `cluster optimize`, which reads a model archive and writes a new one.
 
 use api::protocol::query::{Condition, Operator};
 use api::records::Phase;
@@ -140,11 +140,12 @@ async fn build_spec(api: &ApiContext, request: &Value) -> Result<OptimizationSpe
 
     let CompilerOptions { data, label, content_type, int8, tolerance, agreement, speedup } =
         options;
-    let seconds = request["StoppingCondition"]["MaxRuntimeInSeconds"].as_u64();
+    let max_runtime_seconds = request["StoppingCondition"]["MaxRuntimeInSeconds"].as_u64();
     let spec = OptimizationSpec {
         compilation: Some(Compilation {
             request: without_tags(request),
             source: SageMakerSource { request: model, fingerprint, ..SageMakerSource::default() },
+            // Shapes are required only if there is no sample data.
             shapes: parse_shapes(get_str(input, "DataInputConfig"), data.is_empty())?,
             selection: channels.selections.into_values().next(),
             output: output_uri,
@@ -160,7 +161,10 @@ async fn build_spec(api: &ApiContext, request: &Value) -> Result<OptimizationSpe
             speedup: speedup.or(Some(0.0)),
             ..AcceptanceCriteria::default()
         },
-        limits: seconds.map(|it| (TimeLimit::Running, TimeSpan::seconds(it))).into_iter().collect(),
+        limits: max_runtime_seconds
+            .map(|it| (TimeLimit::Running, TimeSpan::seconds(it)))
+            .into_iter()
+            .collect(),
         ..OptimizationSpec::default()
     };
 

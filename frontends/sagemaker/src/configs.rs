@@ -86,17 +86,18 @@ pub(crate) async fn build_create_request(
 pub(crate) async fn find_tags(
     api: &ApiContext,
     caller: &ApiCaller,
-    arn: &str,
+    arn_type: &str,
     name: &str,
 ) -> TagLookup {
-    if arn != CONFIG.arn_type {
+    if arn_type != CONFIG.arn_type {
         return Ok(None);
     }
     find(api, caller, name).await.map(|it| Some((EndpointConfig::NAME, it.id, it.tags)))
 }
 
-/// Finds a configuration. An endpoint created by `cluster deploy` gets a synthetic configuration
-/// with the same name, because the SDK reads and deletes one.
+/// Finds a configuration. An endpoint created by `cluster deploy` has none, but the SDK expects to
+/// read and delete it. For such an endpoint, returns a synthetic configuration with the endpoint's
+/// name.
 pub(crate) async fn find(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<ConfigRecord> {
     let id = to_record_name(name)?;
     if let Some(record) = api.client.record::<EndpointConfig>(id.as_str()).await.optional()? {

@@ -24,8 +24,8 @@ use crate::error::Result;
 /// How long a response may wait for a state change when the client would otherwise poll again much
 /// later. Clients time out after a minute.
 pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(45);
-/// The SDK shows no logs while it waits for a response, so its responses are delayed only until the
-/// job is this old.
+/// Requests from the SageMaker SDK are long-polled only until the job is this old, because the SDK
+/// shows no logs while it waits for a response.
 const SDK_LONG_POLL_WINDOW_MS: u64 = 15_000;
 
 /// The configuration of the SageMaker frontend.
@@ -41,8 +41,8 @@ pub struct ApiOptions {
     pub store: StoreSection,
     /// Where the buckets are.
     pub buckets: BucketBackend,
-    /// A folder for files being written to a bucket. If the buckets are folders, it is on the same
-    /// disk.
+    /// Holds files while they are being written to a bucket. If the buckets are local folders, this
+    /// folder is on the same disk as they are.
     pub staging_dir: PathBuf,
     /// The instance types defined in cluster.toml.
     pub instance_types: BTreeMap<String, InstanceSize>,
@@ -64,8 +64,10 @@ pub(crate) struct ApiContext {
     pub(crate) options: Arc<ApiOptions>,
     /// A cluster client that acts as the user who signed the request.
     pub(crate) client: ClusterClient,
-    /// `None` in a leader task, whose input was authorized when the task started.
+    /// `None` in a background task of the leading coordinator. Such a task's input was authorized
+    /// when the task started.
     pub(crate) authorization: Option<AuthorizedRequest>,
+    /// Whether role-based access control is enabled.
     pub(crate) are_roles_on: bool,
 }
 
@@ -92,7 +94,7 @@ impl ApiContext {
     }
 
     /// Returns a copy for checking whether a name is free. See [`ClusterClient::for_name_check`].
-    pub(crate) fn probing(&self) -> Self {
+    pub(crate) fn for_name_check(&self) -> Self {
         Self { client: self.client.for_name_check(), ..self.clone() }
     }
 
@@ -104,7 +106,8 @@ impl ApiContext {
         Ok(Self { are_roles_on: client.whoami().await?.are_roles_on, client, ..api })
     }
 
-    /// Authorizes an action that does not go through the leader.
+    /// Authorizes an action that the frontend performs itself, and that the leading coordinator
+    /// therefore never checks.
     pub(crate) async fn authorize(&self, action: AccessRequest<'_>) -> Result<()> {
         match &self.authorization {
             Some(authorization) => Ok(authorization.authorize(action).await?),
@@ -149,7 +152,8 @@ pub(crate) struct ApiCaller {
 }
 
 impl ApiCaller {
-    /// Restores the caller on whose behalf a record makes requests.
+    /// Restores the caller stored in a record, such as a pipeline run, that makes requests on the
+    /// caller's behalf.
     pub(crate) fn from_sender(RequestSender { user, region, url, .. }: RequestSender) -> Self {
         Self { user, region, url, polling: PollingStyle::Once }
     }
@@ -171,8 +175,8 @@ impl ApiCaller {
     }
 
     /// Formats a resource's ARN.
-    pub(crate) fn arn(&self, kind: &str, name: &str) -> String {
-        format!("arn:aws:sagemaker:{}:{AWS_ACCOUNT_ID}:{kind}/{name}", self.region)
+    pub(crate) fn arn(&self, resource_type: &str, name: &str) -> String {
+        format!("arn:aws:sagemaker:{}:{AWS_ACCOUNT_ID}:{resource_type}/{name}", self.region)
     }
 }
 
@@ -184,6 +188,7 @@ pub(crate) fn remaining_wait(since_ms: u64, window_ms: u64) -> Duration {
 /// How a client polls for a resource's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PollingStyle {
+    /// Any other client: it is not assumed to poll, so it gets an immediate response.
     Once,
     /// The SageMaker SDK: polls every 30 seconds until the job finishes, showing logs in between.
     Sdk,

@@ -25,7 +25,7 @@ pub(crate) fn recommend_instance(
         ModelState::Ready(files)
             if files.artifact.multi_model_uri.is_none() && !uses_gpu_image(description) =>
         {
-            // Allow room for both the files and the loaded model.
+            // Require twice the model's size in memory, for both the files and the loaded model.
             (
                 "NOT_APPLICABLE",
                 instances::smallest_with_memory(

@@ -40,8 +40,9 @@ pub fn router(options: ApiOptions) -> std::io::Result<Router> {
 async fn handle_request(State((api, s3)): State<Services>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let service =
-        RequestSignature::from_headers(&head.headers).map(|scope| scope.service.to_owned());
-    // S3 requests may also be presigned in the URL, or unsigned.
+        RequestSignature::from_headers(&head.headers).map(|signature| signature.service.to_owned());
+    // Requests without a signature header also go to S3, which allows presigned URLs and unsigned
+    // requests. The exception is a request with `x-amz-target`, which marks a JSON API call.
     if service.map_or(!head.headers.contains_key("x-amz-target"), |service| service == "s3") {
         return s3.serve(Request::from_parts(head, body)).await;
     }
@@ -57,11 +58,11 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
             None => to_bytes(body, MAX_REQUEST_BYTES).await.map_err(body_error)?,
         };
 
-        let (scope, authorization, full_name) =
+        let (signature, authorization, full_endpoint_name) =
             permissions::authorize_request(&api.options, &head, &body).await?;
         let api = api.with_authorization(&authorization);
         let user = authorization.caller().user.clone();
-        let region = scope.region.to_owned();
+        let region = signature.region.to_owned();
         let respond =
             |payload: &Value| json_response(payload, authorization.permissions().only_project());
         let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
@@ -70,11 +71,11 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
         let caller = ApiCaller { user, region, url, polling: detect_polling_style(&head.headers) };
 
         if let Some(endpoint) = runtime::endpoint_from_path(head.uri.path()) {
-            let endpoint = full_name.unwrap_or_else(|| endpoint.to_owned());
+            let endpoint = full_endpoint_name.unwrap_or_else(|| endpoint.to_owned());
             return runtime::invoke(&caller, &endpoint, head, body).await;
         }
         if let Some(endpoint) = asynchronous::endpoint_from_path(head.uri.path()) {
-            let endpoint = full_name.unwrap_or_else(|| endpoint.to_owned());
+            let endpoint = full_endpoint_name.unwrap_or_else(|| endpoint.to_owned());
             return asynchronous::invoke(&caller, &authorization, &endpoint, head, body).await;
         }
         if let Some(operation) = points::operation_for_path(head.uri.path()) {
@@ -85,16 +86,16 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
         if records::handles_path(head.uri.path()) {
             return Ok(respond(&records::handle_operation(&api, &head, &body).await?));
         }
-        if scope.service == "athena" {
+        if signature.service == "athena" {
             let (operation, request) =
                 athena::resolve_operation(&head, parse_json_request(&head.headers, &body)?);
             let call = OperationCall::new(&api, &caller, &operation, &request);
             return Ok(respond(&athena::answer(call).await?));
         }
-        if scope.service == "lambda" {
+        if signature.service == "lambda" {
             return crate::functions::handle_request(&api, &caller, &head, &body).await;
         }
-        if scope.service == "scheduler" {
+        if signature.service == "scheduler" {
             return Ok(respond(
                 &crate::scheduler::handle_request(&api, &caller, &head, &body).await?,
             ));
@@ -104,7 +105,7 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
             let message = format!("there is nothing at {} here", head.uri.path());
             return Err(ApiError::new("UnknownOperationException", message));
         }
-        match scope.service {
+        match signature.service {
             "sagemaker" => {
                 let (operation, mut request) = parse_json_request(&head.headers, &body)?;
                 if operation == outside::OPERATION {
@@ -153,7 +154,8 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
                 let call = OperationCall::new(&api, &caller, &operation, &request);
                 // ECR names are not record names, so no project suffix is stripped.
                 Ok(json_response(
-                    &crate::ecr::handle_operation(call, &authorization, scope.access_key).await?,
+                    &crate::ecr::handle_operation(call, &authorization, signature.access_key)
+                        .await?,
                     None,
                 ))
             }
@@ -204,8 +206,9 @@ fn parse_json_request(headers: &HeaderMap, body: &[u8]) -> Result<(String, Value
     Ok((operation.to_owned(), request))
 }
 
-/// Builds a JSON response. If the caller has only one `project`, that project's suffix is stripped
-/// from names and ARNs.
+/// Builds a JSON response. Stored names can end in a suffix that identifies their project.
+/// `project` is set if the caller has only one project, and its suffix is then stripped from names
+/// and ARNs.
 fn json_response(payload: &Value, project: Option<&str>) -> Response {
     let mut text = payload.to_string();
     if let Some(project_suffix) = project

@@ -124,7 +124,8 @@ pub(crate) async fn handle_operation(
     }
 }
 
-/// Builds a registry password that grants no more than the credentials the caller presented.
+/// Builds the `GetAuthorizationToken` response. Its registry password grants no more access than
+/// the caller's own credentials.
 fn authorization_token(api: &ApiContext, caller: &ApiCaller, access_key: &str) -> Value {
     let keys = &api.options.keys;
     let identity =
@@ -171,9 +172,10 @@ fn list_images(
 
     let mut selected_images =
         if requested_images.is_empty() { status.images.iter().collect() } else { requested_images };
-    let excluding_status =
+    let opposite_tag_status =
         |image: &StoredImage| if image.tags.is_empty() { "TAGGED" } else { "UNTAGGED" };
-    selected_images.retain(|(_, image)| request["filter"]["tagStatus"] != excluding_status(image));
+    selected_images
+        .retain(|(_, image)| request["filter"]["tagStatus"] != opposite_tag_status(image));
 
     if operation == "ListImages" {
         let ids = selected_images.into_iter().flat_map(|(digest, image)| {
@@ -196,21 +198,24 @@ fn list_images(
 }
 
 /// Returns one page, using ECR's camelCase field names.
-fn paginate(request: &Value, member: &str, entries: Vec<(String, Value)>) -> Result<Value> {
-    let count = request["maxResults"].as_u64().unwrap_or(DEFAULT_PAGE_SIZE).max(1);
+fn paginate(request: &Value, list_field: &str, entries: Vec<(String, Value)>) -> Result<Value> {
+    let page_size = request["maxResults"].as_u64().unwrap_or(DEFAULT_PAGE_SIZE).max(1);
     let response = paginate_entries(
         &json!({ "NextToken": request["nextToken"] }),
-        member,
+        list_field,
         entries,
+        // Ascending order.
         true,
-        count,
+        page_size,
     )?;
-    Ok(non_null_fields(json!({ member: response[member], "nextToken": response["NextToken"] }))
-        .into())
+    Ok(non_null_fields(
+        json!({ list_field: response[list_field], "nextToken": response["NextToken"] }),
+    )
+    .into())
 }
 
-/// Pins a request's images by digest if they are in the cluster's registry and their names would be
-/// mistaken for AWS images.
+/// Replaces the tag with a digest in the request's references to images in the cluster's registry.
+/// This applies only to images whose names would otherwise be mistaken for AWS images.
 pub(crate) async fn pin_registry_images(api: &ApiContext, request: &mut Value) -> Result<()> {
     let mut pending = vec![("", request)];
     while let Some((key, value)) = pending.pop() {

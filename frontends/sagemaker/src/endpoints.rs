@@ -25,7 +25,8 @@ use crate::resources::{ApiResource, VALIDATION_ERROR};
 use crate::values::{self, get_str, to_epoch_seconds, to_record_name};
 use crate::{configs, instances, models};
 
-/// The time limit for a change, before adding the timeouts in its configuration.
+/// The base time limit for creating or updating an endpoint. The startup and download timeouts in
+/// its configuration are added to it.
 pub(crate) const BASE_CHANGE_TIMEOUT_SECONDS: u64 = 30 * 60;
 /// The request field for a container's startup health check timeout, and SageMaker's default in
 /// seconds.
@@ -56,6 +57,7 @@ pub(crate) const ENDPOINT: ApiResource<Endpoint> = ApiResource {
         VALIDATION_ERROR,
         "Cannot create already existing endpoint \"{arn}\".",
     )),
+    // Inference components are stored as endpoint records too.
     is_visible: |it| it.spec.component.is_none(),
     ..ApiResource::new("Endpoint", "endpoint", "Endpoints")
 };
@@ -118,7 +120,8 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 pub(crate) async fn delete(api: &ApiContext, id: &str) -> Result<()> {
     let stop = Command::Stop { kind: KIND_ENDPOINT.into(), name: id.to_owned() };
     api.client.execute::<IgnoredAny>(&stop).await.optional()?;
-    // Wait, so that the name can be reused immediately.
+    // Wait until the record is gone, so that the name can be reused immediately. A running record
+    // means that the name has already been reused.
     wait_for_state(api, id, |record| record.desired_state == DesiredState::Running).await
 }
 
@@ -166,6 +169,7 @@ async fn build_deployment(
         let instance = instances::from_request(api, variant_config);
         let ping_seconds =
             variant_config[HEALTH_CHECK_TIMEOUT.0].as_u64().or(Some(HEALTH_CHECK_TIMEOUT.1));
+        // A variant without a model is a pool of instances for inference components.
         let Some(model) = variant_config["ModelName"].as_str() else {
             pools.push(ComponentPool {
                 name: name.to_owned(),
@@ -185,10 +189,10 @@ async fn build_deployment(
             ..VariantSpec::new(name, model)
         });
 
-        // During an update, replicas start one at a time.
-        let limits = [HEALTH_CHECK_TIMEOUT.0, "ModelDataDownloadTimeoutInSeconds"];
+        // During an update, replicas start one at a time, so their timeouts add up.
+        let timeout_fields = [HEALTH_CHECK_TIMEOUT.0, "ModelDataDownloadTimeoutInSeconds"];
         let seconds_per_replica: u64 =
-            limits.iter().filter_map(|limit| variant_config[limit].as_u64()).sum();
+            timeout_fields.iter().filter_map(|field| variant_config[field].as_u64()).sum();
         extra_seconds = seconds_per_replica.saturating_mul(replicas.into()).max(extra_seconds);
     }
 
@@ -203,6 +207,7 @@ async fn build_deployment(
     variants.iter_mut().for_each(|variant| variant.serving.capture.clone_from(&capture));
 
     let limit_seconds = Some(BASE_CHANGE_TIMEOUT_SECONDS.saturating_add(extra_seconds));
+    // `all_variants` lists the shadow variant last.
     let shadow = config["ShadowProductionVariants"]
         .as_array()
         .filter(|it| !it.is_empty())
@@ -219,8 +224,8 @@ async fn build_deployment(
     })
 }
 
-pub(crate) fn parse_count(member: &Value) -> Option<u32> {
-    member.as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX))
+pub(crate) fn parse_count(value: &Value) -> Option<u32> {
+    value.as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 fn is_retained(request: &Value, property: &str) -> bool {
@@ -282,6 +287,7 @@ async fn update_endpoint(
     Ok(json!({ "EndpointArn": caller.arn("endpoint", title(&updated_endpoint)) }))
 }
 
+/// Returns whether no creation, update or deletion is in progress.
 fn is_settled(endpoint: &EndpointRecord) -> bool {
     matches!(status_name(endpoint), "InService" | "Failed")
 }
@@ -291,6 +297,7 @@ pub(crate) fn check_settled(endpoint: &EndpointRecord) -> Result<()> {
     is_settled(endpoint).then_some(()).ok_or_else(|| ApiError::validation(message()))
 }
 
+/// Returns the endpoint's name as the user spelled it.
 pub(crate) fn title(endpoint: &EndpointRecord) -> &str {
     endpoint.spec.title.as_deref().unwrap_or(&endpoint.id)
 }
@@ -357,9 +364,10 @@ async fn describe(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<Va
         let ready_count = rollout::count_ready_replicas(api, variant).await?;
         if ready_count == 0
             && is_settled(&endpoint)
-            && rollout::is_unconfirmed(api, variant).await?
+            && rollout::has_only_unconfirmed_replicas(api, variant).await?
         {
-            // The SageMaker SDK would treat `SystemUpdating` as a failure.
+            // A newly elected leader has not heard from the replicas yet. Report `Updating`,
+            // because the SageMaker SDK would treat `SystemUpdating` as a failure.
             response.insert("EndpointStatus".into(), "Updating".into());
         }
 

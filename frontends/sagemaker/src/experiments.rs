@@ -89,6 +89,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
             let id = Some(catalog.find_by_name(name)?.1.id.clone());
             api.client.edit_experiment(ExperimentEdit { id, ..edit_from_request(request) }).await?;
         }
+        // `DeleteExperiment`.
         _ => {
             let id = &catalog.find_by_name(name)?.1.id;
             if !trials::list_all(api, &catalog, Some(id)).await?.is_empty() {
@@ -135,10 +136,10 @@ fn edit_from_request(request: &Value) -> ExperimentEdit {
 pub(crate) async fn find_tags(
     api: &ApiContext,
     _: &ApiCaller,
-    kind: &str,
+    arn_type: &str,
     name: &str,
 ) -> TagLookup {
-    match kind {
+    match arn_type {
         EXPERIMENT_ARN_TYPE => {
             let record = ExperimentCatalog::read(api).await?.find_by_name(name)?.1.clone();
             Ok(Some((KIND_EXPERIMENT, record.id, record.tags)))
@@ -149,6 +150,7 @@ pub(crate) async fn find_tags(
         }
         COMPONENT_ARN_TYPE => {
             let run = runs::find(api, name).await?;
+            // The `@` prefix refers to a job by id instead of by name.
             let id = if run.workload.is_some() { format!("@{}", run.id) } else { run.id };
             Ok(Some((run.kind, id, run.tags)))
         }

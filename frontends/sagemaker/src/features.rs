@@ -1,5 +1,5 @@
-//! SageMaker's feature group operations. Groups are native cluster records, which also store the
-//! request fields that have no effect here.
+//! SageMaker's feature group operations. Each group is stored as a Cohort feature group record. The
+//! record also keeps request fields that have no effect here, so that responses can return them.
 
 pub(crate) mod athena;
 pub(crate) mod records;
@@ -73,6 +73,7 @@ pub(crate) async fn handle_operation(
             api.client.update::<FeatureGroup, ApiError>(&group.id, change).await?;
             Ok(json!({ "FeatureGroupArn": caller.arn(ARN_TYPE, display_title(&group)) }))
         }
+        // `UpdateFeatureMetadata`.
         _ => {
             let change = |group: &mut FeatureGroupRecord| update_metadata(group, request);
             api.client.update::<FeatureGroup, ApiError>(&group.id, change).await?;
@@ -81,8 +82,13 @@ pub(crate) async fn handle_operation(
     }
 }
 
-pub(crate) async fn find_tags(api: &ApiContext, _: &ApiCaller, arn: &str, name: &str) -> TagLookup {
-    if arn != ARN_TYPE {
+pub(crate) async fn find_tags(
+    api: &ApiContext,
+    _: &ApiCaller,
+    arn_type: &str,
+    name: &str,
+) -> TagLookup {
+    if arn_type != ARN_TYPE {
         return Ok(None);
     }
     find(api, name).await.map(|it| Some((FeatureGroup::NAME, it.id, it.tags)))
@@ -154,13 +160,14 @@ fn parse_ttl_seconds(duration: &Value) -> Result<Option<u64>> {
 
 async fn create(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
     let name = get_str(request, "FeatureGroupName");
-    let config = &request["OfflineStoreConfig"];
-    if config["TableFormat"] == "Iceberg" {
+    let offline_config = &request["OfflineStoreConfig"];
+    if offline_config["TableFormat"] == "Iceberg" {
         let message =
             "TableFormat Iceberg is not available here: the offline store is Parquet (Glue)";
         return Err(ApiError::validation(message));
     }
-    let uri = config["S3StorageConfig"]["S3Uri"].as_str().map(|uri| uri.trim_end_matches('/'));
+    let uri =
+        offline_config["S3StorageConfig"]["S3Uri"].as_str().map(|uri| uri.trim_end_matches('/'));
     if let Some(uri) = uri.filter(|uri| !api.options.buckets.can_write_to(uri)) {
         let message = format!("OfflineStoreConfig: {uri}: there is no such bucket here");
         return Err(ApiError::validation(message));
@@ -286,9 +293,10 @@ fn describe(caller: &ApiCaller, group: &FeatureGroupRecord) -> Value {
         // The TTL may have been changed through the CLI since the request was stored.
         if parse_ttl_seconds(&config["TtlDuration"]).ok().flatten() != spec.ttl_seconds {
             config["TtlDuration"] = json!(spec.ttl_seconds.and_then(|seconds| {
-                let (unit, size) =
-                    TTL_UNITS.iter().find(|(_, size)| seconds.is_multiple_of(*size))?;
-                Some(json!({ "Unit": unit, "Value": seconds / size }))
+                let (unit, unit_seconds) = TTL_UNITS
+                    .iter()
+                    .find(|(_, unit_seconds)| seconds.is_multiple_of(*unit_seconds))?;
+                Some(json!({ "Unit": unit, "Value": seconds / unit_seconds }))
             }));
         }
     }
@@ -390,6 +398,7 @@ async fn list(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<V
         "FeatureGroupSummaries",
         entries,
         request["SortOrder"] == "Ascending",
+        // The default page size.
         10,
     )
 }

@@ -1,5 +1,5 @@
 //! Implements the AWS Lambda API for Python functions. A function is stored as a record that points
-//! to its code. Each invocation runs as a command workload.
+//! to its code. Each invocation runs as a command (a program that the cluster runs on a worker).
 //!
 //! Source: botocore's `lambda` service model.
 
@@ -236,7 +236,8 @@ fn apply_settings(settings: &mut Value, request: &Value) -> Result<()> {
 }
 
 /// Stores the code archive, which is either inline or in S3, and returns a spec with default
-/// settings. The settings include the code's digest because the step cache compares them.
+/// settings. The pipeline step cache compares settings, so they include the code's digest: new code
+/// then invalidates the cache.
 async fn store_code(api: &ApiContext, code_location: &Value) -> Result<FunctionSpec> {
     values::reject_if_used(&[("S3ObjectVersion", code_location["S3ObjectVersion"].is_string())])?;
 
@@ -267,6 +268,7 @@ async fn store_code(api: &ApiContext, code_location: &Value) -> Result<FunctionS
         }
     };
 
+    // Every zip archive starts with `PK`.
     if !archive.starts_with(b"PK") {
         return Err(invalid_parameter("the code is no zip archive: pack it with `zip -r`"));
     }
@@ -281,6 +283,7 @@ async fn store_code(api: &ApiContext, code_location: &Value) -> Result<FunctionS
 /// Builds a `FunctionConfiguration` response.
 fn describe_function(caller: &ApiCaller, function: &FunctionRecord) -> Value {
     let mut fields = values::non_null_fields(function.spec.request.clone());
+    // A function record's `status` is its modification time in milliseconds.
     let modified_at = DateTime::from_timestamp_millis(function.status as i64).unwrap_or_default();
     fields.extend(values::non_null_fields(json!({
         "FunctionArn": function_arn(caller, get_str(&function.spec.request, "FunctionName")),

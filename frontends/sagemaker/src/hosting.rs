@@ -29,8 +29,8 @@ pub(crate) use text_generation::{
     validate_added_variable, validate_container as check_text_generation,
 };
 
-/// The variable in which the SDK gives the location of the user's inference code: an S3 archive or
-/// a folder in the model.
+/// The environment variable that the SDK sets to the location of the user's inference code: an S3
+/// archive or a folder in the model.
 pub(crate) const SUBMIT_DIRECTORY_VARIABLE: &str = "SAGEMAKER_SUBMIT_DIRECTORY";
 /// The model folder that holds the inference code.
 const CODE_FOLDER: &str = "code";
@@ -43,12 +43,13 @@ const IMAGE_VARIABLE: &str = "COHORT_IMAGE";
 const MODEL_BUILDER_FILE: &str = "serve.pkl";
 /// Records which library trained a model.
 const LIBRARY_MARKER_FILE: &str = "algorithm.json";
-/// Larger archives are assumed to contain data.
+/// Archives up to this size are unpacked to check whether they are empty. Larger ones are assumed
+/// to contain data.
 const MAX_EMPTY_ARCHIVE_BYTES: u64 = 64 << 10;
 /// Largest `model.json` that is served.
 const MAX_DESCRIPTOR_BYTES: u64 = 64 << 20;
 
-/// Handles the [`IMPORT`](coordinator_core::kinds::model::IMPORT) task. Blocks the calling thread.
+/// Handles the [`IMPORT`](coordinator_core::kinds::model::IMPORT_TASK) task. Blocks the calling thread.
 ///
 /// # Errors
 /// Returns the reason why the model cannot be imported.
@@ -203,6 +204,9 @@ async fn import_containers(
 }
 
 /// Copies a container's data and code to the store folder `key`. `name` is the model's name.
+///
+/// `has_plain_handlers` is set for models from old releases. They keep the request handlers of
+/// `cluster deploy` instead of emulating the AWS image.
 async fn import_container(
     options: &ApiOptions,
     name: &Name,
@@ -220,7 +224,8 @@ async fn import_container(
     }
 
     let container = &jumpstart::resolve_container(container, folder.path())?;
-    // A catalog model runs no user code, and its replicas must reach the Hugging Face Hub.
+    // Exempt catalog models from network isolation: they run no user code, and their replicas must
+    // reach the Hugging Face Hub.
     let is_catalog_model = data.is_some_and(is_built_in)
         && code_uri.is_none()
         && images::find_environment(image).is_some()
@@ -255,8 +260,8 @@ async fn import_container(
 
     let models_prefix = multi_model_prefix(container).map(str::to_owned);
     let schema = images::native_algorithm_schema(options, image);
-    // The marker file means that a library with the same name as the native algorithm trained this
-    // model.
+    // Some algorithms exist both natively and as a Python library. The marker file means that the
+    // library trained this model, so it cannot be imported as a native model.
     if let Some(schema) = schema
         .filter(|_| models_prefix.is_none() && !folder.path().join(LIBRARY_MARKER_FILE).exists())
     {
@@ -271,10 +276,11 @@ async fn import_container(
         }
 
         let store = Store::open(&options.store, &options.store.uri)?;
-        let fact = import_native_model(&store, name, key, folder.path(), &schema.name).await?;
+        let stored_artifact =
+            import_native_model(&store, name, key, folder.path(), &schema.name).await?;
         return Ok(ModelFiles {
             algorithm: schema.name.clone(),
-            artifact: ModelArtifact { environment, ..fact },
+            artifact: ModelArtifact { environment, ..stored_artifact },
         });
     }
 
@@ -298,7 +304,8 @@ async fn import_container(
     }
 
     let algorithm = runtime.as_ref().and_then(|runtime| runtime.algorithm);
-    // No release has served an XGBoost Booster, so there is no format to stay compatible with.
+    // XGBoost images are emulated even for models from old releases. Those releases could not serve
+    // a Booster, so no client relies on their response format.
     if runtime.is_some() && (!has_plain_handlers || algorithm == Some(Algorithm::Xgboost)) {
         environment.insert(IMAGE_VARIABLE.into(), images::short_name(image).into());
     }
@@ -322,12 +329,12 @@ async fn import_container(
 
     let store = Store::open(&options.store, &options.store.uri)?;
     let program = Some(Box::new(program));
-    let fact = ModelArtifact {
+    let stored_artifact = ModelArtifact {
         program,
         multi_model_uri: models_prefix,
         ..store::import_model(&store, folder.path(), key).await?
     };
-    Ok(ModelFiles { algorithm: String::new(), artifact: fact })
+    Ok(ModelFiles { algorithm: String::new(), artifact: stored_artifact })
 }
 
 /// Finds the model folder that declares the script's dependencies: `code`, or else the script's

@@ -1,5 +1,5 @@
-//! Implements enough of STS and IAM for SageMaker clients to look up their identity. Every role
-//! exists and grants nothing, so roles are not stored.
+//! Implements enough of STS and IAM for SageMaker clients to look up their identity. IAM roles have
+//! no effect here, so they are not stored, and a lookup succeeds for any role name.
 
 use std::collections::BTreeMap;
 

@@ -26,6 +26,7 @@ struct ImageTable {
     oldest_transformers: OldestVersions,
     #[serde(rename = "built_in")]
     built_in_algorithms: Vec<String>,
+    /// The AWS account IDs whose registries hold the built-in algorithm images.
     accounts: Vec<String>,
     triton_accounts: Vec<String>,
     libraries: Vec<String>,
@@ -102,8 +103,8 @@ pub(crate) fn built_in_name(image: &str) -> Option<&str> {
     });
 
     // For backward compatibility, this name is accepted in any registry.
-    let matches_any_registry = name == IMAGE_CLASSIFICATION;
-    (matches_any_registry || is_aws_registry && ["1", "latest"].contains(&tag)).then_some(name)
+    let accepts_any_registry = name == IMAGE_CLASSIFICATION;
+    (accepts_any_registry || is_aws_registry && ["1", "latest"].contains(&tag)).then_some(name)
 }
 
 /// Returns `repository:tag`. The original XGBoost image is mapped to the naming scheme of the later
@@ -158,6 +159,7 @@ fn library_for_image(image: &str) -> Option<&'static LibraryAlgorithm> {
     let is_listed = |name: &str| IMAGE_TABLE.libraries.iter().any(|entry| entry == name);
     let is_cohort_image = !registry.is_empty() && is_listed(path);
     let is_built_in = built_in_name(image).is_some_and(is_listed);
+    // The names differ for an alias such as `sagemaker-xgboost`, which matches in any registry.
     (name != library.schema.name || is_cohort_image || is_built_in).then_some(library)
 }
 
@@ -195,8 +197,8 @@ pub(crate) fn find_environment(image: &str) -> Option<ImageEnvironment> {
     })
 }
 
-/// Returns the environment that replaces the Triton image when serving a model. Only the AWS name
-/// matches, because users have their own copies of the real image.
+/// Returns the environment that replaces the Triton image when serving a model. Only the image in
+/// AWS's registries is replaced, so that a user's own copy runs unmodified.
 pub(crate) fn triton_environment(
     image: &str,
     folder: Option<&std::path::Path>,
@@ -217,8 +219,9 @@ fn parse_version(version: &str) -> Vec<u32> {
     version.split('.').map_while(|part| part.parse().ok()).collect()
 }
 
-/// Returns the library versions to use for `requested_version`. Each entry after the first includes
-/// the minimum Python version to which it applies.
+/// Returns `(minimum Python version, library version)` pairs. The library is upgraded from
+/// `requested_version` on each Python version for which it has no wheels. The first pair has no
+/// minimum.
 fn compatible_versions<'a>(
     requested_version: &'a str,
     oldest_versions: &'a OldestVersions,
@@ -226,6 +229,7 @@ fn compatible_versions<'a>(
     let mut versions = vec![(None, requested_version)];
     for (index, (python, version)) in oldest_versions.iter().enumerate() {
         if parse_version(version) > parse_version(requested_version) {
+            // If even the oldest Python needs a newer library, drop the requested version.
             versions.retain(|_| index > 0);
             versions.push(((index > 0).then_some(python.as_str()), version.as_str()));
         }
@@ -261,8 +265,8 @@ fn environment_from_table(image: &str) -> Option<ImageEnvironment> {
     let repository = repository.replace("-inference", "-training");
 
     IMAGE_TABLE.image.iter().find_map(|entry| {
-        let python = match entry.repository.strip_suffix("{python}") {
-            // 310 is 3.10.
+        let python_version = match entry.repository.strip_suffix("{python}") {
+            // Split a suffix such as `310` into the major and minor Python version, 3 and 10.
             Some(prefix) => Some(repository.strip_prefix(prefix)?.split_at_checked(1)?),
             None if entry.repository == repository => None,
             None => return None,
@@ -308,7 +312,7 @@ fn environment_from_table(image: &str) -> Option<ImageEnvironment> {
             }
         }
 
-        if python.is_none() {
+        if python_version.is_none() {
             packages.push(format!("# requires-python = \"{}\"", IMAGE_TABLE.python_versions));
         }
         if let Some(limit) = python_bounds.iter().min() {
@@ -327,7 +331,7 @@ fn environment_from_table(image: &str) -> Option<ImageEnvironment> {
             toolkits: toolkits.cloned().collect(),
             installs_source: true,
             packages,
-            python: python.map(|(major, minor)| format!("{major}.{minor}")),
+            python: python_version.map(|(major, minor)| format!("{major}.{minor}")),
         })
     })
 }

@@ -1,6 +1,7 @@
-//! Implements SageMaker inference components. Each component is a cluster endpoint that refers to a
-//! host endpoint (see `kinds/endpoint/components.rs` in the coordinator core). Its copies are
-//! replicas, so scaling, updates, metrics and logs work as for any endpoint.
+//! Implements SageMaker inference components. Each component is stored as an endpoint of its own,
+//! linked to the parent endpoint that hosts it (see `kinds/endpoint/components.rs` in the
+//! coordinator core). SageMaker's "copies" of a component are that endpoint's replicas, so scaling,
+//! updates, metrics and logs work as for any endpoint.
 
 use std::num::NonZeroU32;
 
@@ -169,6 +170,8 @@ async fn create_or_update(call: OperationCall<'_>) -> Result<Value> {
     result
 }
 
+/// Finds a pool, which is a variant of the parent endpoint that has instances but no model. An
+/// empty name selects the only pool.
 fn find_pool<'a>(host: &'a EndpointRecord, variant: &str) -> Result<&'a ComponentPool> {
     let pools = &host.spec.deployment.pools;
     let matching_pool =
@@ -196,8 +199,8 @@ fn parse_copy_count(config: &Value) -> Result<Option<u32>> {
     }
 }
 
-/// Returns the instance size that each copy requests. The name encodes every dimension, because
-/// replicas are replaced when the name changes.
+/// Returns the instance type that each copy requests. Replicas are replaced when the type's name
+/// changes, so the name includes the CPUs, memory and GPUs.
 fn instance_for_copy(pool: &ComponentPool, requirements: &Value) -> Result<Option<InstanceType>> {
     let Some(megabytes) = requirements["MinMemoryRequiredInMb"].as_u64() else {
         return Ok(pool.instance.clone());

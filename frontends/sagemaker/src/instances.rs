@@ -62,6 +62,7 @@ pub(crate) fn mask_custom_types<'a>(
     let section_paths = section_paths.chain([String::new()]);
 
     let definition_count = request["TrainingJobDefinitions"].as_array().map_or(0, Vec::len);
+    // These suffixes produce `TrainingJobDefinitions/N` and the singular `TrainingJobDefinition`.
     let definition_suffixes =
         (0..definition_count).map(|index| format!("s/{index}")).chain([String::new()]);
     let section_paths = section_paths.chain(

@@ -1,5 +1,6 @@
-//! Logic shared by training and processing jobs. Each is a cluster job or command that stores the
-//! original request. `Describe…` operations return that request plus the current status.
+//! Logic shared by training and processing jobs. Each is either a native job (a built-in algorithm)
+//! or a command (an external program), and stores the original request. `Describe…` operations
+//! return that request plus the current status.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,7 +25,7 @@ use crate::packages;
 use crate::resources::TagLookup;
 use crate::values::{get_str, to_epoch_seconds, to_record_name};
 
-/// How long after a job's processes exit responses still wait for its outputs to be published.
+/// Responses wait for a job's outputs to be published for up to this long after its processes exit.
 const PUBLISH_WAIT_MS: u64 = 10_000;
 /// The record kinds that back SageMaker jobs.
 pub(crate) const RECORD_KINDS: [&str; 2] = [KIND_COMMAND, KIND_JOB];
@@ -39,9 +40,10 @@ pub(crate) const STATUSES: &[(&str, &[Phase])] = &[
     ("Stopping", &[Phase::Stopping]),
 ];
 
-/// Finds a job by name. `name_field`, such as `TrainingJobName`, selects the job type. Jobs and
-/// commands created with the `cluster` CLI also count as training jobs. They are found by ID, or by
-/// name for the newest with that name.
+/// Finds a job by name. `name_field`, such as `TrainingJobName`, selects the job type.
+///
+/// Jobs and commands created with the `cluster` CLI also count as training jobs. For these, `name`
+/// is tried as an ID first, and then as a name, which selects the newest match.
 pub(crate) async fn find_job(
     api: &ApiContext,
     name_field: &str,
@@ -72,8 +74,13 @@ pub(crate) async fn find_job(
     Err(not_found())
 }
 
-pub(crate) async fn find_tags(api: &ApiContext, _: &ApiCaller, arn: &str, name: &str) -> TagLookup {
-    let job = match arn {
+pub(crate) async fn find_tags(
+    api: &ApiContext,
+    _: &ApiCaller,
+    arn_type: &str,
+    name: &str,
+) -> TagLookup {
+    let job = match arn_type {
         "training-job" => find_job(api, "TrainingJobName", name).await?,
         "processing-job" => find_job(api, "ProcessingJobName", name).await?,
         _ => return Ok(None),
@@ -81,8 +88,8 @@ pub(crate) async fn find_tags(api: &ApiContext, _: &ApiCaller, arn: &str, name: 
     Ok(Some((job.spec.kind(), format!("@{}", job.id), job.tags)))
 }
 
-/// Returns whether a workload is a training job. Commands run for labeling, compilation, monitors,
-/// flows and feature groups are not.
+/// Returns whether a workload is a training job. The commands that the cluster runs internally for
+/// labeling, compilation, monitors, data flows and feature groups are not training jobs.
 pub(crate) fn is_training(job: &Workload<WorkloadSpec>) -> bool {
     let WorkloadSpec::Command(command) = &job.spec else { return true };
     let is_user_module =
@@ -112,7 +119,8 @@ pub(crate) async fn find_api_job(
         }
     }
 
-    // A newer workload with the same name may be hiding the job.
+    // A lookup by name returns only the newest workload, so also search the older ones with this
+    // name.
     let filter = vec![
         Condition::new("name", Operator::Equal, name.as_str()),
         Condition::new("request", Operator::In, vec!["training", "processing"]),
@@ -142,8 +150,8 @@ pub(crate) fn container_argv(container_spec: &Value) -> Vec<String> {
     args.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Returns the phase to report, taking output publishing into account, because clients fetch
-/// results as soon as a job finishes.
+/// Returns the phase to report. A job counts as finished only once its outputs are published,
+/// because clients then fetch them immediately.
 pub(crate) fn reported_phase(job: &Workload<WorkloadSpec>) -> Phase {
     publish::effective_phase(job.spec.outputs(), &job.status)
 }
@@ -170,21 +178,21 @@ pub(crate) fn summarize_job(
     job: &Workload<WorkloadSpec>,
     job_type: &str,
 ) -> Map<String, Value> {
-    let state = &job.status;
+    let status = &job.status;
     let name = original_request(job)
         .map_or(job.id.as_str(), |request| get_str(request, &format!("{job_type}JobName")));
     let last_change_ms =
-        state.history.last().map_or(state.submitted_ms, |transition| transition.time_ms);
+        status.history.last().map_or(status.submitted_ms, |transition| transition.time_ms);
     let times = [
-        ("CreationTime".to_owned(), Some(state.submitted_ms)),
-        (format!("{job_type}StartTime"), state.started_ms),
+        ("CreationTime".to_owned(), Some(status.submitted_ms)),
+        (format!("{job_type}StartTime"), status.started_ms),
         (
             format!("{job_type}EndTime"),
-            state.ended_ms.filter(|_| reported_phase(job).is_terminal()),
+            status.ended_ms.filter(|_| reported_phase(job).is_terminal()),
         ),
         (
             "LastModifiedTime".to_owned(),
-            state.publish_outcome.as_ref().map(|it| it.time_ms).max(Some(last_change_ms)),
+            status.publish_outcome.as_ref().map(|it| it.time_ms).max(Some(last_change_ms)),
         ),
     ];
 
@@ -204,7 +212,7 @@ pub(crate) fn common_description(job: &Workload<WorkloadSpec>) -> Map<String, Va
     if reported_phase(job) == Phase::Failed {
         let reason = &job.status.reason;
         let error_class =
-            if publish::has_failed(&job.status) { "ClientError" } else { "AlgorithmError" };
+            if publish::failed_to_publish(&job.status) { "ClientError" } else { "AlgorithmError" };
         response.insert(
             "FailureReason".into(),
             truncate_failure_reason(&format!("{error_class}: {reason}")).into(),
@@ -216,8 +224,9 @@ pub(crate) fn common_description(job: &Workload<WorkloadSpec>) -> Map<String, Va
 /// Submits a job. `job_type`, such as "Training", appears in the error for a duplicate name.
 pub(crate) async fn submit(api: &ApiContext, mut spec: WorkloadSpec, job_type: &str) -> Result<()> {
     let name = spec.name().clone();
-    // The leader also rejects a duplicate name, but not if a newer workload hides the original.
-    if find_api_job(&api.probing(), &name).await?.is_none() {
+    // The coordinator also rejects duplicate names, but it misses an older job if a newer workload
+    // has the same name.
+    if find_api_job(&api.for_name_check(), &name).await?.is_none() {
         let config = spec.sagemaker_request().map_or(&Value::Null, |it| &it["ExperimentConfig"]);
         let assignment = ExperimentAssignment::from_config(api, config).await?;
         if let WorkloadSpec::Job(JobSpec { experiment, tags, .. })

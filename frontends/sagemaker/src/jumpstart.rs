@@ -46,17 +46,19 @@ const TGI_IMAGE: &str = "huggingface-pytorch-tgi-inference:1";
 
 /// A model listed in the JumpStart manifest.
 enum JumpStartModel<'a> {
+    /// The library name and the problem type, such as `lightgbm` and `regression`.
     BoostedTrees(&'static str, &'static str),
     Entry(&'a CatalogueEntry),
 }
 
 fn list_models(catalogue: &Catalogue) -> impl Iterator<Item = (String, JumpStartModel<'_>)> {
-    let trees = ["lightgbm", "catboost"].into_iter().flat_map(|name| {
+    let boosted_tree_models = ["lightgbm", "catboost"].into_iter().flat_map(|name| {
         ["classification", "regression"].map(|problem| {
             (format!("{name}-{problem}-model"), JumpStartModel::BoostedTrees(name, problem))
         })
     });
-    trees.chain(catalogue.0.iter().map(|it| (it.id.clone(), JumpStartModel::Entry(it))))
+    boosted_tree_models
+        .chain(catalogue.0.iter().map(|it| (it.id.clone(), JumpStartModel::Entry(it))))
 }
 
 fn spec_key(id: &str) -> String {
@@ -69,7 +71,7 @@ fn manifest_entry(id: &str, version: &str, min_sdk_version: &str) -> Value {
 
 /// Returns whether [`read_virtual_object`] serves this URI, regardless of what the bucket contains.
 pub(crate) fn is_virtual_object(uri: &str) -> bool {
-    // The cluster's own bucket belongs to the users.
+    // The bucket `cohort` holds users' files, which virtual manifests and specs must not shadow.
     let key = jumpstart_key(uri).filter(|_| !uri.starts_with("s3://cohort/")).unwrap_or_default();
     [MANIFEST_KEY, PROPRIETARY_MANIFEST_KEY].contains(&key)
         || key.starts_with(SPECS_PREFIX)
@@ -82,7 +84,8 @@ pub(crate) fn read_virtual_object(catalogue: &Catalogue, uri: &str) -> io::Resul
     let json = match jumpstart_key(uri).unwrap_or_default() {
         _ if is_built_in(uri) => return build_archive(uri).map(Some),
         MANIFEST_KEY => Some(list_models(catalogue).flat_map(versions).collect()),
-        // The SDK fails on an empty list, and hides an entry that needs a later SDK.
+        // There are no proprietary models, but the SDK fails on an empty list. Add a dummy entry,
+        // which the SDK hides because it requires a future SDK version.
         PROPRIETARY_MANIFEST_KEY => Some(json!([manifest_entry("none", VERSIONS[0], "9999.0.0")])),
         key => list_models(catalogue)
             .find(|(id, _)| spec_key(id) == key)
@@ -129,17 +132,17 @@ fn build_specification(id: &str, model: &JumpStartModel) -> Value {
         "hosting_instance_type_variants": variants(hosting_image),
     });
 
-    let mut instance = instances::UNIVERSAL_INSTANCE_TYPE;
+    let mut instance_type = instances::UNIVERSAL_INSTANCE_TYPE;
     if let JumpStartModel::Entry(entry) = model {
-        instance = &entry.instance_type;
+        instance_type = &entry.instance_type;
         for (name, value) in catalog_entry_fields(entry).as_object().into_iter().flatten() {
             spec[name] = value.clone();
         }
     }
 
     for scope in ["training", "inference"] {
-        spec[format!("default_{scope}_instance_type")] = instance.into();
-        spec[format!("supported_{scope}_instance_types")] = json!([instance]);
+        spec[format!("default_{scope}_instance_type")] = instance_type.into();
+        spec[format!("supported_{scope}_instance_types")] = json!([instance_type]);
     }
     spec
 }
@@ -169,12 +172,12 @@ fn catalog_entry_fields(entry: &CatalogueEntry) -> Value {
 fn describe_hyperparameters(folder: &str) -> Value {
     let schema = python::file(&format!("{folder}/schema.toml")).unwrap_or_default();
     let schema: Value = toml::from_str(schema).unwrap_or_default();
-    let describe = |(name, rule): (&String, &Value)| {
-        let default = rule.get("default").unwrap_or(&rule["options"][0]);
+    let describe = |(name, definition): (&String, &Value)| {
+        let default = definition.get("default").unwrap_or(&definition["options"][0]);
         let text = default.as_str().map_or_else(|| default.to_string(), str::to_owned);
         // The SDK accepts hyperparameters in the `container` scope, but does not send their
         // defaults.
-        let is_sent = !default.is_null() && !text.is_empty() && rule["ignored"] != true;
+        let is_sent = !default.is_null() && !text.is_empty() && definition["ignored"] != true;
         let scope = if is_sent { "algorithm" } else { "container" };
         json!({ "name": name, "type": "text", "default": text, "scope": scope })
     };
@@ -226,7 +229,8 @@ pub(crate) fn resolve_container(container: &Value, data_dir: &Path) -> Result<Va
     let mut container = container.clone();
     let marker = data_dir.join(HUB_MARKER_FILE);
 
-    // Only the built-in engine can load the output of LoRA fine-tuning.
+    // Only the built-in engine can load the output of LoRA fine-tuning. Switch to the TGI image,
+    // which that engine emulates.
     let is_hub_image = container["Image"] == format!("{REGISTRY}/{}:1", python::hub::IMAGE);
     if is_hub_image && data_dir.join(store::keys::MODEL_DESCRIPTOR).exists() {
         container["Image"] = format!("{REGISTRY}/{TGI_IMAGE}").into();

@@ -1,5 +1,6 @@
-//! Access keys that merely identify a user, valid while roles are disabled. The key ID and secret
-//! are derived from the user name and the cluster token, so they are never stored.
+//! Access keys for clusters without role-based access control, where a key only identifies a user.
+//! The key ID and secret are derived from the user name and the cluster token, so they are never
+//! stored.
 
 use api::Secret;
 use api::config::{AddressingStyle, StoreSection};
@@ -61,8 +62,8 @@ pub fn client_variables(
     variables
 }
 
-/// Returns the client environment variables for an API key's or a job's credential. These clients
-/// always reach S3 through `url`.
+/// Returns the environment variables for a client that uses `credential`, which belongs to an API
+/// key or a job. Such a client always reaches S3 through `url`.
 pub fn credential_variables(credential: &Credential, url: &str) -> Vec<(&'static str, String)> {
     let mut variables = endpoint_variables(url, DEFAULT_REGION);
     variables.push(("AWS_ACCESS_KEY_ID", credential.id.clone()));

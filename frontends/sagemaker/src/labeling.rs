@@ -1,5 +1,6 @@
 //! Implements Ground Truth labeling jobs. Each is a cluster labeling job that stores the original
-//! request. The Lambda function's name selects the task type, but the function is never called.
+//! request. A request names one of AWS's built-in Lambda functions. That name selects the task
+//! type, but the function is never called.
 
 use api::records::Phase;
 use coordinator_core::kinds::RecordOf;
@@ -140,6 +141,7 @@ async fn read_classes(api: &ApiContext, uri: &str) -> Result<Vec<String>> {
     }
 
     let bytes = tokio::fs::read(path).await?;
+    // Skip a UTF-8 byte order mark.
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes);
     let file: Value = serde_json::from_slice(bytes)
         .map_err(|error| invalid_file(&format!("is not JSON in UTF-8: {error}")))?;

@@ -18,8 +18,7 @@ use crate::values::{get_str, get_timestamp, non_null_fields, paginate_entries, t
 /// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 4] =
     ["DescribeContext", "ListArtifacts", "ListContexts", "QueryLineage"];
-/// List requests without a URI or ARN cover the entities referenced by this many of the newest
-/// records.
+/// A list request without a URI or ARN searches only the newest records, up to this many.
 const MAX_LISTED_RECORDS: u32 = 1_000;
 const KIND_TRANSFORM: &str = "transform";
 /// Name suffixes for endpoint contexts and, below, for transform trial components.
@@ -68,8 +67,8 @@ impl LineageEntity {
                 caller.arn(kind, id),
             ),
             _ => {
-                let resource = if kind == KIND_MODEL { "model-package" } else { kind };
-                let source = caller.arn(resource, &id.replace(':', "/"));
+                let resource_type = if kind == KIND_MODEL { "model-package" } else { kind };
+                let source = caller.arn(resource_type, &id.replace(':', "/"));
                 ("Artifact", "Model", Some(id.replace(':', "-")), source)
             }
         };
@@ -119,8 +118,8 @@ async fn resolve_node(api: &ApiContext, name: &str) -> Result<Option<LineageNode
     }
 
     let resource_path = name.splitn(6, ':').last().unwrap_or_default().to_lowercase();
-    let (resource, id) = resource_path.split_once('/').unwrap_or_default();
-    Ok(match (resource, id.split_once('.')) {
+    let (resource_type, id) = resource_path.split_once('/').unwrap_or_default();
+    Ok(match (resource_type, id.split_once('.')) {
         ("artifact", Some((kind, id))) => coordinator_core::kinds::by_name(kind)
             .map(|_| LineageNode::record(kind, id.replace('.', ":"))),
         ("artifact", None) => api.client.find_node_by_hash(id).await?.map(|vertex| vertex.node),
@@ -157,6 +156,8 @@ impl LineageGraph {
     ) -> Result<Option<Self>> {
         let Some(start) = resolve_node(api, name).await? else { return Ok(None) };
         let mut lineage = api.client.lineage(&start, directions, depth).await?;
+        // The traversal found neither edges nor a record. The node still exists if it has an edge
+        // in either direction, so check for one, and keep only the start vertex.
         if lineage.edges.is_empty() && lineage.vertices.iter().all(|it| it.state.is_none()) {
             lineage = api.client.lineage(&start, BOTH_DIRECTIONS, 1).await?;
             if std::mem::take(&mut lineage.edges).is_empty() {
@@ -273,6 +274,7 @@ pub(crate) async fn handle_operation(
         "QueryLineage" => query_lineage(api, caller, request).await,
         "ListArtifacts" => list_entities(api, caller, request, "Artifact").await,
         "ListContexts" => list_entities(api, caller, request, "Context").await,
+        // `DescribeContext`.
         _ => {
             let name = get_str(request, "ContextName");
             let arn =
@@ -331,6 +333,7 @@ async fn list_entities(
         &format!("{lineage_type}Summaries"),
         entries,
         request["SortOrder"] == "Ascending",
+        // The default page size.
         10,
     )
 }
@@ -362,6 +365,7 @@ async fn query_lineage(api: &ApiContext, caller: &ApiCaller, request: &Value) ->
             allowed_values.is_empty() || allowed_values.iter().any(|it| it == value)
         })
     };
+    // Entities have no properties here, so a property filter matches nothing.
     let has_properties = filters["Properties"].as_object().is_some_and(|it| !it.is_empty());
 
     let mut vertices = Vec::new();

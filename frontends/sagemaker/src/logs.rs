@@ -1,6 +1,8 @@
 //! Implements CloudWatch Logs for job and endpoint output, with one stream per process. Requests
-//! are translated to the range reads and searches behind `cluster logs`. A line's position is its
-//! generation, which increases when the process restarts, and its sequence number.
+//! are translated to the range reads and searches behind `cluster logs`.
+//!
+//! A line's position is `(generation, sequence number)`. The generation increases when the process
+//! restarts. A gap marker is a placeholder line for output that cannot be read.
 
 mod pattern;
 mod streams;
@@ -132,11 +134,11 @@ async fn get_log_events(api: &ApiContext, request: &Value) -> Result<Value> {
     // that the next request retries.
     let position_after =
         |line: &LogLine| (line.generation, line.sequence + u64::from(line.time_ms > 0));
-    let forward = lines.back().map_or((generation, sequence), position_after);
-    let backward = lines.front().map_or((generation, sequence), line_position);
+    let forward_position = lines.back().map_or((generation, sequence), position_after);
+    let backward_position = lines.front().map_or((generation, sequence), line_position);
     Ok(json!({
-        "nextForwardToken": format!("f/{}/{}", forward.0, forward.1),
-        "nextBackwardToken": format!("b/{}/{}", backward.0, backward.1),
+        "nextForwardToken": format!("f/{}/{}", forward_position.0, forward_position.1),
+        "nextBackwardToken": format!("b/{}/{}", backward_position.0, backward_position.1),
         "events": lines.iter().map(to_event).collect::<Vec<_>>(),
     }))
 }
@@ -191,7 +193,8 @@ async fn filter_log_events(api: &ApiContext, request: &Value) -> Result<Value> {
             let key =
                 (line.time_ms.max(search.since_ms), stream.name.clone(), line_position(&line));
             if overflow_key.as_ref().is_some_and(|overflow_key| key > *overflow_key) {
-                // Still read the next generation, because its host's clock may be behind.
+                // The rest of this generation is too late for the page. The next generation may
+                // still have earlier timestamps, because its host's clock may be behind.
                 let next_generation_request =
                     LogsRequest { generation: line.generation + 1, ..search.clone() };
                 lines = api.client.read_logs(stream.scope_request(next_generation_request)).await?;

@@ -91,9 +91,10 @@ async fn read_periods(
     }
 
     let metric = parse_metric(metric, options);
-    let seconds = options["Period"].as_u64().unwrap_or(60).max(1);
+    let period_seconds = options["Period"].as_u64().unwrap_or(60).max(1);
     // AWS rounds the start time down to the minute.
-    let mut periods = PeriodSeries::new(start - start % (seconds.min(60) * 1_000)..end, seconds);
+    let mut periods =
+        PeriodSeries::new(start - start % (period_seconds.min(60) * 1_000)..end, period_seconds);
     api.client.read_metric(&metric, &mut periods).await?;
     if let MetricOwner::Job(job) = metric.owner() {
         sources::fill_from_logs(api, job, &metric.name, &mut periods).await?;
@@ -109,6 +110,7 @@ async fn get_metric_statistics(api: &ApiContext, request: &Value) -> Result<Valu
     let basic_statistics = parse_statistics("Statistics")?;
     let extended_statistics = parse_statistics("ExtendedStatistics")?;
 
+    // This operation has the metric, the time range and the options all at the top level.
     let mut periods = read_periods(api, request, request, request).await?;
     let mut points = Vec::new();
     for (time, period) in &mut periods.by_start {
@@ -155,6 +157,7 @@ async fn run_metric_query(api: &ApiContext, request: &Value, query: &Value) -> R
 async fn list_metrics(api: &ApiContext, request: &Value) -> Result<Value> {
     let host = dimension_value(request, Metric::HOST_DIMENSION)
         .map(|host| host.split('/').next().unwrap_or_default());
+    // The jobs and endpoints whose metrics to list, as `(is_endpoint, name)`.
     let mut owners = BTreeSet::new();
     let mut response = json!({});
     let kinds = sources::record_kinds_for(request["Namespace"].as_str());

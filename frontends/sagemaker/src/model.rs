@@ -53,6 +53,7 @@ struct Shape {
     member: Option<ShapeRef>,
     /// The key shape of a map.
     key: Option<ShapeRef>,
+    /// The value shape of a map.
     value: Option<ShapeRef>,
     min: Option<f64>,
     max: Option<f64>,
@@ -89,7 +90,9 @@ pub(crate) fn is_operation(name: &str) -> bool {
 pub(crate) enum ShapeLayout {
     /// `(member name, shape name)` pairs.
     Structure(Vec<(&'static str, &'static str)>),
+    /// Holds the name of the element shape.
     List(&'static str),
+    /// Holds the name of the value shape.
     Map(&'static str),
     Number,
     Time,
@@ -134,7 +137,7 @@ pub(crate) fn validate_request(operation: &str, request: &Value) -> Result<()> {
     validate_partial_request(operation, request, |_| false)
 }
 
-/// Validates a request, skipping values that are not resolved yet.
+/// Validates a request, skipping values that are not known yet, such as pipeline expressions.
 pub(crate) fn validate_partial_request(
     operation: &str,
     request: &Value,
@@ -155,8 +158,8 @@ pub(crate) fn validate_partial_request(
 }
 
 impl ServiceModel {
-    fn coerce_types(&self, reference: &ShapeRef, value: &mut Value) {
-        let Some(shape) = self.shapes.get(&reference.shape) else { return };
+    fn coerce_types(&self, shape_ref: &ShapeRef, value: &mut Value) {
+        let Some(shape) = self.shapes.get(&shape_ref.shape) else { return };
         match (shape.kind, &mut *value) {
             (ShapeKind::String, Value::Number(_) | Value::Bool(_)) => {
                 *value = value.to_string().into()
@@ -174,15 +177,15 @@ impl ServiceModel {
                 }
             }
             (_, Value::Array(items)) => {
-                for (item, reference) in items.iter_mut().zip(shape.member.iter().cycle()) {
-                    self.coerce_types(reference, item);
+                for (item, shape_ref) in items.iter_mut().zip(shape.member.iter().cycle()) {
+                    self.coerce_types(shape_ref, item);
                 }
             }
             (ShapeKind::Structure | ShapeKind::Map, Value::Object(members)) => {
                 members.retain(|_, member| !member.is_null());
                 for (name, member) in members {
-                    if let Some(reference) = shape.members.get(name).or(shape.value.as_ref()) {
-                        self.coerce_types(reference, member);
+                    if let Some(shape_ref) = shape.members.get(name).or(shape.value.as_ref()) {
+                        self.coerce_types(shape_ref, member);
                     }
                 }
             }
@@ -192,13 +195,13 @@ impl ServiceModel {
 
     fn validate_value(
         &self,
-        reference: &ShapeRef,
+        shape_ref: &ShapeRef,
         value: &Value,
         path: &str,
         is_unresolved: fn(&Value) -> bool,
         violations: &mut Vec<String>,
     ) -> Result<()> {
-        let shape = self.shapes.get(&reference.shape).filter(|_| !is_unresolved(value));
+        let shape = self.shapes.get(&shape_ref.shape).filter(|_| !is_unresolved(value));
         let Some(shape) = shape else { return Ok(()) };
 
         let kind = shape.kind;
@@ -228,7 +231,8 @@ impl ServiceModel {
                 "Value '{value_preview}' at '{path}' failed to satisfy constraint: Member must {constraint}"
             ));
         };
-        // An oversized value may be huge, so do not inspect its contents.
+        // `check_size` returns true if the value exceeds its maximum. Such a value may be huge, so
+        // do not inspect its contents.
         if shape.check_size(value, &mut report_violation) {
             return Ok(());
         }
@@ -253,9 +257,9 @@ impl ServiceModel {
                 }
             }
             for (name, member) in members.iter().filter(|(_, member)| !member.is_null()) {
-                if let Some(reference) = shape.members.get(name) {
+                if let Some(shape_ref) = shape.members.get(name) {
                     self.validate_value(
-                        reference,
+                        shape_ref,
                         member,
                         &member_path(name),
                         is_unresolved,
@@ -265,10 +269,10 @@ impl ServiceModel {
             }
         }
 
-        if let (Some(reference), Some(members)) = (&shape.member, value.as_array()) {
+        if let (Some(shape_ref), Some(members)) = (&shape.member, value.as_array()) {
             for (member, number) in members.iter().zip(1..) {
                 self.validate_value(
-                    reference,
+                    shape_ref,
                     member,
                     &format!("{path}.{number}.member"),
                     is_unresolved,

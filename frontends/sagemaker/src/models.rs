@@ -57,10 +57,10 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 pub(crate) async fn find_tags(
     api: &ApiContext,
     caller: &ApiCaller,
-    arn: &str,
+    arn_type: &str,
     name: &str,
 ) -> TagLookup {
-    if arn != MODEL.arn_type {
+    if arn_type != MODEL.arn_type {
         return Ok(None);
     }
     find_model(api, caller, name).await.map(|it| Some((KIND_MODEL, it.id, it.tags)))
@@ -84,8 +84,9 @@ pub(crate) async fn resolve_version(
 ) -> Result<ModelId> {
     let record = find_model(api, caller, name).await?;
     if let Some(package) = record.spec.source.as_ref().and(record.spec.from.as_ref()) {
-        // Deploy the package itself, unless it was deleted, or the model adds variables or was
-        // rejected.
+        // The model was created from a model package, so deploy that package. Fall back to the
+        // model's own version if the package was deleted, if the model adds environment variables,
+        // or if the model was rejected.
         let is_rejected = model::approval(&record) == Approval::Rejected;
         return match registry::find_package(api, caller, package).await {
             Ok(package) if model::state(&package) == model::state(&record) && !is_rejected => {
@@ -104,8 +105,8 @@ pub(crate) async fn resolve_version(
     Ok(model::id(&reimport_if_changed(&api.client, record, fingerprint).await?))
 }
 
-/// Returns the model version that matches the data currently in S3, or `record` itself if the data
-/// is not visible from here.
+/// Returns the model version that matches the data currently in S3, starting a new import if the
+/// data has changed. Returns `record` itself if this process cannot see the data.
 ///
 /// # Errors
 /// Fails if a request to the cluster fails.
@@ -115,9 +116,11 @@ pub async fn current_model(
     record: ModelRecord,
 ) -> Result<ModelRecord, ClientError> {
     // A package's files never change.
-    let is_fixed = record.spec.from.is_some()
+    let has_immutable_files = record.spec.from.is_some()
         || (record.spec.is_registered && !matches!(model::state(&record), ModelState::Failed(_)));
-    let Some(source) = record.spec.source.as_ref().filter(|_| !is_fixed) else { return Ok(record) };
+    let Some(source) = record.spec.source.as_ref().filter(|_| !has_immutable_files) else {
+        return Ok(record);
+    };
 
     match hosting::fingerprint_sources(buckets, &source.request).await {
         Ok(Some(current_fingerprint))
@@ -149,7 +152,8 @@ async fn reimport_if_changed(
     }
 
     let spec = ModelSpec { source, ..ModelSpec::default() };
-    // The new version keeps its owner, unless the caller is identified by a key or session.
+    // Act as the previous version's owner, so that the new version has the same owner. Callers
+    // authenticated by a key or session keep their own identity.
     let mut caller = client.caller().clone();
     if !record.owner.is_empty()
         && matches!(caller.auth_method, AuthMethod::Token | AuthMethod::Named | AuthMethod::Leader)
@@ -189,11 +193,11 @@ pub(crate) async fn build_model_apply(
     request: &Value,
 ) -> Result<ApplyRequest> {
     // The same container in both fields is accepted for compatibility with release 2e51e9c.
-    let primary = &request["PrimaryContainer"];
+    let primary_container = &request["PrimaryContainer"];
     let containers = &request["Containers"];
-    if primary.is_object()
+    if primary_container.is_object()
         && containers[0].is_object()
-        && (containers[0] != *primary || containers[1].is_object())
+        && (containers[0] != *primary_container || containers[1].is_object())
     {
         let message = "A model cannot have both a PrimaryContainer and Containers: give only one.";
         return Err(ApiError::validation(message));
@@ -279,7 +283,8 @@ async fn spec_from_package(
 
     let package_containers =
         package.spec.source.as_ref().map(|source| hosting::parse_containers(&source.request));
-    // The SDK repeats the variables of the first container.
+    // The SDK resends the variables of the package's first container, so only those that differ
+    // count as added.
     let first_container =
         package_containers.transpose()?.map_or(&Value::Null, |containers| containers[0]);
     let package_environment = &first_container["Environment"];
@@ -306,9 +311,10 @@ async fn spec_from_package(
     Ok(ModelSpec { from: Some(id), files: Some(files), ..ModelSpec::default() })
 }
 
-/// Deletes the versions created by `CreateModel`. Endpoints retain the versions that they serve.
-/// Other versions are only hidden from this API: they may be the only copy of a job's output, and
-/// scripts often delete a name just to reuse it.
+/// Deletes the versions created by `CreateModel`, once no endpoint serves them.
+///
+/// Versions created in other ways are only hidden from this API. They may be the only copy of a
+/// job's output, and scripts often delete a model just to reuse its name.
 pub(crate) async fn delete_model(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<()> {
     let mut all_versions = api.client.models(Some(&to_record_name(name)?)).await?;
     model::sagemaker_version(&all_versions).ok_or_else(|| MODEL.not_found(caller, name))?;

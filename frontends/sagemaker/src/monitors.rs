@@ -1,5 +1,6 @@
 //! Implements SageMaker Model Monitor. A monitoring schedule is a cluster monitor that stores the
-//! original request. Each execution is an analysis record whose command is a processing job.
+//! original request. Each execution is stored as an analysis: a record that runs a processing job
+//! and holds its outcome.
 
 mod alerts;
 pub(crate) mod checks;
@@ -113,6 +114,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
         "StartMonitoringSchedule" => {
             let start = |spec: &mut MonitorSpec| {
                 let runs_once = spec.cron.is_none() && spec.every.is_none();
+                // A one-time schedule stays paused and requests a single run instead.
                 spec.paused = runs_once;
                 spec.runs_now = runs_once;
             };
@@ -142,8 +144,8 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 
 /// Returns a monitoring type's name and the ARN resource type of its job definitions.
 fn monitoring_type_names(subject: MonitorSubject) -> (&'static str, &'static str) {
-    let (name, arn, _) = MONITORING_TYPES[subject as usize];
-    (name, arn)
+    let (name, resource_type, _) = MONITORING_TYPES[subject as usize];
+    (name, resource_type)
 }
 
 fn parse_monitoring_type(name: &str) -> Option<MonitorSubject> {
@@ -184,14 +186,16 @@ async fn update_schedule(
 pub(crate) async fn find_tags(
     api: &ApiContext,
     _: &ApiCaller,
-    kind: &str,
+    arn_type: &str,
     name: &str,
 ) -> TagLookup {
-    if kind == SCHEDULE_RESOURCE_TYPE {
+    if arn_type == SCHEDULE_RESOURCE_TYPE {
         return find_schedule(api, name).await.map(|it| Some((Monitor::NAME, it.id, it.tags)));
     }
 
-    let Some((.., subject)) = MONITORING_TYPES.iter().find(|(_, arn, _)| *arn == kind) else {
+    let Some((.., subject)) =
+        MONITORING_TYPES.iter().find(|(_, resource_type, _)| *resource_type == arn_type)
+    else {
         return Ok(None);
     };
     let definition = definitions::find_definition(api, *subject, name).await?;

@@ -167,6 +167,7 @@ async fn modify_instance(
             };
             client.update::<Notebook, _>(&notebook.id, start).await?;
         }
+        // `UpdateNotebookInstance`.
         _ => {
             let update = |notebook: &mut NotebookRecord| {
                 require_status(notebook, TERMINAL_STATUSES, "Updating")?;
@@ -193,6 +194,7 @@ fn merge_update(previous_request: Option<&Value>, update: &Value) -> Value {
 }
 
 async fn list_instances(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    // Code repositories are not supported, so these filters match nothing.
     let repositories = ["DefaultCodeRepositoryContains", "AdditionalCodeRepositoryEquals"];
     if repositories.iter().any(|field| request[field].is_string()) {
         return Ok(json!({ INSTANCE.list_field: [] }));
@@ -207,6 +209,8 @@ async fn list_instances(api: &ApiContext, caller: &ApiCaller, request: &Value) -
 }
 
 fn instance_status(notebook: &NotebookRecord) -> &'static str {
+    // Skip the first entry, `Deleting`, which depends on the desired state rather than on the
+    // phase.
     let mut statuses =
         STATUSES[1..].iter().filter(|_| notebook.desired_state != DesiredState::Deleted);
     statuses.find(|(_, phases)| phases.contains(&notebook.status.phase)).map_or(DELETING, |it| it.0)

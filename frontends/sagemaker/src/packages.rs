@@ -50,7 +50,8 @@ pub(crate) fn write_environment(
     }
 
     let mut startup_script = python::script("sdk.py").to_owned();
-    // A note means that a newer framework version is used instead of the image's.
+    // `image.note` is set when a newer framework version replaces the image's. Scripts may then
+    // need the shim for old NumPy versions.
     if image.note.is_some() {
         write("site/cohort_numpy.py", python::script("old_numpy.py"))?;
         startup_script.push_str("import cohort_numpy\n");

@@ -47,19 +47,19 @@ pub(crate) async fn authorize_request<'a>(
         || ApiError::denied("MissingAuthenticationTokenException", "Missing Authentication Token");
     let signature_check = RequestSignature::from_headers(&request_parts.headers)
         .ok_or_else(missing_token)
-        .and_then(|scope| {
+        .and_then(|signature| {
             let caller =
-                scope.verify(&options.keys, &options.store, request_parts, body, Utc::now())?;
-            Ok((scope, caller))
+                signature.verify(&options.keys, &options.store, request_parts, body, Utc::now())?;
+            Ok((signature, caller))
         });
-    let (scope, caller) = signature_check.inspect_err(|error| {
+    let (signature, caller) = signature_check.inspect_err(|error| {
         gate.reject_unauthenticated(&with_origin(Caller::default()), &action_name, &error.message);
     })?;
 
     let authorized_request = gate.admit(with_origin(caller), &action_name).await?;
     let operation = action_name.rsplit('/').next().unwrap_or_default();
     let is_read_only = request_parts.method.is_safe()
-        || matches!(scope.service, "sts" | "iam")
+        || matches!(signature.service, "sts" | "iam")
         || READ_ONLY_PREFIXES.iter().any(|verb| operation.starts_with(verb));
 
     let mut full_name = None;
@@ -91,7 +91,8 @@ pub(crate) async fn authorize_request<'a>(
             .unwrap_or(id);
             full_name = (id != name.as_str()).then_some(id);
 
-            // Probes bypass data capture, so invoke-only callers must not be able to send them.
+            // Requests marked as probes are left out of data capture. Callers who may only invoke
+            // the endpoint must not be able to avoid capture this way.
             if request_parts.headers.contains_key(gateway::PROBE_HEADER) {
                 authorized_request.require_write_access().await?;
             }
@@ -104,11 +105,12 @@ pub(crate) async fn authorize_request<'a>(
         None => authorized_request.require_write_access().await?,
     }
 
-    Ok((scope, authorized_request, full_name))
+    Ok((signature, authorized_request, full_name))
 }
 
-/// Checks that the caller may read every URI in a SageMaker request. This frontend reads code,
-/// manifests and definitions with the cluster's permissions before the leader sees a record.
+/// Checks that the caller may read every URI in a SageMaker request. The leader's own check would
+/// come too late: this frontend first reads code, manifests and definitions with the cluster's
+/// permissions.
 pub(crate) async fn authorize_uris(
     options: &ApiOptions,
     authorized_request: &AuthorizedRequest,

@@ -107,12 +107,12 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 pub(crate) async fn find_tags(
     api: &ApiContext,
     caller: &ApiCaller,
-    arn: &str,
+    arn_type: &str,
     name: &str,
 ) -> TagLookup {
-    match arn {
+    match arn_type {
         "pipeline" if name.contains('/') => {
-            let run = executions::find_execution(api, &caller.arn(arn, name)).await?;
+            let run = executions::find_execution(api, &caller.arn(arn_type, name)).await?;
             Ok(Some((KIND_PIPELINE_RUN, run.id, run.tags)))
         }
         "pipeline" => {
@@ -178,6 +178,7 @@ async fn create_pipeline(api: &ApiContext, caller: &ApiCaller, request: &Value) 
     {
         Err(ClientError::Exists(_)) => {
             let pipeline = find_pipeline(api, caller, name).await?;
+            // The same token means that the client retried its own request, which is not an error.
             if stored_request(pipeline.spec.request.as_ref())["ClientRequestToken"]
                 != request["ClientRequestToken"]
             {
@@ -303,7 +304,8 @@ fn original_definition(spec: &PipelineSpec) -> Option<String> {
     let compressed_bytes = BASE64_STANDARD
         .decode(stored_request(spec.request.as_ref())[COMPRESSED_DEFINITION_FIELD].as_str()?)
         .ok()?;
-    // A character takes up to four bytes in UTF-8.
+    // The limit on an inline definition counts characters, and each takes up to four bytes in
+    // UTF-8.
     std::io::read_to_string(
         DeflateDecoder::new(&compressed_bytes[..]).take(4 * MAX_DEFINITION_BYTES),
     )

@@ -1,5 +1,6 @@
-//! Converts the requests made by tuning jobs and pipelines into the child records that they start.
-//! These requests are validated and translated in the same way as client requests.
+//! Translates a SageMaker request made by a tuning job or a pipeline into the spec of the job or
+//! record to create. These requests are validated and translated in the same way as client
+//! requests.
 
 use api::protocol::offload::TaskError;
 use coordinator_core::kinds::child::{ChildSpec, SageMakerRequest};

@@ -1,4 +1,5 @@
-//! Implements processing jobs. Like a training job, each runs as a cluster command.
+//! Implements processing jobs. Each runs as a command: a program that the cluster runs on its
+//! workers.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;

@@ -85,6 +85,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
                 request,
                 "Steps",
                 matching_steps.collect(),
+                // Ascending order, and a single page by default.
                 true,
                 u32::MAX.into(),
             )
@@ -99,7 +100,7 @@ async fn build_spec(
     request: &Value,
 ) -> Result<RecommendationSpec> {
     let input = &request["InputConfig"];
-    let limits = &request["StoppingConditions"];
+    let stopping_conditions = &request["StoppingConditions"];
     let mut container = input["ContainerConfig"].clone();
     let model = match get_str(input, "ModelPackageVersionArn") {
         "" => models::resolve_version(api, caller, get_str(input, "ModelName")).await?.to_string(),
@@ -124,13 +125,13 @@ async fn build_spec(
     settings.truncate(max_tests.map_or(usize::MAX, |max_tests| max_tests as usize));
 
     let latency_limit = |percentile: &str| {
-        let mut thresholds = array_items(&limits["ModelLatencyThresholds"]).iter();
+        let mut thresholds = array_items(&stopping_conditions["ModelLatencyThresholds"]).iter();
         thresholds.find(|it| it["Percentile"] == percentile)?["ValueInMilliseconds"]
             .as_u64()
             .map(TimeSpan::millis)
     };
     let is_supported = |it: &Value| matches!(get_str(it, "Percentile"), "P95" | "P99");
-    if !array_items(&limits["ModelLatencyThresholds"]).iter().all(is_supported) {
+    if !array_items(&stopping_conditions["ModelLatencyThresholds"]).iter().all(is_supported) {
         return Err(ApiError::validation(
             "ModelLatencyThresholds: expected the Percentile P95 or P99",
         ));
@@ -140,7 +141,7 @@ async fn build_spec(
         model,
         settings,
         samples: read_sample_payloads(api, &container["PayloadConfig"]).await?,
-        rate: limits["MaxInvocations"].as_f64().map(|per_minute| per_minute / 60.0),
+        rate: stopping_conditions["MaxInvocations"].as_f64().map(|per_minute| per_minute / 60.0),
         p99: latency_limit("P99"),
         p95: latency_limit("P95"),
         duration: TimeSpan::seconds(5),
@@ -285,6 +286,7 @@ fn describe_job(caller: &ApiCaller, job: &RecommendationRecord) -> Value {
     }
 
     let tests = &job.status.tests;
+    // Each entry is `(test index, cost, measurements)`.
     let mut passing_tests = LoadTestResult::costs(&job.status.tests).0;
     passing_tests.retain(|(index, ..)| tests[*index].meets_targets);
     // Put the cheapest last, because the SDK deploys the last recommendation.

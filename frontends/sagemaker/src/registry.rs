@@ -97,10 +97,10 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 pub(crate) async fn find_tags(
     api: &ApiContext,
     caller: &ApiCaller,
-    arn: &str,
+    arn_type: &str,
     name: &str,
 ) -> TagLookup {
-    match arn {
+    match arn_type {
         "model-package" => {
             find_package(api, caller, name).await.map(|it| Some((KIND_MODEL, it.id, it.tags)))
         }
@@ -131,9 +131,12 @@ pub(crate) async fn find_package(
 ) -> Result<PackageRecord> {
     let name = name_from_arn(reference).to_lowercase();
     let record = match name.split_once(['/', ':']) {
-        Some((group, number)) => {
-            let record =
-                api.client.record::<Model>(&format!("{group}:{number}")).await.optional()?;
+        Some((group, version_number)) => {
+            let record = api
+                .client
+                .record::<Model>(&format!("{group}:{version_number}"))
+                .await
+                .optional()?;
             record.filter(is_in_registry)
         }
         None => {
@@ -210,12 +213,12 @@ fn build_description(
     version: &PackageRecord,
     group: &str,
 ) -> Map<String, Value> {
-    let about = &version.spec.annotations;
+    let annotations = &version.spec.annotations;
     let status = &version.status;
     let arn = package_arn(caller, version);
     let is_versioned = !version.spec.is_unversioned;
     let review = status.reviews.last();
-    let number = model::id(version).version.filter(|_| is_versioned);
+    let version_number = model::id(version).version.filter(|_| is_versioned);
     let approval = APPROVAL_STATUSES.iter().find(|(_, it)| *it == model::approval(version));
 
     let state = if status.failure.is_some() { "Failed" } else { "Completed" };
@@ -223,49 +226,54 @@ fn build_description(
     if let Some(failure) = &status.failure {
         validation_status["FailureReason"] = failure.as_str().into();
     }
-    let files = models::files_url(api, version)
+    let inference_specification = models::files_url(api, version)
         .map(|url| json!({ "Containers": [{ "ModelDataUrl": url }] }));
 
-    let fields = [
-        // SDK version 3 uses this name to fetch the package again.
-        ("ModelPackageName", json!(number.map_or(group.to_owned(), |it| format!("{group}/{it}")))),
-        ("ModelPackageGroupName", json!(is_versioned.then_some(group))),
-        ("ModelPackageVersion", json!(number)),
-        ("ModelPackageArn", json!(arn)),
-        ("ModelPackageDescription", json!(about.description)),
-        ("CreationTime", to_epoch_seconds(version.created_ms)),
-        ("CreatedBy", user_context(&version.owner)),
-        ("LastModifiedTime", to_epoch_seconds(status.updated_ms.max(version.created_ms))),
-        ("LastModifiedBy", json!(review.map(|last_review| user_context(&last_review.user)))),
-        ("ModelPackageStatus", json!(state)),
-        (
-            "ModelPackageStatusDetails",
-            json!({ "ValidationStatuses": [validation_status], "ImageScanStatuses": [] }),
-        ),
-        (
-            "ModelApprovalStatus",
-            json!(approval.filter(|_| is_versioned || review.is_some()).map(|it| it.0)),
-        ),
-        ("ApprovalDescription", json!(review.map(|last_review| &last_review.reason))),
-        ("CustomerMetadataProperties", json!(Some(&about.metadata).filter(|it| !it.is_empty()))),
-        ("CertifyForMarketplace", json!(false)),
-        ("InferenceSpecification", json!(files)),
-        (
-            "SourceUri",
-            json!(
-                Some(&about.uri).filter(|_| request::stored_field(
-                    version,
-                    "InferenceSpecification"
-                )
-                .is_null())
+    let fields =
+        [
+            // SDK version 3 uses this name to fetch the package again.
+            (
+                "ModelPackageName",
+                json!(version_number.map_or(group.to_owned(), |it| format!("{group}/{it}"))),
             ),
-        ),
-    ];
+            ("ModelPackageGroupName", json!(is_versioned.then_some(group))),
+            ("ModelPackageVersion", json!(version_number)),
+            ("ModelPackageArn", json!(arn)),
+            ("ModelPackageDescription", json!(annotations.description)),
+            ("CreationTime", to_epoch_seconds(version.created_ms)),
+            ("CreatedBy", user_context(&version.owner)),
+            ("LastModifiedTime", to_epoch_seconds(status.updated_ms.max(version.created_ms))),
+            ("LastModifiedBy", json!(review.map(|last_review| user_context(&last_review.user)))),
+            ("ModelPackageStatus", json!(state)),
+            (
+                "ModelPackageStatusDetails",
+                json!({ "ValidationStatuses": [validation_status], "ImageScanStatuses": [] }),
+            ),
+            (
+                "ModelApprovalStatus",
+                json!(approval.filter(|_| is_versioned || review.is_some()).map(|it| it.0)),
+            ),
+            ("ApprovalDescription", json!(review.map(|last_review| &last_review.reason))),
+            (
+                "CustomerMetadataProperties",
+                json!(Some(&annotations.metadata).filter(|it| !it.is_empty())),
+            ),
+            ("CertifyForMarketplace", json!(false)),
+            ("InferenceSpecification", json!(inference_specification)),
+            (
+                "SourceUri",
+                json!(Some(&annotations.uri).filter(|_| {
+                    request::stored_field(version, "InferenceSpecification").is_null()
+                })),
+            ),
+        ];
     let fields = fields.into_iter().filter(|(_, value)| !value.is_null() && value != "");
     let mut description: Map<_, _> = fields.map(|(name, value)| (name.to_owned(), value)).collect();
 
-    let stored_fields =
-        about.details.iter().filter_map(|(key, it)| Some((key.strip_prefix(DETAIL_PREFIX)?, it)));
+    let stored_fields = annotations
+        .details
+        .iter()
+        .filter_map(|(key, it)| Some((key.strip_prefix(DETAIL_PREFIX)?, it)));
     let stored_fields = stored_fields.filter(|(name, _)| *name != CLIENT_TOKEN_FIELD);
     description.extend(stored_fields.map(|(name, value)| (name.to_owned(), value.clone())));
     description
@@ -317,7 +325,8 @@ async fn list_packages(api: &ApiContext, caller: &ApiCaller, request: &Value) ->
     if package_type == "Unversioned" {
         listing.filter.push(Condition::new("registered", Operator::NotEqual, Value::Null));
         // Only unversioned packages default to ascending order. Versions are listed newest first,
-        // despite the API reference, because AWS's templates deploy the first entry.
+        // contrary to the API reference, because AWS's templates deploy the first entry and expect
+        // it to be the latest.
         if request["SortOrder"].is_null() {
             request["SortOrder"] = "Ascending".into();
         }

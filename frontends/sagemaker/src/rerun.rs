@@ -57,13 +57,14 @@ pub fn rename_command(mut spec: CommandSpec, name: Name) -> CommandSpec {
     spec
 }
 
-/// Updates the request of `original_job` with the name, hyperparameters and channels of `new_job`.
+/// Updates the stored request of `original_job` with the name, hyperparameters and channels of
+/// `new_job`.
 pub fn update_request_for_rerun(
-    mut requested: SageMakerRequest,
+    mut sagemaker_request: SageMakerRequest,
     original_job: &JobSpec,
     new_job: &JobSpec,
 ) -> SageMakerRequest {
-    let mut request = requested.request.take();
+    let mut request = sagemaker_request.request.take();
     request["TrainingJobName"] = new_job.name.as_str().into();
     for (name, value) in &new_job.hyperparameters {
         if original_job.hyperparameters.get(name) != Some(value) {
@@ -78,7 +79,7 @@ pub fn update_request_for_rerun(
             channel["DataSource"]["S3DataSource"]["S3Uri"] = new_channel.uri.as_str().into();
         }
     }
-    requested.with_request(request)
+    sagemaker_request.with_request(request)
 }
 
 /// Changes an existing hyperparameter in the spec, the script's command line and the stored
@@ -109,9 +110,11 @@ pub fn set_hyperparameter(spec: &mut CommandSpec, name: &str, value: &str) {
     *current_value = value;
 }
 
-/// Replaces the old job name in a URI, or else inserts the new name at the start of the key.
-/// Appending it would make a channel that reads the original's output prefix pick up the rerun's
-/// output too.
+/// Replaces the old job name in a URI. If the URI does not contain it, inserts the new name at the
+/// start of the key.
+///
+/// Appending the name would put the rerun's output under the original's prefix, where readers of
+/// the original output would pick it up too.
 fn relocate_uri(uri: &str, old_name: &str, new_name: &str) -> String {
     // The first three segments are `s3:`, an empty string and the bucket.
     let mut parts: Vec<&str> = uri.split('/').collect();

@@ -1,5 +1,5 @@
 //! Generic create, describe, stop, list and tag operations for any record kind that the SageMaker
-//! API addresses by name.
+//! API addresses by name. A kind is a type of cluster record, such as a model or an endpoint.
 
 use std::collections::BTreeMap;
 
@@ -41,8 +41,8 @@ pub(crate) struct ApiResource<K: Kind> {
     pub(crate) name_taken_error: Option<ErrorTemplate>,
     /// Whether this API shows a record.
     pub(crate) is_visible: fn(&RecordOf<K>) -> bool,
-    /// Whether `Describe…` waits for the job to finish when the caller's next poll would come much
-    /// later.
+    /// Whether `Describe…` long-polls until the job finishes. This applies only to clients that
+    /// poll infrequently.
     pub(crate) waits_for_completion: bool,
 }
 
@@ -96,6 +96,7 @@ impl<K: Kind> ApiResource<K> {
         record.filter(self.is_visible).ok_or_else(|| self.not_found(caller, name))
     }
 
+    /// Finds the record and tags for an ARN. Returns `None` if the ARN has another resource type.
     pub(crate) async fn tagged(
         &self,
         api: &ApiContext,

@@ -76,11 +76,12 @@ pub(crate) async fn invoke(
     let gateway = parts.extensions.get::<Router>().cloned();
     let gateway = gateway.ok_or_else(|| ApiError::validation("there is no gateway"))?;
 
-    let root =
+    let endpoint_path =
         format!("/endpoints/{}", to_record_name(name).map_err(|_| endpoint_not_found(name))?);
     let request = match parts.uri.path().ends_with(LAYOUT_SUFFIX) {
-        true => Request::get(format!("{root}{LAYOUT_SUFFIX}")),
-        false => Request::post(format!("{root}/invocations")).extension(gateway::ProbePermission),
+        true => Request::get(format!("{endpoint_path}{LAYOUT_SUFFIX}")),
+        false => Request::post(format!("{endpoint_path}/invocations"))
+            .extension(gateway::ProbePermission),
     };
     let mut request = request.body(Body::from(body)).unwrap_or_default();
 
@@ -89,7 +90,7 @@ pub(crate) async fn invoke(
     headers.remove(header::AUTHORIZATION);
     if is_stream {
         rename_header(&mut headers, &STREAM_ACCEPT, header::ACCEPT);
-        // Events have no way to declare a content encoding.
+        // Disable compression, because the event stream format cannot declare a content encoding.
         headers.remove(header::ACCEPT_ENCODING);
     }
     *request.headers_mut() = headers;

@@ -63,13 +63,13 @@ impl ScalableTarget<'_> {
         )
     }
 
-    fn not_found(&self, object: &str) -> ApiError {
-        not_found(self.id, object)
+    fn not_found(&self, missing_item: &str) -> ApiError {
+        not_found(self.id, missing_item)
     }
 }
 
-fn not_found(id: &str, object: &str) -> ApiError {
-    ApiError::new("ObjectNotFoundException", format!("{id} has no {object}"))
+fn not_found(id: &str, missing_item: &str) -> ApiError {
+    ApiError::new("ObjectNotFoundException", format!("{id} has no {missing_item}"))
 }
 
 pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
@@ -258,6 +258,7 @@ async fn describe_resources(
         }
     }
 
+    // A request can filter by one value (`ResourceId`) or by a list (`ResourceIds`).
     for name in ["ResourceId", "PolicyName", "ScheduledActionName", DIMENSION_FIELD] {
         let mut filter_values: Vec<String> =
             parse_field(request, &format!("{name}s"))?.unwrap_or_default();
@@ -271,6 +272,7 @@ async fn describe_resources(
         request,
         list_field,
         all_entries,
+        // Ascending order, except that activities are listed newest first.
         list_field != "ScalingActivities",
         DEFAULT_PAGE_SIZE,
     )

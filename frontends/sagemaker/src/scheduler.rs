@@ -187,6 +187,7 @@ async fn build_spec(
     name: &str,
     request: &Value,
 ) -> Result<ScheduleSpec> {
+    // The first choice is the default.
     let parse_choice = |field: &str, choices: [&'static str; 2]| match request[field].as_str() {
         None => Ok(choices[0]),
         Some(value) => choices.into_iter().find(|it| *it == value).ok_or_else(|| {
@@ -299,6 +300,7 @@ async fn build_run_template(
         }
     })?;
 
+    // Bind each placeholder parameter to `utc`, the run's scheduled time in UTC.
     let time_parameters =
         placeholder_parameters.iter().map(|it| (get_str(it, "Name").to_owned(), "utc".to_owned()));
     Ok((ChildSpec::Record(apply), time_parameters.collect()))

@@ -139,10 +139,12 @@ pub(crate) async fn handle_operation(
     let sort_by = request["SortBy"].as_str().unwrap_or(default_sort);
 
     let catalog = ExperimentCatalog::read(api).await?;
+    // The default page size is 100.
     let mut search =
         Search::new(api, caller, &catalog, resource, &expression, sort_by, request, 100)?;
     search.run().await?;
     let (mut page, token) = search.pager.finish();
+    // If filtering did not load the expensive fields, load them now, for this page only.
     if !search.needs_expensive_fields {
         search.load_expensive_fields(&mut page).await?;
     }
@@ -151,10 +153,10 @@ pub(crate) async fn handle_operation(
         SearchResource::Model => json!({ "Model": { "Model": candidate.document } }),
         _ => json!({ resource.type_name(): candidate.document }),
     };
-    let relation = if search.has_skipped { "GreaterThanOrEqualTo" } else { "EqualTo" };
+    let relation = if search.has_skipped_candidates { "GreaterThanOrEqualTo" } else { "EqualTo" };
     let mut response = json!({
         "Results": page.into_iter().map(to_result).collect::<Value>(),
-        "TotalHits": { "Value": search.hits.len(), "Relation": relation },
+        "TotalHits": { "Value": search.matched_ids.len(), "Relation": relation },
     });
     token.into_iter().for_each(|token| response["NextToken"] = token.into());
     Ok(response)
@@ -177,6 +179,7 @@ pub(crate) async fn list(
     let sort_by =
         if request["SortBy"] == "Name" { &format!("{type_name}Name") } else { "CreationTime" };
     let expression = json!({ "Filters": filters });
+    // The default page size is 10.
     let mut search =
         Search::new(api, caller, catalog, resource, &expression, sort_by, request, 10)?;
     search.run().await?;
@@ -215,15 +218,17 @@ struct Search<'a> {
     resource: SearchResource,
     expression: Expression,
     sort_by: Property,
-    /// Starts every sort key, so that a token from a differently sorted search is detected.
+    /// The prefix of every sort key. It names the resource and the sort order, so that a pagination
+    /// token from a different search is rejected.
     key_prefix: String,
-    /// Whether expensive fields must be loaded before candidates are filtered and sorted.
+    /// Whether the filter or sort order uses expensive fields: those that need store reads or extra
+    /// queries.
     needs_expensive_fields: bool,
     pager: Pager<SearchDocument>,
     /// The ids of the matches so far.
-    hits: BTreeSet<String>,
+    matched_ids: BTreeSet<String>,
     /// Whether any candidates were skipped because they cannot be on this page.
-    has_skipped: bool,
+    has_skipped_candidates: bool,
     started_at: Instant,
 }
 
@@ -249,8 +254,8 @@ impl<'a> Search<'a> {
         let sort_by = Property::new(resource.shape(), sort_by)?;
         Ok(Self {
             needs_expensive_fields: expression.is_expensive() || sort_by.is_expensive(),
-            hits: BTreeSet::new(),
-            has_skipped: false,
+            matched_ids: BTreeSet::new(),
+            has_skipped_candidates: false,
             started_at: Instant::now(),
             api,
             caller,
@@ -317,8 +322,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Matches the runs that a query returns. When sorting by creation time, reads only from the
-    /// token to the end of the page.
+    /// Matches the runs that a query returns. When sorting by creation time, the scan starts at the
+    /// pagination token and stops once the page is full.
     async fn scan_query(&mut self, mut query: Query) -> Result<()> {
         let sorts_by_creation = self.sort_by.has_path(&["CreationTime"]);
         let is_ascending = self.pager.is_ascending;
@@ -331,7 +336,7 @@ impl<'a> Search<'a> {
                 let operator =
                     if is_ascending { Operator::GreaterOrEqual } else { Operator::LessOrEqual };
                 query.filter.push(Condition::new("created", operator, start_ms));
-                self.has_skipped = true;
+                self.has_skipped_candidates = true;
             }
         }
 
@@ -341,16 +346,16 @@ impl<'a> Search<'a> {
             self.match_runs(runs).await?;
             let Some(cursor) = cursor else { return Ok(()) };
 
-            let end = self
+            let cutoff_ms = self
                 .pager
                 .cutoff_key()
                 .filter(|_| sorts_by_creation)
                 .and_then(|key| self.time_from_key(key));
-            if last_created_ms
-                .zip(end)
-                .is_some_and(|(last_ms, end)| last_ms != end && (last_ms > end) == is_ascending)
-            {
-                self.has_skipped = true;
+            // Stop once the scan has passed the last creation time that can be on this page.
+            if last_created_ms.zip(cutoff_ms).is_some_and(|(last_ms, cutoff_ms)| {
+                last_ms != cutoff_ms && (last_ms > cutoff_ms) == is_ascending
+            }) {
+                self.has_skipped_candidates = true;
                 return Ok(());
             }
             (query.cursor, query.limit) =
@@ -399,8 +404,8 @@ impl<'a> Search<'a> {
         self.collect_matches(batch.collect()).await
     }
 
-    /// Matches resources by calling `List…` and `Describe…` as a client would. There are few enough
-    /// endpoints, models, pipelines and tuning jobs for this.
+    /// Matches resources by calling `List…` and `Describe…` as a client would. This is slow, but
+    /// there are few endpoints, models, pipelines and tuning jobs.
     async fn match_via_describe(&mut self) -> Result<()> {
         let api = self.api;
         let resource = self.resource;
@@ -447,6 +452,7 @@ impl<'a> Search<'a> {
             )));
         }
 
+        // Filter on the cheap fields first. The flag says whether the expensive fields are loaded.
         batch.retain(|candidate| self.expression.matches(&candidate.document, false));
         if self.needs_expensive_fields {
             self.load_expensive_fields(&mut batch).await?;
@@ -454,7 +460,7 @@ impl<'a> Search<'a> {
         }
 
         for candidate in batch {
-            if self.hits.insert(candidate.id.clone()) {
+            if self.matched_ids.insert(candidate.id.clone()) {
                 self.pager.add(self.sort_key(&candidate), candidate);
             }
         }
@@ -499,6 +505,7 @@ impl<'a> Search<'a> {
 
     /// Decodes the timestamp, in milliseconds, from a sort key.
     fn time_from_key(&self, key: &str) -> Option<u64> {
+        // Undo `number_sort_key`: 16 hex digits hold the float's bits, with the sign bit flipped.
         let digits = key.strip_prefix(&self.key_prefix)?.strip_prefix('1')?.get(..16)?;
         let bits = u64::from_str_radix(digits, 16).ok()? ^ 1 << 63;
         Some((f64::from_bits(bits) * 1e3).round() as u64)

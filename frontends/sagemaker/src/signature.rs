@@ -1,4 +1,5 @@
-//! Verifies request signatures (AWS Signature Version 4). The S3 server verifies its own requests.
+//! Verifies request signatures (AWS Signature Version 4). S3 requests are verified by the S3 server
+//! instead.
 //!
 //! Source: "Create a signed AWS API request" in AWS's IAM user guide.
 
@@ -19,7 +20,7 @@ use crate::error::{ApiError, Result};
 use crate::keys::{secret_key, store_credentials, user_from_access_key};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// Largest difference between the clocks.
+/// The largest allowed difference between the client's and the server's clocks.
 const MAX_CLOCK_SKEW_MINUTES: i64 = 15;
 
 /// A parsed `Authorization` header: who signed the request, and for which service.
@@ -43,6 +44,7 @@ impl<'a> RequestSignature<'a> {
             fields.clone().find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
         };
 
+        // The format is `KEY/DATE/REGION/SERVICE/aws4_request`, which is read from the right.
         let mut credential = field("Credential")?.rsplitn(5, '/').skip(1);
         let service = credential.next()?;
         let region = credential.next()?;
@@ -70,7 +72,7 @@ impl<'a> RequestSignature<'a> {
     ) -> Result<Caller> {
         let store_key = store_credentials(store).filter(|(key, _)| *key == self.access_key);
         let derive_secret = |token: &Secret| secret_key(token, self.access_key);
-        let named_signer = |user: String| {
+        let signer_for_user = |user: String| {
             (
                 Caller::from_user_name(&user),
                 Vec::from_iter(keys.accepted_tokens().iter().map(derive_secret)),
@@ -79,7 +81,7 @@ impl<'a> RequestSignature<'a> {
         let signer = match (store_key, keys.credential(self.access_key)) {
             (Some((_, secret)), _) => Some((Caller::from_user_name(""), vec![secret.clone()])),
             (None, Some(credential)) => Some((credential.caller(), vec![credential.secret])),
-            (None, None) => user_from_access_key(self.access_key).map(named_signer),
+            (None, None) => user_from_access_key(self.access_key).map(signer_for_user),
         };
         let (caller, secrets) = signer.ok_or_else(|| {
             ApiError::denied(
@@ -90,7 +92,8 @@ impl<'a> RequestSignature<'a> {
 
         let invalid_signature =
             |message: &str| ApiError::denied("InvalidSignatureException", message);
-        // Reject duplicates, because each one would cause its header to be hashed again.
+        // Reject duplicate names. Each repeat would hash its header again, so a small request could
+        // cause a lot of work.
         let mut signed_headers = HashSet::new();
         if !self.signed_headers.split(';').all(|name| signed_headers.insert(name)) {
             return Err(invalid_signature("SignedHeaders names a header twice"));
@@ -132,7 +135,8 @@ impl<'a> RequestSignature<'a> {
     }
 
     /// Finds the cluster token from which an S3 request's per-user key was derived. Returns `None`
-    /// for other keys, or unless several tokens are currently accepted.
+    /// if the key is not a per-user key. Also returns `None` if the cluster accepts only one token,
+    /// because there is then nothing to choose.
     pub(crate) fn token_for_s3(&self, keys: &SigningKeys, request_parts: &Parts) -> Option<Secret> {
         let tokens = Some(keys.accepted_tokens()).filter(|tokens| tokens.len() > 1)?;
         let header = |name: &str| request_parts.headers.get(name)?.to_str().ok();

@@ -10,8 +10,8 @@ const MAX_VALUES: usize = 20_000;
 /// The string size limit. Apart from pipeline definitions, the longest valid strings have 8,192
 /// characters.
 pub(crate) const MAX_STRING_BYTES: usize = 256 << 10;
-/// AWS's list limits for services that are not validated against a service model. Each element
-/// costs work.
+/// AWS's length limits for list fields of the services that are not validated against a service
+/// model. They bound the work that one request can cause.
 const LIST_LIMITS: [(&str, usize); 5] = [
     ("MetricDataQueries", 500),
     ("Statistics", 5),

@@ -18,11 +18,12 @@ pub(crate) const OPERATIONS: [&str; 3] = ["AddTags", "DeleteTags", "ListTags"];
 pub(crate) async fn handle_operation(
     OperationCall { api, caller, operation, request }: OperationCall<'_>,
 ) -> Result<Value> {
-    let (kind, name) = parse_arn(get_str(request, "ResourceArn"))?;
-    let not_found = || ApiError::validation(format!("Requested resource not found: {kind}/{name}"));
-    let lookup = crate::tagged(api, caller, kind, name).await;
+    let (arn_type, name) = parse_arn(get_str(request, "ResourceArn"))?;
+    let not_found =
+        || ApiError::validation(format!("Requested resource not found: {arn_type}/{name}"));
+    let lookup = crate::tagged(api, caller, arn_type, name).await;
     let lookup = lookup.map_err(|error| if error.is_temporary() { error } else { not_found() })?;
-    let (kind, id, mut tags) = lookup.ok_or_else(not_found)?;
+    let (record_kind, id, mut tags) = lookup.ok_or_else(not_found)?;
     tags.retain(|key, _| !reserved::is_reserved_tag(key));
 
     match operation {
@@ -34,11 +35,11 @@ pub(crate) async fn handle_operation(
                 let message = format!("A resource has at most {MAX_TAGS} tags.");
                 return Err(ApiError::validation(message));
             }
-            tags = api.client.tag(kind, &id, new_tags, Vec::new()).await?.tags;
+            tags = api.client.tag(record_kind, &id, new_tags, Vec::new()).await?.tags;
         }
         "DeleteTags" => {
             let keys = serde_json::from_value(request["TagKeys"].clone()).unwrap_or_default();
-            api.client.tag(kind, &id, BTreeMap::new(), keys).await?;
+            api.client.tag(record_kind, &id, BTreeMap::new(), keys).await?;
             return Ok(json!({}));
         }
         _ => {}
@@ -60,6 +61,6 @@ fn parse_arn(arn: &str) -> Result<(&str, &str)> {
     };
     let parts = arn.rsplit(':').next().and_then(|rest| rest.split_once('/'));
     parts
-        .filter(|(kind, name)| is_valid_segment(kind) && is_valid_segment(name))
+        .filter(|(arn_type, name)| is_valid_segment(arn_type) && is_valid_segment(name))
         .ok_or_else(|| ApiError::validation(format!("Invalid resource ARN: {arn}")))
 }

@@ -1,6 +1,6 @@
-//! Implements MLflow tracking servers. The cluster has a single server, so each tracking server is
-//! an alias for it, stored as an artifact with no source. `sdk.py` points the `sagemaker-mlflow`
-//! plugin at the cluster for these ARNs.
+//! Implements SageMaker's MLflow tracking servers. The cluster has one built-in MLflow server, and
+//! every tracking server is an alias for it. An alias is stored as an artifact record with no
+//! source URI. `sdk.py` makes the `sagemaker-mlflow` plugin resolve these ARNs to the cluster.
 
 use api::caller::AuthMethod;
 use api::protocol::query::{Condition, Operator};
@@ -91,10 +91,10 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 pub(crate) async fn find_tags(
     api: &ApiContext,
     caller: &ApiCaller,
-    arn: &str,
+    arn_type: &str,
     name: &str,
 ) -> TagLookup {
-    if arn != SERVER.arn_type {
+    if arn_type != SERVER.arn_type {
         return Ok(None);
     }
     find_server(api, caller, name).await.map(|it| Some((Artifact::NAME, it.id, it.tags)))
@@ -154,6 +154,7 @@ async fn list_servers(api: &ApiContext, caller: &ApiCaller, request: &Value) -> 
         SERVER.list_field,
         entries,
         request["SortOrder"] == "Ascending",
+        // The default page size.
         10,
     )
 }

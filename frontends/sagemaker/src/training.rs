@@ -107,7 +107,8 @@ async fn delete_job(api: &ApiContext, name: &str) -> Result<()> {
     Ok(api.client.delete(job.spec.kind(), &format!("@{}", job.id)).await.map(drop)?)
 }
 
-/// Builds the job or command for a `CreateTrainingJob` request.
+/// Builds the workload for a `CreateTrainingJob` request: a native job for a natively implemented
+/// algorithm, and otherwise a command that runs an external program.
 pub(crate) async fn build_workload(
     api: &ApiContext,
     caller: &ApiCaller,
@@ -200,6 +201,7 @@ fn summarize_job(caller: &ApiCaller, job: &Workload<WorkloadSpec>) -> Map<String
 
 fn secondary_status(job: &Workload<WorkloadSpec>) -> &'static str {
     match (job.status.phase, job.status.exceeded_limit) {
+        // The job has exited, but its outputs are still being published.
         (phase, _) if phase != jobs::reported_phase(job) => "Uploading",
         (Phase::Stopped, Some(TimeLimit::Running | TimeLimit::SinceStart)) => "MaxRuntimeExceeded",
         (Phase::Stopped, Some(_)) => "MaxWaitTimeExceeded",
@@ -223,6 +225,7 @@ fn secondary_status_for_phase(phase: Phase) -> &'static str {
 /// Builds `SecondaryStatusTransitions`. The last entry has `current_status`.
 fn status_transitions(status: &JobStatus, current_status: Value) -> Value {
     let mut history: Vec<_> = status.history.iter().collect();
+    // The generation increases each time the job's processes are started.
     history.dedup_by_key(|event| (event.phase, event.generation));
 
     let end_times = history.iter().skip(1).map(|next| Some(next.time_ms)).chain([None]);

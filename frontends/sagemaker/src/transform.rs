@@ -52,13 +52,13 @@ pub(crate) async fn build_apply(
     let input = &request["TransformInput"];
     let output = &request["TransformOutput"];
     let source = &input["DataSource"]["S3DataSource"];
-    let processing = &request["DataProcessing"];
+    let data_processing = &request["DataProcessing"];
     let data_type = get_str(source, "S3DataType");
     values::reject_if_used(&[(data_type, !["S3Prefix", "ManifestFile"].contains(&data_type))])?;
 
     let parse_filter = |field: &str| {
         let path =
-            Some(get_str(processing, field)).filter(|path| !["", "$"].contains(&path.trim()));
+            Some(get_str(data_processing, field)).filter(|path| !["", "$"].contains(&path.trim()));
         let invalid_filter =
             |problem| ApiError::validation(format!("DataProcessing.{field}: {problem}"));
         path.map(str::parse::<JsonPath>).transpose().map_err(invalid_filter)
@@ -89,7 +89,7 @@ pub(crate) async fn build_apply(
         timeout: client_config["InvocationsTimeoutInSeconds"].as_u64().map(TimeSpan::seconds),
         retries: to_u32(&client_config["InvocationsMaxRetries"]),
         input_filter: parse_filter("InputFilter")?,
-        joins_input: processing["JoinSource"] == "Input",
+        joins_input: data_processing["JoinSource"] == "Input",
         output_filter: parse_filter("OutputFilter")?,
         assemble: (output["AssembleWith"] == "Line").then_some(AssemblyMode::Line),
         adds_ids: request["DataCaptureConfig"]["GenerateInferenceId"] == true,

@@ -102,10 +102,12 @@ async fn list_trials(call: OperationCall<'_>, tuning_job: &TuningRecord) -> Resu
         let key = match get_str(request, "SortBy") {
             "Status" => status.to_owned(),
             "FinalObjectiveMetricValue" => {
-                // Read best-first, this matches `TuningSpec::order`, so the first entry is
+                // Rank trials that were stopped early below the others, and break ties by trial
+                // number. This matches `TuningSpec::order`, so a best-first listing starts with
                 // `BestTrainingJob`.
                 let sort_group = u8::from(trial.was_stopped_early == is_minimizing);
                 let number = if is_minimizing { trial.number } else { u32::MAX - trial.number };
+                // Adding 0.0 turns -0.0 into 0.0, so that both get the same key.
                 format!(
                     "{sort_group} {} {number:010}",
                     values::number_sort_key(trial.value()? + 0.0)
@@ -126,6 +128,7 @@ async fn list_trials(call: OperationCall<'_>, tuning_job: &TuningRecord) -> Resu
         "TrainingJobSummaries",
         entries,
         request["SortOrder"] != "Descending",
+        // The default page size.
         10,
     )
 }

@@ -90,6 +90,8 @@ pub(crate) fn parse_lossless_number(text: &str) -> Option<f64> {
 /// Encodes a number as a string that sorts in numeric order.
 pub(crate) fn number_sort_key(number: f64) -> String {
     let bits = number.to_bits();
+    // Set the sign bit of positive numbers and invert negative ones, so that the bits sort like the
+    // values.
     format!("{:016x}", if bits >> 63 == 0 { bits | 1 << 63 } else { !bits })
 }
 
@@ -213,8 +215,8 @@ pub(crate) async fn list_records<T: DeserializeOwned>(
     list_pages(api, request, listing, summarize_page).await
 }
 
-/// Returns one page of a list. Records are summarized in asynchronous batches, so summaries can
-/// make further requests.
+/// Returns one page of a list. Unlike `list_records`, this summarizes a batch of records at a time
+/// with an async callback, which can make further requests.
 pub(crate) async fn list_pages<T, Summaries>(
     api: &ApiContext,
     request: &Value,
@@ -230,6 +232,7 @@ where
         return read_indexed_page(api, request, listing, &summarize_page).await;
     }
 
+    // The index cannot sort by this field, so read every page and sort in memory.
     let mut scan_request = request.clone();
     let mut entries = Vec::new();
     (scan_request["MaxResults"], scan_request["NextToken"]) = (MAX_PAGE_RECORDS.into(), "".into());

@@ -21,14 +21,15 @@ class TreeModelHandler(DefaultHandlers):
     def __init__(self) -> None:
         # A replica's working directory is its model directory.
         self.preparation = Preparation.load(Path())
+        # Whether the model was deployed with a SageMaker container image, whose response format differs.
         self.is_image = bool(os.environ.get("COHORT_IMAGE"))
 
     def prepare(self, model: Any, is_predicting: bool) -> None:
         pass
 
     def layout(self, model: Any) -> dict[str, Any] | None:
-        score = "prediction" if self.is_image else "score"
-        output_layout: dict[str, Any] = {"kind": "regression", "score": score}
+        score_field = "prediction" if self.is_image else "score"
+        output_layout: dict[str, Any] = {"kind": "regression", "score": score_field}
         if labels := self.preparation.labels:
             fields = {"class": "predicted_label", "score": "probabilities"}
             output_layout = {"kind": "classification", **fields, "classes": labels}

@@ -13,7 +13,7 @@ from .job import Job
 
 
 @contextmanager
-def open_initial_model(job: Job, config: str = "config.json") -> Iterator[Path | None]:
+def open_initial_model(job: Job, config_name: str = "config.json") -> Iterator[Path | None]:
     """Yields the weights directory from the `model` channel, or None if there is no such channel."""
     if "model" not in job.channels:
         yield None
@@ -29,10 +29,10 @@ def open_initial_model(job: Job, config: str = "config.json") -> Iterator[Path |
                 raise InputError(f"channel model: cannot unpack {files[0].name}: {error}") from None
             files = sorted(Path(extract_dir).rglob("*"))
 
-        configs = [path for path in files if path.name == config]
+        configs = [path for path in files if path.name == config_name]
         if len(configs) != 1:
             raise InputError(
-                f"channel model: found {len(configs)} files named {config}, expected one beside the "
+                f"channel model: found {len(configs)} files named {config_name}, expected one beside the "
                 "weights, as in a model of this algorithm or a download from the hub"
             )
         yield configs[0].parent

@@ -98,6 +98,7 @@ def read_parquet_directly(files: Sequence[Path], options: Mapping[str, Any]) -> 
         return None
 
     schema = schemas[0]
+    # `like` describes the input columns of an existing model, which the table must match.
     model_inputs = options.get("like")
     fields = [it for it in schema if not it.name.startswith("__index_level_")]
     # Leave columns with a unit to the reader, which warns about numbers that lack it.

@@ -1,4 +1,7 @@
-"""The request and response formats that SageMaker's built-in algorithms share."""
+"""The request and response formats that SageMaker's built-in algorithms share.
+
+An instance is one input row of a request.
+"""
 
 from __future__ import annotations
 

@@ -141,6 +141,7 @@ class Job:
 
         getenv = os.environ.get
         self.rank = int(getenv("RANK", 0))
+        # The number of instances.
         self.count = int(getenv("WORLD_SIZE", 1))
         self.seed = int(getenv("COHORT_SEED", 0))
         self.gpus = int(getenv("SM_NUM_GPUS", 0))
@@ -149,6 +150,7 @@ class Job:
         # Whether the job was started through the SageMaker API.
         self.is_requested = "TRAINING_JOB_ARN" in os.environ
 
+        # The raw hyperparameter strings.
         self.written: dict[str, str] = self.config("hyperparameters")
         supplied = {
             name: strip_json_quotes(text)
@@ -162,7 +164,8 @@ class Job:
         except ValueError as error:
             sys.exit(str(error))
 
-        # A job file arrives with defaults filled in, so only other values count as set by the user.
+        # `given` names the hyperparameters that the user set. Jobs started from a job file arrive with all defaults
+        # filled in, so for them only non-default values count.
         defaults = {} if self.is_requested else resolve_hyperparameters(optional_rules(rules), {})
         self.given = {
             it for it in supplied if it not in defaults or self.settings[it] != defaults[it]
@@ -215,8 +218,8 @@ class Job:
 
     def defer_stop(self) -> None:
         """Makes SIGTERM set `is_stopping` instead of terminating the process."""
-        # Block the signal here, because a handler would interrupt a library's communication. Existing threads do
-        # not inherit the mask, so they still need the handler.
+        # Block SIGTERM in this thread, because a handler would interrupt a library's communication. Threads that
+        # already exist do not inherit the signal mask, so they still need the handler.
         signal.signal(signal.SIGTERM, lambda *_: setattr(self, "has_signal", True))
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 

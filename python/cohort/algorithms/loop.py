@@ -42,7 +42,7 @@ def build_optimizer(job: Job, kind: str, network: torch.nn.Module) -> Any:
     settings = job.settings
     options = {"lr": settings["learning_rate"], "weight_decay": settings["weight_decay"]}
     momentum = {"momentum": settings.get("momentum", 0)}
-    # As in MXNet, Adadelta ignores the learning rate. With typical values it would learn nothing.
+    # As in MXNet, Adadelta ignores `learning_rate`, because typical rates are too small for it to learn anything.
     if kind == "adadelta" and "learning_rate" in job.given:
         job.say("hyperparameter `learning_rate` has no effect with adadelta")
 
@@ -116,7 +116,7 @@ class TrainingLoop:
         """Yields batches, with the counters already advanced. `state["done"]` is 0 for an epoch's last batch."""
         job = self.job
         state = self.state
-        # Seeding all devices takes as long as a small step.
+        # Without a GPU, seed only the CPU generator. Seeding all devices takes as long as a small training step.
         set_seed = (torch if device().type == "cuda" else torch.default_generator).manual_seed
         job.defer_stop()
 

@@ -41,8 +41,8 @@ class Peers:
     def receive(self) -> list[Any]:
         lines = [stream.readline() for stream in self.streams]
         if not all(lines):
-            # Wait for the cluster to terminate this process, so that it reports the other instance's failure as the
-            # cause.
+            # Another instance has exited. Wait to be terminated instead of failing now, so that the cluster reports
+            # that instance's failure as the cause.
             signal.sigtimedwait([signal.SIGTERM], 60)
             raise SystemExit("another instance has ended")
         return list(map(json.loads, lines))

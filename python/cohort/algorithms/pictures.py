@@ -44,6 +44,7 @@ def roc_chart(channel: str, curves: Sequence[tuple[str, float, Any]]) -> dict[st
     def downsample(points: numpy.ndarray) -> Any:
         # Sample at even distances along the curve, which also preserves its corners.
         steps = numpy.linspace(0, 2, MAX_CURVE_POINTS // 2)
+        # The distance is the sum of both coordinates, which runs from 0 to 2.
         next_indices = numpy.searchsorted(points.sum(axis=1), steps).clip(1, len(points) - 1)
         return points[numpy.union1d(next_indices - 1, next_indices)].round(4).tolist()
 

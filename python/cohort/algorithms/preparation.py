@@ -64,8 +64,9 @@ def legacy_category(text: str) -> str:
 class Preparation:
     # The names of all training columns, or empty if there was no header.
     names: list[str]
+    # The number of training columns.
     width: int
-    # Indices into those columns.
+    # The column indices of the label and the features.
     label: int
     features: list[int]
     # Each feature's categories, or None for a numeric feature. A category is encoded as its index.
@@ -167,14 +168,15 @@ class Preparation:
     def read_records_separately(
         self, body: bytes, content_type: str, original_error: RequestError
     ) -> list[Any]:
-        """Reads JSON records one at a time, since their forms may differ. Raises `original_error` if that fails
-        too.
+        """Reads JSON records one at a time, since their forms may differ.
+
+        Raises `original_error`, the error from reading them together, if this also fails.
         """
-        kind = formats.media_type(content_type)
+        media_type = formats.media_type(content_type)
         with suppress(RequestError, ValueError, RecursionError):
             lines = {JSON: [body], JSON_LINES: filter(bytes.strip, body.split(b"\n"))}
-            records: Any = list(map(json.loads, lines.get(kind, ())))
-            records = records[0] if kind == JSON else records
+            records: Any = list(map(json.loads, lines.get(media_type, ())))
+            records = records[0] if media_type == JSON else records
             records = (
                 records.get("instances", records.get("inputs"))
                 if isinstance(records, dict)

@@ -14,7 +14,8 @@ RECORDIO = "application/x-recordio-protobuf"
 MAGIC = struct.pack("<I", 0xCED7230A)
 FLOATS = "Floats"
 INTEGERS = "Integers"
-# Each field is "NUMBER TYPE NAME". All are declared as repeated, which encodes a single value the same way.
+# Each field is "NUMBER TYPE NAME". All fields are declared as repeated, because a repeated field with one element
+# has the same encoding as a singular field.
 PROTO_SCHEMA = {
     "Record": ["1 Entry features", "2 Entry label"],
     "Entry": ["1 string key", "2 Value value"],
@@ -68,6 +69,7 @@ def read(data: bytes, name: str) -> Iterator[Record]:
     while offset < len(data):
         number += 1
         location = f"{name}, record {number}"
+        # The header is a 4-byte magic number and a 4-byte length.
         end = offset + 8
         end += int.from_bytes(data[offset + 4 : end], "little")
         if not MAGIC.startswith(data[offset : offset + 4]):
@@ -86,6 +88,7 @@ def read(data: bytes, name: str) -> Iterator[Record]:
             raise InputError(f"{location} is no protobuf `Record`; write the data again") from None
 
         yield record
+        # Records are padded to a multiple of 4 bytes.
         offset = end + -end % 4
 
 

@@ -28,12 +28,12 @@ class Evaluation:
 
     def roc_curves(self) -> dict[int, tuple[float, Any]]:
         """Returns (AUC, ROC points) by class. A binary problem only has a curve for the second class."""
-        count = self.predictions.shape[1]
+        class_count = self.predictions.shape[1]
         curves = {
             class_id: roc_curve(
                 self.labels == class_id, self.predictions[:, class_id], self.weights
             )
-            for class_id in range(count == 2, count)
+            for class_id in range(class_count == 2, class_count)
         }
         return {class_id: curve for class_id, curve in curves.items() if curve}
 
@@ -45,19 +45,19 @@ class Evaluation:
             errors = self.predictions - self.labels
             mse = self.mean(errors**2)
             variance = self.mean((self.labels - self.mean(self.labels)) ** 2)
-            found = {"rmse": mse**0.5, "mae": self.mean(abs(errors))}
-            # Rounding can give identical labels a nonzero variance.
+            scores = {"rmse": mse**0.5, "mae": self.mean(abs(errors))}
+            # Also compare the extremes, because rounding errors can give identical labels a nonzero variance.
             labels_vary = variance and self.labels.min() < self.labels.max()
-            return found | ({"r2": 1 - mse / variance} if labels_vary else {})
+            return scores | ({"r2": 1 - mse / variance} if labels_vary else {})
 
-        found = {"accuracy": self.mean(self.predictions.argmax(axis=1) == self.labels)}
+        scores = {"accuracy": self.mean(self.predictions.argmax(axis=1) == self.labels)}
         if curves := self.roc_curves():
             # Weight each class by its row count, as XGBoost does.
             class_weights = [self.mean(self.labels == class_id) for class_id in curves]
-            found["auc"] = float(
+            scores["auc"] = float(
                 numpy.average([it[0] for it in curves.values()], weights=class_weights)
             )
-        return found
+        return scores
 
     def build_charts(self, classes: Sequence[str]) -> list[dict[str, Any]]:
         if self.predictions.ndim == 1:

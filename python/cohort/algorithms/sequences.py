@@ -69,10 +69,10 @@ def groups(
 class BidirectionalRnn(torch.nn.Module):  # type: ignore[misc]
     """A bidirectional RNN that ignores padding without using packed sequences, which are slow on a CPU."""
 
-    def __init__(self, cell: Any, inputs: int, width: int) -> None:
+    def __init__(self, cell: Any, inputs: int, output_size: int) -> None:
         super().__init__()
-        self.ahead = cell(inputs, width - width // 2, batch_first=True)
-        self.back = cell(inputs, width // 2, batch_first=True)
+        self.ahead = cell(inputs, output_size - output_size // 2, batch_first=True)
+        self.back = cell(inputs, output_size // 2, batch_first=True)
 
     def forward(self, inputs: torch.Tensor, mask: torch.Tensor) -> Any:
         positions = torch.arange(mask.shape[1], device=mask.device)

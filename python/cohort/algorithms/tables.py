@@ -96,8 +96,9 @@ def find_column(frame: Frame, option: str, text: str) -> int:
 
 
 def distinct_strings(cells: pandas.Series, limit: int) -> list[str]:
-    """Returns a column's distinct values as strings, stopping just above `limit` so that callers can detect
-    overflow.
+    """Returns a column's distinct values as strings.
+
+    The list is truncated just above `limit`, so that callers can detect too many values.
     """
     values = cells.dropna().unique()[: limit + 2]
     return [it if isinstance(it, str) else format_class_label(float(it)) for it in values]
@@ -114,7 +115,7 @@ def infer_classes(texts: Iterable[str], target: str) -> list[str] | None:
         are_few = are_integers and len(numbers) <= MAX_INFERRED_CLASSES
         if target != CLASSES and not (target == AUTO and are_few):
             return None
-        # On SageMaker, a class label is its own index, so fill in any that the data lacks.
+        # SageMaker uses numeric labels directly as class indices, so add any indices that are absent from the data.
         if are_integers and len(numbers) > 2 and numbers[0] == 0 and numbers[-1] < 2 * len(numbers):
             numbers = list(map(float, range(int(numbers[-1]) + 1)))
         classes = list(map(format_class_label, numbers))
@@ -186,10 +187,11 @@ def is_all_missing(cells: pandas.Series) -> bool:
 def merge_column_views(views: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Merges the descriptions of one column that the instances inferred from their own files."""
     non_blank_views = [it for it in views if not it.get("is_blank")]
-    kinds = {it["type"] for it in non_blank_views}
-    common_type = "number" if kinds <= set(NUMERIC_TYPES) else "text"
-    kind = kinds.pop() if len(kinds) == 1 else common_type
+    column_types = {it["type"] for it in non_blank_views}
+    common_type = "number" if column_types <= set(NUMERIC_TYPES) else "text"
+    merged_type = column_types.pop() if len(column_types) == 1 else common_type
 
+    # The reader sets `usual` to a column's predominant type if some cells do not fit that type.
     most_informative = max(
         non_blank_views or views,
         key=lambda it: [
@@ -198,7 +200,7 @@ def merge_column_views(views: Sequence[dict[str, Any]]) -> dict[str, Any]:
             bool(it.get("date_format")),
         ],
     )
-    return most_informative | {"type": kind}
+    return most_informative | {"type": merged_type}
 
 
 class TableReader:
@@ -220,7 +222,8 @@ class TableReader:
             self.options[it] for it in TABLE_OPTIONS[:3]
         )
         self.uses_names = True
-        # Differences from how release a4043d3 read the data. Its checkpoints only match if there are none.
+        # Differences from how an older release (a4043d3) read the data. Checkpoints from that release can be
+        # resumed only if this list is empty.
         self.changes: list[str] = []
 
     def read(self, channel: str, files: Sequence[Path], root: Path) -> LabeledRows:
@@ -245,8 +248,8 @@ class TableReader:
 
     def used_columns(self, preparation: Preparation) -> list[int]:
         """Returns the column indices of the label, the features and the weights, in that order."""
-        weights = [int(preparation.label == 0)] * self.has_weights
-        return [preparation.label, *preparation.features, *weights]
+        weight_columns = [int(preparation.label == 0)] * self.has_weights
+        return [preparation.label, *preparation.features, *weight_columns]
 
     def like(self, preparation: Preparation) -> dict[str, Any]:
         like = preparation.like
@@ -255,6 +258,7 @@ class TableReader:
         if self.has_weights:
             columns[used_columns[-1]] = columns[used_columns[-1]] | {"type": "number"}
 
+        # The accepted column orders: all columns or, if names are ignored, also just the used columns.
         orders = [list(range(preparation.width)), sorted(used_columns)][: 2 - self.uses_names]
         layout = like["layout"] | {"columns": columns}
         return {"layout": layout, "needed": sorted(used_columns), "orders": orders}
@@ -302,9 +306,9 @@ class TableReader:
                 )
             columns[index] = column = merge_column_views(views)
             if index in numeric_columns or index in categorical:
-                kind = column["type"] if column["type"] in NUMERIC_TYPES else "number"
+                numeric_type = column["type"] if column["type"] in NUMERIC_TYPES else "number"
                 column |= {
-                    "type": kind if index in numeric_columns else "text",
+                    "type": numeric_type if index in numeric_columns else "text",
                     "usual": None,
                     "doubt": "",
                 }
@@ -317,12 +321,12 @@ class TableReader:
                 self.say(f"warning: {preparation.title(index)} is empty in all rows")
 
         # Reread columns whose type changed, because a declared type must apply before any conversion.
-        kinds = {
+        type_changes = {
             index: (frame.columns[index]["type"], columns[index]["type"]) for index in used_columns
         }
         retyped_columns = [
             index
-            for index, (old_type, new_type) in kinds.items()
+            for index, (old_type, new_type) in type_changes.items()
             if old_type != new_type and {old_type, new_type} - set(NUMERIC_TYPES)
         ]
         if retyped_columns:
@@ -368,9 +372,9 @@ class TableReader:
             raise InputError(
                 f"{CATEGORICAL_INDEX_FILE} has {out_of_range[0]}, expected columns from 1 to {width - 1}"
             )
-        if self.has_weights and (weights := int(label == 0)) in ignored:
+        if self.has_weights and (weight_column := int(label == 0)) in ignored:
             raise InputError(
-                f"csv_weights takes the weights from column {weights + 1}, which is left out: "
+                f"csv_weights takes the weights from column {weight_column + 1}, which is left out: "
                 "remove that column from the file"
             )
 
@@ -402,12 +406,14 @@ class TableReader:
             )
         if label["type"] == "text":
             label["categories"] = preparation.classes
-        kind = (
+        class_summary = (
             f"{len(preparation.classes)} classes: {format_list(preparation.classes)}"
             if preparation.classes
             else ""
         )
-        self.say(f"the label is {preparation.title(preparation.label)}, with {kind or 'numbers'}")
+        self.say(
+            f"the label is {preparation.title(preparation.label)}, with {class_summary or 'numbers'}"
+        )
 
         for index in preparation.features:
             categories = (

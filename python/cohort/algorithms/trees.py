@@ -57,14 +57,14 @@ class TabularProblem:
             sys.exit(
                 f"unknown channel {format_list(unknown_channels)}: expected train, validation and test"
             )
-        if len(names := channels.keys() & {"train", "training"}) != 1:
+        if len(train_names := channels.keys() & {"train", "training"}) != 1:
             sys.exit("expected one channel with the name train")
         if "model" in channels:
             job.say("the channel model has no effect here: training starts from the beginning")
         if job.gpus:
             job.say(f"{job.schema['name']} trains on the processor: the GPUs are not used")
 
-        train_channel = channels[names.pop()]
+        train_channel = channels[train_names.pop()]
         files = {"train": train_channel.files(), "validation": []}
         validation_channel = channels.get("validation", train_channel)
         categorical = gather(categorical_columns(files["train"]))
@@ -90,7 +90,8 @@ class TabularProblem:
         if "validation" in channels:
             files["validation"] = validation_channel.files()
 
-        # SageMaker has separate models for classification and regression, which arrive as this variable.
+        # SageMaker has separate models for classification and regression. This environment variable says which
+        # model the user chose.
         predictor_type = job.settings["predictor_type"] or os.environ.get(
             "COHORT_PREDICTOR_TYPE", ""
         )

@@ -14,7 +14,7 @@ from .buildah import Buildah
 from .registry import Registry
 
 
-def parse_arguments(words: list[str]) -> argparse.Namespace:
+def parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("docker build", argparse.SUPPRESS, allow_abbrev=False)
     parser.add_argument("context", nargs="?", default=".", type=Path)
     parser.add_argument("-f", "--file", type=Path)
@@ -26,7 +26,7 @@ def parse_arguments(words: list[str]) -> argparse.Namespace:
         parser.add_argument(name)
     # Accepted for compatibility: build steps always use the worker's network.
     parser.add_argument("--network", choices=["host", "default", "sagemaker"])
-    return parser.parse_args(words)
+    return parser.parse_args(argv)
 
 
 def fingerprint(context: Path, inputs: object) -> str:
@@ -54,8 +54,8 @@ def build(
 ) -> None:
     registry = Registry(args.address)
     primary_tag, *extra_tags = map(registry.tag, args.tag)
-    arguments = dict(pair.split("=", 1) for pair in args.build_arg if "=" in pair)
-    stages = dockerfile.stages(dockerfile_text, arguments)
+    build_args = dict(pair.split("=", 1) for pair in args.build_arg if "=" in pair)
+    stages = dockerfile.stages(dockerfile_text, build_args)
     steps = [step.text for stage in stages for step in stage.steps]
 
     # Cross-building is unsupported: base images are pulled for this host, and RUN executes here.
@@ -82,7 +82,7 @@ def build(
         if base not in cluster_images
     }
 
-    flags = [f"--build-arg={name}={value}" for name, value in arguments.items()]
+    flags = [f"--build-arg={name}={value}" for name, value in build_args.items()]
     flags += [f"--label={pair}" for pair in args.label]
     flags += [f"--{key}={value}" for key in ("target", "platform") if (value := vars(args)[key])]
     input_digest = fingerprint(
@@ -100,7 +100,8 @@ def build(
             for name in cluster_images
         }
         progress = dockerfile.BuildProgress(stages, image_ids)
-        # buildah looks up a base image before substituting build arguments.
+        # Register each base image under its unexpanded name too, because buildah looks it up before substituting
+        # build arguments.
         image_ids |= {
             stage.written: image_ids[stage.base] for stage in stages if stage.base in image_ids
         }
@@ -129,6 +130,7 @@ def build(
 
 def main(scratch: Path) -> None:
     os.umask(0o022)
+    # `sm-docker build` sends its context as a zip file in the `source` channel.
     if source := os.environ.get("CLUSTER_DATA_SOURCE"):
         (scratch / "source").mkdir()
         os.chdir(scratch / "source")

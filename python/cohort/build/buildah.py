@@ -41,8 +41,8 @@ class Buildah:
         self.registry_flags = ["-q", "--tls-verify=false", f"--authfile={scratch}/auth.json"]
 
         os.environ["TMPDIR"] = str(scratch)
-        _, user, *count = Path("/proc/self/uid_map").read_text().split()
-        self.has_one_user = count == ["1"]
+        _, user, *mapped_count = Path("/proc/self/uid_map").read_text().split()
+        self.has_one_user = mapped_count == ["1"]
         if self.has_one_user:
             # Mimic `buildah unshare`, or buildah would use the directories of the host's root user.
             os.environ.update(_CONTAINERS_USERNS_CONFIGURED="done", _CONTAINERS_ROOTLESS_UID=user)
@@ -98,6 +98,7 @@ class Buildah:
         host = registry_host(name)
         policy = "always" if always_pull else "missing"
         hint = "; check the name, or push such an image to the cluster"
+        # The cluster's registry uses an ECR host name whose account id is all zeros.
         if not name or (host or "").startswith("0" * 12 + "."):
             raise BuildError(f"{error_prefix}the cluster keeps no such image{hint}")
         # The worker sets this variable according to `api/src/offline.rs`.
@@ -170,7 +171,7 @@ def acquire_cache(cache: Path) -> Path:
                 marker.write_bytes(boot_id)
 
         fcntl.flock(lock, fcntl.LOCK_SH)
-        # An eviction deletes the lock file, too.
+        # Retry if the worker has evicted the cache meanwhile. Eviction also unlinks the lock file.
         if os.fstat(lock).st_nlink and cache.exists():
             os.utime(lock)
             return cache

@@ -51,6 +51,7 @@ def parse_instructions(text: str) -> list[Instruction]:
     heredocs: list[str] = []
     for line_number, line in enumerate((line.rstrip() for line in text.split("\n")), 1):
         if heredocs:
+            # Skip the heredoc's body, and drop its delimiter at the closing line.
             heredocs = heredocs[line.strip() == heredocs[0] :]
         elif line and not line.lstrip().startswith("#"):
             if not continues:
@@ -155,9 +156,9 @@ def required_base_images(all_stages: list[Stage], target: str | None) -> dict[st
 class BuildProgress:
     """Tracks buildah's output so that a failure can be attributed to a Dockerfile line."""
 
-    def __init__(self, found: list[Stage], ids: dict[str, str]) -> None:
-        self.names = {image_id: name for name, image_id in ids.items()}
-        self.remaining_steps = [list(stage.steps) for stage in found]
+    def __init__(self, parsed_stages: list[Stage], image_ids: dict[str, str]) -> None:
+        self.names = {image_id: name for name, image_id in image_ids.items()}
+        self.remaining_steps = [list(stage.steps) for stage in parsed_stages]
         self.step: Instruction | None = None
 
     def see(self, line: str) -> str:

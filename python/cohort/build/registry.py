@@ -10,7 +10,7 @@ import urllib.request
 
 from . import BuildError
 
-# Must match the cluster-image test on `Reference` in the Rust code.
+# Must match how the Rust type `Reference` recognizes images in the cluster's registry.
 CLUSTER_ECR_PREFIX = re.compile(r"^0{12}\.dkr\.ecr\.[^/]+/")
 IMAGE_NAME = re.compile(r"([a-z0-9][a-z0-9._/-]*)(?::(\w[\w.-]*))?(?:@(sha256:[0-9a-f]{64}))?")
 # A repository, and a tag or a digest.

@@ -17,7 +17,9 @@ def is_dataframe(data: object) -> bool:
 
 
 def table(data: Any, name: Option) -> str:
-    """Returns a table's path or URI. A DataFrame is saved permanently, because the pipeline refers to it."""
+    """Returns a table's path or URI. A DataFrame is saved to a permanent file, because the training pipeline refers
+    to that file.
+    """
     if not is_dataframe(data):
         return word(data)
     if not isinstance(name, str) or not name.replace("-", "").isalnum():

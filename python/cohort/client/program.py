@@ -99,8 +99,8 @@ def global_options(options: Mapping[str, Option]) -> dict[str, Option]:
 class Command:
     """A running `cluster` process. Stdout lines go to a callback, and stderr is shown immediately."""
 
-    def __init__(self, words: Sequence[str], take: Callable[[str], None]) -> None:
-        self.take = take
+    def __init__(self, argv: Sequence[str], on_line: Callable[[str], None]) -> None:
+        self.take = on_line
         self.last = ""
         # Stderr from the `error:` line onward, which becomes the exception message.
         self.error: list[str] = []
@@ -108,10 +108,10 @@ class Command:
         executable = find()
         pipe = subprocess.PIPE
         try:
-            # Use a new session, since Jupyter interrupts the whole process group and the command would treat a
-            # second signal as "do not wait".
+            # Use a new session, because Jupyter interrupts the whole process group. The command would then get both
+            # that signal and the forwarded one, and a second signal makes it exit without waiting.
             self.process = subprocess.Popen(
-                [executable, *words],
+                [executable, *argv],
                 stdin=subprocess.DEVNULL,
                 stdout=pipe,
                 stderr=pipe,
@@ -159,7 +159,7 @@ def forward_lines(pipes: selectors.BaseSelector) -> None:
 
 
 def call(lines: Sequence[Sequence[str]], take: Callable[[str], None], left: str = "") -> None:
-    """Runs commands concurrently. On an interrupt, prints `left` and forwards Ctrl-C to them."""
+    """Runs commands concurrently. On an interrupt, prints the given message and forwards Ctrl-C to the commands."""
     with ExitStack() as stack:
         pipes = stack.enter_context(selectors.DefaultSelector())
         commands = []

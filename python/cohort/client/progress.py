@@ -65,6 +65,7 @@ class Progress:
             # The event is a status change, a reason for waiting, or a pipeline step.
             keys = ("step", "state", "details") if event == "step" else ("phase", "reason")
             parts = [str(document[key]) for key in keys if document.get(key)]
+            # Drop the first part if the second already starts with it.
             state = ": ".join(parts[len(parts) == 2 and parts[1].startswith(parts[0]) :])
             if state and state != self.state:
                 self.state, self.has_finished = state, document.get("phase") in TERMINAL_PHASES

@@ -29,6 +29,7 @@ COLUMN_TYPES = {"STRING": "VARCHAR", "INT": "BIGINT"} | {
 }
 # Maps DuckDB type names to Athena's, where they differ.
 RESULT_TYPES = {"hugeint": "bigint", "ubigint": "bigint", "struct": "row", "blob": "varbinary"}
+# A placeholder alias, which the result replaces with Athena's `_colN`.
 UNNAMED_COLUMN = "\x01"
 # Files up to this size fit in DuckDB's CSV buffer.
 BUFFER_BYTES = 30_000_000
@@ -199,6 +200,7 @@ def write(job: Job, columns: list[tuple[str, str]]) -> None:
 
 
 def run(job: Job) -> None:
+    # A CREATE EXTERNAL TABLE statement is only validated, and has an empty result.
     if "location" in job.task:
         parse_table_definition(job.task["sql"])
         (job.folder / job.task["file"]).touch()

@@ -95,7 +95,10 @@ class Job:
     def history(self, group: FeatureGroup) -> str:
         """Returns a query for every record written to a group."""
         columns = {it["name"]: sql_type(it) for it in group.features} | METADATA_COLUMNS
-        null_columns = (f"CAST(NULL AS {kind}) AS {quoted(name)}" for name, kind in columns.items())
+        null_columns = (
+            f"CAST(NULL AS {column_type}) AS {quoted(name)}"
+            for name, column_type in columns.items()
+        )
         query = f"SELECT {', '.join(null_columns)} WHERE false"
 
         folder = self.channels[group.channel] if group.channel else None
@@ -137,13 +140,18 @@ class Job:
 
     def read_with_times(self, types: Mapping[str, str], time: str) -> Frame:
         """Reads the user's table, requiring a valid time in every row."""
-        numeric_types = {name: kind for name, kind in types.items() if kind in NUMERIC_TYPES}
-        # Let the reader infer numeric columns first. If it does, they cannot have leading zeros.
-        frame = self.read({name: kind for name, kind in types.items() if name not in numeric_types})
+        numeric_types = {
+            name: column_type for name, column_type in types.items() if column_type in NUMERIC_TYPES
+        }
+        # First let the reader infer the types of the numeric columns. It only infers a numeric type if there are no
+        # leading zeros, so only the remaining columns need that check.
+        frame = self.read(
+            {name: column_type for name, column_type in types.items() if name not in numeric_types}
+        )
         if mistyped_columns := [
             name
-            for name, kind in numeric_types.items()
-            if frame.columns[name].type not in (kind, "integer")
+            for name, column_type in numeric_types.items()
+            if frame.columns[name].type not in (column_type, "integer")
         ]:
             self.reject_leading_zeros(mistyped_columns)
             frame = self.read(types)
@@ -205,6 +213,7 @@ class Job:
 
         digits = f"TRY_CAST(floor({column.sql}) AS BIGINT)::VARCHAR"
         is_date = f"regexp_full_match({digits}, {literal('|'.join(NUMERIC_DATE_PATTERNS))})"
+        # Spreadsheets count days from 1900, so this range covers the years 1954 to 2091.
         is_serial = f"{column.sql} BETWEEN 20000 AND 70000"
         distinct_values = f"SELECT DISTINCT {column.sql} FROM (FROM {frame.sql} LIMIT 100000)"
 

@@ -25,7 +25,8 @@ def look_up_features(job: Job, group: FeatureGroup, rows: str, features: list[st
         + ("" if max_age is None else f" WHERE r.moment - e.moment <= {round(max_age * 1e6)}")
     )
 
-    # For equal event times, the last record written wins. A deletion needs a later event time.
+    # For equal event times, the last record written wins. A deletion only takes effect if its event time is later
+    # than the record's.
     order = "PARTITION BY place ORDER BY is_deleted, api_invocation_time DESC"
     job.db.all(
         f"CREATE TABLE {table}_values AS FROM {table} JOIN {events} USING (id, moment) "
@@ -43,8 +44,8 @@ def run(job: Job) -> None:
     types: dict[str, str] = {}
     for key, group in zip(keys, groups, strict=True):
         job.check_offline(group)
-        kind = READER_TYPES[group.type_of(group.identifier)]
-        if types.setdefault(key, kind) != kind:
+        id_type = READER_TYPES[group.type_of(group.identifier)]
+        if types.setdefault(key, id_type) != id_type:
             raise InputError(
                 f"the ids in {format_value(key)} are text in one group and numbers in another"
             )
@@ -83,7 +84,7 @@ def run(job: Job) -> None:
         (match_counts[group.name],) = job.db.one(f"SELECT count(*) FROM {matches_table}")
 
         for index, feature in enumerate(features):
-            # This naming must match the endpoint's.
+            # Endpoints that look up features must name them the same way.
             qualified_name = f"{group.name}.{feature}"
             is_excluded = qualified_name.lower() in map(str.lower, excluded_features)
             name = qualified_name if feature.lower() in used_names or is_excluded else feature

@@ -90,13 +90,17 @@ def run(job: Job) -> None:
 
     features = []
     fields = []
+    # `place` is the zero-based row index.
     columns = ["place + 1"]
     for name in names:
         feature_name = {id_column: task["identifier"], time_column: task["event_time"]}.get(
             name, name
         )
-        kind = FEATURE_TYPES.get(frame.columns[name].type, "string")
-        feature = features_by_name.get(name.lower()) or {"name": feature_name, "type": kind}
+        inferred_type = FEATURE_TYPES.get(frame.columns[name].type, "string")
+        feature = features_by_name.get(name.lower()) or {
+            "name": feature_name,
+            "type": inferred_type,
+        }
         if name == id_column and feature["type"] == "float":
             raise InputError(
                 f"the ids in {format_value(id_column)} are fractions: add --feature {feature_name}:string"
@@ -113,6 +117,7 @@ def run(job: Job) -> None:
     select_list = f"json_array(place + 1, json_object({', '.join(fields)}))"
     file = literal(str(job.folder / task["file"]))
     order = frame.columns[time_column].sql
+    # A single unquoted CSV column of JSON values is JSON Lines.
     file_format = "csv, HEADER false, QUOTE '', DELIMITER '\x01'"
     if task.get("is_parquet"):
         select_list = ", ".join(f"{sql} AS value{index}" for index, sql in enumerate(columns))

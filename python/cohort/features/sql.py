@@ -69,7 +69,7 @@ def table_views(job: Job, views: list[tuple[str, str]]) -> Iterator[None]:
 
 
 def run(job: Job) -> None:
-    # Skip online-only groups without failing, since a column may just have the same name as one.
+    # Skip online-only groups without failing. A name in the query may match such a group, but refer to a column.
     groups = [it for it in job.groups() if it.is_offline]
     with table_views(job, [(name, job.history(it)) for it in groups for name in it.names()]):
         create_result_view(job, job.task["sql"])

@@ -37,7 +37,11 @@ def format_size(table: FlowTable | Frame) -> str:
 
 
 def format_for_csv(column: Column) -> Column:
-    """Formats a column for CSV. `to_json` prints floats three times as fast, but its exponents differ."""
+    """Formats a column for CSV.
+
+    `to_json` formats floats three times as fast as a cast, but writes exponents differently. It is therefore used
+    only for values that need no exponent.
+    """
     sql = column.sql
     fast_case = f"WHEN abs({sql}) BETWEEN 1e-3 AND 1e14 THEN to_json({sql})::VARCHAR"
     text = Column(f"CASE {fast_case} ELSE {sql}::VARCHAR END", "text")

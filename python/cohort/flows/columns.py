@@ -95,7 +95,10 @@ def cast_type_name(node: Settings) -> str:
 
 
 def check_text_conversions(table: FlowTable, tree: Any) -> None:
-    """Checks columns used as strings: SQL can stringify any number, but not restore its source text."""
+    """Checks the columns that an expression uses as strings.
+
+    SQL can convert any number to a string, but the result may differ from the text in the source file.
+    """
     names = {it.lower(): it for it in table.columns}
     for node in walk_nodes(tree):
         if node.get("function_name") in CONCAT_FUNCTIONS or cast_type_name(node) in (
@@ -179,7 +182,8 @@ def is_arithmetic(table: FlowTable, text: str) -> bool:
     numeric_columns = {
         name.lower() for name, it in table.columns.items() if it.type in NUMERIC_TYPES
     }
-    # Combined with an integer, a literal such as 0.1 is an exact decimal.
+    # Exclude literals such as 0.1. DuckDB uses exact decimal arithmetic when it combines one with an integer, but
+    # not with a DOUBLE.
     return "." not in text and all(
         node.get("function_name", node["class"]) in ARITHMETIC_NODES
         and {name.lower() for name in node.get("column_names", ())} <= numeric_columns
@@ -196,11 +200,13 @@ def formula(table: FlowTable, keys: Settings) -> None:
     sql, sql_type, origins = compile_expression(table, keys["expression"])
     takes_fractions = is_arithmetic(table, keys["expression"])
     takes_fractions &= sql_type in ("INTEGER", "BIGINT", "DOUBLE", "BOOLEAN", "VARCHAR")
-    value, kind = to_supported_type(sql, sql_type)
+    value, column_type = to_supported_type(sql, sql_type)
     # Avoid the integer cast, which would round fractional inputs.
-    value = sql if takes_fractions and kind == "integer" else value
+    value = sql if takes_fractions and column_type == "integer" else value
 
-    new_columns = table.compute([(name, value, kind)], origins, new_expressions, takes_fractions)
+    new_columns = table.compute(
+        [(name, value, column_type)], origins, new_expressions, takes_fractions
+    )
     table.extend(new_expressions)
     table.show(table.columns | new_columns)
     # Evaluate now, so that any error is attributed to this step.
@@ -219,7 +225,7 @@ def fill(table: FlowTable, keys: Settings) -> None:
 
     means = column_stats(table, columns) if method == "mean" else {}
     for name, column in columns.items():
-        kind = column.type
+        column_type = column.type
         if method == "value":
             value, has_zone = constant_sql(table, name, keys["value"])
             if column.offset and not has_zone:
@@ -227,7 +233,7 @@ def fill(table: FlowTable, keys: Settings) -> None:
                     f"the value for {format_value(name)} names no zone, so it is in UTC"
                 )
             is_integer = re.fullmatch(r"\s*[-+]?\d+(\.0*)?\s*", keys["value"])
-            kind = "number" if kind == "integer" and not is_integer else kind
+            column_type = "number" if column_type == "integer" and not is_integer else column_type
         elif method == "most frequent":
             top_values = most_frequent(table.db, table.training(), column.sql, 1)
             if not top_values:
@@ -235,9 +241,9 @@ def fill(table: FlowTable, keys: Settings) -> None:
             value = literal(top_values[0][0])
         else:
             value = double_literal(means[name].mean if means else quantiles(table, name, [0.5])[0])
-            kind = "number"
+            column_type = "number"
 
-        new_columns[name] = [(name, f"coalesce({column.sql}, {value})", kind)]
+        new_columns[name] = [(name, f"coalesce({column.sql}, {value})", column_type)]
         if keys["indicator"]:
             new_columns[name].append(
                 (f"{name}_missing", f"({column.sql} IS NULL)::BIGINT", "integer")
@@ -341,22 +347,22 @@ def bin(table: FlowTable, keys: Settings) -> None:
     method = keys["method"]
     columns = table.selected_columns(keys, NUMERIC_TYPES)
     new_columns = dict[str, list[NewColumn]]()
-    count = keys["bins"] if "bins" in keys else len(keys["edges"]) + 1
-    if not 2 <= count <= MAX_BINS:
-        raise InputError(f"found {format_count(count, 'interval')}, expected 2 to {MAX_BINS}")
+    bin_count = keys["bins"] if "bins" in keys else len(keys["edges"]) + 1
+    if not 2 <= bin_count <= MAX_BINS:
+        raise InputError(f"found {format_count(bin_count, 'interval')}, expected 2 to {MAX_BINS}")
 
     stats = column_stats(table, columns) if method == "width" else {}
     for name, column in columns.items():
         if method == "width":
-            step = (stats[name].maximum - stats[name].minimum) / count
-            edges = [stats[name].minimum + index * step for index in range(1, count)]
+            bin_width = (stats[name].maximum - stats[name].minimum) / bin_count
+            edges = [stats[name].minimum + index * bin_width for index in range(1, bin_count)]
         else:
             edges = keys.get("edges") or quantiles(
-                table, name, [it / count for it in range(1, count)]
+                table, name, [it / bin_count for it in range(1, bin_count)]
             )
 
         edges = sorted(set(edges))
-        if len(edges) + 1 < count:
+        if len(edges) + 1 < bin_count:
             table.notes.append(
                 f"{format_value(name)} has many equal values, and so {len(edges) + 1} intervals"
             )
@@ -387,6 +393,7 @@ def text(table: FlowTable, keys: Settings) -> None:
     method = keys["method"]
     new_columns = dict[str, list[NewColumn]]()
     pattern = literal(keys.get("pattern", ""))
+    # Fail early if the pattern is invalid.
     table.db.one(f"SELECT regexp_matches('', {pattern})")
 
     for name, column in table.selected_columns(keys, ("text",)).items():
@@ -410,6 +417,7 @@ def text(table: FlowTable, keys: Settings) -> None:
             measured_sql = column.sql if method == "length" else words
             new_columns[name] = [(f"{name}_{method}", f"len({measured_sql})", "integer")]
         else:
+            # Count the pattern's capturing groups.
             group_count = len(re.findall(r"(?<!\\)\((?!\?[^P<])", keys.get("pattern", "")))
             sql = {
                 "replace": f"regexp_replace({column.sql}, {pattern}, {literal(keys.get('with', ''))}, 'g')",
@@ -472,6 +480,7 @@ def outliers(table: FlowTable, keys: Settings) -> None:
         ]
 
     if keys["action"] == "remove rows":
+        # Only training rows (`part` 0) are removed.
         table.filter_rows(f"part > 0 OR ({' AND '.join(in_range_conditions)})")
     else:
         table.change(new_columns, takes_fractions=True)

@@ -28,16 +28,18 @@ def constant_sql(table: FlowTable, name: str, text: str) -> tuple[str, bool]:
     if column_type == "text":
         return literal(text), False
 
-    kinds = {"integer": NUMERIC_TYPES, "date": ("date", "timestamp")}.get(
+    candidate_types = {"integer": NUMERIC_TYPES, "date": ("date", "timestamp")}.get(
         column_type, (column_type,)
     )
-    for kind in kinds:
+    for target_type in candidate_types:
         try:
-            parsed = reader.parse(json.dumps([{"v": text}]).encode(), "application/json", rest=kind)
+            parsed = reader.parse(
+                json.dumps([{"v": text}]).encode(), "application/json", rest=target_type
+            )
         except InputError:
             continue
         ((value,),), (column,) = parsed.cells, parsed.columns
-        if value and (kind != "date" or ":" not in text):
+        if value and (target_type != "date" or ":" not in text):
             return cast(literal(value), column)[0], bool(column.get("zone"))
 
     date_example = "a date such as 2024-12-31"
@@ -57,7 +59,7 @@ def convert_with_reader(table: FlowTable, name: str, keys: Settings) -> Column:
     """Adds a column of converted values to both the table's query and the serving query."""
     db = table.db
     column = table.columns[name]
-    kind = keys["to"]
+    target_type = keys["to"]
     text = f"{column.sql}::VARCHAR"
     raw_file = db.new_file("jsonl")
     converted_file = db.new_file("csv")
@@ -69,7 +71,7 @@ def convert_with_reader(table: FlowTable, name: str, keys: Settings) -> Column:
     read_options: Settings = {key: keys[key] for key in ("decimal", "date_format") if key in keys}
     read_options |= {} if column.type == "text" else {"decimal": "."}
     read_options |= {"drops_misfits": keys["invalid"] == "missing", "is_earlier": table.is_legacy}
-    read_options |= {"types": {name.strip(): kind}}
+    read_options |= {"types": {name.strip(): target_type}}
     try:
         result = reader.read([raw_file], converted_file, is_request=True, **read_options)
     except InputError as error:
@@ -84,7 +86,7 @@ def convert_with_reader(table: FlowTable, name: str, keys: Settings) -> Column:
         )
 
     (column_info,), column_id = result.columns, next(table.numbers)
-    new_column = Column(f"d{column_id}", kind, origins=column.origins)
+    new_column = Column(f"d{column_id}", target_type, origins=column.origins)
     if column_info.get("zone") and not table.is_legacy:
         new_column = replace(new_column, offset=f"z{column_id}")
 
@@ -100,7 +102,7 @@ def convert_with_reader(table: FlowTable, name: str, keys: Settings) -> Column:
     table.sql = f"(SELECT * EXCLUDE (own, place), own AS place FROM {stored_table})"
     converted_file.unlink()
 
-    # Requests are converted cell by cell, so fix the format instead of inferring it for each cell.
+    # Requests are converted cell by cell, so reuse the format found here instead of inferring it for each cell.
     read_options |= {
         key: column_info[key] for key in ("decimal", "date_format") if column_info[key]
     }
@@ -108,6 +110,7 @@ def convert_with_reader(table: FlowTable, name: str, keys: Settings) -> Column:
 
     call = f"converted({len(table.conversions) - 1}, {text})"
     cell = f"cell{column_id}"
+    # `converted` reports a failure as `!` followed by the message.
     error_sql = f"error('row ' || (place + 1) || ': ' || {cell}[2:])"
     checked_sql = f"CASE WHEN starts_with({cell}, '!') THEN {error_sql} ELSE nullif({cell}, '') END"
     rows = f"(SELECT * REPLACE ({checked_sql} AS {cell}) FROM (SELECT *, {call} AS {cell} FROM {table.serving_sql}))"
@@ -131,20 +134,22 @@ def rewrite_location(table: FlowTable, message: str, file: str) -> str:
 
 
 def convert(table: FlowTable, keys: Settings) -> None:
-    kind = keys["to"]
+    target_type = keys["to"]
     for name, column in table.selected_columns(keys).items():
-        if kind == "text":
+        if target_type == "text":
             table.check_text_use(name)
-        if kind in (column.type, "text") or (column.type, kind) in UNAMBIGUOUS_CASTS:
+        if target_type in (column.type, "text") or (column.type, target_type) in UNAMBIGUOUS_CASTS:
             for key in keys.keys() & {"decimal", "date_format"}:
                 reason = f"{format_value(name)} has the type {column.type} already: set it for the source"
                 table.notes.append(f"`{key}` has no effect, because {reason}")
             sql = {"text": zones.text_output_sql, "date": zones.local_time_sql}.get(
-                kind, lambda it: it.sql
+                target_type, lambda it: it.sql
             )(column)
-            table.change({name: [(name, sql, kind)]}, takes_fractions=kind == "number")
+            table.change(
+                {name: [(name, sql, target_type)]}, takes_fractions=target_type == "number"
+            )
         elif table.rows:
             new_columns = {name: convert_with_reader(table, name, keys)}
             table.show(table.columns | new_columns)
         else:
-            table.change({name: [(name, f"NULL::{SQL_TYPES[kind]}", kind)]})
+            table.change({name: [(name, f"NULL::{SQL_TYPES[target_type]}", target_type)]})

@@ -1,4 +1,4 @@
-"""Serves the console's previews of one flow, caching samples of its sources."""
+"""Serves the console's previews of one data preparation flow, caching samples of its sources."""
 
 import json
 import os

@@ -1,4 +1,7 @@
-"""Applies a flow's steps in order."""
+"""Applies the steps of a data preparation flow in order.
+
+Legacy reading parses tables as an older release (a4043d3) did. For example, it leaves amounts with units as text.
+"""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -119,7 +122,8 @@ class StepRunner:
         self.split_steps = [
             index + 1 for index, it in enumerate(steps) if it.get("type") == "split"
         ]
-        # If the split was applied ahead of its turn: the step that needed it, and the column used.
+        # Set if the split was applied early, so that a step could be fitted on the training rows. Holds that step's
+        # number and the split column.
         self.early_split: tuple[int, str | None] | None = None
         table.split_early = self.split_early
 

@@ -14,7 +14,9 @@ SMALL_ROWS = 20_000
 MAX_SERVED_ROWS = 2_000_000
 
 
-def key_columns(table: FlowTable, other: Frame, keys: Settings) -> list[tuple[Column, Column]]:
+def key_columns(
+    table: FlowTable, right_table: Frame, keys: Settings
+) -> list[tuple[Column, Column]]:
     name = keys["table"]
     right_names = keys.get("table_on") or keys["on"]
     pairs = []
@@ -22,10 +24,10 @@ def key_columns(table: FlowTable, other: Frame, keys: Settings) -> list[tuple[Co
         raise InputError("`on` and `table_on` need equally many columns")
 
     for left_name, right_name in zip(keys["on"], right_names, strict=True):
-        if right_name not in other.columns:
-            raise unknown_name_error(f"column in `{name}` named", right_name, other.columns)
+        if right_name not in right_table.columns:
+            raise unknown_name_error(f"column in `{name}` named", right_name, right_table.columns)
         left = table.column(left_name)
-        right = other.columns[right_name]
+        right = right_table.columns[right_name]
         if left.type != right.type and not {left.type, right.type} <= set(NUMERIC_TYPES):
             raise InputError(
                 f"{format_value(left_name)} has the type {left.type}, but {format_value(right_name)} of `{name}` "
@@ -63,10 +65,12 @@ def serve(
     """Adds the join to the serving query as a function call. DuckDB would replan a table join every time."""
 
     def key_sql(sides: list[str]) -> str:
-        kinds = (
+        sql_types = (
             SQL_TYPES[left.type] if left.type == right.type else "DOUBLE" for left, right in pairs
         )
-        parts = (f"{sql}::{kind}::VARCHAR" for sql, kind in zip(sides, kinds, strict=True))
+        parts = (
+            f"{sql}::{sql_type}::VARCHAR" for sql, sql_type in zip(sides, sql_types, strict=True)
+        )
         return f"to_json(['{len(table.lookups)}', {', '.join(parts)}])::VARCHAR"
 
     if not added_columns:
@@ -94,14 +98,14 @@ def join(table: FlowTable, keys: Settings) -> None:
     if name not in table.others:
         raise InputError(f"there is no table {format_value(name)}: add it to [tables]")
 
-    other = table.others[name]
-    pairs = key_columns(table, other, keys)
+    right_table = table.others[name]
+    pairs = key_columns(table, right_table, keys)
     origins = frozenset[str]().union(*(left.origins for left, _ in pairs))
     table.whole |= origins
 
     columns = dict(table.columns)
     added_columns = dict[str, str]()
-    for right_name, column in other.columns.items():
+    for right_name, column in right_table.columns.items():
         if right_name not in (keys.get("table_on") or keys["on"]):
             output_name = unique(
                 right_name if unique(right_name, columns) == right_name else f"{name}_{right_name}",
@@ -117,7 +121,9 @@ def join(table: FlowTable, keys: Settings) -> None:
     right_keys = {f"k{index}": right.sql for index, (_, right) in enumerate(pairs)}
     select_list = ", ".join(f"{old} AS {new}" for new, old in (right_keys | added_columns).items())
     keys_not_null = " AND ".join(f"{it} IS NOT NULL" for it in right_keys.values())
-    rows = f"(SELECT {select_list}, place AS their_place FROM {other.sql} WHERE {keys_not_null})"
+    rows = (
+        f"(SELECT {select_list}, place AS their_place FROM {right_table.sql} WHERE {keys_not_null})"
+    )
     join_condition = " AND ".join(f"{left.sql} = k{index}" for index, (left, _) in enumerate(pairs))
     key_list = ", ".join(right_keys)
 
@@ -142,7 +148,9 @@ def join(table: FlowTable, keys: Settings) -> None:
     )
     # For a small table, also find which of its rows match, since shorter constant lists are faster.
     join_type, group = (
-        ("LEFT", "their_place") if has_simple_key and other.rows <= SMALL_ROWS else ("ANTI", "NULL")
+        ("LEFT", "their_place")
+        if has_simple_key and right_table.rows <= SMALL_ROWS
+        else ("ANTI", "NULL")
     )
     matches = dict(
         db.all(
@@ -153,7 +161,7 @@ def join(table: FlowTable, keys: Settings) -> None:
     if unmatched_count:
         table.notes.append(f"no match in `{name}` for {format_count(unmatched_count, 'row')}")
 
-    if other.rows > MAX_SERVED_ROWS:
+    if right_table.rows > MAX_SERVED_ROWS:
         table.unservable_reason = (
             table.unservable_reason or f"`{name}` has more than {MAX_SERVED_ROWS:,} rows"
         )

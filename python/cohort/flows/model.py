@@ -1,4 +1,4 @@
-"""Saves a fitted flow as a single query over a request's rows."""
+"""Saves a fitted data preparation flow as a single query over a request's rows."""
 
 import json
 import sqlite3
@@ -43,6 +43,7 @@ def save(table: FlowTable, folder: Path) -> list[str]:
     def output_sql(column: Column) -> str:
         text = f"{zones.text_output_sql(column)}::VARCHAR"
         is_double = column.type == "integer" and not column.origins.isdisjoint(fractional_columns)
+        # Strip the `.0` from integers that were computed as DOUBLE, and the sign from zero.
         return rf"regexp_replace({text}, '^-(0)\.0$|\.0$', '\1')" if is_double else text
 
     for (name, column), column_info in zip(

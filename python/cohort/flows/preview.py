@@ -1,4 +1,4 @@
-"""Previews a flow on the first rows of its source."""
+"""Previews a data preparation flow on the first rows of its source."""
 
 import json
 import shutil
@@ -114,6 +114,7 @@ def run_steps_into(
     result: Settings, table: FlowTable, flow: Settings, notes: list[str], step: int | None
 ) -> None:
     result["tables"] = {name: describe_columns(it.columns) for name, it in table.others.items()}
+    # The step number and the table to display.
     snapshot = 0, copy(table)
     result["stages"].append(
         {"rows": table.rows, "columns": describe_columns(table.columns), "notes": notes}

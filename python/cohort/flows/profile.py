@@ -105,6 +105,7 @@ def describe_column(name: str, kind: str, sample: ColumnSample) -> Settings:
 
     if len(values):
         summary |= {"min": format_cell(values[0], kind), "max": format_cell(values[-1], kind)}
+    # Skip huge values, whose squares could overflow.
     if len(values) and kind in NUMERIC_TYPES and max(-float(values[0]), float(values[-1])) < 1e150:
         mean = numpy.average(values.astype(float), weights=counts)
         variance = numpy.average((values - mean) ** 2, weights=counts)
@@ -168,10 +169,10 @@ def find_warnings(table: FlowTable, samples: dict[str, ColumnSample]) -> list[Se
 
     for name, sample in samples.items():
         column = table.columns[name]
-        rows = len(sample.codes)
+        row_count = len(sample.codes)
         present_count = int(sample.counts.sum())
         is_feature = name != target_name
-        if rows < MIN_ROWS:
+        if row_count < MIN_ROWS:
             break
 
         if (
@@ -192,11 +193,15 @@ def find_warnings(table: FlowTable, samples: dict[str, ColumnSample]) -> list[Se
             and frozenset() < table.columns[target_name].origins <= column.origins
         ):
             warn(name, "leak", "is computed from the same columns as the target")
-        elif 2 * present_count < rows or (present_count < rows and not is_feature):
-            warn(name, "missing", f"is missing in {rows - present_count:,} of {rows:,} rows")
+        elif 2 * present_count < row_count or (present_count < row_count and not is_feature):
+            warn(
+                name,
+                "missing",
+                f"is missing in {row_count - present_count:,} of {row_count:,} rows",
+            )
         elif (
             len(sample.values) == 1
-            and present_count == rows
+            and present_count == row_count
             and not name.startswith(tuple(f"{it}_" for it in column.origins))
         ):
             warn(name, "constant", "has only one value")
@@ -213,6 +218,7 @@ def find_warnings(table: FlowTable, samples: dict[str, ColumnSample]) -> list[Se
 def profile_table(table: FlowTable) -> Settings:
     rows = table.sql
     if table.rows > SAMPLE_ROWS:
+        # Sample by the 64-bit hash of `place`, the row index.
         rows = f"(FROM {rows} WHERE hash(place) < {SAMPLE_ROWS * 2**64 // table.rows})"
 
     columns = ", ".join(it.sql for it in table.columns.values())

@@ -83,8 +83,8 @@ def replace_with_query(
     columns = dict[str, Column]()
     select_list = []
     for index, (name, (_, sql_type)) in enumerate(zip(names, query_types, strict=True)):
-        sql, kind = to_supported_type(f"c{index}", sql_type)
-        columns[unique(name, columns)] = Column(f"c{index}", kind, origins=frozenset([name]))
+        sql, column_type = to_supported_type(f"c{index}", sql_type)
+        columns[unique(name, columns)] = Column(f"c{index}", column_type, origins=frozenset([name]))
         select_list.append(f"{sql} AS c{index}")
 
     if zoned_columns := [name for name, it in table.columns.items() if it.offset]:
@@ -157,11 +157,13 @@ def class_index_sql(table: FlowTable, keys: Settings, rows: str) -> tuple[str, i
     return f"coalesce({category_index_sql(sql, values)}, {len(values)})", len(values) + 1
 
 
-def per_class_value_sql(group: str, count: int, values: dict[int, list[int]], index: int) -> str:
-    class_values = [values[it][index] if it in values else 0 for it in range(count)]
+def per_class_value_sql(
+    class_sql: str, class_count: int, values: dict[int, list[int]], index: int
+) -> str:
+    class_values = [values[it][index] if it in values else 0 for it in range(class_count)]
     return (
-        f"CAST({class_values} AS UBIGINT[])[{group} + 1]"
-        if count > 1
+        f"CAST({class_values} AS UBIGINT[])[{class_sql} + 1]"
+        if class_count > 1
         else f"{class_values[0]}::UBIGINT"
     )
 
@@ -170,12 +172,12 @@ def balance(table: FlowTable, keys: Settings) -> None:
     rows = table.training()
     row_hash = row_hash_sql(table, "balance")
     repeat_counts = dict[int, list[int]]()
-    group, count = class_index_sql(table, keys, rows)
+    class_sql, class_count = class_index_sql(table, keys, rows)
 
     def target_counts(sizes: dict[int, int]) -> dict[int, list[int]]:
-        if sizes.get(count - 1):
+        if sizes.get(class_count - 1):
             raise InputError(
-                f"the class is missing in {format_count(sizes[count - 1], 'row')}: fill or remove them first"
+                f"the class is missing in {format_count(sizes[class_count - 1], 'row')}: fill or remove them first"
             )
         target_size = (min if keys["method"] == "undersample" else max)(sizes.values())
         repeat_counts.update(
@@ -184,9 +186,13 @@ def balance(table: FlowTable, keys: Settings) -> None:
         return {class_index: [target_size % size] for class_index, size in sizes.items()}
 
     limit = per_class_value_sql(
-        group, count, hash_thresholds(table.db, rows, row_hash, group, target_counts), 0
+        class_sql,
+        class_count,
+        hash_thresholds(table.db, rows, row_hash, class_sql, target_counts),
+        0,
     )
-    copies = f"CASE WHEN part > 0 THEN 1 ELSE {per_class_value_sql(group, count, repeat_counts, 0)}::BIGINT + ({row_hash} < {limit})::BIGINT END"
+    # Repeat each training row a whole number of times, plus once more if its hash is below the class's threshold.
+    copies = f"CASE WHEN part > 0 THEN 1 ELSE {per_class_value_sql(class_sql, class_count, repeat_counts, 0)}::BIGINT + ({row_hash} < {limit})::BIGINT END"
     if keys["method"] == "undersample":
         table.filter_rows(f"{copies} > 0")
     else:
@@ -195,11 +201,14 @@ def balance(table: FlowTable, keys: Settings) -> None:
 
 def split(table: FlowTable, keys: Settings) -> None:
     method = keys["method"]
-    validation = keys["validation"]
-    test = keys["test"]
-    if min(validation, test) < 0 or not 0 < validation + test < 1:
+    validation_fraction = keys["validation"]
+    test_fraction = keys["test"]
+    if (
+        min(validation_fraction, test_fraction) < 0
+        or not 0 < validation_fraction + test_fraction < 1
+    ):
         raise InputError(
-            f"`validation` and `test` are {validation:g} and {test:g}: expected shares such as 0.2, with a sum between 0 and 1"
+            f"`validation` and `test` are {validation_fraction:g} and {test_fraction:g}: expected shares such as 0.2, with a sum between 0 and 1"
         )
     if method in ("time", "group") and "column" not in keys:
         raise InputError("`column` is missing")
@@ -209,7 +218,7 @@ def split(table: FlowTable, keys: Settings) -> None:
         column = table.column(name, (*NUMERIC_TYPES, "date", "timestamp"))
         time = column.sql if column.type in NUMERIC_TYPES else f"epoch_us({column.sql})"
         count, pairs = quantile_brackets(
-            table.db, table.sql, time, [1 - test, 1 - test - validation]
+            table.db, table.sql, time, [1 - test_fraction, 1 - test_fraction - validation_fraction]
         )
         if count < table.rows or not count:
             raise InputError(
@@ -219,10 +228,10 @@ def split(table: FlowTable, keys: Settings) -> None:
     else:
         rows = table.sql
         row_hash = row_hash_sql(table, "split")
-        group = "0"
+        class_sql = "0"
         count = 1
         if method == "stratified":
-            group, count = class_index_sql(table, keys, rows)
+            class_sql, count = class_index_sql(table, keys, rows)
         elif method == "group":
             group_column = table.column(keys["column"]).sql
             rows = f"(SELECT DISTINCT {group_column} FROM {rows})"
@@ -230,17 +239,22 @@ def split(table: FlowTable, keys: Settings) -> None:
 
         def target_counts(sizes: dict[int, int]) -> dict[int, list[int]]:
             return {
-                class_index: [round(size * test), round(size * (test + validation))]
+                class_index: [
+                    round(size * test_fraction),
+                    round(size * (test_fraction + validation_fraction)),
+                ]
                 for class_index, size in sizes.items()
             }
 
-        thresholds = hash_thresholds(table.db, rows, row_hash, group, target_counts)
+        thresholds = hash_thresholds(table.db, rows, row_hash, class_sql, target_counts)
         is_test, is_held_out = (
-            f"{row_hash} < {per_class_value_sql(group, count, thresholds, it)}" for it in (0, 1)
+            f"{row_hash} < {per_class_value_sql(class_sql, count, thresholds, it)}" for it in (0, 1)
         )
 
     part = f"CASE WHEN NOT {is_held_out} THEN 0 WHEN {is_test} THEN 2 ELSE 1 END"
     table.sql = f"(SELECT * REPLACE ({part} AS part) FROM {table.sql})"
     table.parts = [
-        name for name, fraction in zip(SPLIT_NAMES, (1, validation, test), strict=True) if fraction
+        name
+        for name, fraction in zip(SPLIT_NAMES, (1, validation_fraction, test_fraction), strict=True)
+        if fraction
     ]

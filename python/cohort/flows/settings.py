@@ -98,7 +98,10 @@ def parse_value(field: Settings, kind: str, value: Any) -> Any:
 def resolve_settings(
     fields: Sequence[Settings], raw_settings: Mapping[str, Any], notes: list[str]
 ) -> Settings:
-    """Returns the applicable settings that have a value or default. Fields must follow their dependencies."""
+    """Returns the applicable settings that have a value or a default.
+
+    In `fields`, each field must come after those that its `when` condition refers to.
+    """
     names = [it["name"] for it in fields]
     settings = Settings()
     for name in raw_settings:

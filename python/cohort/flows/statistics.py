@@ -105,6 +105,8 @@ def hash_thresholds(
 
     `row_hash` is SQL for a row's hash. `target_counts` maps the group sizes to the requested row counts.
     """
+    # To avoid sorting all hashes (`lot`), count them in 1024 buckets by their top 10 bits. Only the buckets that
+    # contain a threshold are sorted.
     hashed_rows = f"(SELECT {group} AS g, {row_hash} AS lot, lot >> 54 AS bucket FROM {rows})"
     buckets = defaultdict[int, list[tuple[int, int]]](list)
     sizes = defaultdict[int, int](int)

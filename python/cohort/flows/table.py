@@ -42,6 +42,7 @@ class FlowTable:
         self.others = other_tables
         self.target: str | None = flow.get("target") or None
         self.seed = int(flow.get("seed") or 0)
+        # Supplies unique suffixes for generated SQL names.
         self.numbers = itertools.count()
         self.columns = {
             name: replace(it, origins=frozenset([name])) for name, it in source.columns.items()
@@ -64,7 +65,8 @@ class FlowTable:
         self.whole = set((flow.get("source") or {}).get("types") or ())
 
         self.is_legacy = str((flow.get("source") or {}).get("legacy")).lower() == "true"
-        # Whether it is an error to use a column as text if only legacy reading makes it text.
+        # Whether to reject text operations on a column that is text only under legacy reading, which parses tables
+        # as an older release did.
         self.is_strict = False
         # The reason why the flow cannot be applied to requests, or empty if it can.
         self.unservable_reason = ""
@@ -110,7 +112,7 @@ class FlowTable:
 
     def compute(
         self,
-        made: Iterable[NewColumn],
+        new_columns: Iterable[NewColumn],
         origins: frozenset[str],
         added: list[str],
         takes_fractions: bool,
@@ -120,13 +122,13 @@ class FlowTable:
         `takes_fractions` means that the SQL stays correct if a request supplies DOUBLE for its integers.
         """
         columns = {}
-        for name, sql, kind in made:
-            columns[name] = Column(f"d{next(self.numbers)}", kind, origins=origins)
-            value = f"CAST({sql} AS {SQL_TYPES[kind]})"
+        for name, sql, column_type in new_columns:
+            columns[name] = Column(f"d{next(self.numbers)}", column_type, origins=origins)
+            value = f"CAST({sql} AS {SQL_TYPES[column_type]})"
             if not takes_fractions:
                 self.whole |= origins
-            elif kind == "integer":
-                # A cast would round.
+            elif column_type == "integer":
+                # Widen by adding a BIGINT, because a cast would round fractional inputs.
                 value = f"({sql}) + 0::BIGINT"
             added.append(f"{value} AS {columns[name].sql}")
         return columns
@@ -155,7 +157,7 @@ class FlowTable:
         for name, column in self.columns.items():
             if keep_original or name not in new_columns:
                 columns[name] = column
-            for new_name, sql, kind in new_columns.get(name, ()):
+            for new_name, sql, column_type in new_columns.get(name, ()):
                 unique_name = (
                     new_name
                     if new_name == name and new_name not in columns
@@ -163,9 +165,9 @@ class FlowTable:
                 )
                 used_names.add(unique_name)
                 columns |= self.compute(
-                    [(unique_name, sql, kind)], column.origins, expressions, takes_fractions
+                    [(unique_name, sql, column_type)], column.origins, expressions, takes_fractions
                 )
-                if kind == "timestamp":
+                if column_type == "timestamp":
                     columns[unique_name] = replace(columns[unique_name], offset=column.offset)
 
         self.extend(expressions)

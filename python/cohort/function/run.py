@@ -47,6 +47,7 @@ def unpack(destination: str) -> None:
             raise ValueError(f"the code has {size} bytes, expected at most {MAX_CODE_BYTES}")
         for entry in archive.infolist():
             path = archive.extract(entry, destination)
+            # Restore the executable bit. Zip stores the Unix mode in the upper 16 bits.
             if entry.external_attr >> 16 & 0o100:
                 os.chmod(path, 0o755)
 

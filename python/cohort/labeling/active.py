@@ -68,7 +68,8 @@ class LearnerState:
     proposed: list[tuple[int, int, float]] = field(default_factory=list)
     time: float = 0
     audit: list[int] = field(default_factory=list)
-    # Set when an audit passes: (accepted proposals, correct audit items among them, all such items).
+    # Set when an audit passes. Holds the number of accepted proposals, how many of them the audit confirmed, and
+    # how many it checked.
     passed: tuple[int, int, int] | None = None
 
 
@@ -128,35 +129,48 @@ class ActiveLearner:
             return self.ask(current, initial_sample, "people label a random sample")
         return self.learn(current, human_labels, unlabeled)
 
-    def learn(self, now: LearnerState, known: Mapping[int, int], rest: list[int]) -> LabelingRound:
-        guide = set(now.guide)
-        training_labels = {index: label for index, label in known.items() if index not in guide}
+    def learn(
+        self, current: LearnerState, human_labels: Mapping[int, int], unlabeled: list[int]
+    ) -> LabelingRound:
+        guide = set(current.guide)
+        training_labels = {
+            index: label for index, label in human_labels.items() if index not in guide
+        }
         if len(set(training_labels.values())) < 2:
-            extra_sample = self.draw(rest, self.batch, len(now.asked))
+            extra_sample = self.draw(unlabeled, self.batch, len(current.asked))
             return self.ask(
-                now, extra_sample, "all labels so far have one class, so people label more"
+                current, extra_sample, "all labels so far have one class, so people label more"
             )
 
         classes, confidence, margin = self.predict(training_labels)
-        if unreadable := sorted(self.unreadable.intersection(rest)):
-            return self.ask(now, unreadable, "people label the images that the model cannot read")
+        if unreadable := sorted(self.unreadable.intersection(unlabeled)):
+            return self.ask(
+                current, unreadable, "people label the images that the model cannot read"
+            )
 
-        rest = sorted(rest, key=lambda index: margin[index])
-        correct = sum(int(classes[index]) == known.get(index) for index in now.guide)
-        if not self.would_pass_audit(correct, len(now.guide), AUDIT_RISKS[now.failures]):
+        unlabeled = sorted(unlabeled, key=lambda index: margin[index])
+        correct = sum(int(classes[index]) == human_labels.get(index) for index in current.guide)
+        if not self.would_pass_audit(correct, len(current.guide), AUDIT_RISKS[current.failures]):
             note = (
                 f"the model has learned {len(training_labels):,} labels, and has {correct:,} of "
-                f"{len(now.guide):,} others right; people label what it is least sure of"
+                f"{len(current.guide):,} others right; people label what it is least sure of"
             )
-            next_items = rest[: self.batch]
-            now.guide = [index for index in now.guide if margin[index] >= margin[next_items[-1]]]
-            return self.ask(now, next_items, note)
+            next_items = unlabeled[: self.batch]
+            current.guide = [
+                index for index in current.guide if margin[index] >= margin[next_items[-1]]
+            ]
+            return self.ask(current, next_items, note)
 
-        now.proposed = [
-            (index, int(classes[index]), float(confidence[index])) for index in reversed(rest)
+        current.proposed = [
+            (index, int(classes[index]), float(confidence[index])) for index in reversed(unlabeled)
         ]
-        now.audit, now.time = self.draw(sorted(rest), self.audit_size, len(now.asked)), time.time()
-        return self.ask(now, now.audit, "people label a random sample that measures the model")
+        current.audit, current.time = (
+            self.draw(sorted(unlabeled), self.audit_size, len(current.asked)),
+            time.time(),
+        )
+        return self.ask(
+            current, current.audit, "people label a random sample that measures the model"
+        )
 
     def predict(self, training_labels: Mapping[int, int]) -> tuple[Array, Array, Array]:
         """Trains a model, and returns each item's top class, its probability and its margin over the next."""
@@ -169,7 +183,9 @@ class ActiveLearner:
         return model.classes_[probabilities.argmax(axis=1)], highest, highest - runner_up
 
     def would_pass_audit(self, correct: int, count: int, risk: float) -> bool:
-        """Predicts whether an audit would pass. Adds one error, since a small sample can be right by luck."""
+        """Predicts whether an audit would pass. Assumes one extra error, since a small sample can score well by
+        luck.
+        """
         expected = correct / (count + 1) * self.audit_size
         return bool(lower_bound(expected, self.audit_size, risk) >= self.wanted)
 
@@ -197,7 +213,7 @@ class ActiveLearner:
     def finish(
         self, current: LearnerState, passed: tuple[int, int, int], unlabeled: list[int]
     ) -> LabelingRound:
-        (count, correct, sample), unlabeled_set = passed, set(unlabeled)
+        (count, correct, sample_size), unlabeled_set = passed, set(unlabeled)
         labels = {
             index: Label(label, confidence, False, current.time)
             for index, label, confidence in current.proposed[:count]
@@ -207,19 +223,19 @@ class ActiveLearner:
             index for index, _, _ in reversed(current.proposed[count:]) if index in unlabeled_set
         ]
 
-        bound = float(lower_bound(correct, sample, AUDIT_RISKS[current.failures]))
+        bound = float(lower_bound(correct, sample_size, AUDIT_RISKS[current.failures]))
         note = (
             f"the model has labelled {len(labels):,} items; it agreed with people on {correct:,} of "
-            f"{sample:,} random ones, so with 95 % confidence at least {100 * self.wanted:g} % are right"
+            f"{sample_size:,} random ones, so with 95 % confidence at least {100 * self.wanted:g} % are right"
         )
         current.asked = current.asked + next_items
         return LabelingRound(
-            next_items, labels, vars(current), note, correct / sample, bound, sample
+            next_items, labels, vars(current), note, correct / sample_size, bound, sample_size
         )
 
-    def ask(self, now: LearnerState, items: list[int], note: str) -> LabelingRound:
-        now.asked = now.asked + items
-        return LabelingRound(items, {}, vars(now), note)
+    def ask(self, current: LearnerState, items: list[int], note: str) -> LabelingRound:
+        current.asked = current.asked + items
+        return LabelingRound(items, {}, vars(current), note)
 
     def draw(self, items: Sequence[int], count: int, seed: int) -> list[int]:
         return [int(index) for index in numpy.random.default_rng(seed).permutation(items)[:count]]

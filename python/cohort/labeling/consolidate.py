@@ -97,7 +97,7 @@ def posterior(votes: Votes, accuracy: Mapping[str, float], class_count: int) -> 
     scores: dict[int, float] = defaultdict(float)
     for person, label in votes:
         odds = accuracy[person] * (class_count - 1) / (1 - accuracy[person])
-        # An answer never counts against its class.
+        # Clamp the odds, so that even an unreliable labeler's vote never makes a class less likely.
         scores[label] += math.log(max(odds, 1))
 
     max_score = max(scores.values())
@@ -121,6 +121,7 @@ def group_matching_marks(
         if person_a != person_b and (iou := overlap(mark_a, mark_b)) >= MIN_IOU
     ]
 
+    # Merge pairs greedily: equal classes first, then by overlap. A group has at most one mark per labeler.
     groups: list[tuple[int, ...]] = [(index,) for index in range(len(all_marks))]
     for _, _, a, b in sorted(pairs):
         merged_group = tuple(sorted(groups[a] + groups[b]))

@@ -17,6 +17,7 @@ IMAGE_SIZE = 32
 CELL_SIZE = 4
 ORIENTATION_BINS = 8
 PCA_COMPONENTS = 128
+# The number of sample images in the Nystroem kernel approximation.
 LANDMARKS = 1000
 # The number of images in memory at once, which is also the sample size for fitting the PCA.
 CHUNK_SIZE = 5000

@@ -79,11 +79,13 @@ def text_item(line: dict[str, Any], text: str, location: str) -> Item:
         )
     if any("\ud800" <= char <= "\udfff" or char == "\0" for char in set(text)):
         raise InputError(f"{location} contains a null character or half of a surrogate pair")
+    # `read` replaces the placeholder index 0.
     return Item(0, line, text=text)
 
 
 def file_item(media_type: str, line: dict[str, Any], path: Path, location: str) -> Item:
     if media_type == "text":
+        # A UTF-8 character has at most 4 bytes.
         return text_item(line, read_text(path, 4 * MAX_TEXT_CHARS), location)
     if path.suffix.lower() not in SUFFIXES[media_type]:
         expected = ", ".join(SUFFIXES[media_type])

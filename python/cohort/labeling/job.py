@@ -36,7 +36,7 @@ class Job:
         # Labels already present in the input.
         self.input_labels = {index: label for index, label in existing_labels if label}
 
-        # The latest active learning round. Since it refers to items by index, they must not change.
+        # The latest active learning round. It refers to items by index, so the item list must not change.
         self.round_file = Path(environment["CLUSTER_CHECKPOINT_DIR"]) / "round.json"
         self.digest = hashlib.sha256(" ".join(self.answers.keys).encode()).hexdigest()
         self.round: dict[str, Any] = {}
@@ -82,6 +82,7 @@ class Job:
         return reached_limit or len(self.labels) + len(self.skipped) == len(self.items)
 
     def needs_learning(self) -> bool:
+        # `ask` lists the items that the round sent to labelers.
         is_round_done = (
             not self.round or bool(self.round["ask"]) and not self.open(self.round["ask"])
         )
@@ -180,7 +181,8 @@ class Job:
         temporary_path = self.output / "unfinished"
         for folder in self.output, path.parent:
             folder.mkdir(parents=True, exist_ok=True)
-        # Write a lone surrogate in another field back as its original escape.
+        # Fields copied from the input may contain lone surrogates, which UTF-8 cannot encode. Write these as JSON
+        # escapes again.
         with temporary_path.open("w", encoding="utf-8", errors="backslashreplace") as stream:
             stream.writelines(json.dumps(line, ensure_ascii=False) + "\n" for line in lines)
         temporary_path.replace(path)

@@ -20,13 +20,13 @@ TEMPLATE_FILE = "template.json"
 DEMARCATION = "\n\n### Response:\n"
 
 
-def parse_json_object(text: bytes, place: str) -> dict[str, Any]:
+def parse_json_object(text: bytes, location: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except ValueError as error:
-        raise InputError(f"{place}: expected an object of JSON: {error}") from None
+        raise InputError(f"{location}: expected an object of JSON: {error}") from None
     if not isinstance(value, dict):
-        raise InputError(f"{place}: found {value!r:.40}, expected an object of JSON")
+        raise InputError(f"{location}: found {value!r:.40}, expected an object of JSON")
     return value
 
 

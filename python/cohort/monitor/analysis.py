@@ -81,10 +81,10 @@ def load_config(job: Job) -> Json:
         )
 
     for key, value in [*config.items(), *methods.items()]:
-        kind = dict if key in METHODS else CONFIG_TYPES.get(key, object)
+        expected_type = dict if key in METHODS else CONFIG_TYPES.get(key, object)
         has_valid_facets = key != "facet" or all(isinstance(it, dict) for it in value or ())
-        if not (isinstance(value, kind) and has_valid_facets):
-            expected = {dict: "an object", list: "a list"}.get(kind, "a number")
+        if not (isinstance(value, expected_type) and has_valid_facets):
+            expected = {dict: "an object", list: "a list"}.get(expected_type, "a number")
             raise InputError(
                 f"`{key}` in the configuration is {format_value(value)}: expected {expected}"
             )
@@ -123,10 +123,10 @@ def read(
     label = config.get("label", baseline.get("label"))
     predicted = config.get("predicted_label")
     model_features = list[str]()
-    path = job.get("features_attribute") or config.get("features")
-    if path and (data_format.kind == "json" or (files and is_json(files[0]))):
+    features_path = job.get("features_attribute") or config.get("features")
+    if features_path and (data_format.kind == "json" or (files and is_json(files[0]))):
         extra_paths = [it for it in (label, predicted) if it is not None]
-        table = read_json_features(job, files, path, extra_paths)
+        table = read_json_features(job, files, features_path, extra_paths)
         extra_indices = iter(range(len(table.columns) - len(extra_paths), len(table.columns)))
         label, predicted = (
             None if it is None else next(extra_indices) for it in (label, predicted)
@@ -146,6 +146,7 @@ def read(
         table, model_features = datasets.read_for_model(
             job, source, data_format, None if describes_requests else model, known_names
         )
+        # If the first row repeats the configured headers, read the data again with a header.
         if headers and table.rows and next(job.database.rows(table)) == tuple(headers):
             table, model_features = datasets.read_for_model(
                 job, source, DatasetFormat(data_format.kind, True), None, known_names
@@ -300,7 +301,7 @@ def read_captured_data(
     ]
     names = baseline.get("features") or names
 
-    path = job.get("features_attribute") or config.get("features")
+    features_path = job.get("features_attribute") or config.get("features")
     model_features = names
     request_layout = json.loads(baseline.get("like", "null")) or (
         legacy_request_layout(names, {}) if names else None
@@ -326,7 +327,7 @@ def read_captured_data(
     def rows() -> Iterator[tuple[Row, str]]:
         for record, response, ground_truth, location in records():
             try:
-                row = values(record, path, names)
+                row = values(record, features_path, names)
                 if is_bias:
                     row = [
                         *row,
@@ -340,6 +341,7 @@ def read_captured_data(
 
     table = datasets.table_from_rows(job, rows())
     job.expect_rows(table.rows)
+    # For bias analysis, the last two columns are the true and predicted labels.
     names = names or datasets.positional_names(len(table.columns) - 2 * is_bias)
     if not is_bias:
         return Data(

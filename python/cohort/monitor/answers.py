@@ -1,4 +1,7 @@
-"""Extracts the class and scores from model responses, as the user or model specifies, or by inference."""
+"""Extracts the class and scores from model responses.
+
+The user or the model can specify where these are. Otherwise their locations are guessed from sample responses.
+"""
 
 import math
 from collections import defaultdict
@@ -87,7 +90,8 @@ class ResponseParser:
     classes: Sequence[str] = ()
     # The model's own description of its responses: the `answers` entry of its layout.
     stated: Json = field(default_factory=dict)
-    # For attribution baselines from earlier releases, which explain only the class of a response like `1,0.9`.
+    # Whether to ignore the score in a response like `1,0.9`. Attribution baselines from earlier releases explain
+    # only the class.
     drops_scores: bool = False
     # The largest number of scores seen in a response.
     width: int = 0
@@ -117,13 +121,17 @@ class ResponseParser:
 
     @property
     def baseline_info(self) -> Json:
-        """The description that a baseline stores for monitoring windows, which do not query the model."""
+        """The response description to store in a baseline. Later monitor runs need it because they do not query the
+        model.
+        """
         return self.stated | ({"classes": self.classes} if self.classes else {})
 
-    def learn(self, answers: Iterable[Any]) -> None:
-        """Chooses an extractor for each new response shape. Uses many responses, since one is ambiguous."""
+    def learn(self, responses: Iterable[Any]) -> None:
+        """Chooses an extractor for each new response shape. Uses many samples, since a single response can be
+        ambiguous.
+        """
         samples_by_shape = defaultdict[Hashable, list[Any]](list)
-        for response in answers:
+        for response in responses:
             if (shape := response_shape(response)) not in self.readers and len(
                 samples_by_shape[shape]
             ) < SAMPLE_SIZE:

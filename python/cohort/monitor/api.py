@@ -30,7 +30,7 @@ def error_message(content: bytes) -> str:
 
 class SageMakerClient:
     def __init__(self, settings: Mapping[str, str], is_patient: bool = True) -> None:
-        """Creates a client. Unless `is_patient`, it gives up sooner, which suits optional calls."""
+        """Creates a client. A client for optional calls makes fewer attempts and has a shorter timeout."""
         self.settings = settings
         self.attempts, self.timeout = (ATTEMPTS, TIMEOUT_SECONDS) if is_patient else (2, 90)
         self.connections: dict[str, http.client.HTTPConnection] = {}
@@ -42,12 +42,12 @@ class SageMakerClient:
     def call(self, operation: str, request: Json) -> Json:
         return dict(json.loads(self.post(operation, operation, request) or b"{}"))
 
-    def post(self, what: str, operation: str, request: Json) -> bytes:
+    def post(self, description: str, operation: str, request: Json) -> bytes:
         headers = {
             "content-type": "application/x-amz-json-1.1",
             "x-amz-target": f"SageMaker.{operation}",
         }
-        return self.send(what, "sagemaker", "/", headers, json.dumps(request).encode())[0]
+        return self.send(description, "sagemaker", "/", headers, json.dumps(request).encode())[0]
 
     def invoke(self, endpoint: str, headers: dict[str, str], body: bytes) -> tuple[bytes, str]:
         path = f"/endpoints/{quote(endpoint, safe='')}/invocations"
@@ -94,6 +94,7 @@ class SageMakerClient:
         )
 
         for attempt in range(self.attempts):
+            # The first retry is immediate. Later retries back off quadratically.
             time.sleep(max(attempt - 1, 0) ** 2)
             try:
                 connection.request(method, path, body, signed_headers)

@@ -22,14 +22,14 @@ Record = tuple[Any, Any, str]
 
 def read_as_captured(job: Job, files: Sequence[Path]) -> Iterator[tuple[Any, str]]:
     """Yields each record in an endpoint's data capture format, with its location."""
-    kind = datasets.format_of(job, files).kind
-    if kind not in ("csv", "json"):
+    format_name = datasets.format_of(job, files).kind
+    if format_name not in ("csv", "json"):
         raise InputError(
-            f"dataset_format is {format_value(kind)}: only CSV and JSON have inference ids"
+            f"dataset_format is {format_value(format_name)}: only CSV and JSON have inference ids"
         )
 
     for inference_id, response, location in (
-        csv_records(files) if kind == "csv" else json_records(job, files)
+        csv_records(files) if format_name == "csv" else json_records(job, files)
     ):
         if not UUID.fullmatch(str(inference_id)):
             job.skip(
@@ -50,6 +50,7 @@ def csv_records(files: Sequence[Path]) -> Iterator[Record]:
         with open_decompressed(file) as stream:
             rows = csv.reader(io.TextIOWrapper(stream, "utf-8", "replace", ""))
             for row in filter(None, rows):
+                # The last two cells are the inference ID and the inference time.
                 inference_id = row[-2] if row[:-2] else None
                 yield inference_id, [row[:-2]], f"{file.name}, line {rows.line_num}"
 

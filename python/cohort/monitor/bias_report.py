@@ -1,4 +1,4 @@
-"""Measures bias for each facet, and compares it with a baseline."""
+"""Measures bias for each facet (a sensitive column, such as age), and compares it with a baseline."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -48,7 +48,7 @@ class RowSelection:
 
 
 def selection_key(selection: str) -> str:
-    """Returns a comparison key that omits an interval's upper end, which varies between windows."""
+    """Returns a comparison key that omits an interval's upper end, which varies between monitor runs."""
     is_interval = selection.startswith("(") and selection.endswith("]")
     return f"> {parse_numbers(selection[1:].split(',')[0])}" if is_interval else selection
 
@@ -64,7 +64,7 @@ def parse_selection(
     if len(values) > 1 or not parse_numbers(values[0]):
         return RowSelection(values)
 
-    distinct_count, rows, non_numeric_count, has_point, maximum = job.database.one(
+    distinct_count, rows, non_numeric_count, has_decimal_point, maximum = job.database.one(
         "SELECT count(*), sum(n), count(*) FILTER (as_number(v) IS NULL), bool_or('.' IN v), "
         f"max(as_number(v)) FROM (SELECT as_text({data.table.columns[name]}) AS v, count(*) AS n "
         f"FROM {data.table.source} WHERE v IS NOT NULL GROUP BY v)"
@@ -78,7 +78,8 @@ def parse_selection(
     if non_numeric_count or not distinct_count:
         return RowSelection(values)
     if parse_numbers(values[0])[0] % 1 or (
-        distinct_count > 2 and (has_point or distinct_count >= CONTINUOUS_DISTINCT_RATIO * rows)
+        distinct_count > 2
+        and (has_decimal_point or distinct_count >= CONTINUOUS_DISTINCT_RATIO * rows)
     ):
         return above_threshold
 
@@ -146,7 +147,8 @@ def check_predictions_not_inverted(job: Job) -> None:
         f"the model is far worse than a constant answer: its mean recall is {recall:.3g}, and "
         "that of a constant is 0.5. Check the label and the order of the columns"
     )
-    # Only warn for SageMaker jobs, which set the model in the configuration and accept any model.
+    # SageMaker jobs accept any model, so they only get a warning. They name the model in the configuration instead
+    # of in this setting.
     if job.get("endpoint_name"):
         raise InputError(
             f"{text}, or say what the answers mean with --class, --score and --positive"
@@ -192,7 +194,7 @@ def analyze(job: Job, config: Json, data: Data, baseline: Json | None) -> Json:
         data.label,
         *([data.predicted] if data.predicted and BIAS_METHODS[1] in stages else []),
     ]
-    is_usable = " AND ".join(
+    usable_condition = " AND ".join(
         f"as_text({data.table.columns[it]}) IS NOT NULL" for it in required_columns
     )
     label = positive.condition(data.table.columns[data.label])
@@ -203,7 +205,7 @@ def analyze(job: Job, config: Json, data: Data, baseline: Json | None) -> Json:
     )
     job.database.all(
         f"CREATE OR REPLACE TEMP VIEW outcomes AS SELECT *, {label} AS truth, {prediction} AS guess "
-        f"FROM {data.table.source} WHERE {is_usable}"
+        f"FROM {data.table.source} WHERE {usable_condition}"
     )
 
     rows, positives = job.database.one("SELECT count(*), count(*) FILTER (truth) FROM outcomes")
@@ -314,6 +316,7 @@ def measure(
     if cells[0][0] >= MAX_SUBGROUPS:
         raise InputError(f"group_variable has more than {MAX_SUBGROUPS:,} values: choose another")
 
+    # The axes are subgroup, facet membership, label and prediction.
     counts = np.zeros((cells[0][0] + 1, 2, 2, 2))
     for *index, rows in cells:
         counts[tuple(index)] = rows
@@ -327,6 +330,7 @@ def measure(
         return dict.fromkeys(metric_names, "One of the two groups is empty"), []
 
     estimates: dict[str, Estimate | str] = dict(fairness.metrics_from_counts(totals))
+    # CDDL uses labels, so it sums out the prediction axis. CDDPL does the opposite.
     for metric, axis in (("CDDL", 3), ("CDDPL", 2)):
         estimates[metric] = "Group variable is empty or not provided"
         if configured is not None:

@@ -25,6 +25,7 @@ CLARIFY_INFERENCE_ID = "cohort-clarify"
 @dataclass
 class Request:
     record: dict[str, Any]
+    # The file and line, for error messages.
     where: str
 
     def part(self, name: str) -> Any:
@@ -182,6 +183,7 @@ def label_records(job: Job, files: Sequence[Path]) -> Iterator[tuple[str, Any]]:
                     f"{format_value(file.name)} must have two columns: the id and the label"
                 )
             for index, (key, label) in enumerate(job.database.rows(table) if table.rows else ()):
+                # Skip a header row, whose first cell ends with "id".
                 if index or not str(key).lower().endswith("id"):
                     yield str(key).strip(), [[label]]
             continue
@@ -208,6 +210,7 @@ def labelled_rows(
 
     labels = read_labels(job, Path(source))
     use_counts = Counter[str]()
+    # Create the counter, so that the report shows it even if it stays 0.
     job.counts["requests without a label"] += 0
     for request in requests_after_sampling(job, files, response_parser, like):
         ids = [request.record["eventMetadata"].get(name) for name in ("inferenceId", "eventId")]
@@ -217,20 +220,20 @@ def labelled_rows(
             continue
 
         use_counts[key] += 1
-        rows = 1
+        row_count = 1
         try:
             try:
                 inputs = request.inputs(job, like, keeps_json=True)
             except ValueError:
                 # Model quality does not need the input, which may be an image or not captured at all.
                 inputs = [None] * len(payloads.split_records(labels[key]))
-            outputs = request.outputs(rows := len(inputs))
+            outputs = request.outputs(row_count := len(inputs))
             try:
-                true_labels = payloads.split_responses(labels[key], rows)
+                true_labels = payloads.split_responses(labels[key], row_count)
             except ValueError as error:
                 raise ValueError(f"the label cannot be used: {error}") from None
         except ValueError as error:
-            job.skip(str(error), request.where, rows)
+            job.skip(str(error), request.where, row_count)
             continue
 
         for row in zip(inputs, outputs, true_labels, strict=True):

@@ -25,7 +25,8 @@ def run_analyses(job: Job, config: Json) -> Json:
     methods = config["methods"]
     baseline = job.read("baseline_constraints", "analysis.json")
     wants_bias, wants_explanations = (
-        any(it in methods for it in kinds) for kinds in (BIAS_METHODS, ("shap", "pdp"))
+        any(it in methods for it in method_names)
+        for method_names in (BIAS_METHODS, ("shap", "pdp"))
     )
 
     subject = " and ".join(
@@ -40,13 +41,15 @@ def run_analyses(job: Job, config: Json) -> Json:
     response_parser = ResponseParser.of(
         job, layout or json.loads(baseline_analysis.get("model", "{}")), config.get("predictor")
     )
+    # Baselines from earlier releases have no `is_clean` key.
     response_parser.drops_scores = (
         wants_explanations and bool(baseline_analysis) and "is_clean" not in baseline_analysis
     )
     data = analysis.read(job, config, baseline_analysis, layout, response_parser)
     columns = list(data.table.without([PREDICTED_COLUMN]).columns)
 
-    # Saved for monitors. These are top-level keys, since the SDK would mistake an object for bias metrics.
+    # Later monitor runs need these values. They are top-level keys, because the SDK would mistake a nested object
+    # for bias metrics.
     result: Json = {"version": "1.0", "columns": columns}
     result |= {"features": data.features, "label": data.label, "is_clean": data.is_clean}
     if data.like:

@@ -77,6 +77,7 @@ class CheckResult:
     is_exceeded: bool
     # None for a check that is not statistical.
     p_value: float | None = None
+    # The significance level. 1 disables the significance test.
     level: float = 1.0
 
 
@@ -85,7 +86,9 @@ def violation(name: str, check: str, description: str, weight: float) -> Violati
 
 
 def significant_violations(tests: Sequence[CheckResult]) -> list[Violation]:
-    """Returns the violations, with Bonferroni correction so that more columns cause no more false alarms."""
+    """Returns the significant violations. Bonferroni correction keeps the false alarm rate from growing with the
+    number of columns.
+    """
     test_count = sum(it.p_value is not None for it in tests)
     return [
         it.violation

@@ -44,6 +44,7 @@ def analyze(job: Job) -> None:
     else:
         statistics, suggested_constraints = check(job, statistics or {"features": []}, rules)
         if job.is_set("suggest_baseline"):
+            # Building a baseline overwrites these results of the check, so restore them afterwards.
             unreadable = job.unreadable.copy()
             rows = job.rows
             untested = job.untested
@@ -87,22 +88,25 @@ def untestable_reason(table: Table, column: ColumnProfile) -> str:
     """Explains why a column has no distribution to compare."""
     if not column.present:
         return "it has no value in the baseline"
-    doubt = datasets.column_info(table, column.name).get("doubt")
-    return doubt or ("its dates cannot be read" if column.is_time else "it is an id or free text")
+    text_reason = datasets.column_info(table, column.name).get("doubt")
+    return text_reason or (
+        "its dates cannot be read" if column.is_time else "it is an id or free text"
+    )
 
 
 def create_baseline(job: Job, source: Path) -> tuple[Json, Json, list[ColumnProfile]]:
     label = job.get("label") or job.get("ground_truth_attribute")
     model = probe.layout(job)
     has_header = bool(model and model["layout"].get("has_header", True))
-    layout = ColumnMapping(
+    mapping = ColumnMapping(
         label=label, like=model | {"label": None} if model and has_header else None
     )
-    # Keep spellings apart for a model without a layout, which may treat `BERN` and `Bern` differently.
-    layout.merges = has_header or not job.get("watched_endpoint")
+    # Do not merge category spellings for a model without an input layout, because it may treat `BERN` and `Bern`
+    # differently.
+    mapping.merges = has_header or not job.get("watched_endpoint")
 
     response_parser = ResponseParser.of(job, model)
-    table = features.read(job, source, layout, response_parser)
+    table = features.read(job, source, mapping, response_parser)
     if not table.rows:
         job.expect_rows(0)
 
@@ -131,7 +135,7 @@ def create_baseline(job: Job, source: Path) -> tuple[Json, Json, list[ColumnProf
     profiles = [profile_column(rows, it, "Unknown") for it in table.without(excluded_names).columns]
     untestable = [it for it in profiles if not (len(it.points) or it.is_categorical)]
     categories_by_column = {it.name: list(it.categories) for it in profiles if it.is_categorical}
-    for column in input_layout["layout"]["columns"] if layout.merges else ():
+    for column in input_layout["layout"]["columns"] if mapping.merges else ():
         if column["type"] == "text" and column["name"] not in model_features:
             column["categories"] = categories_by_column.get(column["name"])
 
@@ -152,7 +156,7 @@ def create_baseline(job: Job, source: Path) -> tuple[Json, Json, list[ColumnProf
         "item_count": table.rows,
         "columns": list(table.columns),
         "label": label,
-        "output_columns_position": "START" if layout.outputs_first else "END",
+        "output_columns_position": "START" if mapping.outputs_first else "END",
     }
     statistics = {"version": 0.0, "dataset": dataset, "features": [it.to_json() for it in profiles]}
     statistics["watched"] = extra_statistics | {"untested": job.untested}
@@ -202,6 +206,7 @@ def backfill_legacy_baseline(
     # The earlier release treated all dates and amounts as text.
     text_columns = {name for name, it in baseline_profiles.items() if it.type == "String"}
     columns = extra_statistics.pop("like")["layout"]["columns"]
+    # `hidden` lists the text columns that really hold dates or amounts.
     extra_statistics["hidden"] |= {
         it["name"]: it
         for it in columns
@@ -244,7 +249,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
     if not baseline_profiles:
         job.note("Drift was not tested, because the baseline has no statistics.")
 
-    layout = ColumnMapping(
+    mapping = ColumnMapping(
         dataset.get("columns") or list(baseline_profiles or constrained_features),
         dataset.get("label") or job.get("label"),
         dataset.get("output_columns_position") != "END",
@@ -258,29 +263,31 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
     model = baseline_extras.get("model", reference_extras.get("model"))
     model = probe.layout(job) if model is None else model
     types = {name: str(it.get("inferred_type")) for name, it in constrained_features.items()}
-    layout.like = baseline_extras.get("like") or features.legacy_request_layout(layout.names, types)
-    layout.is_earlier = not baseline_extras
-    layout.watches_answers = bool(job.get("watched_endpoint") or baseline_extras.get("answers"))
+    mapping.like = baseline_extras.get("like") or features.legacy_request_layout(
+        mapping.names, types
+    )
+    mapping.is_earlier = not baseline_extras
+    mapping.watches_answers = bool(job.get("watched_endpoint") or baseline_extras.get("answers"))
 
     response_parser = ResponseParser.of(job, model)
-    table = features.read(job, job.source(), layout, response_parser)
-    job.expect_rows(table.rows + layout.misfits.total())
-    width = len(layout.names)
-    if not layout.guesses and layout.label is None and layout.misfits[width - 1] > job.rows / 2:
+    table = features.read(job, job.source(), mapping, response_parser)
+    job.expect_rows(table.rows + mapping.misfits.total())
+    width = len(mapping.names)
+    if not mapping.guesses and mapping.label is None and mapping.misfits[width - 1] > job.rows / 2:
         raise InputError(
             f"the rows have {format_count(width - 1, 'value')}, and the baseline has {width} columns: "
             "name the one that they lack with --label"
         )
 
-    baseline_columns = Table("", dict.fromkeys(layout.names, ""), 0)
+    baseline_columns = Table("", dict.fromkeys(mapping.names, ""), 0)
     # Indices refer to the request's columns, which do not include the label.
-    inputs = baseline_columns.without(layout.answered | layout.unanswered)
-    ignored_columns = {layout.label, *layout.excluded}
-    if not layout.has_dropped:
-        ignored_columns |= {inputs.find(it) for it in layout.excluded}
+    inputs = baseline_columns.without(mapping.answered | mapping.unanswered)
+    ignored_columns = {mapping.label, *mapping.excluded}
+    if not mapping.has_dropped:
+        ignored_columns |= {inputs.find(it) for it in mapping.excluded}
 
     rows = watch.MonitoredRows(
-        job, table.without([layout.label, *layout.answered]), model or {}, response_parser
+        job, table.without([mapping.label, *mapping.answered]), model or {}, response_parser
     )
     rows.detect_dates_and_amounts(
         (baseline_extras or reference_extras).get("hidden"), not baseline_extras
@@ -289,8 +296,8 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
     table = table.without([*ignored_columns, *watch.PREDICTION_COLUMNS.values()])
     job.untested = {}
 
-    window = layout.period or window_period(job)
-    clock = (
+    window = mapping.period or window_period(job)
+    window_times = (
         dates.WindowTimes((baseline_extras or reference_extras).get("made_at", window[0]), *window)
         if window
         else None
@@ -300,12 +307,12 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
     for name in table.columns:
         feature = constrained_features.get(name)
         baseline_profile = baseline_profiles.get(name)
-        if feature is None and name in layout.names:
+        if feature is None and name in mapping.names:
             continue
 
         expected_type = str((feature or {}).get("inferred_type", "Unknown"))
         current_profile = profile_column(all_rows, name, expected_type)
-        is_score = name in layout.answered and current_profile.integers < current_profile.numbers
+        is_score = name in mapping.answered and current_profile.integers < current_profile.numbers
         if is_score and expected_type != "Fractional":
             job.untested[name] = "it is a label, and the model gives scores"
             baseline_profile = feature = None
@@ -319,8 +326,10 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
                     current_profile,
                     str(categorical_drift_method(job, column_options["categorical_drift_method"])),
                 )
-                if clock and (
-                    time_drift := dates.numeric_time_drift(baseline_profile, current_profile, clock)
+                if window_times and (
+                    time_drift := dates.numeric_time_drift(
+                        baseline_profile, current_profile, window_times
+                    )
                 ):
                     job.note(
                         f"The numbers of {format_value(name)} are taken as times that advance."
@@ -356,7 +365,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
 
     extra_checks = WindowCheck(rows, baseline_extras, reference_extras, rules, window)
     if table.rows:
-        missing_response_reasons = layout.lacks_answers.most_common(1)
+        missing_response_reasons = mapping.lacks_answers.most_common(1)
         with report_malformed("the statistics of the baseline"):
             extra_checks.run(
                 constrained_features,
@@ -372,7 +381,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
         required_columns = [
             k for k in constrained_features if options[k]["evaluate_constraints"] == "Enabled"
         ]
-        if model_features := datasets.model_columns(model, layout.names):
+        if model_features := datasets.model_columns(model, mapping.names):
             unused_columns = [
                 it
                 for it in required_columns
@@ -383,7 +392,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
             )
             required_columns = [it for it in required_columns if it not in unused_columns]
         job.violations += column_violations(
-            job, table, layout, set(required_columns) - ignored_columns, list(constrained_features)
+            job, table, mapping, set(required_columns) - ignored_columns, list(constrained_features)
         )
 
     replaced_names = {current_profile.name for _, current_profile, _ in extra_checks.compared}
@@ -413,7 +422,10 @@ def window_period(job: Job) -> tuple[float, float] | None:
 
 
 def deduplicate_drift(violations: Sequence[Violation]) -> list[Violation]:
-    """Keeps one drift violation per name: class and score drift together, as do a column and its feature."""
+    """Keeps one drift violation per name.
+
+    A model's class and score drift together, as do a column and the features derived from it.
+    """
     unique_violations = list[Violation]()
     drifting_names = set[str]()
     for candidate in violations:
@@ -451,6 +463,7 @@ def column_violations(
     for name in constrained_features:
         if name in required_columns and name not in table.columns and name not in layout.unanswered:
             text = "The baseline has this column, and the data do not."
+            # The last argument is a sort weight: larger weights are listed first.
             yield violation(name, "missing_column_check", text, 2)
     for name in table.columns:
         if name not in layout.names and name not in constrained_features:
@@ -478,13 +491,13 @@ def add_report_sections(job: Job, columns: list[ProfileComparison]) -> None:
     rows = []
     cards = list[report.Html]()
     for baseline_profile, current_profile, column_drift in columns:
-        kind = "Date" if current_profile.is_time else current_profile.type
+        type_name = "Date" if current_profile.is_time else current_profile.type
         missing = (
             f"{current_profile.missing / (current_profile.present + current_profile.missing):.1%}"
         )
         row: list[object] = [
             report.highlight(current_profile.name, current_profile.name in flagged_names),
-            kind,
+            type_name,
             missing,
         ]
         row += [format_statistic(current_profile, it) for it in ("mean", "std_dev", "min", "max")]
@@ -498,7 +511,7 @@ def add_report_sections(job: Job, columns: list[ProfileComparison]) -> None:
         if (column_drift or len(current_profile.points) or current_profile.is_categorical) and len(
             cards
         ) < MAX_CHARTS:
-            caption = f"distance {column_drift.distance:.3f}" if column_drift else kind
+            caption = f"distance {column_drift.distance:.3f}" if column_drift else type_name
             svg = distribution_chart(
                 [baseline_profile, current_profile]
                 if baseline_profile and column_drift

@@ -31,7 +31,8 @@ from .payloads import Row
 from .tables import Cell, Table, literal, sql_path_list
 
 TIME_TYPES = ("date", "timestamp")
-# Prefixes the name of the column with a text column's clean cells. Cannot collide with a real header.
+# The name prefix for an added column that holds a text column's clean cells. The NUL prevents collisions with real
+# headers.
 CLEAN_PREFIX = "\0clean "
 # Rows sampled to inspect the contents, such as whether a text column holds dates.
 SNIFF_ROWS = 1000
@@ -222,6 +223,7 @@ def with_original_text(job: Job, source: Path, data_format: DatasetFormat, table
     if not verbatim_columns:
         return table
 
+    # The second read must not count the same unreadable rows again.
     unreadable = job.unreadable.copy()
     data_format = replace(data_format, header=table.layout["has_header"])
     result = read(
@@ -320,7 +322,8 @@ def column_info(table: Table, name: str) -> Json:
 def find_typed_text_columns(job: Job, table: Table, is_earlier: bool) -> dict[str, Json]:
     """Finds text columns that really hold dates or amounts, and returns how to parse each.
 
-    They may be text because a model or an earlier release declared them so, or because a few cells are.
+    Such a column is text either because a model or an earlier release declared it as text, or because a few of its
+    cells are text.
     """
     text_columns = [
         it
@@ -335,15 +338,19 @@ def find_typed_text_columns(job: Job, table: Table, is_earlier: bool) -> dict[st
     # Also recognize year-month values as dates.
     for options in ({}, {"date_format": "%Y-%m"}, {"date_format": "%Y/%m"}):
         for column in reparse(job, sample, (), **options)[0].layout["columns"]:
-            kind = column.get("usual") or column["type"]
+            # `usual` is the type of most cells in a mixed column.
+            column_type = column.get("usual") or column["type"]
             # Plain integers stored as text are usually IDs.
-            is_amount = kind == "number" or (
-                kind == "integer" and (is_earlier or column.get("unit") or column.get("usual"))
+            is_amount = column_type == "number" or (
+                column_type == "integer"
+                and (is_earlier or column.get("unit") or column.get("usual"))
             )
-            if column["name"] not in typed_columns and (kind in TIME_TYPES or is_amount):
-                kind = kind if kind in TIME_TYPES else "number"
+            if column["name"] not in typed_columns and (column_type in TIME_TYPES or is_amount):
+                column_type = column_type if column_type in TIME_TYPES else "number"
                 typed_columns[column["name"]] = (
-                    options | {k: v for k, v in column.items() if v} | {"type": kind, "usual": None}
+                    options
+                    | {k: v for k, v in column.items() if v}
+                    | {"type": column_type, "usual": None}
                 )
     return typed_columns
 
@@ -367,6 +374,7 @@ def json_documents(job: Job, files: Iterable[Path]) -> Iterator[tuple[Any, str]]
             first_line = next(filter(None, map(str.strip, lines)), "")
             lines.seek(0)
 
+            # A first line that ends like this suggests a single multi-line document.
             if first_line.endswith(("{", "[", ",")):
                 try:
                     document = json.load(lines)

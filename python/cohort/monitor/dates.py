@@ -21,7 +21,7 @@ MIN_TIMESTAMP = 1e9
 
 @dataclass(frozen=True)
 class WindowTimes:
-    """When the baseline was created, and when the window's first and last rows arrived."""
+    """The baseline's creation time, and the arrival times of the first and last monitored rows."""
 
     baseline: float
     first: float
@@ -38,13 +38,13 @@ def shift_by(column: ColumnProfile, seconds: float) -> ColumnProfile:
 
 
 def date_drift(
-    baseline: ColumnProfile, current: ColumnProfile, clock: WindowTimes
+    baseline: ColumnProfile, current: ColumnProfile, window_times: WindowTimes
 ) -> tuple[Drift, bool]:
     """Returns the drift left after allowing for elapsed time, and whether that allowance mattered."""
     unadjusted = drift.drift_outside_bounds([baseline], current)
 
     # Round to whole days, since dates without a time of day advance in steps.
-    elapsed = np.ceil(max(clock.last - clock.baseline, 0) / DAY - 1 / 24) * DAY
+    elapsed = np.ceil(max(window_times.last - window_times.baseline, 0) / DAY - 1 / 24) * DAY
     candidates = [drift.drift_outside_bounds([baseline, shift_by(baseline, elapsed)], current)]
 
     # Monthly dates stay current for a month.
@@ -55,9 +55,10 @@ def date_drift(
     recency = min(recency, 62 * DAY)
     spread = quantile(current, 0.95) - quantile(current, 0.05)
     # Allow more slack if the dates span years, since few then fall in the last days.
-    if quantile(current, 0.99) >= clock.first - max(recency, 0.04 * spread):
-        # The baseline's data may be older than the baseline itself, so allow it to have caught up.
-        limit = clock.last + recency
+    if quantile(current, 0.99) >= window_times.first - max(recency, 0.04 * spread):
+        # The baseline may have been created from old data, so allow the dates to have advanced all the way to the
+        # present.
+        limit = window_times.last + recency
         upper_bound = replace(
             baseline, points=np.maximum(shift_by(baseline, elapsed).points, limit)
         )
@@ -70,7 +71,7 @@ def date_drift(
 
 
 def numeric_time_drift(
-    baseline: ColumnProfile, current: ColumnProfile, clock: WindowTimes
+    baseline: ColumnProfile, current: ColumnProfile, window_times: WindowTimes
 ) -> Drift | None:
     """Returns the date drift of numbers that track the current time, as epoch values or like 20240131."""
 
@@ -83,6 +84,7 @@ def numeric_time_drift(
     if not (len(baseline.points) and len(current.points)) or baseline.points[0] < 1e7:
         return None
 
+    # Try epoch seconds, epoch milliseconds and YYYYMMDD.
     for convert in (np.asarray, lambda it: it / 1000, np.vectorize(parse_yyyymmdd)):
         baseline_times, current_times = (
             replace(it, points=convert(it.points)) for it in (baseline, current)
@@ -93,11 +95,11 @@ def numeric_time_drift(
         )
         if (
             is_time
-            and clock.first - RECENT_SECONDS
+            and window_times.first - RECENT_SECONDS
             <= quantile(current_times, 0.99)
-            <= clock.last + RECENT_SECONDS
+            <= window_times.last + RECENT_SECONDS
         ):
-            result, has_advanced = date_drift(baseline_times, current_times, clock)
+            result, has_advanced = date_drift(baseline_times, current_times, window_times)
             return result if has_advanced else None
     return None
 

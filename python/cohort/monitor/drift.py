@@ -10,12 +10,13 @@ from scipy import stats
 
 from .profile import ColumnProfile, Floats
 
-# The false alarm probability for an unchanged window, shared among all its tests.
+# The probability that a monitor run raises a false alarm on unchanged data. It is divided among the run's tests.
 SIGNIFICANCE_LEVEL = 0.01
 # A fraction or metric that worsens by less than this is never a violation, however significant.
 TOLERANCE = 0.01
 REPLICATES = 500
-# Above this size, the exact distribution of D is slow to compute and close to its asymptotic form.
+# Above this size, the exact distribution of the Kolmogorov-Smirnov statistic is slow to compute and close to its
+# asymptotic form.
 MAX_EXACT_ROWS = 20_000
 # The standard validity condition for the chi-squared test.
 MIN_EXPECTED_COUNT = 5
@@ -47,13 +48,14 @@ def numeric_drift(baseline: ColumnProfile, current: ColumnProfile) -> Drift:
         points[points == float(np.float32(value)) if abs(value) < 1e38 else []] = value
 
     _, point_indices = np.unique(np.concatenate([baseline.points, points]), return_inverse=True)
-    m = baseline.weights.sum()
-    n = current.weights.sum()
+    baseline_size = baseline.weights.sum()
+    current_size = current.weights.sum()
     cdf_steps = np.bincount(
-        point_indices, np.concatenate([baseline.weights * n, -current.weights * m])
+        point_indices,
+        np.concatenate([baseline.weights * current_size, -current.weights * baseline_size]),
     )
-    distance = float(np.abs(np.cumsum(cdf_steps)).max() / (m * n))
-    return ks_result(distance, m, n)
+    distance = float(np.abs(np.cumsum(cdf_steps)).max() / (baseline_size * current_size))
+    return ks_result(distance, baseline_size, current_size)
 
 
 def drift_outside_bounds(
@@ -76,8 +78,8 @@ def drift_outside_bounds(
     return ks_result(distance, bounds[0].weights.sum(), current.weights.sum())
 
 
-def ks_result(distance: float, m: float, n: float) -> Drift:
-    effective_size = max(round(m * n / (m + n)), 1)
+def ks_result(distance: float, baseline_size: float, current_size: float) -> Drift:
+    effective_size = max(round(baseline_size * current_size / (baseline_size + current_size)), 1)
     if effective_size <= MAX_EXACT_ROWS:
         p_value = stats.kstwo.sf(distance, effective_size)
     else:
@@ -91,7 +93,8 @@ def categorical_drift(baseline: ColumnProfile, current: ColumnProfile, method: s
     values = list(
         baseline.categories | current.categories if has_all_categories else current.categories
     )
-    # The order determines which values are pooled, so it must not depend on which sample has them.
+    # Sort by hash. The order determines which rare values are pooled, so it must not depend on which sample
+    # contains a value.
     values.sort(key=lambda it: zlib.crc32(it.encode(errors="replace")))
 
     rows = [[profile.categories.get(it, 0) for it in values] for profile in (baseline, current)]

@@ -100,12 +100,13 @@ def compute_attributions(
         raise InputError("this environment has no SHAP: run the module `monitor.clarify`") from None
 
     # Give SHAP integer codes instead of values, so that the model receives the original text.
-    width = len(reference_rows[0])
+    feature_count = len(reference_rows[0])
     is_logit = bool(options.get("use_logit"))
     codes = [
         {value: code for code, value in enumerate(values)}
         for values in zip(*reference_rows, strict=True)
     ]
+    # The extra last row is a slot for the row being explained.
     values = np.array([*reference_rows, reference_rows[0]], object)
 
     def encode_row(row: Sequence[Cell]) -> Floats:
@@ -118,16 +119,16 @@ def compute_attributions(
         )
 
     def scores(encoded_rows: Floats) -> Floats:
-        raw_scores = model(values[encoded_rows.astype(int), np.arange(width)].tolist())
+        raw_scores = model(values[encoded_rows.astype(int), np.arange(feature_count)].tolist())
         if is_logit and not (0 <= raw_scores.min() and raw_scores.max() <= 1):
             raise InputError("use_logit needs probabilities, but the scores are not within 0 to 1")
         return special.logit(np.clip(raw_scores, 1e-9, 1 - 1e-9)) if is_logit else raw_scores
 
-    sample_count = max(int(options.get("num_samples") or max(256, 10 * width)), 4)
+    sample_count = max(int(options.get("num_samples") or max(256, 10 * feature_count)), 4)
     # With few samples the regression is underdetermined, so restrict it to some features.
-    is_determined = sample_count >= min(10 * width, 2**width - 2)
+    is_determined = sample_count >= min(10 * feature_count, 2**feature_count - 2)
     feature_selection = (
-        False if is_determined else f"num_features({min(max(sample_count // 3, 2), width)})"
+        False if is_determined else f"num_features({min(max(sample_count // 3, 2), feature_count)})"
     )
     # Feature selection skips degenerate features, and would warn about them for every row.
     warnings.filterwarnings("ignore", "Regressors in active set degenerate")
@@ -142,7 +143,7 @@ def compute_attributions(
         result = explainer.shap_values(
             encode_row(row), nsamples=sample_count, l1_reg=feature_selection, silent=True
         )
-        row_attributions.append(np.reshape(result, (width, -1)))
+        row_attributions.append(np.reshape(result, (feature_count, -1)))
         if time.monotonic() > last_report_time + 15:
             print(
                 f"explained {len(row_attributions):,} of {format_count(len(rows), 'row')}",
@@ -169,7 +170,7 @@ def kernel_shap(
     job: Job, config: Json, data: Data, model: Model, reference_rows: Rows, baseline: Json | None
 ) -> Json:
     options = config["methods"]["shap"]
-    total = data.table.rows
+    total_rows = data.table.rows
     if (method := str(options.get("agg_method", "mean_abs")).lower()) not in AGGREGATES:
         raise InputError(
             f"agg_method is {format_value(method)}: expected one of {', '.join(AGGREGATES)}"
@@ -177,15 +178,17 @@ def kernel_shap(
 
     save_local_values = options.get("save_local_shap_values", True)
     limit = job.number("max_rows") or (
-        total if save_local_values and baseline is None else SAMPLE_ROWS
+        total_rows if save_local_values and baseline is None else SAMPLE_ROWS
     )
     sampled_indices = set(
-        np.random.default_rng(0).choice(total, max(min(int(limit), total), 1), False).tolist()
+        np.random.default_rng(0)
+        .choice(total_rows, max(min(int(limit), total_rows), 1), False)
+        .tolist()
     )
     keys = [data.key] if data.key else []
     all_rows = enumerate(job.database.rows(data.only([*keys, *data.features])))
     rows = {index: row for index, row in all_rows if index in sampled_indices}
-    if len(rows) < total:
+    if len(rows) < total_rows:
         job.note(f"Attributions are those of a sample of {format_count(len(rows), 'row')}.")
 
     local_values, expected_scores = compute_attributions(
@@ -193,7 +196,7 @@ def kernel_shap(
     )
     classes = class_names(config, len(expected_scores))
     if save_local_values:
-        headers = ["row"] * (len(rows) < total) + [
+        headers = ["row"] * (len(rows) < total_rows) + [
             f"{k}_{it}" for it in classes for k in data.features
         ]
         with job.output("explanations_shap/out.csv").open(
@@ -202,7 +205,7 @@ def kernel_shap(
             writer = csv.writer(file, lineterminator="\n")
             writer.writerow(map(escape_formula, headers + keys))
             for (index, row), values in zip(rows.items(), local_values, strict=True):
-                cells = [index] * (len(rows) < total) + values.T.ravel().tolist()
+                cells = [index] * (len(rows) < total_rows) + values.T.ravel().tolist()
                 writer.writerow(cells + [escape_formula(it or "") for it in row[: len(keys)]])
         with job.output("explanations_shap/baseline.csv").open(
             "w", encoding="utf-8", newline=""

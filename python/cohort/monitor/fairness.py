@@ -53,6 +53,7 @@ def group_difference(values: Floats) -> Floats:
 
 def metrics_from_counts(counts: Floats) -> dict[str, Estimate]:
     """Estimates all but the conditional metrics and the flip test from the observed counts."""
+    # The prior adds half a count to each cell.
     cells = bootstrap_counts(counts, 0.5)
     tn, fp, fn, tp = np.moveaxis(cells.reshape(-1, 2, 4), -1, 0)
     rows = tn + fp + fn + tp
@@ -67,6 +68,7 @@ def metrics_from_counts(counts: Floats) -> dict[str, Estimate]:
     acceptance_rates = (tp + fp) / rows
     total = rows.sum(1)
     # The benefit of a row is its prediction minus its label plus 1.
+    # A false positive has the benefit 2, or 4 when squared.
     mean_benefit, mean_squared_benefit = (
         (tn + tp + weight * fp).sum(1) / total for weight in (2, 4)
     )

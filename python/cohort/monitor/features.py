@@ -50,12 +50,16 @@ class ColumnMapping:
     # Whether the excluded indices referred to values that are not in the baseline.
     has_dropped: bool = False
 
-    def arrange(self, inputs: int, outputs: int) -> list[str | None] | None:
+    def arrange(self, input_count: int, output_count: int) -> list[str | None] | None:
         """Returns names for the inputs followed by the outputs, or None if the counts do not match."""
-        excluded_indices = {int(it) for it in self.excluded if it.isdecimal() and int(it) < inputs}
+        excluded_indices = {
+            int(it) for it in self.excluded if it.isdecimal() and int(it) < input_count
+        }
         for dropped_indices in (set[int](), excluded_indices):
-            surplus = len(self.names) - inputs + len(dropped_indices)
-            if surplus == 0 or (self.guesses and self.label is None and surplus in (outputs, 1)):
+            surplus = len(self.names) - input_count + len(dropped_indices)
+            if surplus == 0 or (
+                self.guesses and self.label is None and surplus in (output_count, 1)
+            ):
                 split_at = surplus if self.outputs_first else len(self.names) - surplus
                 head = self.names[:split_at]
                 tail = self.names[split_at:]
@@ -63,18 +67,22 @@ class ColumnMapping:
                 names = iter(input_names)
                 self.has_dropped = self.has_dropped or bool(dropped_indices)
                 assigned_names = [
-                    None if index in dropped_indices else next(names) for index in range(inputs)
+                    None if index in dropped_indices else next(names)
+                    for index in range(input_count)
                 ]
-                (self.answered if surplus == outputs else self.unanswered).update(output_names)
+                (self.answered if surplus == output_count else self.unanswered).update(output_names)
                 return [
                     *assigned_names,
-                    *(output_names if surplus == outputs else [None] * outputs),
+                    *(output_names if surplus == output_count else [None] * output_count),
                 ]
         return None
 
 
 def like_baseline(table: Table, label: str | None, model: Json | None) -> Json:
-    """Builds the layout for parsing requests: the model's for its own columns, else the baseline's."""
+    """Builds the layout for parsing requests.
+
+    The model's input columns are described as in the model's layout, and other columns as in the baseline.
+    """
     columns = {it: datasets.column_info(table, it) for it in table.columns}
     # Use the dominant type for columns that are mostly numbers or dates, with a little text.
     columns = {

@@ -60,8 +60,9 @@ class Job:
     warnings: list[Violation] = field(default_factory=list)
     # The columns whose drift cannot be tested, with the reasons.
     untested: dict[str, str] = field(default_factory=dict)
-    # Whether later windows should use this one for the statistics that the baseline lacks.
+    # Whether later monitor runs should use this run's statistics where the baseline has none.
     is_reference: bool = False
+    # The format version in `constraint_violations.json`.
     version: float | str = 0.0
 
     def get(self, name: str) -> str | None:
@@ -195,6 +196,7 @@ def write_violations(job: Job) -> tuple[str, str]:
             reason, _ = job.unreadable.most_common(1)[0]
             text = f"{unreadable_count:,} of {unreadable_count + job.rows:,} rows cannot be read; mostly: {reason}."
             subject = {"feature_name": "(rows)"}
+            # The large weight lists this violation first.
             job.violations.append(Violation("(rows)", "unreadable_rows_check", text, subject, 9))
         job.violations.sort(key=lambda it: -it.weight)
         entries = [

@@ -34,7 +34,10 @@ def to_estimates(metrics: dict[str, Floats]) -> dict[str, Estimate]:
 
 
 def regression_metrics(groups: Floats) -> dict[str, Estimate]:
-    """Estimates metrics from random row groups, each with its count and its sums of |e|, e², y and y²."""
+    """Estimates metrics from random row groups.
+
+    Each group has its row count and its sums of |e|, e², y and y², where e is the error and y the label.
+    """
     weights = np.random.default_rng(0).exponential(size=(REPLICATES + 1, len(groups)))
     weights[0] = 1
     rows, absolute_error, squared_error, label_sum, label_square_sum = (weights @ groups).T
@@ -45,6 +48,7 @@ def regression_metrics(groups: Floats) -> dict[str, Estimate]:
 
 def binary_metrics(confusion: Floats) -> dict[str, Estimate]:
     """Estimates metrics from a confusion matrix indexed by label and prediction, negative class first."""
+    # The prior adds half a count to each cell.
     tn, fp, fn, tp = bootstrap_counts(confusion.ravel(), 0.5).T
     rows = tn + fp + fn + tp
     positives = tp + fn
@@ -78,20 +82,20 @@ def auc(bins: Floats, exact_auc: float) -> Estimate:
 
 
 def multiclass_metrics(
-    pairs: NDArray[np.int64], counts: Floats, classes: int
+    pairs: NDArray[np.int64], counts: Floats, class_count: int
 ) -> dict[str, Estimate]:
     """Estimates metrics from the counts of the observed (label, prediction) pairs."""
     # Add pseudo-counts for one correct and one wrong prediction, so that a small sample stays uncertain.
-    classes = max(classes, 2)
+    class_count = max(class_count, 2)
     labels, predictions = np.vstack([pairs, [[0, 0], [0, 1]]]).T
     draws = bootstrap_counts(
         np.append(counts, [0, 0]), np.append(np.zeros_like(counts), [0.5, 0.5])
     )
 
-    actual = np.array([np.bincount(labels, it, classes) for it in draws], float)
-    predicted = np.array([np.bincount(predictions, it, classes) for it in draws], float)
+    actual = np.array([np.bincount(labels, it, class_count) for it in draws], float)
+    predicted = np.array([np.bincount(predictions, it, class_count) for it in draws], float)
     true_positives = np.array(
-        [np.bincount(labels, it * (labels == predictions), classes) for it in draws], float
+        [np.bincount(labels, it * (labels == predictions), class_count) for it in draws], float
     )
     rows = actual.sum(1, keepdims=True)
 
@@ -103,7 +107,7 @@ def multiclass_metrics(
             metrics[f"weighted_{name}{suffix}"] = (np.nan_to_num(values) * actual / rows).sum(1)
         return metrics
 
-    majority_class = np.arange(classes) == actual[0].argmax()
+    majority_class = np.arange(class_count) == actual[0].argmax()
     constant_metrics = weighted_metrics(
         actual * majority_class, rows * majority_class, CONSTANT_CLASSIFIER_SUFFIX
     )

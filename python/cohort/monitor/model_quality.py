@@ -52,10 +52,12 @@ def analyze(job: Job) -> None:
         if metrics.CONSTANT_CLASSIFIER_SUFFIX not in k
     }
 
-    key = next(it for it in suggested_constraints if it.endswith("_constraints"))
-    limits = (baseline_constraints or suggested_constraints).get(key)
+    constraints_key = next(it for it in suggested_constraints if it.endswith("_constraints"))
+    limits = (baseline_constraints or suggested_constraints).get(constraints_key)
     if limits is None:
-        raise InputError(f"the baseline has no `{key}`: make one for this type of problem")
+        raise InputError(
+            f"the baseline has no `{constraints_key}`: make one for this type of problem"
+        )
 
     rows = []
     with report_malformed("the constraints of the baseline"):
@@ -66,14 +68,14 @@ def analyze(job: Job) -> None:
         violated_metrics = {it.name for it in job.violations or ()}
         for name in job.metrics:
             limit = limits.get(name)
-            constant_baseline = estimates.get(name + metrics.CONSTANT_CLASSIFIER_SUFFIX)
+            constant_model_score = estimates.get(name + metrics.CONSTANT_CLASSIFIER_SUFFIX)
             sign = limit and "≥≤"[OPERATOR_SIGNS[limit["comparison_operator"]] > 0]
             constraint_text = limit and f"{sign} {report.format_number(float(limit['threshold']))}"
             values = [
                 estimates[name].value,
                 estimates[name].error,
                 constraint_text,
-                constant_baseline and constant_baseline.value,
+                constant_model_score and constant_model_score.value,
             ]
             rows.append([report.highlight(name, name in violated_metrics), *values])
 
@@ -149,29 +151,29 @@ def read(job: Job, source: Path, rules: Json) -> tuple[Table, ResponseParser, Js
     prediction_column = job.get("inference_attribute")
     score_column = job.get("probability_attribute")
     if dataset_format.kind == "capture" or job.get("dataset_has_ids"):
-        response_format = ResponseParser.of(job, rules)
+        response_parser = ResponseParser.of(job, rules)
 
         def iter_captured_outcomes() -> Iterator[dict[str, Cell]]:
             for _, response, label, location in capture.labelled_rows(
-                job, files, response_format, rules.get("requests")
+                job, files, response_parser, rules.get("requests")
             ):
                 try:
                     yield build_outcome_row(
-                        extract_true_label(label, label_column), response_format.read(response)
+                        extract_true_label(label, label_column), response_parser.read(response)
                     )
                 except ValueError as error:
                     job.skip(str(error), location)
 
-        return db.build(iter_captured_outcomes()), response_format, rules.get("requests")
+        return db.build(iter_captured_outcomes()), response_parser, rules.get("requests")
 
     model_layout = predictor.layout(job)
     label_column = label_column or job.get("label")
-    response_format = ResponseParser.of(job, model_layout)
+    response_parser = ResponseParser.of(job, model_layout)
     table, names = datasets.read_for_model(
         job, source, dataset_format, model_layout, [label_column, prediction_column, score_column]
     )
     if not table.rows:
-        return table, response_format, None
+        return table, response_parser, None
     if label_column is None:
         raise InputError("the column of the labels is not known: set ground_truth_attribute")
     label_column = resolve_column(table, label_column.removeprefix("$."), "the label")
@@ -188,13 +190,13 @@ def read(job: Job, source: Path, rules: Json) -> tuple[Table, ResponseParser, Js
             predictions = (
                 it
                 for rows in db.batches(inputs)
-                for it in model_client.predict(rows, response_format)
+                for it in model_client.predict(rows, response_parser)
             )
             pairs = zip(db.rows(table.only([label_column])), predictions, strict=True)
             outcomes = db.build(
                 build_outcome_row(label_row[0], response) for label_row, response in pairs
             )
-        return outcomes, response_format, like_baseline(table, label_column, model_layout)
+        return outcomes, response_parser, like_baseline(table, label_column, model_layout)
 
     if prediction_column is None and score_column is None:
         raise InputError("the column of the answers is not known: set inference_attribute")
@@ -207,7 +209,7 @@ def read(job: Job, source: Path, rules: Json) -> tuple[Table, ResponseParser, Js
     )
     select_columns = f"{table.columns[label_column]}, {prediction_sql or score_sql}, {score_sql or 'CAST(NULL AS VARCHAR)'}"
     outcomes = db.store(f"SELECT {select_columns} FROM {table.source}", ["truth", "guess", "score"])
-    return outcomes, response_format, None
+    return outcomes, response_parser, None
 
 
 def numeric_sort_key(label: str) -> tuple[float, str]:
@@ -216,7 +218,7 @@ def numeric_sort_key(label: str) -> tuple[float, str]:
 
 
 def map_indices_to_labels(
-    job: Job, table: Table, response_format: ResponseParser, label_column: str, index_column: str
+    job: Job, table: Table, response_parser: ResponseParser, label_column: str, index_column: str
 ) -> Table:
     """Replaces predicted class indices with labels, for models that score unnamed classes.
 
@@ -229,16 +231,16 @@ def map_indices_to_labels(
     index_sql = table.columns[index_column]
     labels = sorted((it for (it,) in job.database.all(query)), key=numeric_sort_key)
 
-    if set(labels) <= {str(it) for it in range(response_format.width)}:
+    if set(labels) <= {str(it) for it in range(response_parser.width)}:
         return table
-    if len(labels) != response_format.width:
+    if len(labels) != response_parser.width:
         raise InputError(
-            f"the answers have scores of {response_format.width} classes, but the labels are "
+            f"the answers have scores of {response_parser.width} classes, but the labels are "
             f"{format_list(labels)}: use rows with all classes, or give --class"
         )
 
     job.note(f"The scores are taken as those of the classes {format_list(labels)}, in this order.")
-    response_format.classes = labels
+    response_parser.classes = labels
     label_lookup_sql = f"[{', '.join(map(literal, labels))}][TRY_CAST({index_sql} AS INTEGER) + 1]"
     select_columns = table.columns | {index_column: f"coalesce({label_lookup_sql}, {index_sql})"}
     query = f"SELECT {', '.join(select_columns.values())} FROM {table.source}"
@@ -258,7 +260,7 @@ def check_baseline(job: Job, found: dict[str, Estimate], matrix: Json) -> None:
     if upper_bound("r2") < -1:
         reason = f"its squared error is {1 - found['r2'].value:.3g} times that of the labels' mean"
     elif matrix:
-        accuracy, constant_baseline = (
+        accuracy, constant_model_score = (
             found["accuracy"].value,
             found["accuracy" + metrics.CONSTANT_CLASSIFIER_SUFFIX].value,
         )
@@ -271,12 +273,10 @@ def check_baseline(job: Job, found: dict[str, Estimate], matrix: Json) -> None:
             and np.mean(recalls) < 1.1 / len(recalls)
             and not upper_bound("auc") > 0.6
         )
-        if is_chance_level and upper_bound("accuracy") < constant_baseline - min(
-            0.1, constant_baseline / 4
+        if is_chance_level and upper_bound("accuracy") < constant_model_score - min(
+            0.1, constant_model_score / 4
         ):
-            reason = (
-                f"its accuracy is {accuracy:.3g}, and that of a constant is {constant_baseline:.3g}"
-            )
+            reason = f"its accuracy is {accuracy:.3g}, and that of a constant is {constant_model_score:.3g}"
         elif upper_bound("auc") < 0.45:
             reason = f"its AUC is {found['auc'].value:.3g}, and that of a constant is 0.5"
 
@@ -300,18 +300,18 @@ def measure(
 ) -> tuple[Json, Json, dict[str, Estimate]]:
     """Returns the statistics, the suggested constraints and the metric estimates."""
     db = job.database
-    (table, response_format, request_layout) = read(job, source, baseline_constraints)
+    (table, response_parser, request_layout) = read(job, source, baseline_constraints)
     if not table.rows:
         job.expect_rows(0)
-    if response_format.gives_positions:
-        table = map_indices_to_labels(job, table, response_format, "truth", "guess")
+    if response_parser.gives_positions:
+        table = map_indices_to_labels(job, table, response_parser, "truth", "guess")
 
     db.all(
         "CREATE OR REPLACE TEMP VIEW given AS SELECT as_class(c0) AS truth, as_class(c1) AS guess, "
         f"as_number(c2) AS score FROM {table.source}"
     )
 
-    problem = infer_problem_type(job, baseline_constraints, response_format)
+    problem = infer_problem_type(job, baseline_constraints, response_parser)
     usable_condition = "truth IS NOT NULL AND guess IS NOT NULL AND lower(guess) != 'nan'"
     if problem == "regression":
         usable_condition = "as_number(truth) IS NOT NULL AND as_number(guess) IS NOT NULL"
@@ -328,15 +328,15 @@ def measure(
         estimates = compute_regression_metrics(job)
     elif problem == "binary_classification":
         estimates, suggested_constraints["classes"] = compute_binary_metrics(
-            job, extra_statistics, baseline_constraints.get("classes"), response_format
+            job, extra_statistics, baseline_constraints.get("classes"), response_parser
         )
     else:
         estimates = compute_multiclass_metrics(job, extra_statistics)
     if not baseline_constraints:
         check_baseline(job, estimates, extra_statistics.get("confusion_matrix", {}))
 
-    if response_format.baseline_info:
-        suggested_constraints["answers"] = response_format.baseline_info
+    if response_parser.baseline_info:
+        suggested_constraints["answers"] = response_parser.baseline_info
     if request_layout:
         suggested_constraints["requests"] = request_layout
 
@@ -363,7 +363,7 @@ def measure(
 
 
 def infer_problem_type(
-    job: Job, baseline_constraints: Json, response_format: ResponseParser
+    job: Job, baseline_constraints: Json, response_parser: ResponseParser
 ) -> str:
     if configured_type := job.get("problem_type"):
         if configured_type not in PROBLEM_TYPES:
@@ -374,7 +374,7 @@ def infer_problem_type(
     for problem in PROBLEM_TYPES.values():
         if f"{problem}_constraints" in baseline_constraints:
             return problem
-    if (kind := response_format.stated.get("kind")) == "regression":
+    if (kind := response_parser.stated.get("kind")) == "regression":
         return "regression"
 
     class_count, is_numeric, has_fractions, has_fractional_predictions = job.database.one(
@@ -382,7 +382,7 @@ def infer_problem_type(
         "bool_or(as_number(truth) % 1 != 0), bool_or(as_number(guess) % 1 != 0) "
         "FROM given WHERE truth IS NOT NULL"
     )
-    class_count = max(class_count, len(response_format.classes), response_format.width)
+    class_count = max(class_count, len(response_parser.classes), response_parser.width)
     name = "BinaryClassification" if class_count <= 2 else "MulticlassClassification"
     if kind == "classification":
         return PROBLEM_TYPES[name]
@@ -390,7 +390,7 @@ def infer_problem_type(
     looks_continuous = class_count > MAX_INFERRED_CLASSES or (
         class_count > 2 and has_fractional_predictions
     )
-    if response_format.width < 2 and (has_fractions or (is_numeric and looks_continuous)):
+    if response_parser.width < 2 and (has_fractions or (is_numeric and looks_continuous)):
         name = "Regression"
     job.note(f"The labels and answers look like {name}. If that is wrong, give --problem.")
     return PROBLEM_TYPES[name]
@@ -406,6 +406,7 @@ def compute_regression_metrics(job: Job) -> dict[str, Estimate]:
     sums = "count(*), fsum(abs(e)), fsum(e * e), fsum(y), fsum(y * y)"
     groups = db.all(f"SELECT {sums} FROM ({errors_sql}) GROUP BY part ORDER BY part", mean)
 
+    # Chart a sample of about 10,000 rows, by taking some of the 1000 random parts.
     errors = np.sort(
         np.ravel(db.all(f"SELECT e FROM ({errors_sql}) WHERE part < $2", mean, 1 + 1e7 / job.rows))
     )
@@ -453,7 +454,7 @@ def compute_binary_metrics(
     job: Job,
     extra_statistics: Json,
     baseline_classes: list[str] | None,
-    response_format: ResponseParser,
+    response_parser: ResponseParser,
 ) -> tuple[dict[str, Estimate], list[str]]:
     """Returns the metrics and the two classes, with the positive class last."""
     db = job.database
@@ -465,7 +466,7 @@ def compute_binary_metrics(
     needs_threshold = (
         has_fractions
         or threshold is not None
-        or (prediction_is_score and response_format.width == 1)
+        or (prediction_is_score and response_parser.width == 1)
     )
     score_sql = "coalesce(score, as_number(guess))" if needs_threshold else "score"
 
@@ -483,8 +484,8 @@ def compute_binary_metrics(
     )
     if len(classes) == 1:
         additional_classes = (
-            response_format.classes
-            if classes[0] in response_format.classes
+            response_parser.classes
+            if classes[0] in response_parser.classes
             else ["0" if class_sort_key(classes[0])[0] else "1"]
         )
         classes = sorted({*classes, *additional_classes}, key=class_sort_key)
@@ -494,11 +495,11 @@ def compute_binary_metrics(
         )
 
     # Determine which class the score is the probability of.
-    are_classes_declared = set(response_format.classes) == set(classes)
+    are_classes_declared = set(response_parser.classes) == set(classes)
     scored_class = (
-        response_format.classes[1] if are_classes_declared else max(classes, key=numeric_sort_key)
+        response_parser.classes[1] if are_classes_declared else max(classes, key=numeric_sort_key)
     )
-    if configured_positive and not are_classes_declared and response_format.width < 2:
+    if configured_positive and not are_classes_declared and response_parser.width < 2:
         (scored_class,) = configured_positive
     elif (needs_threshold or has_scores) and not are_classes_declared and classes != ["0", "1"]:
         job.note(
@@ -535,7 +536,7 @@ def compute_binary_metrics(
         )
     else:
         counts = build_confusion_matrix(job, extra_statistics, "guess")
-        if response_format.width == 1 and not are_classes_declared and is_confidence_score(job):
+        if response_parser.width == 1 and not are_classes_declared and is_confidence_score(job):
             job.note("The score is taken as the probability of the class beside it.")
             score_sql = f"CASE WHEN guess = {literal(positive)} THEN score ELSE 1 - score END"
             scored_class = positive

@@ -160,7 +160,7 @@ def split_records(document: Any) -> list[Any]:
 
 
 def split_responses(document: Any, rows: int) -> list[Any]:
-    """Splits a response into one item for each of the request's `rows` rows."""
+    """Splits a response into one item for each row of the request."""
     responses = split_records(document)
     field_lists = (
         {k: v for k, v in document.items() if k != "labels"} if isinstance(document, dict) else {}

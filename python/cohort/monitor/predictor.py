@@ -41,8 +41,9 @@ class Predictor:
         names: Sequence[str],
         is_clean: bool = False,
     ) -> None:
-        """Set `is_clean` if the model's layout has these column names and the table reader has already normalized
-        the cells.
+        """Creates a client for a model whose input columns are `names`.
+
+        Set `is_clean` if the model's layout has these names and the table reader has already normalized the cells.
         """
         self.api = api
         self.endpoint = endpoint
@@ -67,6 +68,7 @@ class Predictor:
             if key in config:
                 self.headers[f"x-amzn-sagemaker-{key.replace('_', '-')}"] = config[key]
 
+        # The number of rows per request.
         self.batch = max(CELLS_PER_REQUEST // len(names), 1)
         if re.search(r"\$record\b", str(config.get("content_template"))):
             self.batch = 1
@@ -136,13 +138,13 @@ class Predictor:
         return responses
 
     def predict(
-        self, rows: Sequence[Sequence[Cell]], response_format: ResponseParser
+        self, rows: Sequence[Sequence[Cell]], response_parser: ResponseParser
     ) -> list[Prediction]:
-        response_format.learn(responses := self.ask(rows))
+        response_parser.learn(responses := self.ask(rows))
         predictions = []
         for response in responses:
             try:
-                predictions.append(response_format.read(response))
+                predictions.append(response_parser.read(response))
             except ValueError as error:
                 raise InputError(
                     f"cannot use the model's answer {format_value(response, 100)}: {error}"
@@ -174,7 +176,7 @@ def connect(
             deploy_temporary_endpoint(api, name, config)
             yield predictor
         finally:
-            # A signal may have interrupted a request.
+            # Reset the connections, because a signal may have interrupted a request midway.
             api.close()
             for resource_type in ("Endpoint", "EndpointConfig"):
                 try:

@@ -75,7 +75,8 @@ def query_endpoint(
 def synthesize_rows(rows: Rows) -> Rows:
     """Creates similar but unseen rows by taking each value from a random nearest neighbour.
 
-    A model is more confident on its training rows than on new ones, which must not count as drift.
+    A model is more confident on its training rows than on new rows. Using unseen rows keeps that difference from
+    counting as drift.
     """
     ranks = []
     for values in zip(*rows, strict=True):
@@ -88,6 +89,7 @@ def synthesize_rows(rows: Rows) -> Rows:
         ranks.append(stats.rankdata(np.unique(np.array(sort_keys, object), return_inverse=True)[1]))
 
     points = np.array(ranks).T
+    # Squared distances, without a term that is constant in each row and cannot affect the order.
     distances = np.square(points).sum(1) - 2 * points @ points.T
     neighbours = np.argsort(distances, kind="stable")[:, :NEIGHBOUR_COUNT]
 

@@ -44,7 +44,7 @@ class ColumnProfile:
 
     @property
     def is_categorical(self) -> bool:
-        """Returns False for timestamps, ids and free text, whose values are new in every window."""
+        """Returns False for timestamps, ids and free text, whose values are new in every monitor run."""
         is_mostly_unique = self.distinct > max(self.present / 2, 20)
         return 0 < self.distinct == len(self.categories) and not (is_mostly_unique or self.is_time)
 
@@ -119,7 +119,8 @@ def profile(
     db: Database, source: str, column: str, name: str, like: str = "Unknown"
 ) -> ColumnProfile:
     """Computes a column's statistics. `like` decides between numeric and categorical treatment."""
-    # This is the only pass over the rows. Later queries use the distinct values.
+    # This is the only pass over the rows. It stores each distinct value as a number `x` or as text `t`, with its
+    # count `n`.
     db.all(
         "CREATE OR REPLACE TEMP TABLE counts AS SELECT x, n, "
         "CASE WHEN x IS NULL OR $1 THEN as_class(v) END AS t "

@@ -83,6 +83,7 @@ class Database:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.memory = INITIAL_MEMORY_MIB
+        # Supplies unique names for temporary files.
         self.numbers = itertools.count()
         self.connection = duckdb.connect(
             config={
@@ -110,6 +111,7 @@ class Database:
             try:
                 return list(self.connection.execute(query, parameters).fetchall())
             except duckdb.OutOfMemoryException:
+                # Give up at 32 GiB.
                 if self.memory >= 1 << 15:
                     raise
                 self.memory *= 2

@@ -41,7 +41,7 @@ def profiles_from_json(entries: Sequence[Json] | None) -> Profiles:
 
 @dataclass
 class MonitoredRows:
-    """The rows of a baseline or of a monitoring window."""
+    """The rows of a baseline, or of a window: the period that one monitor run covers."""
 
     job: Job
     # The data, without the label column.
@@ -135,9 +135,9 @@ class MonitoredRows:
         pairs = zip(rows, shifts or [0] * len(rows), strict=True)
         return [[request_cell(row, name, shift) for name in names] for row, shift in pairs]
 
-    def ask(self, rows: probe.Rows, what: str) -> list[Any]:
+    def ask(self, rows: probe.Rows, output_kind: str) -> list[Any]:
         names, is_clean = self.inputs()
-        return probe.query_endpoint(self.job, names, rows, is_clean, what)
+        return probe.query_endpoint(self.job, names, rows, is_clean, output_kind)
 
     def answers(self, rows: probe.Rows | None = None, like: Profiles | None = None) -> Profiles:
         """Profiles the model's predictions for `rows`, or the captured predictions if `rows` is None."""
@@ -217,6 +217,7 @@ def build_baseline(rows: MonitoredRows, unprofiled_columns: Sequence[str]) -> Js
         job.counts["answers of the model"] = max(
             (it.present for it in prediction_profiles.values()), default=0
         )
+        # Also profile the predictions for synthetic rows, which the model has not seen in training.
         statistics["mixed_answers"] = profiles_to_json(
             rows.answers(probe.synthesize_rows(sample), prediction_profiles)
         )

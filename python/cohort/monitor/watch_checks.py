@@ -125,7 +125,8 @@ class WindowCheck:
             "answers": "answer_drift_check",
             "features": "feature_drift_check",
         }.get(part, test.violation.check)
-        # Rank features lower: many can derive from one column, and a record lists only the top violations.
+        # Rank features lower, because many can derive from one column, and the monitor's record lists only the top
+        # violations.
         test.violation.weight -= part == "features"
         if not self.own.get(part) and part not in self.first.get("of_baseline", ()):
             test.violation.description += " It is compared with the first window."
@@ -141,9 +142,10 @@ class WindowCheck:
         return str(constraints.feature_options(self.rules, feature)["categorical_drift_method"])
 
     def run(self, ruled: dict[str, Json], blind: Sequence[str], lacks_answers: str) -> None:
-        """Runs all checks.
+        """Checks dates and amounts, then predictions and features.
 
-        `ruled` maps column names to constraints. `lacks_answers` explains why predictions could not be read.
+        Takes the constraints by column name, the columns that the ordinary drift tests could not compare, and the
+        reason, if any, why predictions could not be read.
         """
         self.found = {"made_at": time.time(), **self.first, "hidden": self.rows.hidden}
         self.dates({it: ruled[it] for it in blind})
@@ -170,7 +172,7 @@ class WindowCheck:
             return
 
         now = time.time()
-        clock = dates.WindowTimes(
+        window_times = dates.WindowTimes(
             (self.own or self.first).get("made_at", now), *(self.period or (now, now))
         )
         for name, old, new in matching_profiles(self.baseline_profiles("dates"), new_profiles):
@@ -193,12 +195,14 @@ class WindowCheck:
                 )
 
             if len(old.points) and len(new.points):
-                distance, has_advanced = dates.date_drift(old, new, clock)
+                measured_drift, has_advanced = dates.date_drift(old, new, window_times)
                 text = dates.describe_change(old, new)
                 text += " The clock does not explain that." if self.period else ""
                 old.is_time = new.is_time = True
-                self.add("dates", name, (old, new, distance), column_constraints[name], text)
-                if has_advanced and distance.distance <= constraints.drift_threshold(options, new):
+                self.add("dates", name, (old, new, measured_drift), column_constraints[name], text)
+                if has_advanced and measured_drift.distance <= constraints.drift_threshold(
+                    options, new
+                ):
                     self.advanced[name] = old
 
         if self.advanced:
@@ -218,8 +222,8 @@ class WindowCheck:
             return
 
         if len(old_profiles) == len(new_profiles) == 1:
-            # Match the two profiles regardless of name: a score can happen to be an integer in all rows of one
-            # side.
+            # Match the two profiles regardless of name. If all scores on one side happen to be integers, they are
+            # profiled as classes instead.
             new_profiles = dict(zip(old_profiles, new_profiles.values(), strict=True))
         synthetic_profiles = profiles_from_json((self.own or self.first).get("mixed_answers"))
 
@@ -249,13 +253,14 @@ class WindowCheck:
             if it and it.is_exceeded and it in self.tests
         }
 
+        # If the drift disappears with the baseline's dates, elapsed time caused it, so raise no alarm.
         if exceeded_tests and (
             backdated_profiles := self.predict_with_baseline_dates(old_profiles)
         ):
-            for section, (old, new, distance) in compare_profiles(backdated_profiles):
+            for section, (old, new, measured_drift) in compare_profiles(backdated_profiles):
                 options = constraints.feature_options(self.rules, feature)
-                backdated_test = distance and constraints.drift_test(
-                    name, options, old, new, distance
+                backdated_test = measured_drift and constraints.drift_test(
+                    name, options, old, new, measured_drift
                 )
                 if (
                     section in exceeded_tests
@@ -322,12 +327,12 @@ class WindowCheck:
 
         for name, old, new in matching_profiles(old_profiles, new_profiles):
             if name not in time_dependent:
-                distance = drift_from_bounds([old], new, self.method(feature))
+                measured_drift = drift_from_bounds([old], new, self.method(feature))
                 # A check disabled for a column is also disabled for the feature with the same name.
                 rules = feature or column_constraints.get(name, {})
                 labelled_profile = replace(new, name=f"{name} (feature)", subject=name)
-                self.add("features", name, (old, labelled_profile, distance), rules)
-                if distance is None and name not in column_constraints and new.present:
+                self.add("features", name, (old, labelled_profile, measured_drift), rules)
+                if measured_drift is None and name not in column_constraints and new.present:
                     self.job.untested[name] = "this feature of the flow is an id or free text"
 
 

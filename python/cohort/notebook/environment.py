@@ -14,8 +14,8 @@ from pathlib import Path
 
 # The folder in which Python finds this package.
 PACKAGE_ROOT = str(Path(__file__).parents[2])
-# With these variables, libraries would mistake a kernel for a training rank, and its model folder would be
-# registered as a model.
+# Variables to hide from user code. They would make libraries mistake a kernel for a training rank, and the contents
+# of the model folder would be registered as a model.
 COMMAND_ONLY_VARIABLES = re.compile(
     "(PET|TORCHELASTIC|GROUP|ROLE|MASTER)_.*|(LOCAL_|NODE_)?(RANK|WORLD_SIZE)|CLUSTER_MODEL_DIR"
     "|PYTHONSAFEPATH|PYTHONDONTWRITEBYTECODE"

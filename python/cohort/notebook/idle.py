@@ -27,6 +27,7 @@ class ActivityMonitor:
     """Watches the kernels, terminals and processes of a Jupyter server."""
 
     def __init__(self) -> None:
+        # The time of the latest activity.
         self.last = time.time()
         self.reported_idle_since = 0.0
 
@@ -89,5 +90,6 @@ def cpu_seconds_by_pid() -> dict[int, float]:
                 and process.environ().get(METRICS_FILE_VARIABLE)
                 == os.environ[METRICS_FILE_VARIABLE]
             ):
+                # User and system time, of the process and of its children.
                 cpu_seconds[process.pid] = sum(process.cpu_times()[:4])
     return cpu_seconds

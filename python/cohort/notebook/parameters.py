@@ -164,38 +164,38 @@ def infer_type(value: ast.expr | None) -> type | None:
         return None
 
 
-def code(name: str, text: str, wanted: type | None) -> str:
+def code(name: str, text: str, expected_type: type | None) -> str:
     """Formats a value as Python source. The input always ends up in a literal, so it is never run."""
-    if wanted is str:
+    if expected_type is str:
         return repr(text)
-    if wanted is bool and text.lower() in ("true", "false"):
+    if expected_type is bool and text.lower() in ("true", "false"):
         return text.capitalize()
-    if wanted is float and text.lower() in ("inf", "-inf", "nan"):
+    if expected_type is float and text.lower() in ("inf", "-inf", "nan"):
         return f"float({text!r})"
-    if wanted is object:
+    if expected_type is object:
         raise InputError(
             f"the parameter `{name}` has an annotation for which no value can be given, expected one of "
             f"{format_list(list(PARAMETER_TYPES), 20)}; make it a text, and convert it in the next cell"
         )
 
     value = parse_literal(text)
-    if wanted is Path and value is not None:
+    if expected_type is Path and value is not None:
         return f"__import__('pathlib').Path({text!r})"
-    if wanted in (date, datetime) and value is not None:
-        return format_datetime(name, text, date if wanted is date else datetime)
+    if expected_type in (date, datetime) and value is not None:
+        return format_datetime(name, text, date if expected_type is date else datetime)
 
-    if wanted is float and type(value) is int:
+    if expected_type is float and type(value) is int:
         value = float(value)
-    elif wanted is tuple and isinstance(value, list):
+    elif expected_type is tuple and isinstance(value, list):
         value = tuple(value)
 
     # Accept a float for an int default, because users write `rate = 1` for real-valued parameters.
-    matches_type = type(value) is wanted or (wanted is int and type(value) is float)
-    if wanted is None or value is None or matches_type:
+    matches_type = type(value) is expected_type or (expected_type is int and type(value) is float)
+    if expected_type is None or value is None or matches_type:
         return repr(value)
 
     examples = {bool: "true or false", list: "a list such as [1, 2]", dict: "a JSON object"}
-    expected = examples.get(list if wanted is tuple else wanted, "a number")
+    expected = examples.get(list if expected_type is tuple else expected_type, "a number")
     raise InputError(f"the parameter `{name}` is {format_value(text)}, expected {expected}")
 
 

@@ -104,6 +104,7 @@ def inject_parameters(notebook: NotebookNode, args: list[str]) -> None:
         build_assignments(notebook.cells[parameter_cells[0]].source, args)
     )
     cell.metadata.tags = [INJECTED_TAG]
+    # Cell IDs were introduced in nbformat 4.5.
     if notebook.nbformat_minor < 5:
         cell.pop("id", None)
     notebook.cells.insert(parameter_cells[0] + 1, cell)

@@ -34,7 +34,7 @@ MIN_BATCH_SPEEDUP = 0.9
 
 
 def parse_arguments() -> argparse.Namespace:
-    """Parses the arguments. The coordinator's `optimization` kind validates them and sets defaults."""
+    """Parses the arguments, which the coordinator has already validated and filled with defaults."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--to", type=Path, required=True)
     parser.add_argument("--archive", type=Path, help="where the result is moved in the end")
@@ -58,6 +58,7 @@ def report(metrics: dict[str, float]) -> None:
 
 
 def describe_response(response: Response) -> str:
+    # A response is (status, body, content type).
     text = response[1].decode(errors="replace").strip()
     if response[0] != 200:
         return f"{response[0]} ({text.splitlines()[-1][:300] if text else 'no text'})"
@@ -68,6 +69,7 @@ def collect_original_responses(
     target: OptimizationTarget, requests: list[data.Request]
 ) -> list[Response]:
     responses = []
+    # False selects the original model, and True the optimised one.
     with target.asking(False) as invoke:
         for request in requests:
             responses += invoke([request])
@@ -105,10 +107,12 @@ def verify_responses(
         )
     ]
     comparison = compare(parsed_responses[0], parsed_responses[1], args.tolerance)
-    count = len(requests)
-    agreement = 1 - len(comparison.others) / count
-    report({"rows": count, "agreement": agreement, "difference": comparison.difference})
-    agreement_text = f"{count - len(comparison.others)} of {count} answers are the same"
+    request_count = len(requests)
+    agreement = 1 - len(comparison.others) / request_count
+    report({"rows": request_count, "agreement": agreement, "difference": comparison.difference})
+    agreement_text = (
+        f"{request_count - len(comparison.others)} of {request_count} answers are the same"
+    )
     print(f"{agreement_text}; numbers differ by up to {comparison.difference:.2g} of their range")
 
     problem = None
@@ -191,7 +195,8 @@ def optimize(args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
             f"the data have {len(requests)} requests, expected at least {MIN_REQUESTS}"
         )
 
-    # Copy the model before the user's script can modify it. An archive gets its packages from its image.
+    # Copy the model before the user's script can modify it. An archived model omits `.cluster`, because its
+    # container image supplies the packages.
     ignore = shutil.ignore_patterns("__pycache__", *[".cluster"] * bool(args.archive))
     shutil.copytree(root, output_dir, symlinks=True, ignore=ignore, dirs_exist_ok=True)
     (output_dir / optimized.OPTIMIZED_FOLDER).mkdir()

@@ -38,7 +38,9 @@ class BuiltInClassifier(OptimizationTarget):
         self.program = os.environ.get("COHORT_PROGRAM", "cluster")
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (self.folder / "cluster.toml").write_text(SERVER_CONFIG)
+        # The server addresses: first the original model's, then the optimised model's.
         self.servers = [self.serve([], subprocess.DEVNULL)]
+        # The inputs recorded for calibration, or None while not recording.
         self.seen: list[Any] | None = None
 
     def serve(self, options: list[str], stdin: Any) -> str:

@@ -157,13 +157,13 @@ def as_number(value: Any) -> Any:
 
 
 def compute_quality(
-    originals: list[Any], answers: list[Any], labels: list[Any]
+    original_responses: list[Any], optimized_responses: list[Any], labels: list[Any]
 ) -> tuple[str, list[float]]:
     """Returns the metric's name (`accuracy` or `rmse`) and its value for each model."""
     true_labels = [as_number(extract_prediction(label)) for label in labels]
     predictions = [
         [as_number(extract_prediction(it)) for it in model_outputs]
-        for model_outputs in (originals, answers)
+        for model_outputs in (original_responses, optimized_responses)
     ]
 
     is_numeric = all(

@@ -43,6 +43,7 @@ class ConvertedMethod:
 
 def convert(method: ModelMethod) -> ConvertedMethod:
     """Returns the first exact conversion, or else the one with the fewest mismatches."""
+    # Each candidate is (mismatch count, order tried, conversion).
     candidates = list[tuple[int, int, ConvertedMethod]]()
     problems = list[str]()
     for reader, dtype, export in CONVERSION_STRATEGIES[method.library]:
@@ -80,8 +81,9 @@ def infer_signature(
         result = calls.take_apart(call.result, results)
         input_arrays = list(map(calls.plain, arrays))
         results = list(map(calls.plain, results))
-        kinds = [(array.ndim, array.dtype.kind in "OUS") for array in input_arrays]
-        groups[json.dumps([structure, result, kinds])].append((input_arrays, results))
+        # "OUS" are NumPy's object and string dtype kinds.
+        input_kinds = [(array.ndim, array.dtype.kind in "OUS") for array in input_arrays]
+        groups[json.dumps([structure, result, input_kinds])].append((input_arrays, results))
 
     key, group = max(groups.items(), key=lambda item: len(item[1]))
     structure, result, _ = json.loads(key)
@@ -101,14 +103,16 @@ def infer_signature(
             GraphOutput(f"output_{index}", numpy.result_type(*output_arrays[:32]).str, row_shape)
         )
 
-    part = GraphSpec(method.place, method.name, "", reader, structure, result, inputs, outputs)
-    return ConvertedMethod(method, part, None, samples), expected
+    graph_spec = GraphSpec(
+        method.place, method.name, "", reader, structure, result, inputs, outputs
+    )
+    return ConvertedMethod(method, graph_spec, None, samples), expected
 
 
 def infer_input(name: str, arrays: tuple[Any, ...], dtype: str | None, library: str) -> GraphInput:
     """Describes an input that accepts only what was observed.
 
-    A dimension that never varied may be baked into the graph.
+    A dimension that never varied is fixed, because the exporter may have baked it into the graph.
     """
     sizes = zip(*(array.shape for array in arrays), strict=True)
     shape = [
@@ -142,6 +146,7 @@ def count_mismatches(
             actual.append(as_lists(runner.compute(input_arrays)))
             expected.append(as_lists(result))
     if not actual:
+        # The graph rejected every call. Repeat the first one to raise its error.
         runner.compute(samples[0])
     return len(compare(expected, actual, EXACT_TOLERANCE).others)
 
@@ -149,7 +154,7 @@ def count_mismatches(
 def pin_batch_size_if_needed(converted: ConvertedMethod, runner: GraphRunner) -> None:
     """Restricts the graph to its traced batch size, unless it is also correct for a larger batch."""
     method = converted.method
-    part = converted.part
+    graph_spec = converted.part
     first_sample = converted.samples[0]
     try:
         shapes = [array.shape for array in first_sample]
@@ -159,7 +164,7 @@ def pin_batch_size_if_needed(converted: ConvertedMethod, runner: GraphRunner) ->
         rows = [
             numpy.concatenate(parts) for parts in zip(*(same_shape_samples * 3)[:3], strict=True)
         ]
-        arguments, options = calls.make(part.reader, part.call, method.model, rows)
+        arguments, options = calls.make(graph_spec.reader, graph_spec.call, method.model, rows)
         expected: list[Any] = []
         calls.take_apart(getattr(method.model, method.name)(*arguments, **options), expected)
         expected_and_actual = (
@@ -172,11 +177,11 @@ def pin_batch_size_if_needed(converted: ConvertedMethod, runner: GraphRunner) ->
         print(f"{method} fails with several rows: {first_line(error)}")
 
     print(f"only the original {method} will answer other numbers of rows than those in the data")
-    for spec, array in zip(part.inputs, first_sample, strict=True):
+    for spec, array in zip(graph_spec.inputs, first_sample, strict=True):
         spec.shape[:1] = array.shape[:1]
 
 
-def export_sklearn(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
+def export_sklearn(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) -> Any:
     import skl2onnx
     from skl2onnx.common import data_types
 
@@ -192,9 +197,10 @@ def export_sklearn(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> A
         )
 
     tensor_types = {"object": "String", "float32": "Float", "float64": "Double"}
-    names = part.call if part.reader == "columns" else ["input"]
+    names = graph_spec.call if graph_spec.reader == "columns" else ["input"]
     types = [
-        getattr(data_types, f"{tensor_types[it.dtype]}TensorType")(it.shape) for it in part.inputs
+        getattr(data_types, f"{tensor_types[it.dtype]}TensorType")(it.shape)
+        for it in graph_spec.inputs
     ]
     options = None
     if hasattr(final_estimator, "classes_") and method.name != "transform":
@@ -209,12 +215,14 @@ def export_sklearn(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> A
     )
 
     # skl2onnx rewrites input names such as `a b`.
-    for spec, graph_value in zip(part.inputs, graph.graph.input, strict=True):
+    for spec, graph_value in zip(graph_spec.inputs, graph.graph.input, strict=True):
         spec.name = graph_value.name
-    [output] = part.outputs
+    [output] = graph_spec.outputs
     output.name = graph.graph.output[0 if method.name == "predict" else -1].name
 
-    is_forest = any(kind.__name__ == "ForestClassifier" for kind in type(final_estimator).__mro__)
+    is_forest = any(
+        base_class.__name__ == "ForestClassifier" for base_class in type(final_estimator).__mro__
+    )
     if is_forest and method.name == "predict" and final_estimator.n_outputs_ == 1:
         output.name = break_ties(graph, final_estimator.classes_)
     return graph
@@ -247,40 +255,43 @@ def break_ties(model: onnx.ModelProto, classes: numpy.ndarray) -> str:
     return name
 
 
-def export_booster(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
-    part.inputs[0].name, part.outputs[0].name = "input", "output"
-    return trees.convert_booster(method.model, *part.call)
+def export_booster(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) -> Any:
+    graph_spec.inputs[0].name, graph_spec.outputs[0].name = "input", "output"
+    return trees.convert_booster(method.model, *graph_spec.call)
 
 
-def flatten_signature(call: Callable[..., Any], part: GraphSpec) -> Callable[..., tuple[Any, ...]]:
+def flatten_signature(
+    call: Callable[..., Any], graph_spec: GraphSpec
+) -> Callable[..., tuple[Any, ...]]:
     """Wraps `call` as a function from the graph's flat inputs to its flat outputs."""
 
     def function(*inputs: Any) -> tuple[Any, ...]:
-        arguments, options = calls.put_together(part.call, iter(inputs), lambda _, it: it)
-        return tuple(flatten_result(call(*arguments, **options), part.result))
+        arguments, options = calls.put_together(graph_spec.call, iter(inputs), lambda _, it: it)
+        return tuple(flatten_result(call(*arguments, **options), graph_spec.result))
 
     return function
 
 
 def flatten_result(value: Any, structure: calls.Form) -> list[Any]:
+    # A structure has one item for an array, two for a constant, and three for a container.
     if len(structure) < 3:
         return [value] if len(structure) == 1 else []
     parts = structure[2] if structure[0] == "dict" else enumerate(structure[2])
     return [leaf for key, inner in parts for leaf in flatten_result(value[key], inner)]
 
 
-def export_torch(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
+def export_torch(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) -> Any:
     import torch
 
     model = method.model
-    arguments, options = calls.make(part.reader, part.call, model, sample)
+    arguments, options = calls.make(graph_spec.reader, graph_spec.call, model, sample)
     if isinstance(model, torch.jit.ScriptModule):
         if options:
             raise OptimizationError("TorchScript needs its arguments without names")
     else:
         # Only a module can be exported, and it must own the weights.
         model = torch.nn.Module()
-        model.inner, model.forward = method.model, flatten_signature(method.model, part)
+        model.inner, model.forward = method.model, flatten_signature(method.model, graph_spec)
         model.training = method.model.training
         tensors: list[Any] = []
         calls.take_apart((arguments, options), tensors)
@@ -290,7 +301,7 @@ def export_torch(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any
         spec.name: {
             index: f"{spec.name}_{index}" for index, size in enumerate(spec.shape) if size is None
         }
-        for spec in part.inputs
+        for spec in graph_spec.inputs
     }
     # Use the tracing exporter: dynamo cannot read TorchScript, and older PyTorch versions lack it.
     exporter_options = (
@@ -305,7 +316,7 @@ def export_torch(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any
             arguments,
             file,
             input_names=list(dynamic_axes),
-            output_names=[spec.name for spec in part.outputs],
+            output_names=[spec.name for spec in graph_spec.outputs],
             dynamic_axes=dynamic_axes,
             opset_version=OPSET,
             **exporter_options,
@@ -321,7 +332,7 @@ def export_torch(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any
     return onnx.load_from_string(file.getvalue())
 
 
-def export_tensorflow(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
+def export_tensorflow(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) -> Any:
     import tensorflow
     import tf2onnx
 
@@ -329,17 +340,17 @@ def export_tensorflow(method: ModelMethod, part: GraphSpec, sample: list[Any]) -
         mode = {"training": False} if method.library == "keras" else {}
         return method.model(*arguments, **options, **mode)
 
-    signature = [tensorflow.TensorSpec(it.shape, it.dtype, it.name) for it in part.inputs]
-    function = tensorflow.function(flatten_signature(call, part), autograph=False)
+    signature = [tensorflow.TensorSpec(it.shape, it.dtype, it.name) for it in graph_spec.inputs]
+    function = tensorflow.function(flatten_signature(call, graph_spec), autograph=False)
     graph, _ = tf2onnx.convert.from_function(function, input_signature=signature, opset=OPSET)
-    for spec, graph_value in zip(part.outputs, graph.graph.output, strict=True):
+    for spec, graph_value in zip(graph_spec.outputs, graph.graph.output, strict=True):
         spec.name = graph_value.name
     return graph
 
 
-def load_onnx(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
+def load_onnx(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) -> Any:
     names = [method.model.inputs, method.model.outputs]
-    for specs, graph_names in zip((part.inputs, part.outputs), names, strict=True):
+    for specs, graph_names in zip((graph_spec.inputs, graph_spec.outputs), names, strict=True):
         for spec, name in zip(specs, graph_names, strict=True):  # type: ignore[call-overload]
             spec.name = name
     return onnx.load(str(method.model.path))

@@ -199,8 +199,8 @@ def read_arrays(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
         raise ValueError(f"expected rows, and a label for each; found the shape {rows.shape}")
     content_type = options.content_type or options.array_type
 
-    def build_request(at: int) -> Request:
-        row = rows[at : at + 1]
+    def build_request(row_index: int) -> Request:
+        row = rows[row_index : row_index + 1]
         if media_type(content_type) == CSV:
             body = ",".join(map(str, row.ravel().tolist())).encode()
         else:
@@ -209,8 +209,8 @@ def read_arrays(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
                 if media_type(content_type) == JSON
                 else write_npy(row)
             )
-        label = None if labels is None else labels[at].tolist()
-        return Request(f"row {at + 1} of {path.name}", body, content_type, label)
+        label = None if labels is None else labels[row_index].tolist()
+        return Request(f"row {row_index + 1} of {path.name}", body, content_type, label)
 
     for index in range(len(rows)):
         yield lambda at=index: build_request(at)  # type: ignore[misc]

@@ -40,6 +40,7 @@ def measure(invokers: list[InvokerFactory], inputs: list[Any]) -> Timings:
         for model_index in (0, 1) if round_index % 2 else (1, 0):
             time.sleep(PAUSE_SECONDS)
             with invokers[model_index]() as invoke:
+                # Warm up.
                 invoke(inputs[0])
                 latencies: list[float] = []
                 deadline = time.perf_counter() + TURN_SECONDS

@@ -45,6 +45,7 @@ class RecordedCall:
 class ModelMethod:
     """A model's method and its recorded calls."""
 
+    # The path from the value that `model_fn` returned to this model.
     place: ObjectPath
     model: Any
     library: str

@@ -49,6 +49,7 @@ class HandlerModel(OptimizationTarget):
     def __init__(self, root: Path, accept: str, check_tolerance: float) -> None:
         self.handler = Handler(root)
         self.accept = accept
+        # The tolerance of the replicas' random-input check. It is nonzero only for a compiled model archive.
         self.slack = check_tolerance
         self.batch = int(self.handler.batch)
         self.runners: list[optimized.GraphRunner] = []
@@ -187,6 +188,7 @@ class HandlerModel(OptimizationTarget):
     def check_use(self) -> None:
         for runner in self.runners:
             name = f"{type(runner.model).__name__}.{runner.part.method}"
+            # `passed_on` counts the calls that fell back to the original model.
             if runner.passed_on > runner.answered:
                 raise OptimizationError(
                     f"the graph of {name} cannot answer most calls; the log says why"

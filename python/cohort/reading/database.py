@@ -68,7 +68,7 @@ class Column:
     type: str
     # The reason that the column is text although it resembles another type.
     doubt: str = ""
-    # Whether release a4043d3 read this column as text.
+    # Whether an older release (a4043d3) read this column as text.
     was_text: bool = False
     # For zoned timestamps: the hidden column with their UTC offset in minutes.
     offset: str = ""
@@ -113,6 +113,7 @@ class Database(tables.Database):
         return f"(SELECT *, rowid AS place FROM {name})", rows
 
     def drop(self, kept: str) -> None:
+        # Extract the table name from the SQL that `keep` returned.
         self.all(f"DROP TABLE {kept.split()[-1].rstrip(')')}")
 
     def describe_columns(self, query: str) -> list[tuple[str, str]]:

@@ -63,6 +63,7 @@ def copy_sqlite(
             query = get_custom_query(options) or f"SELECT * FROM {quoted(options['table'])}"
 
             # Even a read-only connection could copy the database or attach others.
+            # 0 is SQLITE_OK.
             connection.set_authorizer(
                 lambda action, *_: sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_ATTACH else 0
             )

@@ -76,7 +76,8 @@ def read(
             root = source if source.is_dir() else source.parent
 
         parquet_types = read_parquet_types(db, files)
-        # Only the table reader can check whether wide integers fit.
+        # Only the table reader can check whether wide integers fit in 64 bits, so DuckDB must not read such files
+        # directly.
         can_read_directly = bool(parquet_types) and not any(
             map(is_wide_integer, parquet_types.values())
         )
@@ -103,8 +104,8 @@ def read(
         return replace(
             frame, notes=[it.replace(export_file.name, "the database") for it in frame.notes]
         )
-    except InputError as refusal:
-        raise InputError(str(refusal).replace(export_file.name, "the database")) from None
+    except InputError as input_error:
+        raise InputError(str(input_error).replace(export_file.name, "the database")) from None
     except (duckdb.Error, OSError) as error:
         raise InputError(f"cannot read the table: {format_database_error(error)}") from None
     finally:
@@ -138,7 +139,9 @@ def read_parquet_types(db: Database, files: Sequence[Path]) -> dict[str, str]:
 def has_infinity(db: Database, files: Sequence[Path], parquet_types: Mapping[str, str]) -> bool:
     """Scans for infinite values, because the table reader sees only the first rows in a direct read."""
     conditions = [
-        f"isinf({quoted(it)})" for it, kind in parquet_types.items() if kind in ("FLOAT", "DOUBLE")
+        f"isinf({quoted(it)})"
+        for it, column_type in parquet_types.items()
+        if column_type in ("FLOAT", "DOUBLE")
     ]
     any_infinite = f"list_contains([{', '.join(conditions)}], true)"
     return bool(
@@ -148,7 +151,7 @@ def has_infinity(db: Database, files: Sequence[Path], parquet_types: Mapping[str
 
 def read_csv_sql(normalized_csv: Path, types: Mapping[str, str]) -> str:
     """Returns SQL that reads the table reader's normalized CSV output."""
-    columns = ", ".join(f"{name}: '{kind}'" for name, kind in types.items())
+    columns = ", ".join(f"{name}: '{column_type}'" for name, column_type in types.items())
     return (
         f"read_csv({sql_path_list([normalized_csv])}, auto_detect = false, columns = {{{columns}}}, "
         "header = false, delim = ',', quote = '\"', escape = '\"', new_line = '\\n', "
@@ -165,6 +168,7 @@ def cast(cell: str, column: Json) -> Sequence[str]:
 
 
 def alias_columns(index: int, values: Sequence[str]) -> str:
+    # The value is named cN, and its UTC offset oN.
     return ", ".join(f"{sql} AS {prefix}{index}" for sql, prefix in zip(values, "co", strict=False))
 
 
@@ -221,6 +225,7 @@ def load_parquet(
     for index, column in enumerate(parsed_table.columns):
         name = column["name"]
         zone = column.get("zone")
+        # A partition column has one value per file, which comes from the folder name.
         if name in parsed_table.direct[0][1]:
             values = (partition_values.get(name) for _, partition_values in parsed_table.direct)
             per_file_values = ", ".join(literal(it) if it else "NULL" for it in values)
@@ -232,12 +237,12 @@ def load_parquet(
         position = positions[name] if name in positions else data_positions[index]
         cell = f"t{position}"
         stored_type = list(parquet_types.values())[position]
-        sql, kind = (
+        sql, column_type = (
             (cell, "text")
             if stored_type == "VARCHAR"
             else cast_to_supported_type(cell, stored_type)
         )
-        sql = trim_sql(sql) if kind == "text" else sql
+        sql = trim_sql(sql) if column_type == "text" else sql
         sql = f"CAST({sql} AS {SQL_TYPES[column['type']]})"
         select_list.append(
             alias_columns(index, [sql, zones.utc_offset_sql(zone, sql)] if zone else [sql])

@@ -36,7 +36,8 @@ def split(text: str, zone: str | None) -> tuple[str, str]:
         return f"({wall_time} - to_minutes({minutes}))", minutes
 
     assert zone, "it has a name"
-    # The wall time is close enough to the instant to find the offset, except when the offset changes.
+    # The offset depends on the UTC instant, which is not known yet. Estimate the instant from the wall time first.
+    # The estimate can only give a wrong offset near an offset change.
     zone_offset = utc_offset_sql(
         zone, f"({wall_time} - to_minutes({utc_offset_sql(zone, wall_time)}))"
     )

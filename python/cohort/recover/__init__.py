@@ -81,7 +81,7 @@ class _AdaptingFinder:
 
 def _exec_and_adapt(exec_module: Callable[[ModuleType], None], module: ModuleType) -> None:
     exec_module(module)
-    # A zip archive's loader is shared with other modules.
+    # Check the name, because a zip archive's loader also loads other modules.
     if module.__name__ in HOOKS and "_cohort_adapted" not in vars(module):
         vars(module)["_cohort_adapted"] = True
         _adapt(module)

@@ -192,7 +192,8 @@ def _find_matching_call(
     )
     difference_text = f"it differs from this call in its {' and '.join(changed_components)}"
 
-    # A script may scale its learning rate by the number of processes.
+    # Changed hyperparameters indicate a different run only at the same world size, because a script may scale its
+    # learning rate by the number of processes.
     is_different_run = HYPERPARAMETERS in changed_components and position["processes"] == world_size
     if position["is_finished"] or is_different_run:
         tell(f"warning: --recover does not use {checkpoint_text}: {difference_text}")

@@ -38,7 +38,9 @@ def root() -> Path | None:
 
 
 def age(position: TrainingPosition) -> tuple[int, int]:
-    """Returns a sort key. The serial number separates checkpoints before and after an evaluation."""
+    """Returns a sort key. The serial number orders checkpoints of the same step, such as those before and after an
+    evaluation.
+    """
     return position["step"], position["serial"]
 
 

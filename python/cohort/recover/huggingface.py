@@ -116,6 +116,7 @@ class _HuggingFaceSession(Training):
         self.epoch = self.steps_in_epoch = self.first_step = 0
         #: The sum of the losses since the last log.
         self.loss: Any = 0.0
+        # The restored loss sum that still has to be added to the loop's own sum.
         self.carried: Any = None
         self.has_duties = self.has_epoch_ended = self.is_epoch_new = False
         # Whether the loop still has to fast-forward to the checkpoint's position.
@@ -165,6 +166,7 @@ class _HuggingFaceSession(Training):
             wrap_function(
                 trainer, "_run_epoch", lambda run, *a, **k: self.is_over or run(*a, **k), undo
             )
+        # A plain checkpoint was written by `snapshot` instead of by the Trainer.
         if checkpoint.position.get("is_plain"):
             replace(trainer, "_load_from_checkpoint", self._load_weights, undo)
             replace(trainer, "_load_optimizer_and_scheduler", self._load_optimizer, undo)

@@ -75,13 +75,13 @@ def _wait_for_children_on_sigterm(launcher: Any, undo: ExitStack) -> None:
         return
     parent_pid = os.getpid()
 
-    def handle_sigterm(number: int, frame: object) -> None:
-        signal.signal(number, signal.SIG_DFL)
+    def handle_sigterm(signal_number: int, frame: object) -> None:
+        signal.signal(signal_number, signal.SIG_DFL)
         if os.getpid() == parent_pid:
-            launcher.kill(number)
+            launcher.kill(signal_number)
             for child in launcher.procs:
                 child.join()
-        signal.raise_signal(number)
+        signal.raise_signal(signal_number)
 
     # Only the main thread may set a handler.
     with suppress(ValueError):
@@ -120,7 +120,9 @@ class _LightningSession(Training):
         self.loop = trainer.fit_loop
         self.epoch_loop = trainer.fit_loop.epoch_loop
         self.stage = STEPPED
+        # The checkpoint path and load options that the script passed to `fit`.
         self.own: tuple[Any, dict[str, Any]] = (None, {})
+        # The per-process batch size.
         self.batch: int | None = None
         # Whether Lightning added a DistributedSampler to the loader in the first run.
         self.was_distributed = bool(trainer._accelerator_connector.is_distributed)
@@ -128,8 +130,8 @@ class _LightningSession(Training):
         self.is_behind = False
         self.is_epoch_new = self.has_validated = self.is_accumulation_ours = False
         self.loader_states: list[Any] = []
-        # Batches that the epoch counted before its loader started, which happens when the script resumes another
-        # run's checkpoint.
+        # The number of batches that Lightning counts as done in this epoch, but that the loader never yielded. This
+        # is nonzero when the script resumes from another run's checkpoint.
         self.unread = 0
 
     def _module(self, name: str) -> ModuleType:
@@ -214,6 +216,7 @@ class _LightningSession(Training):
             return restore(path, *args, **options)  # type: ignore[no-any-return]
 
         with ExitStack() as undo:
+            # A plain checkpoint was written by `snapshot` instead of by Lightning.
             if self.found.position.get("is_plain"):
                 # Within `restore`, Lightning would use a slower unpickler.
                 checkpoint = state.read(self.found.path)
@@ -403,6 +406,7 @@ class _LightningSession(Training):
             loader._iterator = modes[loader._mode]["iterator"](loader.flattened, loader._limits)
             return fetcher
 
+        # RNG states are recorded at two points: 0 when the loader starts, and 1 at its first fetch.
         self.order.record(0, is_last=False)
         self.is_epoch_new = True
         return original(fetcher)
@@ -512,7 +516,8 @@ class _LightningSession(Training):
             self.is_behind = False
             return original()  # type: ignore[no-any-return]
 
-        # The checkpoint already includes these hooks' changes to the learning rate, so undo them.
+        # The epoch-start hooks may change the learning rate. The checkpoint already includes that change, so undo
+        # it after running them.
         settings = [
             state.get_optimizer_settings(optimizer) for optimizer in self.trainer.optimizers
         ]

@@ -19,7 +19,7 @@ def size() -> int:
 def check_trains_together(is_distributed: bool) -> str | None:
     """Returns an error message if several processes each train independently.
 
-    They would all resume from one process's checkpoint.
+    That is unsupported, because they would all resume from one process's checkpoint.
     """
     count = os.environ.get("WORLD_SIZE", "1")
     return None if is_distributed or count == "1" else f"each of {count} processes trains alone"

@@ -77,6 +77,7 @@ class WeightTracker:
 
     def __init__(self, model: torch.nn.Module) -> None:
         trainable_parameters = [it for it in model.parameters() if it.requires_grad and it.numel()]
+        # Sample about eight parameters, starting from the last.
         self._sampled_parameters = trainable_parameters[:: -max(1, len(trainable_parameters) // 8)]
         self._buffer_locations = [
             (f"{prefix}.{name}".lstrip("."), module, name)
@@ -111,6 +112,7 @@ class WeightTracker:
     def have_changed(self) -> bool:
         """Returns whether the weights changed, as when a callback swaps in averaged weights to evaluate."""
         pairs = zip(self._weight_samples, self._sample_weights(), strict=True)
+        # Both tolerances are 0, so this is an exact comparison in which NaN equals NaN.
         return not all(torch.allclose(old, new, 0, 0, equal_nan=True) for old, new in pairs)
 
     def have_diverged(self) -> bool:

@@ -115,6 +115,7 @@ class Training:
         self._lock = threading.RLock()
         self._snapshot: tuple[TrainingPosition, SnapshotWriter] | None = None
         self.is_running = self._received_sigterm = False
+        # The serial number counts the resume points that `mark` has recorded.
         self._serial = self._next_check = 0
         self._configured_interval = _read_save_interval()
         self._next_save_at = 0.0
@@ -122,8 +123,8 @@ class Training:
         self._checked = (time.monotonic(), 0)
 
     def snapshot(self) -> tuple[TrainingPosition, SnapshotWriter]:
-        """Returns the library's part of the position (including `step`), and a function that writes this state
-        later.
+        """Returns the library's part of the position, including `step`, and a function that later writes this
+        state.
         """
         raise NotImplementedError
 
@@ -329,6 +330,7 @@ class Training:
         directory = self._folder.place(position, calls.attempt_id())
         entry = write(directory)
 
+        # Wait until all ranks have written their files.
         peers.all_gather(None)
         files = {
             name: size
@@ -396,7 +398,7 @@ class Training:
                 log_line(f"error: another process was lost: {str(error).partition('. ')[0][:300]}")
                 os._exit(1)
 
-            # `signal.signal` works only in the main thread.
+            # Restore the default handler through libc, because `signal.signal` works only in the main thread.
             ctypes.CDLL(None).signal(signal.SIGTERM, ctypes.c_void_p(0))
             signal.raise_signal(signal.SIGTERM)
             os._exit(128 + signal.SIGTERM)
@@ -424,7 +426,7 @@ class Training:
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
 
-        def on_sigterm(number: int, frame: object) -> None:
+        def on_sigterm(signal_number: int, frame: object) -> None:
             self._received_sigterm = True
             # DataLoader workers also get the signal, and PyTorch would raise an error mid-step when they exit.
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -108,6 +108,7 @@ def accept_old_pickles() -> None:
         vars(booster).update({key: state[key] for key in state if key.startswith("best_")})
 
     def restore_estimator(model: Any, state: dict[str, Any]) -> None:
+        # Only pre-1.0 estimators have the `silent` setting.
         if "silent" in state:
             labels = list(state.get("classes_", ()))
             if labels != list(range(len(labels))) and not xgboost.__version__.startswith(

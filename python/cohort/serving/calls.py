@@ -87,6 +87,7 @@ def columns(model: Any, arguments: Arguments, options: Options) -> tuple[Form, l
 
 def matrix(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
     """Reads a call to an XGBoost Booster as a dense array."""
+    # Drop unset options, but keep `validate_features`, whose default is true.
     options = {name: value for name, value in options.items() if value or name[0] == "v"}
     validates_features = options.pop("validate_features", True)
     form = [list(options.pop("iteration_range", (0, 0))), options.pop("output_margin", False)]

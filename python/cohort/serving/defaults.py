@@ -113,6 +113,7 @@ class Image(DefaultHandlers):
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         data = super().decode(body, content_type, model)
         is_text = formats.media_type(content_type) in (JSON, CSV)
+        # "biuf" are NumPy's boolean, integer and float dtype kinds.
         return data.astype("float32") if is_text and data.dtype.kind in "biuf" else data
 
 
@@ -236,6 +237,7 @@ class XGBoostHandlers(XGBoostScriptHandlers):
     def __init__(self, tag: str) -> None:
         self.keys = boosters.parse_output_keys(os.environ.get("SAGEMAKER_INFERENCE_OUTPUT", ""))
         version = [int(number) for number in re.findall(r"\d+", tag)[:3]]
+        # Images before version 1.2-2 return all scores on one line.
         self.is_one_line = bool(version) and version < [1, 2, 2] and not self.keys
 
     def load(self, folder: Path) -> Any:
@@ -290,7 +292,8 @@ class XGBoostHandlers(XGBoostScriptHandlers):
             return super().decode(body, content_type, model)
         except RequestError as error:
             status, text = error.args
-            # SageMaker's image returns 415 for any body that is unreadable regardless of its width.
+            # SageMaker's image returns 415 for a body that cannot be parsed at all. Parse it again without the
+            # model's width to detect that case.
             try:
                 formats.read_rows(body, content_type, formats.MAX_CELLS)
             except RequestError:

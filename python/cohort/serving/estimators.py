@@ -37,7 +37,7 @@ def detect_libraries(model: object) -> list[str]:
 
     In other classes, the same attribute names could mean anything.
     """
-    modules = {kind.__module__.partition(".")[0] for kind in type(model).__mro__}
+    modules = {base_class.__module__.partition(".")[0] for base_class in type(model).__mro__}
     return [library for library in FEATURE_NAME_ATTRIBUTES if library in modules]
 
 
@@ -75,7 +75,9 @@ def annotate_columns(step: Any, columns: Sequence[Column]) -> bool:
             ):
                 return selects_columns
 
-    is_column_transformer = any(kind.__name__ == "ColumnTransformer" for kind in type(step).__mro__)
+    is_column_transformer = any(
+        base_class.__name__ == "ColumnTransformer" for base_class in type(step).__mro__
+    )
     if is_column_transformer and (transformers := safe_getattr(step, "transformers_")):
         columns_by_name = {column["name"]: column for column in columns}
         used_names = set[str]()
@@ -132,7 +134,7 @@ def describe_outputs(model: Any) -> dict[str, Any]:
     if classes and all(isinstance(it, (str, int, float)) for it in classes):
         return {"kind": "classification", "class": 0, "classes": classes}
 
-    base_names = {kind.__name__ for kind in type(final_estimator(model)).__mro__}
+    base_names = {base_class.__name__ for base_class in type(final_estimator(model)).__mro__}
     if base_names & {"RegressorMixin", "CatBoostRegressor"}:
         return {"kind": "regression", "score": 0}
     return {"kind": "other"}
@@ -268,6 +270,7 @@ class ModelColumns:
         names = [it["name"] for it in tables.needed_columns(self.like)]
         is_json = media_type in (JSON, JSON_LINES) and not self.needs_frame
         if is_json and self.has_names:
+            # Rows that are JSON objects have column names, so they need the table reader.
             is_json = b"{" not in formats.JSON_WRAPPER.sub(b"", body, 1)
 
         if is_json or media_type in (NPY, LIBSVM):

@@ -25,7 +25,7 @@ def is_standard_forest(model: Any) -> bool:
 
 
 def predict(model: Any, data: Any) -> Any:
-    """Returns exactly the result of `model.predict(data)`, and calls that for any unusual input."""
+    """Returns exactly the result of `model.predict(data)`, and falls back to that method for any unusual input."""
     if not is_standard_forest(model):
         return model.predict(data)
     import numpy
@@ -35,7 +35,7 @@ def predict(model: Any, data: Any) -> Any:
         is_numeric_matrix
         and 0 < len(data) <= MAX_FAST_PATH_ROWS
         and data.shape[1] == getattr(model, "n_features_in_", None)
-        # This comparison also excludes NaN.
+        # The values must fit in float32. This comparison also excludes NaN.
         and float(numpy.abs(data.astype("float64")).max()) < 3e38
     ):
         return model.predict(data)

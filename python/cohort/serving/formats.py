@@ -243,7 +243,8 @@ def write_npy(value: Any) -> bytes:
         # The rows have different lengths.
         data = numpy.array(value, dtype=object)
     if data.dtype == object and all(isinstance(cell, str) for cell in data.flat):
-        # pandas stores strings as objects. Other objects are pickled, which the client has to allow.
+        # pandas stores strings as objects. NumPy would pickle an object array, and the client would then have to
+        # allow pickles.
         data = data.astype(str)
 
     buffer = io.BytesIO()

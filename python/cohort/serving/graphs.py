@@ -32,6 +32,7 @@ def create_session(graph: Path | bytes) -> Any:
 
     options = onnxruntime.SessionOptions()
     threads = os.environ.get("OMP_NUM_THREADS", "")
+    # 0 lets ONNX Runtime choose the thread count.
     options.intra_op_num_threads = int(threads) if threads.isdigit() else 0
     # Stop threads from spinning between requests, when the server needs the CPU.
     options.add_session_config_entry("session.force_spinning_stop", "1")

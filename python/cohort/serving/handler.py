@@ -42,6 +42,7 @@ class Handler:
             print(f"cluster: using the script {path}", file=sys.stderr)
         module = path and script.run(root / path, folder)
 
+        # Skip the first entry, model_fn, which does not handle requests.
         has_custom_functions = any(hasattr(module, name) for name in script.HANDLER_FUNCTIONS[1:])
         has_entry_point = bool(os.environ.get("SAGEMAKER_PROGRAM"))
         default_handlers = (
@@ -91,6 +92,7 @@ class Handler:
         )
         has_independent_rows |= graphs.supports_batching(model) or default_handlers.answers_each_row
         declared_batch_size = getattr(module, "max_batch_size", None)
+        # Whether several requests may be joined into one batch.
         self.is_joining = not any(runner.mixes_rows for runner in runners)
         self.batch = (
             choose_batch_size(declared_batch_size, has_custom_functions, has_independent_rows)
@@ -181,7 +183,7 @@ class Handler:
             status, text = rejection.args
         except Exception as error:  # noqa: BLE001
             status, text = self.given.failure, log(error)
-            modules = [kind.__module__ for kind in type(error).__mro__]
+            modules = [base_class.__module__ for base_class in type(error).__mro__]
             if any(name.startswith(("sagemaker_", "werkzeug.")) for name in modules):
                 # Errors from AWS's toolkits carry their own HTTP status.
                 code = getattr(error, "status_code", None) or getattr(error, "code", None)
@@ -320,8 +322,8 @@ def choose_batch_size(
 ) -> int:
     """Returns the maximum number of requests per batch.
 
-    `declared_batch_size` is the script's limit. `has_custom_functions` means that the script has functions that could mix rows from
-    different clients.
+    `declared_batch_size` is the script's limit. Without it, a script with its own functions gets no batching,
+    because they could mix rows from different clients.
     """
     configured_size = int(os.environ.get("COHORT_BATCH_MAX", "0"))
     if declared_batch_size is not None:

@@ -137,6 +137,7 @@ class ForkServer:
         self.tried: set[str] = set()
         self.leashes: dict[int, socket.socket] = {}
 
+        # Children report their imports through the first pipe. The second wakes the server when a child exits.
         self.wishes, self.wish = os.pipe()
         self.ends, self.end = os.pipe()
         for pipe in (self.wish, self.end):

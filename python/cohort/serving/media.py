@@ -26,7 +26,7 @@ from .formats import RequestError
 
 # The worker sets this variable from `worker.media_hosts`.
 HOSTS_VARIABLE = "COHORT_MEDIA_HOSTS"
-# Link-local addresses, and the other metadata services of AWS, Google, Alibaba and Azure.
+# Link-local addresses, and the metadata services of AWS, Google, Alibaba and Azure that lie outside those ranges.
 FORBIDDEN_NETWORKS = (
     "169.254.0.0/16",
     "fe80::/10",
@@ -68,6 +68,7 @@ DOWNLOAD_TIMEOUT_SECONDS = 900
 def normalize_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parses an address, and unwraps an IPv4 address that is written as IPv6."""
     address = ipaddress.ip_address(text.partition("%")[0])
+    # `::` and `::1` match `::/96`, but are not IPv4 addresses.
     if isinstance(address, ipaddress.IPv4Address) or int(address) <= 1:
         return address
     if any(address in ipaddress.ip_network(network) for network in IPV4_EMBEDDING_NETWORKS):

@@ -67,6 +67,7 @@ def load(path: Path, device: str = "cpu") -> Any:
             advice = "save it with torch.jit.save, or write an inference.py with model_fn"
             raise Unusable(f"{path.name} is not TorchScript: {advice}") from error
 
+    # `ccopy_reg` starts a pickled object in protocols 0 and 1.
     is_pickle = (
         path.suffix in PICKLE_SUFFIXES
         or PICKLE_MAGIC.match(header)

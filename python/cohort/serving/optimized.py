@@ -1,8 +1,8 @@
 """Runs a model that `cluster optimize` has converted with ONNX Runtime.
 
-The model is loaded as usual. Its converted methods are then patched in place, so the user's functions and the
-default handlers see the same objects. A call that differs from the verified calls falls back to the original
-method.
+The model is loaded as usual. Its converted methods (called parts) are then patched in place, so the user's
+functions and the default handlers see the same objects. `cluster optimize` verified each graph on sample calls. A
+call of any other form falls back to the original method.
 """
 
 from __future__ import annotations
@@ -64,12 +64,13 @@ class GraphSpec:
     file: str
     # A key of `calls.READERS`.
     reader: str
+    # The structure of the verified call's arguments and of its result, without the arrays.
     call: Any
     result: Any
     inputs: list[GraphInput]
     outputs: list[GraphOutput]
-    # The relative tolerance for checking the graph against the loaded model, if the script may still change. Zero
-    # disables the check.
+    # The relative tolerance with which `check` compares the graph with the loaded model. The check is needed if the
+    # script may change after conversion. Zero disables it.
     slack: float = 0
 
 
@@ -130,6 +131,7 @@ class GraphRunner:
         # The converters remove inputs that have no effect.
         self.used = {spec.name for spec in self.session.get_inputs()}
         self.texts = {spec.name: set(spec.texts) for spec in part.inputs if spec.texts is not None}
+        # Count the calls that ran on the graph, and the calls that fell back to the original method.
         self.answered = self.passed_on = 0
 
     def feed(self, arrays: list[Any]) -> dict[str, Any]:
@@ -169,8 +171,8 @@ class GraphRunner:
         return results
 
     def run(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        form, arrays = self.read(self.model, arguments, options)
-        if form != self.part.call:
+        call_structure, arrays = self.read(self.model, arguments, options)
+        if call_structure != self.part.call:
             raise self.calls.Unusual("found other arguments")
 
         def wrap(library: str, array: numpy.ndarray) -> Any:
@@ -240,6 +242,7 @@ def check(runner: GraphRunner) -> None:
     calls = runner.calls
     part = runner.part
     rng = runner.numpy.random.default_rng(0)
+    # Variable dimensions get an arbitrary size of 4.
     shapes = [(spec, [size or 4 for size in spec.shape]) for spec in part.inputs]
     arrays = [rng.random(shape).astype(spec.dtype) for spec, shape in shapes]
 

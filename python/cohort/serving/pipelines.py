@@ -109,8 +109,8 @@ def is_pipeline(model: object) -> bool:
 
 
 def is_cohort_image() -> bool:
-    """Returns whether this is Cohort's own image. An emulated AWS image must accept every request that the original
-    does.
+    """Returns whether this is Cohort's own serving image. Extra request limits apply only there, because an
+    emulated AWS image must accept every request that the real image accepts.
     """
     return os.environ.get("COHORT_IMAGE", "").startswith(COHORT_IMAGE_NAME)
 
@@ -203,6 +203,7 @@ def load(folder: Path | None) -> Any:
     print(f"cluster: serving the task {task or 'of ' + name}", file=sys.stderr)
     if task in ("sentence-similarity", "text-ranking"):
         sentences = SentenceModel(task, name, options)
+        # Access the lazy property to load the model now.
         getattr(sentences, "ranker" if task == "text-ranking" else "embedder")
         return sentences
 
@@ -314,6 +315,7 @@ class QuestionAnsweringPipeline:
             with torch.no_grad():
                 outputs = self.model(**{k: v.to(self.model.device) for k, v in tensors.items()})
 
+            # Sequence 0 is the question, and sequence 1 is the context.
             context_positions = [
                 position
                 for position, sequence_id in enumerate(windows.sequence_ids(window))
@@ -416,12 +418,13 @@ def check_request_limits(inputs: Any, parameters: dict[str, Any], model: Any) ->
         contrastive_limits = (
             {"top_k": WIDTH_LIMITS["num_beams"]} if dict(settings).get("penalty_alpha") else {}
         )
-        width = checked_maximum(WIDTH_LIMITS | contrastive_limits)
+        sequence_count = checked_maximum(WIDTH_LIMITS | contrastive_limits)
         length = checked_maximum(LENGTH_LIMITS)
-        if width > 1 and length == 1:
+        # A length of 1 is the result when the request sets no length.
+        if sequence_count > 1 and length == 1:
             length = DEFAULT_NEW_TOKENS
-        if input_count * width * length > MAX_TOTAL_TOKENS:
-            problem = f"found {input_count} inputs with {width} sequences of {length} tokens each"
+        if input_count * sequence_count * length > MAX_TOTAL_TOKENS:
+            problem = f"found {input_count} inputs with {sequence_count} sequences of {length} tokens each"
             raise RequestError(
                 400, f"{problem}, expected at most {MAX_TOTAL_TOKENS} tokens: divide the request"
             )

@@ -50,7 +50,7 @@ def format_paths(paths: list[Path]) -> str:
 
 
 def to_model_relative_path(path: str) -> str:
-    """Makes a container path relative to the model folder. The script's archive maps to `code`."""
+    """Makes a container path relative to the model folder. `/opt/ml/code` becomes `code`."""
     path = re.sub(r"^(file://)?/opt/ml/(model(/|$)|(?=code(/|$)))", "", path)
     return str(PurePosixPath(path))
 
@@ -62,14 +62,14 @@ def find(folder: Path, variables: Mapping[str, str], is_strict: bool) -> Path | 
     """
     # The SageMaker SDK sets these to empty strings if there is no script.
     explicit_name = variables.get("SAGEMAKER_PROGRAM", "").strip('" ')
-    source = to_model_relative_path(
+    submit_directory = to_model_relative_path(
         variables.get("SAGEMAKER_SUBMIT_DIRECTORY", "").strip('" ') or "code"
     )
     name = to_model_relative_path(explicit_name or DEFAULT_SCRIPT)
     module = name.removesuffix(".py")
     candidates = [name, f"{module}.py", f"{module.replace('.', '/')}.py", f"{module}/__init__.py"]
 
-    for directory in (source, "code", "."):
+    for directory in (submit_directory, "code", "."):
         for path in (
             Path(directory, candidate)
             for candidate in candidates

@@ -9,7 +9,8 @@ from urllib.parse import quote
 
 from ..files import InputError
 
-# The layout of a model's training table. Mirrors the model input description in the `sniff` crate.
+# The layout of a model's training table, passed to the table reader as `like`. Mirrors the model input description
+# in the `sniff` crate.
 InputSchema = dict[str, Any]
 MAX_HEADER_BYTES = 2000
 # The maximum number of unnamed columns for which a layout is synthesized.
@@ -47,7 +48,7 @@ def read(body: bytes, content_type: str, **options: Any) -> Any:
 
 
 def take_headers() -> dict[str, str]:
-    """Returns and clears the collected warnings, keyed by their field in the response head."""
+    """Returns and clears the collected warnings, keyed by their field in the response metadata."""
     if not notes and not unknown_categories:
         return {}
 

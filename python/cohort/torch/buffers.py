@@ -16,7 +16,9 @@ class BufferGroup:
     def __init__(self) -> None:
         # Store (module, name) rather than the tensor, because a module may assign a new tensor.
         self.places: list[tuple[torch.nn.Module, str]] = []
+        # The values at the start of the step.
         self.start = torch.empty(0)
+        # The values after the first microbatch, or None if that microbatch did not change them.
         self.first: torch.Tensor | None = None
 
     def tensors(self) -> list[torch.Tensor]:

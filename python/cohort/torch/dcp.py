@@ -58,6 +58,7 @@ class _ShardAssignment(NamedTuple):
     writer: str
 
 
+# `pid` is only a cache key, here and below: a forked process must not reuse its parent's value.
 @functools.cache
 def _worker_connection(pid: int) -> CheckpointClient | None:
     """Returns this process's worker connection. All writers share it, and therefore its buffers."""
@@ -199,7 +200,8 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
         else:
             attempt = self._send_shard_to_worker(plan, planner)
             results = []
-        # Pass the step to `finish` in the results, because a reused plan would carry a stale one.
+        # Pass the step to `finish` as an extra first result. The plan cannot carry it, because a planner may reuse
+        # the plan of an earlier step.
         return _completed_future(
             [WriteResult(MetadataIndex(""), 0, (self.step, attempt)), *results]
         )

@@ -16,9 +16,12 @@ MAX_THREADS = 40
 
 
 class FlightRecorder:
-    """Records the collectives of one generation of ranks. The training thread writes, and the control thread reads."""
+    """Records the collectives of one generation, which lasts until the ranks form a new process group. The training
+    thread writes, and the control thread reads.
+    """
 
     def __init__(self, generation: int, rank: int, world_size: int) -> None:
+        # Describes what the rank is currently doing.
         self.tag = "waiting for the other ranks"
         self._rank_fields = {"generation": generation, "rank": rank, "world_size": world_size}
         self._group = {"generation": generation}
@@ -54,7 +57,8 @@ class FlightRecorder:
             entry.update(state=state, ended_ns=self._elapsed_ns())
 
     def log(self, entries: int = MAX_ENTRIES, ending: str | None = None) -> dict[str, Any]:
-        # Poll pending calls, because a rank that hangs in its backward pass never waits for those it started there.
+        # Poll the pending calls. A rank that hangs in its backward pass never waits for the collectives that it
+        # started there, so nothing else would mark them as completed.
         for entry, work in list(self._pending):
             if entry["state"] == "started" and work.is_completed():
                 entry.update(state="completed", ended_ns=self._elapsed_ns())

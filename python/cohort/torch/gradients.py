@@ -20,6 +20,7 @@ ALIGNMENT = 16
 
 class GradientBucket:
     def __init__(self, parameters: dict[int, torch.Tensor]) -> None:
+        # Round each size up to a multiple of ALIGNMENT.
         sizes = [-(-p.numel() // ALIGNMENT) * ALIGNMENT for p in parameters.values()]
         first = next(iter(parameters.values()))
         self.flat = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
@@ -199,6 +200,7 @@ class Gradients:
             self._send(group)
         return {
             "unused": sorted(self._bucket_by_index.keys() - self._filled_indices),
+            # The unbucketed gradients, as [parameter index, number of sparse dimensions].
             "loose": [
                 [index, gradient.sparse_dim() if gradient.is_sparse else 0]
                 for index, gradient in self._unbucketed.items()
@@ -283,8 +285,8 @@ def add_gradients(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
 
 
 def probe(optimizers: Sequence[torch.optim.Optimizer]) -> float:
-    """Returns the largest magnitude in the nonzero gradient with the fewest elements, or 0. Usually reads one small
-    tensor.
+    """Finds the nonzero gradient with the fewest elements, and returns its largest absolute value. Returns 0 if all
+    gradients are zero. This usually reads only one small tensor.
     """
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
     gradients = [p.grad for group in groups for p in group["params"] if p.grad is not None]

@@ -131,6 +131,7 @@ class Group:
             new_listeners = sockets.listening_addresses() - previous_listeners
         options._devices, options._timeout = [device], timeout
 
+        # Collect every rank's listening addresses, so that `abort` can find this group's sockets.
         store.set(f"listens/{self.rank}", json.dumps(list(new_listeners)))
         for rank in range(self.size):
             self._listeners = self._listeners | {
@@ -247,6 +248,8 @@ class Group:
             return [message]
 
         payload = json.dumps(message, separators=(",", ":")).encode()
+        # Each rank sends an 8-byte length and its payload, padded or cut to a common size. If any payload was cut,
+        # all ranks retry with a larger size.
         while True:
             capacity = self._message_capacities.setdefault(topic, MESSAGE_BYTES)
             rows = self._gather(

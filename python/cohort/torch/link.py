@@ -54,15 +54,18 @@ class WorkerLink:
     """The connection to the worker. Outside a cluster, it receives no orders and discards reports."""
 
     def __init__(self) -> None:
-        # The latest rank assignment, or None for a spare process.
+        # The latest rank assignment, or None for a spare (a standby process that waits to replace a lost rank).
         self.place: RankAssignment | None = None
         # The generation that the reports belong to.
         self.generation = 0
+        # `stop` and `pause` record orders. `with_model` makes a stop finish the training normally. `is_released`
+        # means that the loop is over, so losing the worker is no longer an error.
         self.stop = self.with_model = self.pause = self.is_released = False
         self.flight: FlightRecorder | None = None
         self.on_regroup: Callable[[str], None] = lambda reason: None
         # The time at which user code started running between two steps.
         self.outside_since: float | None = None
+        # A generation and the addresses of its ranks.
         self._peers: tuple[int, list[str]] = (-1, [])
         self._changed = threading.Condition()
         self._writing = threading.Lock()

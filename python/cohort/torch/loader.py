@@ -86,8 +86,8 @@ class MicrobatchLoader:
                 persistent_workers=True,
                 pin_memory=device.type == "cuda",
             )
-            # Fork the workers now, so that they inherit no connections to other ranks. A spare process is idle at
-            # this point anyway.
+            # Fork the workers now, so that they inherit no connections to other ranks. A standby process also gets
+            # this work done before it has to replace a rank.
             self._ahead = iter(self._loader)
 
     def expect(self, microbatches: Iterator[Microbatch]) -> None:

@@ -60,6 +60,7 @@ class TrainingLoop:
         # The last validation, with its step.
         self.last_validation: tuple[int, dict[str, float]] = (-1, {})
         self._last_consistency_check = time.monotonic()
+        # Whether all ranks have the same PyTorch version and hardware, and so should compute identical results.
         self._has_same_arithmetic = True
         self._warnings: set[str] = set()
 
@@ -101,15 +102,16 @@ class TrainingLoop:
                 member.broken(group, error, state.progress.completed if state.is_held else None)
 
     def _join(self, group: Group) -> None:
-        parts = self._parts
+        context = self._parts
         state = self._state
         started_at = time.perf_counter()
-        # Prepare while the other ranks are still connecting.
+        # Do this work while the other ranks are still connecting. The offer describes this rank's state, so that
+        # `settle` can choose the newest state.
         local_offer = {
             **build_offer(state, self._saver, group.device),
             "followed": self._last_user_code_step,
         }
-        parts.gradients.prepare()
+        context.gradients.prepare()
         self._member.connect(group)
         connected_at = time.perf_counter()
 
@@ -118,15 +120,15 @@ class TrainingLoop:
 
         completed = state.progress.completed
         microbatch_count = self._choose_microbatch_count(group)
-        shares = (
-            parts.order.share(step, microbatch_count, group.rank, group.size)
-            for step in range(completed + 1, parts.last + 1)
+        microbatches_by_step = (
+            context.order.share(step, microbatch_count, group.rank, group.size)
+            for step in range(completed + 1, context.last + 1)
         )
-        parts.loader.expect(itertools.chain.from_iterable(shares))
-        parts.gradients.clear()
+        context.loader.expect(itertools.chain.from_iterable(microbatches_by_step))
+        context.gradients.clear()
 
         self._link.report("running", step=completed)
-        parts.clock = time.perf_counter()
+        context.clock = time.perf_counter()
         self._last_user_code_step = completed
 
         if group.rank != 0:
@@ -137,7 +139,7 @@ class TrainingLoop:
         elif origin == "memory":
             print(
                 f"cohort.torch: regrouped at step {completed} with {group.size} rank{'s' * (group.size > 1)}: connected "
-                f"in {(connected_at - started_at) * 1e3:.0f} ms, state ready in {(parts.clock - connected_at) * 1e3:.0f} ms",
+                f"in {(connected_at - started_at) * 1e3:.0f} ms, state ready in {(context.clock - connected_at) * 1e3:.0f} ms",
                 flush=True,
             )
             if max(rank_offer["followed"] for rank_offer in offers) < completed:
@@ -201,7 +203,7 @@ class TrainingLoop:
 
     def _train(self, group: Group) -> Generator[Step, None, bool]:
         """Yields steps for one generation. Returns True when the run finishes, or False if the ranks pause."""
-        parts = self._parts
+        context = self._parts
         link = self._link
         saver = self._saver
         self.step = None
@@ -217,7 +219,7 @@ class TrainingLoop:
             progress.ended |= any(vote["end"] for vote in votes)
             is_finished = (
                 progress.ended
-                or progress.completed >= parts.last
+                or progress.completed >= context.last
                 or any(vote["model"] for vote in votes)
             )
             if group.size > 1 and (
@@ -239,14 +241,14 @@ class TrainingLoop:
                 saver.restart_clock()
                 if group.rank == 0:
                     saver.save(self._metrics(), wait=False)
-                parts.checkpoint_seconds = time.perf_counter() - started_at
+                context.checkpoint_seconds = time.perf_counter() - started_at
             elif group.rank == 0 and self.step is not None:
                 saver.reserve()
 
             if all(vote["pause"] for vote in votes):
                 return False
 
-            self.step = step = Step(parts, group)
+            self.step = step = Step(context, group)
             link.outside_since = time.monotonic()
             try:
                 yield step
@@ -269,6 +271,8 @@ class TrainingLoop:
 
         group.flight.tag = f"agreement after step {state.progress.completed}"
         is_check_due = time.monotonic() - self._last_consistency_check >= CONSISTENCY_CHECK_SECONDS
+        # "end" is the script's `Run.stop`. "stop", "model" and "pause" are the worker's orders, where "model" asks
+        # to finish the training early. "rates" is a hash of the learning rates.
         vote = {
             "left": has_left,
             "end": self._stop_after_step is not None

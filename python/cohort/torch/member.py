@@ -14,6 +14,7 @@ from .errors import Interrupted
 from .group import Group
 from .link import Address, RankAssignment, WorkerLink
 
+# Scripts report this constant in place of a numeric fingerprint (the host properties that affect exact results).
 FINGERPRINT = "program"
 # The leader usually notices a dead rank first, and its regroup order arrives within this time.
 REGROUP_WAIT_SECONDS = 0.3
@@ -37,6 +38,7 @@ class GroupMember:
 
         world_size = int(os.environ.get("WORLD_SIZE") or 1)
         if link.has_worker:
+            # A standby process has no generation or rank yet, so both are -1.
             self.place = link.place or RankAssignment(-1, -1, world_size)
         else:
             self.place = RankAssignment(

@@ -12,6 +12,7 @@ from .link import WorkerLink, metric_fields
 
 # The metrics that have their own field in a step report.
 BUILT_IN_METRICS = ("loss", "accuracy", "learning_rate")
+# Maps each metric to [weighted sum, total weight].
 WeightedSums = dict[str, list[float]]
 
 

@@ -97,8 +97,8 @@ class SampleOrder:
         return range(start, min(start + self.global_batch, self.length))
 
     def share(self, step: int, pieces: int, rank: int, ranks: int) -> list[Microbatch]:
-        """Returns a rank's microbatches. A full batch has `pieces` in total, and a short one fewer. Rank 0 gets the
-        first.
+        """Returns one rank's microbatches of a step. A full global batch is split into `pieces` microbatches, and a
+        short batch into fewer. Rank 0 gets the first microbatch.
         """
         positions = self.positions(step)
         count = -(-len(positions) * min(pieces, self.global_batch) // self.global_batch)
@@ -119,6 +119,7 @@ class SampleOrder:
         """Returns whether `checksum` shows that every sample of the epoch was used exactly once."""
         n = self.length
         dropped = self._samples_at(epoch, range(self.steps_per_epoch * self.global_batch, n))
+        # Compare with the closed-form sums of i**0, i**1, i**2 and i**3 over range(n).
         total = n * (n - 1) // 2
         return added([checksum, sample_checksum(dropped)]) == [
             n,

@@ -1,5 +1,5 @@
-"""Allocates CPU memory for receiving a peer's training state. With fresh small pages, page faults would dominate
-the transfer time.
+"""Allocates CPU memory for receiving a peer's training state. It uses huge pages or memory touched in advance,
+because page faults would otherwise dominate the transfer time.
 """
 
 import contextlib
@@ -44,7 +44,7 @@ class TensorPool:
         self._preallocated: dict[tuple[str, TensorSpec], list[torch.Tensor]] = {}
 
     def prepare(self, part: str, kinds: Sequence[TensorSpec]) -> None:
-        """Allocates and touches tensors in advance, while a spare process is idle."""
+        """Allocates and touches tensors in advance, while a standby process waits to replace a rank."""
         for spec, tensor in zip(kinds, allocate_tensors(kinds), strict=True):
             self._preallocated.setdefault((part, spec), []).append(tensor.zero_())
 
@@ -58,6 +58,7 @@ class TensorPool:
         missing: dict[str, list[str]] = {}
         for name, spec in layout.items():
             part = name.partition(".")[0]
+            # Numbered parts such as `optimizer2` use the pool of `optimizer`.
             if available := self._preallocated.get((part.rstrip("0123456789"), spec)):
                 tensors[name] = available.pop()
             else:

@@ -27,8 +27,8 @@ from .saving import CheckpointSaver
 from .state import TrainingState
 from .step import Step, StepContext
 
-# Enforces one `Run` per process in a cluster: a command has one series of checkpoints, and a process one rank
-# connection.
+# Used to reject a second `Run` in a cluster. A workload has only one series of checkpoints, and a process has only
+# one rank connection to its worker.
 _links: list[WorkerLink] = []
 # Before PyTorch 2.7, an NCCL group cannot be aborted or closed from Python.
 MIN_TORCH_VERSIONS = {"cpu": (2, 4), "cuda": (2, 7)}
@@ -99,7 +99,9 @@ class Run:
 
     @property
     def rank(self) -> int:
-        """This process's rank, which can change between steps. A spare has rank -1 until its first step."""
+        """This process's rank, which can change between steps. A spare (standby process) has rank -1 until its
+        first step.
+        """
         return self._member.place.rank
 
     @property
@@ -279,11 +281,12 @@ class Run:
         if os.getpid() != owner_pid:
             return
 
-        # Close the generator now. A variable may still reference it, and the group's thread stops before it would
-        # be collected.
+        # Close the generator now, while the group's thread is still running. If a variable references the
+        # generator, it would be garbage collected only after that thread has stopped.
         steps.close()
         self._member.leave(is_last=True)
 
+        # `sys.last_value` exists if Python has already reported an uncaught exception.
         if loop.is_abandoned and not self._has_failed and not hasattr(sys, "last_value"):
             print(
                 f"error: rank {self.rank} left the loop over run.steps() after step {self.completed}, but not together "

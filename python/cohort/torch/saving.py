@@ -86,7 +86,7 @@ class CheckpointSaver:
         if not self.is_enabled or step == 0:
             return
 
-        # An exported model needs tied weights under all their names.
+        # Do not deduplicate tied weights, because an exported model needs them under all their names.
         packed = self._state.pack(shares=False)
         metadata = {
             "format": FORMAT,

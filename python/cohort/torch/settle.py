@@ -36,17 +36,18 @@ def build_offer(state: TrainingState, saver: CheckpointSaver, device: torch.devi
 
 def check_ranks_agree(group: Group, offers: list[StateOffer]) -> None:
     """Rejects ranks with a different model, dataset or settings."""
-    holder = next(
+    first_rank_with_state = next(
         (rank for rank, rank_offer in enumerate(offers) if rank_offer["step"] is not None), None
     )
-    reference = holder or 0
+    reference = first_rank_with_state or 0
+    # Check this rank first.
     for rank in sorted(range(group.size), key=lambda rank: rank != group.rank):
         if mismatch := difference(offers[rank]["inputs"], offers[reference]["inputs"]):
             message = (
                 f"the ranks differ: {mismatch[0]} is {mismatch[1]} on rank {rank} and {mismatch[2]} on rank {reference}; "
                 "every rank must run the same script on the same data"
             )
-            if holder is not None and rank != group.rank:
+            if first_rank_with_state is not None and rank != group.rank:
                 # The other ranks keep their state and continue without that rank.
                 raise Interrupted(message, blames=rank)
             raise_usage_error(message)
@@ -83,39 +84,43 @@ def settle(
     if group.size > 1:
         saver.step, age = offers[source]["saved"]
         saver.time = time.monotonic() - age
-        holders = [
+        up_to_date_ranks = [
             rank
             for rank, rank_offer in enumerate(offers)
             if rank_offer["digests"] == offers[source]["digests"]
         ]
-        if len(holders) < group.size:
+        if len(up_to_date_ranks) < group.size:
             group.flight.tag = "copying the state"
-            distribute_state(group, state, holders, offers[source]["digests"])
+            distribute_state(group, state, up_to_date_ranks, offers[source]["digests"])
 
     state.room.clear()
     return origin, offers
 
 
 def distribute_state(
-    group: Group, state: TrainingState, holders: list[int], expected_digests: Mapping[str, str]
+    group: Group,
+    state: TrainingState,
+    up_to_date_ranks: list[int],
+    expected_digests: Mapping[str, str],
 ) -> None:
-    """Copies the state from `holders` to the other ranks. Each receiver becomes a sender in the next round."""
+    """Copies the state from the up-to-date ranks to the others. Each receiver becomes a sender in the next round."""
     local_state = state.pack()
-    needs_state = group.rank not in holders
+    needs_state = group.rank not in up_to_date_ranks
     layout = {
         name: [dtype_name(tensor.dtype), list(tensor.shape)]
         for name, tensor in local_state.tensors.items()
     }
     trees, layout = group.exchange(
-        "layout", [local_state.trees, layout] if group.rank == holders[0] else None
-    )[holders[0]]
+        "layout", [local_state.trees, layout] if group.rank == up_to_date_ranks[0] else None
+    )[up_to_date_ranks[0]]
 
-    # Equal states may still differ in which tensors share their memory.
+    # Equal states may differ in which tensors share memory, and so in their packed tensor names. Only ranks whose
+    # names match the layout can send.
     can_send = group.exchange(
         "able", not needs_state and local_state.tensors.keys() == layout.keys()
     )
-    senders = [rank for rank in holders if can_send[rank]]
-    receivers = [rank for rank in range(group.size) if rank not in holders]
+    senders = [rank for rank in up_to_date_ranks if can_send[rank]]
+    receivers = [rank for rank in range(group.size) if rank not in up_to_date_ranks]
 
     specs = {
         name: (dtype_from_name(dtype), torch.Size(shape)) for name, (dtype, shape) in layout.items()
@@ -137,7 +142,7 @@ def distribute_state(
         state.load(PackedState(trees, tensors), group.device)
         if mismatch := difference(state.pack().digests(), expected_digests):
             raise_usage_error(
-                f"`{mismatch[0]}` on rank {group.rank} differs from what rank {holders[0]} has sent; its "
+                f"`{mismatch[0]}` on rank {group.rank} differs from what rank {up_to_date_ranks[0]} has sent; its "
                 "load_state_dict() must restore all that its state_dict() returns"
             )
         state.is_held = True

@@ -28,6 +28,7 @@ def _ip_sockets() -> Iterator[socket.socket]:
             continue
 
         with sock:
+            # With a default timeout, `socket.socket` makes the shared descriptor non-blocking. Undo that.
             if socket.getdefaulttimeout() is not None:
                 os.set_blocking(duplicate_fd, is_blocking)
             if sock.family in (socket.AF_INET, socket.AF_INET6):

@@ -57,7 +57,12 @@ def with_numbered_names(name: str, values: list[Any]) -> dict[str, Any]:
 
 class TrainingState:
     def __init__(
-        self, model: Any, optimizer: Any, scheduler: Any, scaler: Any, further: Mapping[str, Any]
+        self,
+        model: Any,
+        optimizer: Any,
+        scheduler: Any,
+        scaler: Any,
+        extra_objects: Mapping[str, Any],
     ) -> None:
         check_model(model)
         # `torch.compile` wraps the model and changes the names of its weights.
@@ -65,11 +70,13 @@ class TrainingState:
         self.optimizers = listed(optimizer)
         self.schedulers = listed(scheduler)
         self.scaler = scaler
-        self.further = {f"{EXTRA_STATE_PREFIX}{name}": value for name, value in further.items()}
+        self.further = {
+            f"{EXTRA_STATE_PREFIX}{name}": value for name, value in extra_objects.items()
+        }
         self._check_objects()
 
         self.progress = Progress()
-        # False until this process joins the run. Before that it has only its own initial weights.
+        # Whether this process holds the run's state. Until it joins the run, it has only its own initial weights.
         self.is_held = False
 
         model_parameters = dict.fromkeys(self.model.parameters())
@@ -122,6 +129,7 @@ class TrainingState:
         ]
         adam_parameters = [p for group in groups for p in group["params"] if p.requires_grad]
         self.room.prepare("model", [(p.dtype, p.shape) for p in self.parameters])
+        # Adam keeps two moments for each parameter.
         self.room.prepare("optimizer", [(p.dtype, p.shape) for p in adam_parameters] * 2)
 
     def _check_objects(self) -> None:
@@ -180,22 +188,22 @@ class TrainingState:
 
     def signature(self) -> dict[str, str]:
         """Returns the properties that must match for one state to be loaded into another."""
-        found = {f"`{name}`": "present" for name in self._objects}
+        properties = {f"`{name}`": "present" for name in self._objects}
         for name, value in self.model.state_dict().items():
             if isinstance(value, torch.Tensor):
-                found[f"`model.{name}`"] = f"{dtype_name(value.dtype)}{list(value.shape)}"
+                properties[f"`model.{name}`"] = f"{dtype_name(value.dtype)}{list(value.shape)}"
 
         for name, optimizer in with_numbered_names("optimizer", self.optimizers).items():
-            found[f"`{name}`"] = (
+            properties[f"`{name}`"] = (
                 f"{type(optimizer).__name__} of {[len(group['params']) for group in optimizer.param_groups]} tensors"
             )
-        found.update(
+        properties.update(
             {
                 f"`{name}`": type(scheduler).__name__
                 for name, scheduler in with_numbered_names("scheduler", self.schedulers).items()
             }
         )
-        return found
+        return properties
 
     def pack(self, shares: bool = True) -> PackedState:
         values = {name: content(value) for name, value in self._objects.items()}
@@ -331,7 +339,7 @@ def content(value: Any) -> Any:
 
 
 def fill(target: Any, value: Any) -> None:
-    """Restores `target` in place, so that the script's references stay valid. The inverse of `content`."""
+    """Restores `target` in place, so that the script's references stay valid. `value` is its saved state."""
     if isinstance(target, torch.nn.Module):
         # Without version metadata, modules assume that the weights come from an old PyTorch release.
         value = OrderedDict(value)

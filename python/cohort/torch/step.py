@@ -28,6 +28,7 @@ class StepContext:
 
     state: TrainingState
     order: SampleOrder
+    # The number of the run's last step.
     last: int
     loader: MicrobatchLoader
     gradients: gradients.Gradients
@@ -186,6 +187,7 @@ class Step:
             "buffers": context.buffers.changed(),
             "used": sample_checksum(used_samples),
             "metrics": self._batch_metrics.sums(),
+            # Seconds per sample.
             "pace": (computed_at - started_at) / len(used_samples) if used_samples else None,
         }
         summaries = group.exchange("step", summary)

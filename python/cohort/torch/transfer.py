@@ -257,6 +257,7 @@ class CheckpointClient:
 
     def require(self, size: int, held: int = 0) -> None:
         """Raises unless there is memory for `size` bytes, of which `held` are already allocated."""
+        # The "room" request asks the worker how much memory is free.
         free_memory = self._request("room")
         if free_memory["bytes"] + held < size:
             problem = (
@@ -296,6 +297,7 @@ class CheckpointClient:
     def _acquire_buffer(self, size: int, block: bool) -> SharedBuffer | None:
         self._wait_for_allocation()
         count = len(self._buffers)
+        # The worker responds once at most `pending` uploads remain, so passing `count` never blocks.
         pending = self._request("wait", pending=max(count - 1, 0) if block else count)["pending"]
         if count and pending >= count:
             return None

@@ -67,6 +67,7 @@ class StatePacker:
             return [
                 "numpy",
                 self._tensor(torch.from_numpy(numpy.array(value)), path),
+                # Distinguishes an array from a NumPy scalar.
                 kind == "ndarray",
             ]
 
@@ -85,6 +86,7 @@ class StatePacker:
             while path in self.tensors:
                 path += "'"
             self._names[memory_key], self.tensors[path] = path, tensor
+        # The last item says whether the tensor was on an accelerator.
         return ["tensor", self._names[memory_key], tensor.device.type != "cpu"]
 
 

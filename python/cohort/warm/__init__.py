@@ -44,6 +44,8 @@ def start(order: str) -> None:
         if response == "fork":
             from . import stand_in
 
+            # For a "fork" response, `reason` holds the server's address, PID and secret. The call returns only if
+            # the warm start fails.
             wire.log("cold start, because " + stand_in.request_warm_start(worker, argument, reason))
             reason = ""
     except OSError:

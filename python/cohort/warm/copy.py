@@ -88,6 +88,7 @@ class ImportReplayer:
         self.lock = threading.RLock()
         self.pid = os.getpid()
         self.folder = os.getcwd()
+        # The initial environment, for a cold restart.
         self.start = os.environ.copy()
         self.hidden: dict[str, Any] = {}
 
@@ -162,8 +163,8 @@ class ImportReplayer:
             RANK_FIXUPS[name](sys.modules.get(name) or self.hidden[name])
 
     def check(self, stage: ImportStage) -> None:
-        # Accept the conditions of any remaining stage: a stage reached through an attribute is only noticed at a
-        # later import.
+        # Accept the conditions of any remaining stage. If the script reaches a module through an attribute, no
+        # import hook runs. That stage is then checked only at a later import, when the conditions may have changed.
         remaining_stages = self.stages[self.reached :]
         environment = os.environ.copy()
         for name in stage.differences(environment):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+# Avoids importing `typing` at startup.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -71,6 +71,7 @@ def sandbox_settings() -> dict[str, object]:
 def mounts() -> list[tuple[str, ...]]:
     """Lists the mounts without their IDs, which differ between otherwise identical namespaces."""
     rows = (line.split() for line in read_proc_lines("mountinfo"))
+    # Keep the root, mount point and options, then the file system's type, source and options.
     return sorted((*row[3:6], *row[-3:]) for row in rows)
 
 
@@ -95,6 +96,7 @@ def join(user_ns_fd: int, mount_ns_fd: int) -> None:
 
 
 def exit_with_parent() -> None:
+    # 9 is SIGKILL.
     call_libc("prctl", PR_SET_PDEATHSIG, 9, 0, 0, 0)
 
 
@@ -127,6 +129,7 @@ def overwrite_proc_entry(name: str, words: list[str]) -> None:
     import ctypes
 
     fields = read_proc_lines("stat")[-1].rpartition(")")[2].split()
+    # The indices of `arg_start` and `env_start`, counted from the field after the process name.
     start_field = {"cmdline": 45, "environ": 47}[name]
     start = int(fields[start_field])
     end = int(fields[start_field + 1])

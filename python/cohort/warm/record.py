@@ -69,6 +69,7 @@ class ImportRecorder:
         self.worker = worker
         self.reason = reason
         self.owner = os.getpid(), _thread.get_ident()
+        # The environment at startup.
         self.start = os.environ.copy()
         # The environment after the last stage, and the variables that the script itself set or deleted.
         self.last_environment = self.start
@@ -131,12 +132,14 @@ class ImportRecorder:
         logging = sys.modules.get("logging")
         return {
             "name": name,
+            # The environment variables that the script itself has changed.
             "own": dict(self.script_variables),
             "path": [str(entry) for entry in sys.path if entry not in self.library_paths],
             "folder": os.getcwd(),
             # Lightning adds a handler of its own if there is none.
             "has_logging": bool(logging and logging.root.handlers),
             "may_be_seeded": self.may_be_seeded,
+            # A reason why this import cannot be preloaded, or an empty string.
             "obstacle": self.patch(),
         }
 

@@ -56,7 +56,9 @@ class Server:
         self.path = list(sys.path)
         self.filters = list(warnings.filters)
         self.stages: list[ImportStage] = []
+        # The initial environment of the recorded process.
         self.start: dict[str, str] = {}
+        # The script's path and checksum.
         self.script: tuple[str, int | None] | None = None
         # The reason why the script's remaining imports are not preloaded.
         self.stop_reason = ""
@@ -131,6 +133,8 @@ class Server:
             self.start = self.start or record["start"]
             self.extend(self.allowed_stages(record["stages"], bans)[len(imported_names) :])
 
+        # A record of the same generation comes from another rank of the same start. Any other comes from a
+        # different start.
         generation = self.start.get("COHORT_GENERATION")
         for record in records:
             if record["start"].get("COHORT_GENERATION") == generation:
@@ -290,6 +294,7 @@ class Server:
         self.worker.close()
 
         client.settimeout(REAP_INTERVAL_SECONDS)
+        # The 6 descriptors are stdin, stdout, stderr, the working folder, and the user and mount namespaces.
         descriptors = socket.recv_fds(client, 1, 6)[1]
         request = wire.unpack(wire.receive_line(client))
         if not hmac.compare_digest(request["secret"], self.secret):
@@ -306,7 +311,8 @@ class Server:
         if reason := self.find_mismatch(request):
             wire.send_line(client, f"cold {reason}")
             os._exit(0)
-        # A fork would notice a new value too late, and the lines before the import would run twice.
+        # Start cold while a computed variable is unconfirmed. A fork would notice a new value only at the import,
+        # and restarting then would run the script's earlier lines twice.
         for stage, name in self.computed():
             reason = f"the script computes {name}, on which `{stage.name}` may depend"
             wire.send_line(client, f"unsure {reason}; if the value repeats, the next start is warm")

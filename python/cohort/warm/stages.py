@@ -58,6 +58,7 @@ class ImportStage:
     record: dict[str, Any]
     # The environment before the import.
     variables: dict[str, str]
+    # The environment variables that the import read, the prefixes of those it may have read, and those it wrote.
     read: set[str] = dataclasses.field(default_factory=set)
     prefixes: tuple[str, ...] = ()
     written: dict[str, str | None] = dataclasses.field(default_factory=dict)
@@ -215,7 +216,8 @@ def track_environment_reads(stage: ImportStage) -> Iterator[None]:
     environ_type: Any = os._Environ
     original_get = environ_type.__getitem__
     original_iter = environ_type.__iter__
-    # Code that iterates over the environment reads these next. Such reads are ignored, since it needs only a few.
+    # Code that iterates over the environment reads these names next. Those reads are not tracked, because such code
+    # uses only a few of the values.
     iterated_names: list[str] = []
 
     def calling_module() -> str:

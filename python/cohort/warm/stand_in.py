@@ -34,6 +34,8 @@ def request_warm_start(worker: _socket.socket, worker_address: str, offer: str) 
         wire.send_line(server, wire.pack(request))
 
         response, _, detail = wire.receive_line(server).partition(" ")
+        # The server responds with "copy PID" if it has forked, or else with "cold REASON" or "unsure REASON". Only
+        # "cold" means that the server is out of date.
         if response == "copy":
             wire.send_line(worker, f"warm {detail}")
             wire.receive_line(worker)

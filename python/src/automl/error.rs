@@ -1,4 +1,4 @@
-//! The errors of AutoML training options.
+//! The errors of AutoML training options. A flow is the list of steps that prepare the table.
 
 use crate::flow::FlowError;
 
@@ -34,7 +34,7 @@ pub enum TrainingOptionsError {
     /// Neither a table nor a flow is given.
     #[error("expected a table or a flow")]
     MissingData,
-    /// An option is set that the flow's steps replace.
+    /// An option is set that has no effect, because the flow's steps decide instead.
     #[error("`{option}` has no effect with a flow: change the flow's steps instead")]
     OptionWithFlow {
         /// The option's name.

@@ -12,7 +12,7 @@ from cohort.labeling.task import Item, Label, Task
 TASK = Task("a", "text-classes", ("no", "yes"), "a", accuracy=0.9)
 
 
-def run_labeling(learner, truth, given_up=()):
+def run_labeling(learner, truth, unanswered_indices=()):
     """Runs active learning to completion. Returns the simulated human labels and the last round."""
     labels = {}
     state = None
@@ -22,7 +22,7 @@ def run_labeling(learner, truth, given_up=()):
         labels |= {
             index: Label(int(truth[index]), 0, True, 0)
             for index in last_round.ask
-            if index not in given_up
+            if index not in unanswered_indices
         }
         state = json.loads(json.dumps(last_round.state))
 
@@ -42,7 +42,7 @@ def make_reviews(count):
 def test_the_model_labels_most_texts_and_people_the_ambiguous_ones():
     items, truth = make_reviews(1500)
     labels, last_round = run_labeling(
-        ActiveLearner(TASK, items), truth, given_up=range(0, 1500, 100)
+        ActiveLearner(TASK, items), truth, unanswered_indices=range(0, 1500, 100)
     )
     accuracy = numpy.mean(
         [label.value == truth[index] for index, label in last_round.labels.items()]
@@ -73,5 +73,5 @@ def test_a_model_just_below_the_target_accuracy_rarely_passes():
         pass_count += bool(run_labeling(OverconfidentLearner(TASK, items), truth)[1].labels)
     assert pass_count <= 5
 
-    # Without errors, the bound is the n-th root of the risk.
+    # If all n samples are correct, the lower bound is the n-th root of the significance level.
     assert lower_bound(59, 59, 0.05) == pytest.approx(0.05 ** (1 / 59))

@@ -117,15 +117,15 @@ def test_a_checkpoint_continues_only_the_same_training(tmp_path):
 def test_each_fold_trains_on_each_class_and_keeps_groups_and_times_apart(seed, method):
     rng = numpy.random.default_rng(seed)
     labels = numpy.append(rng.integers(3, size=300), 3)
-    ranks = rng.integers(rng.integers(5, 60), size=301)
-    folds = assign_folds(labels, True, method, ranks, seed)
+    group_or_time_ids = rng.integers(rng.integers(5, 60), size=301)
+    folds = assign_folds(labels, True, method, group_or_time_ids, seed)
 
     for fold in range(folds.max() + 1):
         is_held_out = folds == fold
         assert is_held_out.any() and set(labels[~is_held_out]) == {0, 1, 2, 3}
         # The only row of class 3 is always trained on.
-        held_out = ranks[:-1][is_held_out[:-1]]
-        training = ranks[:-1][~is_held_out[:-1]]
+        held_out = group_or_time_ids[:-1][is_held_out[:-1]]
+        training = group_or_time_ids[:-1][~is_held_out[:-1]]
         assert method != "group" or not set(held_out) & set(training)
         assert method != "time" or held_out.min() > training.max()
 

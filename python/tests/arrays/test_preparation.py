@@ -20,7 +20,8 @@ from cohort.algorithms.preparation import Preparation
 from cohort.serving.formats import RequestError, read_rows
 from cohort.serving.tables import take_headers
 
-# A preparation in the format that release a4043d3 stored.
+# A preparation in the format that release a4043d3 stored. Column 2 of 4 is the label, and columns 1 and 3 are the
+# features.
 LEGACY_PREPARATION = Preparation(
     ["id", "age", "buys", "city"], 4, 2, [1, 3], [None, ["7", "a, b"]], ["n", "y"]
 )
@@ -28,7 +29,11 @@ LEGACY_PREPARATION = Preparation(
 
 @pytest.fixture
 def train(tmp_path):
-    """Reads a file for training. Returns the stored preparation, the rows and the log."""
+    """Reads a file for training. Returns the stored preparation, the rows and the log.
+
+    A preparation describes how columns become features. `is_requested` marks a job created through the SageMaker
+    API.
+    """
 
     def train(content, is_requested=False, target=tables.AUTO, name="train.csv", **options):
         path = tmp_path / name

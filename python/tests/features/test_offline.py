@@ -84,6 +84,7 @@ def test_a_join_gives_what_the_online_store_had_at_each_time(do, ttl):
     for key, time in lookups:
         newest = None
         for event in history:
+            # An event is (id, time, value, is_deleted). At equal times, a later write wins unless it is a deletion.
             is_later = (
                 not newest or event[1] > newest[1] or (event[1] == newest[1] and not event[3])
             )

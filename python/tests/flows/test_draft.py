@@ -1,5 +1,5 @@
-"""Tests the data preparation flow that `automl` generates, the rows that it produces, and the targets that it
-rejects.
+"""Tests the flow (a file of table preparation steps) that `automl` generates, the rows that the flow produces, and
+the targets that `automl` rejects.
 """
 
 import datetime

@@ -1,4 +1,6 @@
-"""Tests data preparation flows: each step, splits, previews, and serving a flow as a model."""
+"""Tests flows, which are lists of table preparation steps. Covers each step, splits, previews, and serving a fitted
+flow as a model.
+"""
 
 import csv
 import json
@@ -61,6 +63,7 @@ class Flows:
             for path in output.glob("*.csv")
         }
 
+    # Sends a request to the model that the last run saved, and returns the response body.
     def ask(self, body, kind="text/csv", accept="text/csv", encoding="utf-8"):
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(self.model)
@@ -507,7 +510,7 @@ def test_a_mistake_beside_amounts_is_reported_as_it_is(flows):
     [
         ({"reading": 2}, "5.0,3"),
         ({"reading": 2, "source": {"legacy": True}}, "$5.00,3 %"),
-        # A scheduled command from release a4043d3 has no `reading` key.
+        # `reading` is the version of the parsing rules. A flow scheduled by release a4043d3 lacks this key.
         ({}, "$5.00,3 %"),
     ],
 )

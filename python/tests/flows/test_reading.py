@@ -1,4 +1,4 @@
-"""Tests how flows read tables from CSV, JSON Lines, Parquet and SQLite."""
+"""Tests how data preparation flows read tables from CSV, JSON Lines, Parquet and SQLite."""
 
 import gzip
 import json

@@ -70,6 +70,7 @@ class MonitorWorkspace:
         }
         return JobResult(folder, *job.run(program.analyze, environment))
 
+    # Builds a captured request and its response in SageMaker's data capture format.
     @staticmethod
     def request(body, answer="0", id=None, kind="text/csv", encoding="CSV"):
         capture_data = {

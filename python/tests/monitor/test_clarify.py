@@ -37,6 +37,7 @@ def linear_model(*weights):
 def test_bias_metrics(work):
     # By facet: true negatives, false positives, false negatives and true positives.
     confusion_counts = {0: [30, 2, 4, 4], 1: [20, 10, 5, 25]}
+    # A cell's index is 2 * label + prediction.
     rows = [
         (cell // 2, sex, cell % 2)
         for sex in confusion_counts
@@ -145,7 +146,7 @@ def test_bias_knows_which_class_a_score_belongs_to(work, server):
     baseline = run(two_class_model, data["y"] + 1, 2)
     assert baseline["summary"]["metrics"] == pytest.approx(expected)
 
-    # A monitoring window takes its classes from the baseline.
+    # A monitoring window (the captured requests that one run checks) takes its classes from the baseline.
     rows = list(enumerate(zip(data["sex"], scores, strict=True)))
     requests = work.lines(
         work.request(f"{a},{b}", two_class_model(f"{a},{b}"), id) for id, (a, b) in rows

@@ -131,7 +131,7 @@ def test_times_and_ids_do_not_drift(work, form):
 
     result = work.run(analyzer, month_csv(2), baseline_dataset=month_csv(1))
     assert result.violations() == set()
-    # Plain files carry no capture time, so later dates only cause a warning.
+    # Plain files carry no capture time to compare the dates with, so later dates cause only a warning.
     assert [it["name"] for it in result["summary"]["warnings"]] == ["day"]
     assert [it["name"] for it in result["summary"]["untested"]] == ["id"]
 

@@ -125,6 +125,8 @@ def baseline_for_responses(work, server, labels, answers, **settings):
     )
 
 
+# In `form`, p is the positive class's probability, q is 1 - p, c is the predicted class, and `sure` is that class's
+# probability. `guess` is the expected note about a guessed format.
 @pytest.mark.parametrize(
     ("classes", "form", "settings", "guess"),
     [
@@ -176,7 +178,7 @@ def test_the_model_layout_defines_how_responses_are_read(work, server):
     baseline = baseline_for_responses(work, server, labels, list(map(str, data["answer"])))
     assert baseline["summary"]["metrics"] == pytest.approx(expected)
 
-    # Monitoring windows take the output schema from the baseline.
+    # Later monitoring runs take the output schema from the baseline.
     requests = work.lines(
         work.request("1", str(p), index) for index, p in enumerate(data["answer"])
     )

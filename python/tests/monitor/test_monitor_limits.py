@@ -1,4 +1,4 @@
-"""Tests the limits in docs/reference/limits.md that can only be reached through an analysis's own settings."""
+"""Tests the limits in docs/reference/limits.md that can be reached only through the settings of a monitoring job."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""Tests drift monitoring of dates, predictions, and the features that a preprocessing flow produces."""
+"""Tests drift monitoring of dates, predictions, and the features that a preprocessing flow produces.
+
+A window is the set of captured requests that one monitor run checks. Reports call the predictions `answers`.
+"""
 
 import csv
 import json
@@ -34,6 +37,7 @@ class MockShopEndpoint:
     def __init__(self, work, server, season=0.0):
         self.work = work
         self.rows = make_orders(0)
+        # The exchange rate that converts a price to the `euros` feature.
         self.rate = 1.0
         training_features = np.array([self.features(row) for row in self.rows])
         noise = np.random.default_rng(1).normal(0, 15, len(training_features))
@@ -212,6 +216,7 @@ def test_a_baseline_of_an_earlier_release_raises_no_new_alarm(work, server):
 
 
 def test_a_model_that_cannot_score_the_baseline_is_compared_with_the_first_window(work, server):
+    # This model raises ValueError on every request.
     server.model = lambda _: int("it takes only JSON")
     settings = {"watched_endpoint": "e", "AWS_ENDPOINT_URL": server.url, "end_time": "2026-01-01"}
     baseline = work.run(analyzer, work.csv({"x": range(200)}), **settings)

@@ -20,9 +20,9 @@ use crate::rejection::reject;
 #[derive(Clone, Copy, Debug)]
 pub struct TrustedCaller;
 
-/// Marks a synthetic request from a monitor, which is not captured, counted or sent to a shadow
-/// variant. With the value `features`, a container chain responds with the input of its last
-/// container.
+/// Marks a synthetic request from a monitor. Such a request is not captured, counted or sent to a
+/// shadow variant. If the value is `features`, a model made of several containers returns the input
+/// of its last container instead of a prediction.
 pub const PROBE_HEADER: HeaderName = HeaderName::from_static("x-cohort-probe");
 
 /// A request extension: the caller may send [`PROBE_HEADER`]. The gateway strips that header from
@@ -30,8 +30,8 @@ pub const PROBE_HEADER: HeaderName = HeaderName::from_static("x-cohort-probe");
 #[derive(Clone, Copy, Debug)]
 pub struct ProbePermission;
 
-/// The caller's proof other than a key: the token, or being on this host. The error is a message
-/// for the caller.
+/// The result of authenticating a caller by the cluster's token or by a loopback address. User keys
+/// are checked separately. The error is a message for the caller.
 pub type ProofResult = Result<AuthMethod, &'static str>;
 
 /// The token verifier, and the directory that checks user keys. A worker's port has no directory.

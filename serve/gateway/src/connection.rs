@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use crate::connection_slots::{ConnectionSlot, ConnectionSlots, RequestGuard};
 use crate::request_id;
 
-/// Time limit for the handshake of a new connection, which with TLS or HTTP/2 must send something at once.
+/// The time limit for a new connection's TLS handshake or HTTP/2 detection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for a request's headers. It includes the idle time between requests, and load
 /// balancers commonly keep idle connections for this long.
@@ -47,8 +47,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP2_MAX_AGE: Duration = Duration::from_secs(600);
 /// The interval and timeout of HTTP/2 keep-alive pings.
 const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(20);
-/// Limits concurrent requests per HTTP/2 connection. Another coordinator forwards all its clients'
-/// commands over a single one.
+/// Limits concurrent requests per HTTP/2 connection. The limit is high because a coordinator
+/// forwards all its clients' commands over a single connection.
 const HTTP2_MAX_STREAMS: u32 = 1024;
 /// The size of a connection's read buffer. Longer headers are rejected.
 const READ_BUFFER_BYTES: usize = 64 << 10;
@@ -112,7 +112,7 @@ async fn accept_loop(
     limits: ConnectionLimits,
     shutdown: CancellationToken,
 ) {
-    // Otherwise axum builds the layers of a handler again for each request.
+    // Finalize the router once. Otherwise axum rebuilds each handler's layers for every request.
     let router = router.with_state(());
     let slots = ConnectionSlots::new(limits.max_connections);
     // This future persists across iterations, because it may hold a connection that is waiting for
@@ -157,6 +157,8 @@ async fn accept_loop(
     }
 }
 
+/// Accepts a connection, waits for a free slot, and hands the listener back. Never completes if
+/// `listener` is `None`.
 async fn accept(
     listener: Option<TcpListener>,
     slots: &Arc<ConnectionSlots>,
@@ -186,8 +188,9 @@ fn is_connection_error(error: &io::Error) -> bool {
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterCertified;
 
-/// A request extension with the DER-encoded worker certificate that the sender presented. It proves
-/// nothing by itself, because tasks can read it and it may be revoked.
+/// A request extension with the DER-encoded worker certificate that the sender presented. It does
+/// not prove that the sender is a worker: tasks running on the worker can read the certificate, and
+/// it may be revoked.
 #[derive(Clone, Debug)]
 pub struct WorkerCertificate(pub Arc<[u8]>);
 
@@ -226,7 +229,7 @@ impl Connection {
         let worker_certificate =
             peer_certificate.filter(|it| api::protocol::tls::is_worker_certificate(it));
         let worker_certificate = worker_certificate.map(|it| WorkerCertificate(Arc::from(&it[..])));
-        let is_certified = peer_certificate.is_some() && worker_certificate.is_none();
+        let has_cluster_certificate = peer_certificate.is_some() && worker_certificate.is_none();
         let is_encrypted = matches!(&stream, Either::Right(_));
 
         let connection_slot = slot.clone();
@@ -235,7 +238,7 @@ impl Connection {
             if is_encrypted {
                 request.extensions_mut().insert(EncryptedTransport);
             }
-            if is_certified {
+            if has_cluster_certificate {
                 request.extensions_mut().insert(ClusterCertified);
             }
             if let Some(certificate) = &worker_certificate {
@@ -246,6 +249,7 @@ impl Connection {
             let router = router.clone();
             async move {
                 let response = request_id::handle_request(router, request.map(Body::new)).await?;
+                // The response now has data to send.
                 request_guard.record_progress(true);
                 Ok::<_, Infallible>(response.map(|body| TrackedBody { body, request_guard }))
             }

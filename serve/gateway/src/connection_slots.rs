@@ -44,7 +44,8 @@ struct ConnectionState {
     peer: IpAddr,
     /// Requests whose response has not been fully sent.
     active_requests: usize,
-    /// Active requests that currently have nothing to send.
+    /// Active requests that are waiting for their handler to produce data, rather than for the
+    /// client to read it.
     waiting_requests: usize,
     last_activity: Instant,
     close_signal: CancellationToken,
@@ -101,7 +102,8 @@ impl ConnectionSlots {
 
         let max_connections = self.effective_limit();
         while lock(&self.table).evict_if_over_limit(max_connections, id) {
-            // Callers that stop reading become idle without a notification.
+            // Recheck after a timeout, because a client that stops reading becomes idle without any
+            // notification.
             let _ = timeout(STALL_TIMEOUT, self.slot_freed.notified()).await;
         }
         slot
@@ -216,6 +218,7 @@ impl RequestGuard {
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
+        // Remove this request from `waiting_requests`.
         self.record_progress(true);
         self.slot.update(|connection| connection.active_requests -= 1);
         // A new connection may be waiting for this one to become idle.

@@ -1,5 +1,5 @@
-//! Counts and limits the requests for autoscaled variants, so that their demand can be reported to
-//! the leader.
+//! Counts and limits the requests for autoscaled endpoint variants. The counts are reported to the
+//! leading coordinator, which scales the variants.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -60,7 +60,7 @@ impl WorkloadCounter {
     fn take_report(&mut self, now: Instant) -> RequestLoad {
         self.accumulate_until(now);
         let interval = now.saturating_duration_since(std::mem::replace(&mut self.reported_at, now));
-        let mean =
+        let mean_running =
             std::mem::take(&mut self.busy_time).as_secs_f64() / interval.as_secs_f64().max(1e-3);
 
         let had_request = std::mem::take(&mut self.had_request) || self.running > 0;
@@ -68,7 +68,7 @@ impl WorkloadCounter {
         self.reported_waiting = waiting > 0;
         RequestLoad {
             waiting: waiting.into(),
-            running: if had_request { mean.max(MIN_REPORTED_LOAD) } else { mean },
+            running: if had_request { mean_running.max(MIN_REPORTED_LOAD) } else { mean_running },
         }
     }
 }

@@ -28,13 +28,14 @@ pub trait EndpointDirectory: Send + Sync {
         Box::pin(std::future::ready(proof.err().map(unauthorized)))
     }
 
-    /// Returns a rewritten URI if the name in it resolves to a different record for this caller.
+    /// Returns a rewritten URI if, for this caller, the endpoint name in it refers to a record with
+    /// a different name.
     fn rewrite_uri(&self, _uri: &Uri, _headers: &HeaderMap) -> Option<Uri> {
         None
     }
 
-    /// Returns the ID of the variant's workload, in whose metrics the gateway counts its
-    /// rejections.
+    /// Returns the ID of the workload that runs the variant's replicas. The gateway counts rejected
+    /// requests in that workload's metrics.
     fn workload_id(&self, _name: &str, _choice: VariantChoice<'_>) -> Option<String> {
         None
     }
@@ -69,7 +70,7 @@ pub type BodyTransform =
 pub enum VariantChoice<'a> {
     /// The variant that the caller named.
     Named(&'a str),
-    /// The variant whose weighted share of the interval from 0 to 1 contains this number.
+    /// A random number from 0 to 1, which selects a variant in proportion to the weights.
     Weighted(f64),
 }
 

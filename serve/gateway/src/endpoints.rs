@@ -2,8 +2,9 @@
 //! a variant, then tries its replicas until one responds.
 //!
 //! Inference has no side effects, so a request can be retried even after a replica has started on
-//! it. Retries stop when the request has waited too long, when too many replicas have failed on it
-//! (it may be the cause), or once the caller has received the response headers.
+//! it. Retries stop when the request has waited too long, or once the caller has received the
+//! response headers. They also stop after several replicas have failed, because the request itself
+//! may be crashing them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -74,11 +75,13 @@ impl EndpointRouter {
             .with_state(Arc::new(self))
     }
 
+    /// Sends the request to a replica, waiting and retrying for up to `max_wait`. `variant_sample`,
+    /// from 0 to 1, selects the variant unless the caller named one.
     async fn route_request(
         &self,
         name: &str,
         replica_request: &ReplicaRequest,
-        draw: f64,
+        variant_sample: f64,
         max_wait: Duration,
     ) -> Response {
         let started_at = Instant::now();
@@ -86,14 +89,15 @@ impl EndpointRouter {
         let mut last_problem = "all its replicas are busy".to_owned();
         let choice = replica_request
             .target_variant()
-            .map_or(VariantChoice::Weighted(draw), VariantChoice::Named);
+            .map_or(VariantChoice::Weighted(variant_sample), VariantChoice::Named);
         let mut demand_guard = None::<Arc<DemandGuard>>;
         let mut next_change = None;
 
         loop {
             let mut lookup = self.directory.endpoint(name, choice);
             if let ReplicaLookup::Scaled(scaling, inner) = lookup {
-                // A ping neither wakes a variant nor keeps it awake.
+                // Pings do not count as demand, so they neither start replicas nor prevent scaling
+                // to zero.
                 if replica_request.is_ping() && scaling.is_idle {
                     return axum::Json(json!({ "status": "ok", "replicas": 0 })).into_response();
                 }
@@ -144,7 +148,9 @@ impl EndpointRouter {
                     return unavailable_response(name, started_at.elapsed(), &last_problem);
                 }
                 demand_guard.iter().for_each(|demand_guard| demand_guard.mark_waiting());
-                // Subscribe before the next lookup, so that no change is missed.
+                // Wait only on a subscription that was made before the latest lookup, so that no
+                // change is missed. On the first pass there is none, so subscribe and look up
+                // again.
                 let Some(change) = next_change.replace(self.directory.changed()) else { continue };
                 let pause = if is_ready {
                     BUSY_POLL_INTERVAL
@@ -190,12 +196,12 @@ impl EndpointRouter {
 
 async fn invoke(
     State(endpoints): State<Arc<EndpointRouter>>,
-    Path(parts): Path<Vec<String>>,
+    Path(path_params): Path<Vec<String>>,
     request: Request,
 ) -> Response {
-    let name = parts.into_iter().next().unwrap_or_default();
+    let name = path_params.into_iter().next().unwrap_or_default();
     let started_at = Instant::now();
-    let draw = endpoints.variant_sampler.next_sample(&name);
+    let variant_sample = endpoints.variant_sampler.next_sample(&name);
     let (mut head, body) = request.into_parts();
     if head.extensions.get::<ProbePermission>().is_none() {
         head.headers.remove(PROBE_HEADER);
@@ -210,8 +216,8 @@ async fn invoke(
         response
     };
 
-    let choice =
-        target_variant(&head.headers).map_or(VariantChoice::Weighted(draw), VariantChoice::Named);
+    let choice = target_variant(&head.headers)
+        .map_or(VariantChoice::Weighted(variant_sample), VariantChoice::Named);
     let body_transform = endpoints.directory.body_transform(&name, choice);
     let buffered = match body_transform {
         Some(_) => endpoints.body_reader.read(&head.headers, body).await,
@@ -231,18 +237,19 @@ async fn invoke(
     }
 
     let path = replica_path(&head.uri);
-    let size = bytes.len();
+    let body_bytes = bytes.len();
     let replica_request = ReplicaRequest::new(head.method, path, head.headers, bytes.into());
     let shadow = endpoints.directory.shadow(&name).filter(|_| !is_probe);
-    let shadow_request =
-        shadow.and_then(|shadow| endpoints.shadows.mirror_request(shadow, &replica_request, size));
+    let shadow_request = shadow
+        .and_then(|shadow| endpoints.shadows.mirror_request(shadow, &replica_request, body_bytes));
 
-    let response = endpoints.route_request(&name, &replica_request, draw, endpoints.max_wait).await;
+    let response =
+        endpoints.route_request(&name, &replica_request, variant_sample, endpoints.max_wait).await;
     let response = record_metrics(
         response,
         replica_request
             .target_variant()
-            .map_or(VariantChoice::Weighted(draw), VariantChoice::Named),
+            .map_or(VariantChoice::Weighted(variant_sample), VariantChoice::Named),
     );
     // Release the body and its share of the memory budget.
     drop((replica_request, permit));
@@ -258,14 +265,15 @@ fn replica_path(uri: &Uri) -> String {
     format!("/{}{query}", uri.path().splitn(4, '/').nth(3).unwrap_or_default())
 }
 
-/// Forwards a metadata request, because only a replica knows its model's adapters and layout.
+/// Forwards a metadata request, because only a replica knows its model's adapters and its layout
+/// (input columns and outputs).
 async fn forward_metadata_request(
     State(endpoints): State<Arc<EndpointRouter>>,
-    Path(parts): Path<Vec<String>>,
+    Path(path_params): Path<Vec<String>>,
     request: Request,
 ) -> Response {
     let head = request.into_parts().0;
-    let name = parts.first().map_or("", String::as_str);
+    let name = path_params.first().map_or("", String::as_str);
     let replica_request =
         ReplicaRequest::new(Method::GET, replica_path(&head.uri), head.headers, Bytes::new());
     endpoints
@@ -285,10 +293,16 @@ async fn ping(
 ) -> Response {
     let headers = request.into_parts().0.headers;
     let replica_request = ReplicaRequest::new(Method::GET, "/ping".into(), headers, Bytes::new());
-    // Use a separate sequence, so that pings do not skew the variant split of invocations.
-    let draw = endpoints.variant_sampler.next_sample("");
+    // The empty name selects a separate sample sequence, so that pings do not skew the variant
+    // split of invocations.
+    let variant_sample = endpoints.variant_sampler.next_sample("");
     endpoints
-        .route_request(&name, &replica_request, draw, PING_TIMEOUT.min(endpoints.max_wait))
+        .route_request(
+            &name,
+            &replica_request,
+            variant_sample,
+            PING_TIMEOUT.min(endpoints.max_wait),
+        )
         .await
 }
 

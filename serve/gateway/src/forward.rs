@@ -15,8 +15,8 @@ use crate::load::ReplicaSlot;
 use crate::pool::ConnectionPool;
 use crate::stream_errors;
 
-/// Names the workload in every replica response. Another replica may have reused the address, and a
-/// different model's response would otherwise look valid.
+/// Names the workload (a variant's group of replicas) in every replica response. The gateway checks
+/// it, because a replica of a different model may have taken over the address.
 pub const ENDPOINT_HEADER: HeaderName = HeaderName::from_static("x-cohort-endpoint");
 /// Names the container that responded, if the model has several.
 pub const CONTAINER_HEADER: HeaderName = HeaderName::from_static("x-cohort-container");
@@ -56,7 +56,8 @@ pub(crate) struct ReplicaRequest {
 impl ReplicaRequest {
     pub(crate) fn new(method: Method, path: String, mut headers: HeaderMap, body: Bytes) -> Self {
         drop_hop_headers(&mut headers);
-        // The token is only for the gateway. The others are set again for the new request.
+        // `Authorization` is meant only for the gateway. The other headers apply only to the
+        // incoming request.
         for name in [header::AUTHORIZATION, header::HOST, header::EXPECT, header::CONTENT_LENGTH] {
             headers.remove(name);
         }
@@ -152,7 +153,7 @@ impl ReplicaClient {
             .map_err(|error| ReplicaError::Unreachable(format!("{error}")))?;
         let host = HeaderValue::from_str(&address.to_string())
             .map_err(|error| ReplicaError::Unreachable(format!("{error}")))?;
-        let request = || {
+        let build_request = || {
             let mut request = Request::new(Body::from(replica_request.body.clone()));
             *request.method_mut() = replica_request.method.clone();
             *request.uri_mut() = path.clone();
@@ -161,7 +162,7 @@ impl ReplicaClient {
             request
         };
 
-        let response = self.pool.send(address, request).await?;
+        let response = self.pool.send(address, build_request).await?;
         // This rejection comes from the HTTP library, which does not add the workload header.
         let is_header_overflow = response.status() == StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
         let is_expected_workload = response

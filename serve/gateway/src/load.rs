@@ -17,7 +17,8 @@ use crate::directory::Replica;
 /// process can often open only 1,024 files, and the callers' connections and the coordinator need
 /// some of them.
 const MAX_REQUESTS: usize = 384;
-/// Model affinity holds until a replica's load exceeds twice the lowest load by this many requests.
+/// A model's preferred replica is skipped once its running requests exceed
+/// `2 * lowest_load + AFFINITY_SLACK`.
 const AFFINITY_SLACK: usize = 8;
 
 /// Tracks each replica's running requests. Cheap to clone.

@@ -15,7 +15,7 @@ use crate::forward::REPLICA_HEADER;
 
 /// The header in which a replica reports how many microseconds it took to start its response.
 pub const LATENCY_HEADER: HeaderName = HeaderName::from_static("x-cohort-took");
-/// Each report is a write to the store.
+/// How often metrics are reported. Each report costs a write to the store.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// One interval's values, by workload ID and metric name.
@@ -71,8 +71,10 @@ impl GatewayMeter {
             .and_then(|micros| micros.to_str().ok()?.parse().ok())
             .map(Duration::from_micros);
 
-        let replica = response.headers().get(REPLICA_HEADER).and_then(|task| task.to_str().ok());
-        if let Some((workload, _)) = replica.and_then(|task| task.split_once('/')) {
+        // A replica's ID starts with `WORKLOAD/`.
+        let replica =
+            response.headers().get(REPLICA_HEADER).and_then(|replica_id| replica_id.to_str().ok());
+        if let Some((workload, _)) = replica.and_then(|replica_id| replica_id.split_once('/')) {
             let overhead =
                 replica_latency.map(|replica_latency| elapsed.saturating_sub(replica_latency));
             overhead.into_iter().for_each(|duration| {

@@ -38,7 +38,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_RETRIES: u32 = 3;
 /// Connections idle for longer are not reused. The replica closes them after 60 seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The limit applies per replica.
+/// The maximum number of idle connections per replica.
 const MAX_IDLE_CONNECTIONS: usize = 32;
 
 type IdleConnections = HashMap<SocketAddr, Vec<Connection>>;
@@ -50,7 +50,7 @@ pub struct ConnectionPool {
 }
 
 impl ConnectionPool {
-    /// Uses this host's certificate if there is one.
+    /// Creates a pool that uses this host's certificate, if there is one.
     pub fn new(tls: &TlsSection) -> Result<Self, TlsError> {
         let mut connector = HttpConnector::new();
         connector.enforce_http(false);
@@ -140,7 +140,8 @@ impl ConnectionPool {
         let closed_signal = CancellationToken::new();
         let guard = closed_signal.clone().drop_guard();
         tokio::spawn(async move {
-            // The request gets the error.
+            // A connection error is also reported to the pending request, so it can be ignored
+            // here.
             let _ = connection.with_upgrades().await;
             drop(guard);
         });

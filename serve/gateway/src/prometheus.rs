@@ -153,7 +153,8 @@ impl fmt::Debug for MetricsCollector {
 }
 
 impl MetricsCollector {
-    /// Replaces the source, because the port stays open while a coordinator restarts.
+    /// Sets or replaces the metrics source. The gateway outlives a coordinator restart, so the
+    /// restarted coordinator must replace it.
     pub fn set_source<F: Future<Output = MetricsPage> + Send + 'static>(
         &self,
         collect: impl Fn() -> F + Send + Sync + 'static,

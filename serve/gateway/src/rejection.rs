@@ -98,7 +98,8 @@ pub fn openai_error(status: StatusCode, message: &str, code: Option<OpenAiErrorC
 
 /// Converts errors under `/v1/` and `/endpoints/NAME/v1/` to OpenAI's format.
 pub async fn format_openai_errors(request: Request, next: Next) -> Response {
-    // Covers OpenAI clients with a wrong base URL, which cannot display any other format.
+    // Also match `/completions` outside `/v1`. Such requests come from OpenAI clients with a wrong
+    // base URL, and those clients cannot display any other error format.
     let is_completions_path = request.uri().path().ends_with("/completions");
     if !is_completions_path && !request.uri().path().contains("/v1") {
         return next.run(request).await;

@@ -1,5 +1,5 @@
 //! Proxies requests and WebSockets to one server unchanged. Coordinators and workers use this to
-//! reach apps.
+//! reach apps, such as notebook servers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use tokio::sync::Semaphore;
 use crate::forward::{ReplicaError, drop_hop_headers};
 use crate::pool::ConnectionPool;
 
-/// WebSockets need their own limit, because they no longer count as connections of their listener.
+/// WebSockets need their own limit, because an upgraded connection no longer counts towards its
+/// listener's limit.
 const MAX_WEBSOCKETS: usize = 1_024;
 
 /// Forwards to servers on this host, and over TLS to servers on other hosts.
@@ -50,9 +51,11 @@ impl ReverseProxy {
         let upgrade_header = request.headers().get(header::UPGRADE);
         let is_websocket =
             upgrade_header.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"websocket"));
-        let client = request.extensions_mut().remove::<OnUpgrade>().filter(|_| is_websocket);
-        let permit =
-            client.as_ref().map(|_| Arc::clone(&self.websocket_permits).try_acquire_owned());
+        let client_upgrade =
+            request.extensions_mut().remove::<OnUpgrade>().filter(|_| is_websocket);
+        let permit = client_upgrade
+            .as_ref()
+            .map(|_| Arc::clone(&self.websocket_permits).try_acquire_owned());
         let permit = permit.transpose().map_err(|_| {
             ReplicaError::Rejected(format!("{MAX_WEBSOCKETS} WebSockets are open: close some tabs"))
         })?;
@@ -66,14 +69,14 @@ impl ReverseProxy {
         *request.version_mut() = Version::HTTP_11;
         // This server has already handled `Expect`.
         request.headers_mut().remove(header::EXPECT);
-        set_hop_headers(request.headers_mut(), client.is_some());
+        set_hop_headers(request.headers_mut(), client_upgrade.is_some());
 
         let mut response = self.pool.send_once(address, request).await?;
         *response.version_mut() = Version::HTTP_11;
         let is_switching = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         set_hop_headers(response.headers_mut(), is_switching);
 
-        if let Some(client) = client.filter(|_| is_switching) {
+        if let Some(client) = client_upgrade.filter(|_| is_switching) {
             let server = hyper::upgrade::on(&mut response);
             tokio::spawn(async move {
                 if let (Ok(client), Ok(server)) = (client.await, server.await) {

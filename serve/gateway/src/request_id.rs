@@ -1,4 +1,5 @@
-//! Gives every request an id and a span, and logs those that fail. `connection` does this for all listeners.
+//! Gives every request an id and a tracing span, and logs failed requests. The `connection` module
+//! applies this to all listeners.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -32,7 +33,8 @@ impl RequestId {
         CURRENT.try_with(|id| *id).ok()
     }
 
-    /// Counts up from a random start per process. The step is odd, so no id repeats.
+    /// Counts up from a random start per process. An odd step visits all 2^64 values before any id
+    /// repeats.
     fn generate() -> Self {
         static NEXT_ID: LazyLock<AtomicU64> =
             LazyLock::new(|| RandomState::new().hash_one(0).into());
@@ -99,10 +101,10 @@ fn log_failure(method: &Method, uri: &Uri, response: &Response) {
     let local_message = response.extensions().get::<ErrorMessage>().map(|it| it.0.as_str());
     let error =
         local_message.or_else(|| header("grpc-message")).or_else(|| header("x-amzn-errortype"));
-    // The query can hold a signature or a ticket.
+    // Log only the path, because the query can hold a signature or a sign-in ticket.
     let path = uri.path();
 
-    // gRPC's codes are Unknown, Internal and DataLoss.
+    // The gRPC codes 2, 13 and 15 are Unknown, Internal and DataLoss.
     if matches!(status, 500 | 502 | 504) || matches!(grpc, Some("2" | "13" | "15")) {
         tracing::warn!(status, grpc, error, "{method} {path:.200} failed");
     } else {

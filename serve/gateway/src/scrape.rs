@@ -1,6 +1,6 @@
-//! Serves a worker's `/metrics`, with the same authentication as a coordinator's port. A worker
-//! that has its own identity key must never receive the cluster token, so its clients present a
-//! host certificate instead.
+//! Serves a worker's `/metrics`. Clients normally authenticate with the cluster token, as on a
+//! coordinator's port. A worker that has its own key must never see that token, so its clients
+//! present a host certificate instead.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -39,10 +39,10 @@ pub async fn serve_metrics(
     write_metrics: Arc<WriteMetricsFn>,
     shutdown: CancellationToken,
 ) -> Result<SocketAddr, MetricsServerError> {
-    let has_identity = store::WorkerKey::parse(token.reveal()).is_some();
+    let has_worker_key = store::WorkerKey::parse(token.reveal()).is_some();
     let mut limits = ConnectionLimits::new(MAX_CONNECTIONS, Duration::ZERO);
     if !listen_address.ip().is_loopback() {
-        let config = if has_identity { coordinator_tls(tls) } else { frontend_tls(tls) };
+        let config = if has_worker_key { coordinator_tls(tls) } else { frontend_tls(tls) };
         limits.tls = Some(config?);
     }
 
@@ -55,7 +55,7 @@ pub async fn serve_metrics(
         std::future::ready(page)
     };
     let router = Router::new().route("/metrics", get(metrics));
-    let router = match has_identity {
+    let router = match has_worker_key {
         true => router.layer(from_fn(require_certificate)),
         false => router.layer(from_fn_with_state(
             Arc::new((

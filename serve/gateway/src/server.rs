@@ -34,8 +34,8 @@ use crate::traffic_sampler::TrafficSampler;
 
 /// Limits concurrent caller connections. See also `MAX_REQUESTS` in `load`.
 const MAX_CONNECTIONS: usize = 384;
-/// The offset from the HTTP port to the apps port. Leaves space for five coordinators on
-/// consecutive ports of one host.
+/// The offset from the HTTP port to the port that serves apps, such as notebooks. Leaves space for
+/// five coordinators on consecutive ports of one host.
 const APPS_PORT_OFFSET: u16 = 5;
 
 /// The settings of a gateway.
@@ -201,9 +201,10 @@ impl Gateway {
     }
 }
 
-/// Binds the apps port, `http.apps_port`. Falls back to any free port, because links to apps go
-/// through the HTTP port.
+/// Binds the apps port, `http.apps_port`. If it is taken, any free port will do, because links to
+/// apps point to the HTTP port rather than to this one.
 async fn bind_apps(listen: SocketAddr, port: u16) -> std::io::Result<TcpListener> {
+    // An apps port of 0 means that it is derived from the HTTP port.
     let port = match (port, listen.port()) {
         (0, 0) => 0,
         (0, http) => http.checked_add(APPS_PORT_OFFSET).unwrap_or(0),
@@ -229,7 +230,7 @@ fn build_router(
 ) -> Router {
     let responses = Arc::<Mutex<ResponseMetrics>>::default();
     let response_stats = Arc::clone(&responses);
-    let metrics = move || async move {
+    let metrics_handler = move || async move {
         let mut page = metrics.collect().await;
         lock(&responses).write_to("cohort_http", &mut page);
         page
@@ -242,7 +243,7 @@ fn build_router(
     let endpoints_extension = Extension(endpoints.clone());
     let gateway_router = Router::new()
         .route("/ping", get(ping))
-        .route("/metrics", get(metrics))
+        .route("/metrics", get(metrics_handler))
         .merge(endpoints)
         .layer(from_fn_with_state(auth_state, access::authorize_request))
         .method_not_allowed_fallback(wrong_method)

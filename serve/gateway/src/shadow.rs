@@ -1,8 +1,8 @@
 //! Mirrors requests to an endpoint's shadow variant, and compares its responses with those that
 //! clients receive.
 //!
-//! Clients never wait for the shadow. The copies have their own limits; any beyond them are skipped
-//! and counted.
+//! Clients never wait for the shadow. The number of concurrent copies is limited, and a request
+//! over that limit is not mirrored but counted as skipped.
 
 mod compare;
 
@@ -26,7 +26,8 @@ use crate::load::LoadBalancer;
 use crate::meter::GatewayMeter;
 use crate::traffic_sampler::TrafficSampler;
 
-/// A copy counts once more for each MiB of its body.
+/// The number of permits for mirrored requests. Each takes one permit, plus one per MiB of its
+/// body.
 const MAX_CONCURRENT_COPIES: usize = 128;
 /// A shadow that takes longer has failed.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +35,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Mirroring state shared by all endpoints.
 pub(crate) struct ShadowTraffic {
     client: ReplicaClient,
-    loads: LoadBalancer,
+    load_balancer: LoadBalancer,
     permits: Arc<Semaphore>,
     /// Chooses the requests that are copied.
     sampler: TrafficSampler,
@@ -53,7 +54,7 @@ impl ShadowTraffic {
         let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_COPIES));
         Ok(Arc::new(Self {
             client,
-            loads: LoadBalancer::default(),
+            load_balancer: LoadBalancer::default(),
             permits,
             sampler: TrafficSampler::default(),
             meter,
@@ -83,22 +84,24 @@ impl ShadowTraffic {
         let request = request.clone();
         let (original_sender, original_receiver) = oneshot::channel::<ResponseSummary>();
         tokio::spawn(async move {
-            let copy =
+            let shadow_result =
                 tokio::time::timeout(RESPONSE_TIMEOUT, traffic.call_shadow(&shadow, &request))
                     .await;
             drop(request);
 
-            let (outcome, latencies) =
-                match (original_receiver.await, copy.unwrap_or(Err(ShadowOutcome::Failed))) {
-                    (Err(_), _) => (ShadowOutcome::Skipped, None),
-                    (_, Err(outcome)) => (outcome, None),
-                    (Ok(original), Ok(copy)) => {
-                        let latencies = [original.latency, copy.latency];
-                        let comparison =
-                            tokio::task::spawn_blocking(move || original.compare(&copy)).await;
-                        (comparison.unwrap_or(ShadowOutcome::Different), Some(latencies))
-                    }
-                };
+            let (outcome, latencies) = match (
+                original_receiver.await,
+                shadow_result.unwrap_or(Err(ShadowOutcome::Failed)),
+            ) {
+                (Err(_), _) => (ShadowOutcome::Skipped, None),
+                (_, Err(outcome)) => (outcome, None),
+                (Ok(original), Ok(copy)) => {
+                    let latencies = [original.latency, copy.latency];
+                    let comparison =
+                        tokio::task::spawn_blocking(move || original.compare(&copy)).await;
+                    (comparison.unwrap_or(ShadowOutcome::Different), Some(latencies))
+                }
+            };
 
             traffic.meter.update(&shadow.workload, |metrics| {
                 metrics.increment(outcome.metric_name());
@@ -122,7 +125,7 @@ impl ShadowTraffic {
     ) -> Result<ResponseSummary, ShadowOutcome> {
         let started_at = Instant::now();
         let replica = self
-            .loads
+            .load_balancer
             .choose(&shadow.replicas, request.target_model(), started_at)
             .ok_or(ShadowOutcome::Failed)?;
         let response =
@@ -186,8 +189,8 @@ impl HttpBody for ObservedBody {
     }
 }
 
-/// Submits on drop, because a body of known length is polled only to its last byte, never to
-/// end-of-stream.
+/// Submits the summary for comparison on drop. `poll_frame` cannot do it, because a body of known
+/// length is polled only to its last byte, never to end-of-stream.
 impl Drop for ObservedBody {
     fn drop(&mut self) {
         let is_complete = self.is_finished || self.inner.is_end_stream();

@@ -4,10 +4,11 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// 2^64 divided by the golden ratio. Its multiples are evenly spread, even if an endpoint gets only
-/// every n-th.
+/// 2^64 divided by the golden ratio. Its multiples are evenly spread modulo 2^64. So is every n-th
+/// multiple, which matters when endpoints share a counter.
 const GOLDEN_RATIO_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
-/// Clients choose the names, so names share a fixed number of counters to bound memory.
+/// Endpoint names are hashed onto this many counters. Clients can send any name, so one counter per
+/// name would use unbounded memory.
 const COUNTER_COUNT: usize = 4_096;
 
 pub(crate) struct TrafficSampler(Vec<AtomicU64>);
@@ -23,6 +24,7 @@ impl TrafficSampler {
     pub(crate) fn next_sample(&self, name: &str) -> f64 {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(name) as usize;
         let position = self.0[hash % COUNTER_COUNT].fetch_add(GOLDEN_RATIO_STEP, Ordering::Relaxed);
+        // Use the top 53 bits, which is the precision of an `f64`.
         (position >> 11) as f64 / (1_u64 << 53) as f64
     }
 }

@@ -50,8 +50,9 @@ impl CoordinatorTunnel {
         let config = tls.is_enabled().then(|| Certificates::load(tls)?.client_config());
         let config = config.transpose().map_err(|error| io::Error::other(error.to_string()))?;
         let tls = config.map(|mut config| {
-            // Any local process can connect. Allowing only HTTP/1.1 stops it from using the host's
-            // certificate to reach the worker-only services.
+            // Any local process can connect, and would be using this host's certificate. The
+            // worker-only services use gRPC, which needs HTTP/2, so allowing only HTTP/1.1 keeps
+            // them out of reach.
             config.alpn_protocols = vec![b"http/1.1".to_vec()];
             TlsConnector::from(Arc::new(config))
         });

@@ -58,7 +58,8 @@ pub(crate) enum DispatchAction {
     Fail(RequestId, FailureCause),
 }
 
-/// A queue's unfinished requests. Each is in exactly one of the first four collections.
+/// A queue's unfinished requests. Each is in exactly one of `waiting`, `postponed`, `to_fail` and
+/// `in_flight`.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     waiting: BTreeSet<RequestId>,
@@ -70,14 +71,16 @@ pub(crate) struct Backlog {
     failures_in_flight: usize,
     crash_counts: HashMap<RequestId, u32>,
     loads: HashMap<SocketAddr, ReplicaLoad>,
-    /// Completed requests that the listing in progress may still include.
+    /// Recently completed requests. A store listing that is in progress may still include them, and
+    /// must not add them again.
     recently_completed: BTreeSet<RequestId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ReplicaLoad {
     running: u32,
-    /// Whether the replica is running a suspect request, which must run alone.
+    /// Whether the replica is retrying a request that was running during a crash. Such a request
+    /// must run alone.
     is_reserved: bool,
     backoff_until_ms: u64,
 }
@@ -103,7 +106,8 @@ impl Backlog {
         }
     }
 
-    /// Adds the requests from a listing. It must have started after the previous listing finished.
+    /// Adds the requests found by listing the queue in the store. The listing must have started
+    /// after the previous one finished.
     pub(crate) fn apply_listing(&mut self, ids: &[RequestId]) {
         ids.iter().for_each(|id| self.add(*id));
         self.recently_completed.clear();
@@ -146,22 +150,23 @@ impl Backlog {
         }
 
         let id = *self.waiting.first()?;
-        // The request waits for its own variant, because a canary must not get more than its share.
+        // The request's id determines its variant. It waits for that variant even if another is
+        // free, because a canary must not get more than its share.
         let weights = variants.iter().map(|variant| ("", variant.weight));
         let variant = VariantChoice::Weighted(id.variant_draw()).select(weights)?;
 
-        let is_suspect = self.crash_counts.contains_key(&id);
+        let was_running_in_crash = self.crash_counts.contains_key(&id);
         let load = |replica: &SocketAddr| self.loads.get(replica).copied().unwrap_or_default();
         let available_replicas = variants[variant].replicas.iter().filter(|replica| {
             let ReplicaLoad { running, is_reserved, backoff_until_ms } = load(replica);
-            let capacity = if is_suspect { 1 } else { max_concurrency };
+            let capacity = if was_running_in_crash { 1 } else { max_concurrency };
             running < capacity && !is_reserved && backoff_until_ms <= now_ms
         });
         let replica = *available_replicas.min_by_key(|replica| load(replica).running)?;
 
         let load = self.loads.entry(replica).or_default();
         load.running += 1;
-        load.is_reserved = is_suspect;
+        load.is_reserved = was_running_in_crash;
         self.waiting.remove(&id);
         self.in_flight.insert(id, Some(replica));
         Some(DispatchAction::Send { id, variant, replica })

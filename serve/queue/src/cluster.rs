@@ -140,6 +140,7 @@ pub(crate) fn find_queue_owner(
     cluster: &dyn ClusterView,
     folder: &str,
 ) -> Result<EndpointLookup, String> {
+    // A queue's folder is `QUEUES_FOLDER/NAME-CREATED_MS`.
     let (queues_folder, queue_name) = folder.rsplit_once('/').unwrap_or_default();
     let mut lookup = cluster.endpoint(queue_name.rsplit_once('-').unwrap_or_default().0)?;
     lookup.endpoint.take_if(|endpoint| endpoint.queue_folder(queues_folder) != folder);

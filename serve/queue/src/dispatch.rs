@@ -1,7 +1,8 @@
-//! Dispatches one queue's requests as its backlog decides, while this coordinator is the leader.
+//! Sends one queue's requests to replicas while this coordinator is the leader. `Backlog` decides
+//! which request goes where.
 //!
 //! A *ticket* is a stored request, and a *notice* is a stored notification that still has to be
-//! delivered.
+//! delivered. A *listing* reads the IDs of both from the store.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,14 +31,15 @@ use crate::updates::{ListingFreshness, QueueUpdate};
 
 /// The path at which a replica accepts a [`DispatchOrder`].
 pub const DISPATCH_PATH: &str = "/queued";
-/// How often the records are read.
+/// How often the endpoint is looked up in the cluster's records.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often requests are checked for expiry and the autoscaler is updated.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often backlog metrics are recorded.
 pub const METRICS_INTERVAL: Duration = Duration::from_secs(10);
-/// Coordinators may keep accepting requests for this long after an endpoint changes. A later
-/// request restarts the dispatcher.
+/// How long an idle dispatcher keeps running after its endpoint stops accepting requests, because
+/// other coordinators may not have seen the change yet. A request that arrives even later restarts
+/// the dispatcher.
 const LINGER_TIME: Duration = Duration::from_secs(5);
 /// The time limit for one attempt, including payload transfers.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2 * MAX_TIMEOUT_SECONDS);
@@ -108,7 +110,7 @@ async fn dispatch(
     let mut listing_pause = Some((Instant::now(), Duration::ZERO));
     let mut is_stale = true;
     let mut changed_at = Instant::now();
-    let mut may_miss_updates = false;
+    let mut must_poll = false;
 
     loop {
         let mut problem = None;
@@ -120,9 +122,10 @@ async fn dispatch(
                 if lookup.endpoint.as_ref().is_some_and(|it| it.settings.is_some()) {
                     last_accepting_at = Instant::now();
                 }
-                // Notices are only sent after a listing.
-                may_miss_updates = !context.leader.all_coordinators_report() || !notices.borrow().is_empty();
-                if !may_miss_updates {
+                // Keep listing the store if some coordinator does not report its new requests. Also
+                // do so while notices are pending, because only a listing triggers their delivery.
+                must_poll = !context.leader.all_coordinators_report() || !notices.borrow().is_empty();
+                if !must_poll {
                     changed_at = Instant::now();
                 }
                 if last_expiry_check.elapsed() >= EXPIRY_INTERVAL {
@@ -181,7 +184,7 @@ async fn dispatch(
         // The dispatcher exits only after a fresh listing.
         let may_exit = last_accepting_at.elapsed() > LINGER_TIME
             && backlog.len() + notices.borrow().len() == 0;
-        let freshness = match (is_stale || may_exit, may_miss_updates) {
+        let freshness = match (is_stale || may_exit, must_poll) {
             (true, _) => ListingFreshness::Stale,
             (false, true) => ListingFreshness::Unconfirmed(changed_at.elapsed()),
             (false, false) => ListingFreshness::Current,
@@ -217,7 +220,8 @@ async fn dispatch(
 
         let size = backlog.len() as u64;
         let oldest_ms = backlog.oldest().map(RequestId::received_ms);
-        // Before the first listing, an empty backlog means nothing.
+        // Before the first listing, an empty backlog does not mean that the queue is empty, so
+        // report nothing.
         let current_stats = (has_listed || size > 0).then_some(BacklogStats {
             size,
             oldest_ms,
@@ -305,20 +309,21 @@ async fn post_order(
     }
 }
 
-/// Fails a request, unless it already has an outcome. `version` is the version of the records from
-/// which `cause` was derived.
+/// Fails a request, unless it already has an outcome. `records_version` is the version of the
+/// cluster's records from which `cause` was derived.
 async fn fail_request(
     queue: Queue,
     id: RequestId,
     cause: FailureCause,
-    version: u64,
+    records_version: u64,
 ) -> DispatchEvent {
     let postpone = |error: StoreError| {
         DispatchEvent::AttemptFinished(id, AttemptOutcome::Postponed, Some(error.to_string()))
     };
     let ticket = match queue.ticket(id).await {
-        // A deposed leader that was suspended may not know about the newest endpoints.
-        Ok(Some(ticket)) if cause == FailureCause::Stopped && version < ticket.version => {
+        // The ticket is newer than this coordinator's records, so its endpoint may be unknown
+        // rather than stopped. This happens when a deposed leader resumes after being suspended.
+        Ok(Some(ticket)) if cause == FailureCause::Stopped && records_version < ticket.version => {
             return DispatchEvent::AttemptFinished(id, AttemptOutcome::Postponed, None);
         }
         Ok(Some(ticket)) => ticket,
@@ -345,6 +350,7 @@ async fn fail_request(
         }
     };
 
+    // `true` marks this as the last attempt to publish a result.
     match queue.complete_request(&ticket, &RequestOutcome::failure(reason), true).await {
         Ok(true) if cause == FailureCause::Expired => DispatchEvent::Expired(id),
         Ok(_) => DispatchEvent::AttemptFinished(id, AttemptOutcome::Completed, None),
@@ -369,7 +375,8 @@ async fn report_demand_loop(
             leader.report_demand(&endpoint, size).await;
         }
         last_reported_size = size;
-        // Debounce, because sequential requests would each trigger two updates.
+        // Debounce. With sequential requests, each one would trigger a report when it arrives and
+        // another when it finishes.
         sleep(TICK_INTERVAL).await;
     }
 }

@@ -80,8 +80,8 @@ pub(crate) fn too_large() -> Rejection {
     Rejection(StatusCode::PAYLOAD_TOO_LARGE, message)
 }
 
-/// Rejects an untrusted caller. Anyone on the host may send requests, but may not read buckets or
-/// others' results.
+/// Builds the rejection for an action that needs the token or a key. Without one, a local caller
+/// may send requests, but may not read buckets or others' results.
 pub(crate) fn token_required(action: &str) -> Rejection {
     Rejection(
         StatusCode::FORBIDDEN,
@@ -225,17 +225,17 @@ impl RequestAdmission {
             );
         }
 
-        let location = get_header(header::INPUT)?;
-        let folder = get_header(header::EXTENSION)?;
-        let file = get_header(header::FILENAME)?;
-        if location.or(folder).or(file).is_some()
+        let input_uri = get_header(header::INPUT)?;
+        let output_subfolder = get_header(header::EXTENSION)?;
+        let output_file_name = get_header(header::FILENAME)?;
+        if input_uri.or(output_subfolder).or(output_file_name).is_some()
             && head.extensions.get::<TrustedCaller>().is_none()
         {
             return Err(token_required("a request that names objects"));
         }
 
-        let [output, failure] = result_uris(&settings, folder, file, id);
-        for uri in location.into_iter().chain([&*output]) {
+        let [output, failure] = result_uris(&settings, output_subfolder, output_file_name, id);
+        for uri in input_uri.into_iter().chain([&*output]) {
             if split_uri(uri)
                 .is_none_or(|(_, key)| key.is_empty() || key.split('/').any(|it| it.len() > 240))
             {
@@ -245,7 +245,7 @@ impl RequestAdmission {
             }
         }
 
-        let bytes = match location {
+        let bytes = match input_uri {
             Some(_) if bytes.is_some_and(|bytes| bytes > 0) => {
                 return Err(bad_request(
                     "the request has a body and an InputLocation: leave out one of them".into(),
@@ -267,7 +267,7 @@ impl RequestAdmission {
             endpoint: endpoint.title,
             region: head.extensions.get::<Region>().map(|region| region.0.clone()),
             headers,
-            input: location.map_or(RequestInput::Sent(crate::Payload::inline(&[])), |uri| {
+            input: input_uri.map_or(RequestInput::Sent(crate::Payload::inline(&[])), |uri| {
                 RequestInput::Location(uri.into())
             }),
             timeout_seconds,

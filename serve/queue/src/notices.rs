@@ -1,6 +1,6 @@
-//! Delivers SageMaker's SNS messages to the webhooks of the triggers subscribed to their topic. A
-//! pending notification (a *notice*) stays in the store until every webhook has received it, so
-//! delivery is at least once.
+//! Delivers notifications, in the format of SageMaker's SNS messages, to webhooks. A *trigger* is a
+//! record that subscribes a webhook to a topic. A pending notification (a *notice*) stays in the
+//! store until every webhook has received it, so delivery is at least once.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -23,7 +23,8 @@ const MAX_CONCURRENT_DELIVERIES: usize = 8;
 const MAX_NOTICES_PER_ROUND: usize = 1_000;
 /// After this many failures, a webhook is skipped for the rest of the round.
 const MAX_FAILURES_PER_ROUND: u32 = 20;
-/// As for trigger events, the retry delay doubles from the initial to the maximum value.
+/// The retry delay doubles from this value up to `MAX_RETRY_DELAY_MS`, as it does for other trigger
+/// events.
 const INITIAL_RETRY_DELAY_MS: u64 = 1_000;
 const MAX_RETRY_DELAY_MS: u64 = 600_000;
 /// An undelivered notice is dropped after this time.
@@ -108,7 +109,7 @@ fn without_nulls(mut object: Value) -> Value {
     object
 }
 
-/// Sends the notices of each listing.
+/// Runs a delivery round each time `listings` provides the IDs of the stored notices.
 pub(crate) async fn deliver(
     leader: &dyn LeaderView,
     queue: &Queue,
@@ -153,6 +154,8 @@ impl DeliveryRound<'_> {
         (is_finished != Ok(true)).then_some(id)
     }
 
+    /// Sends a notice to the webhooks that have not received it. Returns whether it needs no
+    /// further attempts.
     async fn send(&self, id: RequestId) -> Result<bool, StoreError> {
         let key = self.queue.notice_key(id);
         let Some(stored_notice) = self.queue.get::<Notice>(&key).await? else { return Ok(true) };
@@ -161,11 +164,11 @@ impl DeliveryRound<'_> {
         let failures = || lock(&self.failures);
 
         for subscriber in self.leader.subscribers(&notice.topic) {
-            let exhausted = failures()
+            let repeated_failure = failures()
                 .get(&subscriber.name)
                 .filter(|it| it.0 >= MAX_FAILURES_PER_ROUND)
                 .cloned();
-            let problem = match exhausted {
+            let problem = match repeated_failure {
                 _ if notice.delivered_to.contains(&subscriber.name) => continue,
                 _ if subscriber.is_paused => "it is paused".to_owned(),
                 Some((_, problem)) => problem,

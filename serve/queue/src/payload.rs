@@ -1,6 +1,6 @@
-//! Stores request and response bodies. Small bodies are inlined in their ticket or outcome. Large
-//! ones are split into several objects, so that only one piece is in memory and a killed writer
-//! leaves nothing that a listing would miss.
+//! Stores request and response bodies. A small body is inlined in the stored request or outcome. A
+//! large body is split into pieces, so that only one piece is in memory at a time. Each piece is an
+//! ordinary object, so listing the store finds everything that a killed writer left behind.
 
 use std::time::Duration;
 

@@ -182,7 +182,8 @@ async fn get_result(
     let (_, settings, queue, _) = admission.find_queue(&name).await?;
     let objects = &admission.storage.objects;
 
-    // Check the ticket first, because the result is written before the ticket is deleted.
+    // Check for the stored request first. Its result is written before it is deleted, so this order
+    // cannot miss both.
     if queue.is_pending(id).await? {
         return Ok(with_retry_after(
             (StatusCode::ACCEPTED, Json(PendingRequest::from(id))).into_response(),

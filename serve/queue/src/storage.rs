@@ -149,8 +149,11 @@ impl Queue {
         self.get(&self.outcome_key(id)).await
     }
 
-    /// Completes a request with `proposed_outcome`, unless it already has one. Returns whether the
-    /// proposal won. With `is_last_attempt`, an output that its bucket rejects becomes a failure.
+    /// Completes a request with `proposed_outcome`, unless it already has an outcome. Returns
+    /// whether the proposed outcome was used.
+    ///
+    /// If the bucket permanently rejects the output and `is_last_attempt` is set, the request
+    /// completes as a failure. Otherwise the error is returned.
     pub async fn complete_request(
         &self,
         ticket: &Ticket,
@@ -214,9 +217,10 @@ impl Queue {
     }
 }
 
-/// Returns the minimum time between listings. Each costs money on S3, and a long one uses a lot of
-/// CPU.
+/// Returns the minimum time between listings of a queue. Listings cost money on S3, and listing a
+/// long queue uses a lot of CPU.
 pub(crate) fn min_listing_interval(queue: &Queue, listing_time: Duration) -> Duration {
+    // A store in a local folder can be listed more often.
     let min_ms = if queue.store().folder().is_some() { 250 } else { 1_000 };
     (listing_time * 10).clamp(Duration::from_millis(min_ms), Duration::from_secs(30))
 }

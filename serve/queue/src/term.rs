@@ -25,7 +25,8 @@ use crate::updates::{IDLE_LISTING_INTERVAL, QueueUpdate};
 /// How often to check for new endpoints.
 const ENDPOINT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often all queues are listed while they are busy. An outcome is retained at least this long,
-/// because a deleted ticket can reappear when the store retries a write whose response was lost.
+/// because its deleted ticket (the stored request) can reappear when the store retries a write
+/// whose response was lost. The outcome then prevents a second result.
 const SCAN_INTERVAL: Duration = Duration::from_secs(120);
 /// The queues count as busy once the outcomes to delete plus the updates since the last scan reach
 /// this number.
@@ -135,7 +136,7 @@ async fn scan_loop(
 }
 
 /// Finds the queues with pending work and deletes obsolete objects. `retained_outcomes` holds the
-/// keys that the last scan left.
+/// keys of the finished requests' outcomes that the previous scan saw. This scan deletes them.
 async fn scan(
     store: &Store,
     queues_folder: &str,
@@ -145,20 +146,21 @@ async fn scan(
     // Any successful upload that started before this time has its ticket by now.
     let upload_cutoff_ms = api::now_ms().saturating_sub(2 * UPLOAD_TIMEOUT.as_millis() as u64);
     let objects = store.list(queues_folder).await?;
-    let parts = objects.iter().filter_map(|object| {
+    // Each entry is `(key, queue name, subfolder, request ID)`.
+    let entries = objects.iter().filter_map(|object| {
         let mut parts = object.key.strip_prefix(queues_folder)?.split('/').skip(1);
         Some((&object.key, parts.next()?, parts.next()?, parts.next()?))
     });
 
-    let open_entries = parts.clone().filter(|(_, _, kind, _)| *kind == OPEN_FOLDER);
+    let open_entries = entries.clone().filter(|(_, _, subfolder, _)| *subfolder == OPEN_FOLDER);
     let (queues, tickets): (BTreeSet<_>, BTreeSet<_>) =
         open_entries.map(|(_, queue, _, id)| (queue, id)).unzip();
     queues.iter().for_each(|queue| drop(folder_sender.send(format!("{queues_folder}/{queue}"))));
 
     let previous_outcomes = std::mem::take(retained_outcomes);
     let mut obsolete_keys = Vec::new();
-    for (key, _, kind, id) in parts.filter(|(_, _, _, id)| !tickets.contains(id)) {
-        match kind {
+    for (key, _, subfolder, id) in entries.filter(|(_, _, _, id)| !tickets.contains(id)) {
+        match subfolder {
             DONE_FOLDER if previous_outcomes.contains(key) => obsolete_keys.push(key.clone()),
             DONE_FOLDER => drop(retained_outcomes.insert(key.clone())),
             DATA_FOLDER
@@ -173,7 +175,8 @@ async fn scan(
     let folders: BTreeSet<String> =
         obsolete_keys.iter().filter_map(|key| Some(key.rsplit_once('/')?.0.to_owned())).collect();
     store.delete_all(obsolete_keys).await?;
-    // Piece folders receive no more writes, so empty ones can be removed.
+    // The folders that held the pieces of large bodies receive no more writes, so empty ones can be
+    // removed.
     let piece_folders = folders.iter().filter(|folder| !folder.ends_with(DONE_FOLDER));
     piece_folders.for_each(|folder| store.remove_empty_folders(folder));
     Ok(())

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const TICKET_FORMAT: u32 = 1;
 
 /// A request ID, formatted like a UUID. It encodes the arrival time, the TTL in seconds and 64
-/// random bits, so a listing suffices to order requests and find expired ones.
+/// random bits. Requests can therefore be ordered and checked for expiry from their keys alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct RequestId(u128);
@@ -86,8 +86,8 @@ pub struct Ticket {
     pub(crate) format: u32,
     /// The request's ID.
     pub id: RequestId,
-    /// A version of the records in which the endpoint was running. An older version cannot prove
-    /// that it has stopped.
+    /// The version of the cluster's records when the request was accepted. A leader with older
+    /// records must not conclude that the endpoint has stopped.
     pub(crate) version: u64,
     pub(crate) endpoint: String,
     pub(crate) region: Option<String>,
@@ -97,7 +97,9 @@ pub struct Ticket {
     pub input: RequestInput,
     /// How long the model may take to respond.
     pub timeout_seconds: u64,
+    /// The URI to which a successful response is written.
     pub(crate) output: String,
+    /// The URI to which a failure is written.
     pub(crate) failure: String,
     pub(crate) topics: NotificationTopics,
 }

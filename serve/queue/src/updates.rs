@@ -49,8 +49,10 @@ impl QueueUpdate {
 pub(crate) enum ListingFreshness {
     /// The queue has changed since the last listing started.
     Stale,
-    /// The queue can change without an update, but has not done so for this long.
+    /// The leader may not be notified of changes, so it must poll. Holds the time since the last
+    /// known change.
     Unconfirmed(Duration),
+    /// The leader is notified of every change, and has seen them all.
     Current,
 }
 

@@ -128,8 +128,10 @@ async fn upload_files(
     Ok(())
 }
 
-/// Returns the destination URI. The default is meant for a local store, but a client that does not
-/// know the store may leave it unchanged. On S3 it could name someone else's bucket.
+/// Returns the destination URI. Rejects the default URI if the store is in a different S3 bucket.
+///
+/// The default is meant for a local store, and on S3 it could name someone else's bucket. Clients
+/// that do not know the store's type may still send it.
 fn checked_destination(settings: &Settings, store_uri: &str) -> Result<String, StoreError> {
     let Settings { uri, .. } = settings;
     let store_bucket = split_uri(store_uri).map(|(bucket, _)| bucket);
@@ -164,6 +166,7 @@ async fn build_hourly_files(
             .to_rfc3339_opts(chrono::SecondsFormat::Millis, true);
         let mut content = Vec::new();
         let mut request_count = 0;
+        // The last formatted time, as `(Unix seconds, text)`.
         let mut cached_timestamp = (0, String::new());
         for exchange in hour_exchanges {
             if !(decompress(&mut exchange.input).await && decompress(&mut exchange.output).await) {
@@ -205,15 +208,15 @@ fn file_name(time: &str, id: &str) -> String {
 }
 
 /// Decompresses a body in place. Returns whether it can be stored.
-async fn decompress(content: &mut CapturedPayload) -> bool {
-    let Some(encoding) = content.encoding.take().filter(|_| !content.bytes.is_empty()) else {
+async fn decompress(payload: &mut CapturedPayload) -> bool {
+    let Some(encoding) = payload.encoding.take().filter(|_| !payload.bytes.is_empty()) else {
         return true;
     };
 
     let headers = HeaderMap::from_iter([(header::CONTENT_ENCODING, encoding)]);
-    let intake = BodyReader::new(MAX_BODY_BYTES as u64, 4 * MAX_BODY_BYTES as u64);
-    let decoded = intake.read(&headers, Body::from(std::mem::take(&mut content.bytes))).await;
-    decoded.map(|body| content.bytes = body.bytes).is_ok()
+    let body_reader = BodyReader::new(MAX_BODY_BYTES as u64, 4 * MAX_BODY_BYTES as u64);
+    let decoded = body_reader.read(&headers, Body::from(std::mem::take(&mut payload.bytes))).await;
+    decoded.map(|body| payload.bytes = body.bytes).is_ok()
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use table_reader::{Column, ColumnType, ModelInputs};
 
 const ACCEPT_ANY: &str = "*/*";
 const ACCEPT_CSV_WITH_HEADER: &str = "text/csv; header=present";
-/// `exact=1` stops the model from expecting the decimal commas of its training data.
+/// With `exact=1`, the model does not expect decimal commas, even if its training data had them.
 const ACCEPT_EXACT_CSV: &str = "text/csv; exact=1; header=present";
 
 /// The output format to request from a container, so that the next one can read it.
@@ -31,8 +31,8 @@ fn format_column_names<'a>(columns: impl IntoIterator<Item = &'a Column>) -> Str
 }
 
 impl HandoverFormat {
-    /// Chooses the format from the layouts of two consecutive containers. Fails if no request could
-    /// succeed.
+    /// Chooses the format from the layouts (column descriptions) of two consecutive containers.
+    /// Fails if no request could succeed.
     pub(super) fn negotiate(flow: &Value, model: &Value) -> Result<Self, String> {
         let (Ok(outputs), Ok(model)) =
             (Vec::<Column>::deserialize(&flow["outputs"]), ModelInputs::deserialize(model))
@@ -75,20 +75,20 @@ impl HandoverFormat {
             format_column_names(missing),
             format_column_names(&outputs)
         );
-        let is_unrelated = model_indices.iter().all(Option::is_none)
+        let has_no_common_names = model_indices.iter().all(Option::is_none)
             && model_indices.len() >= model.required_columns.len();
-        // Format version 4 matched columns by position only, so its flows may have renamed a
-        // column.
+        // `is_earlier` marks a flow from format version 4, which matched columns by position only.
+        // Such a flow may have renamed a column and still be valid.
         let matches_by_position = |order: Vec<usize>| {
             model_indices
                 .iter()
                 .zip(order)
                 .all(|(index, expected_index)| index.is_none_or(|index| index == expected_index))
         };
-        let is_renamed = flow["is_earlier"] == true
+        let is_legacy_positional_match = flow["is_earlier"] == true
             && model.order_for_width(model_indices.len()).is_some_and(matches_by_position);
 
-        if is_unrelated || is_renamed {
+        if has_no_common_names || is_legacy_positional_match {
             return Ok(Self {
                 accept: ACCEPT_ANY,
                 note: Some(format!("{mismatch}, so positions count")),

@@ -19,7 +19,7 @@ pub(super) struct DialectReply {
     /// The stream's latest token, held back because the final token's event also carries the full
     /// text.
     pub(super) pending_token: Option<ScoredToken>,
-    pub(super) sent_tokens: u32,
+    pub(super) sent_token_count: u32,
 }
 
 impl DialectReply {
@@ -83,11 +83,11 @@ impl DialectReply {
     /// Holds back `next`, and returns the event for the previous token.
     fn replace_pending_token(&mut self, next: Option<ScoredToken>) -> Option<Value> {
         let token = std::mem::replace(&mut self.pending_token, next)?;
-        self.sent_tokens += 1;
+        self.sent_token_count += 1;
 
         let mut event = json!({ "token": self.token_json(&token) });
         if self.dialect.is_tgi {
-            event["index"] = self.sent_tokens.into();
+            event["index"] = self.sent_token_count.into();
             (event["generated_text"], event["details"]) = (Value::Null, Value::Null);
         }
         if !token.top.is_empty() {
@@ -98,7 +98,8 @@ impl DialectReply {
 
     fn append_to_pending_token(&mut self, text: &str) {
         if let Some(token) = self.pending_token.as_mut().filter(|_| !text.is_empty()) {
-            // Clients leave out the text of a special token.
+            // Clients do not display special tokens. Turn this token into an ordinary one, so that
+            // the appended text is displayed.
             if std::mem::take(&mut token.special) {
                 token.text.clear();
             }
@@ -120,12 +121,12 @@ impl ReplyFormatter for DialectReply {
         }
     }
 
-    fn format_event(&mut self, piece: StreamEvent) -> Vec<Value> {
+    fn format_event(&mut self, stream_event: StreamEvent) -> Vec<Value> {
         let mut events = Vec::new();
-        match piece {
+        match stream_event {
             StreamEvent::Chunk { part, .. } => {
-                // Each token carries the text that became final with it, so that the pieces add up
-                // to the response.
+                // Send the chunk's decoded text with its last token, instead of each token's own
+                // text. The streamed texts then add up to the full response.
                 for token in part.logprobs {
                     let text = if token.special { token.text.clone() } else { String::new() };
                     events.extend(self.replace_pending_token(Some(ScoredToken { text, ..token })));
@@ -148,6 +149,7 @@ impl ReplyFormatter for DialectReply {
             }
             StreamEvent::Failed(rejection) => {
                 events.extend(self.replace_pending_token(None));
+                // The HTTP status has already been sent, so only the error's body is used.
                 events.push(
                     self.dialect
                         .error_parts(&GenerationError::from_inference_error(&rejection, false))

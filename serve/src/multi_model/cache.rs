@@ -13,7 +13,7 @@ mod tests;
 const MAX_SAMPLES: usize = 64;
 /// The memory assumed on top of a model's files, if no similar model has been measured.
 const DEFAULT_MEMORY_OVERHEAD: u64 = 16 << 20;
-/// All artifacts below this size count as similar.
+/// When estimating a footprint, all artifacts below this size count as similar in size.
 const SMALL_ARTIFACT_BYTES: u64 = 256 << 10;
 
 /// Identifies a model, and changes with its content.
@@ -84,8 +84,8 @@ pub(super) struct ModelCache<W> {
     /// The container rejected a load, so a model must be evicted regardless of the estimates.
     must_evict: bool,
     /// Whether a model has been unloaded since the latest load started.
-    has_unloaded: bool,
-    /// Whether the last decision found less space than it needed.
+    has_unloaded_since_load: bool,
+    /// Whether the last call of `next_actions` had to free memory or disk space.
     is_short_of_space: bool,
 }
 
@@ -99,7 +99,7 @@ impl<W> ModelCache<W> {
             samples: VecDeque::new(),
             clock: 0,
             must_evict: false,
-            has_unloaded: false,
+            has_unloaded_since_load: false,
             is_short_of_space: false,
         }
     }
@@ -171,8 +171,8 @@ impl<W> ModelCache<W> {
         }
     }
 
-    /// Records a model's memory use. Until it has served a request it is expected to grow, so it
-    /// keeps its reservation.
+    /// Records a model's memory use. The use is expected to grow until the model has served a
+    /// request, so until then its footprint is never lowered.
     pub(super) fn on_measured(&mut self, key: &ModelKey, memory: u64, has_served: bool) {
         let is_resident = |state| {
             matches!(state, ModelState::Loading | ModelState::Serving | ModelState::Draining)
@@ -192,8 +192,8 @@ impl<W> ModelCache<W> {
         }
     }
 
-    /// Marks a model as ready, and returns its waiters. They start immediately, so that no load is
-    /// wasted.
+    /// Marks a model as ready, and returns its waiting requests. These count as active at once, so
+    /// that the model cannot be evicted before it serves them.
     pub(super) fn on_loaded(&mut self, key: &ModelKey) -> Vec<W> {
         let Some(entry) = self.entries.get_mut(key) else { return Vec::new() };
         self.clock += 1;
@@ -210,7 +210,7 @@ impl<W> ModelCache<W> {
     pub(super) fn on_out_of_memory(&mut self, key: &ModelKey) -> bool {
         let is_resident =
             |entry: &CacheEntry<W>| entry.is_loaded() || entry.state == ModelState::Unloading;
-        if !self.has_unloaded && !self.entries.values().any(is_resident) {
+        if !self.has_unloaded_since_load && !self.entries.values().any(is_resident) {
             return false;
         }
 
@@ -218,7 +218,7 @@ impl<W> ModelCache<W> {
             entry.state = ModelState::Unloaded;
             entry.footprint.memory = 0;
             self.load_queue.push_front(*key);
-            self.must_evict = !self.has_unloaded;
+            self.must_evict = !self.has_unloaded_since_load;
         }
         true
     }
@@ -234,7 +234,7 @@ impl<W> ModelCache<W> {
     /// Records that a model's memory has been freed.
     pub(super) fn on_unloaded(&mut self, key: &ModelKey) {
         self.must_evict = false;
-        self.has_unloaded = true;
+        self.has_unloaded_since_load = true;
         let Some(entry) = self.entries.get_mut(key) else { return };
         entry.state = ModelState::Unloaded;
         entry.footprint.memory = 0;
@@ -274,9 +274,11 @@ impl<W> ModelCache<W> {
         sizes.fold(Footprint::default(), Footprint::plus)
     }
 
-    /// Estimates the additional resources needed to load a model. Capped at the limit, so that only
-    /// a real measurement can reject a model.
+    /// Estimates the additional resources needed to load a model. The estimate is capped at the
+    /// limit, so that an overestimate cannot prevent the model from ever loading.
     fn estimate_footprint(&self, entry: &CacheEntry<W>) -> Footprint {
+        // A sample is similar if its artifact's size is within a factor of two. If this model's
+        // artifact is larger, add twice the difference.
         let reference_bytes = entry.artifact_bytes.max(SMALL_ARTIFACT_BYTES);
         let similar_samples =
             self.samples.iter().filter_map(|&(artifact_bytes, Footprint { memory, disk })| {
@@ -291,12 +293,13 @@ impl<W> ModelCache<W> {
         let mut similar_samples: Vec<Footprint> = similar_samples.collect();
         similar_samples.sort_unstable();
 
-        let double_bytes = entry.artifact_bytes.saturating_mul(2);
+        let twice_artifact_bytes = entry.artifact_bytes.saturating_mul(2);
         let fallback = Footprint {
-            memory: double_bytes.saturating_add(DEFAULT_MEMORY_OVERHEAD),
-            disk: double_bytes,
+            memory: twice_artifact_bytes.saturating_add(DEFAULT_MEMORY_OVERHEAD),
+            disk: twice_artifact_bytes,
         };
-        // Use the median, because the first model is charged for libraries that later ones share.
+        // Use the median, because the first model's sample is too high: it includes libraries that
+        // later models share.
         let median = similar_samples
             .get(similar_samples.len().saturating_sub(1) / 2)
             .map_or(fallback, |it| *it);
@@ -318,8 +321,8 @@ impl<W> ModelCache<W> {
                 break;
             };
             let projected_total = self.total().plus(estimate);
-            let has_disk = estimate.disk == 0 || projected_total.disk <= self.limit.disk;
-            if self.must_evict || projected_total.memory > self.limit.memory || !has_disk {
+            let fits_on_disk = estimate.disk == 0 || projected_total.disk <= self.limit.disk;
+            if self.must_evict || projected_total.memory > self.limit.memory || !fits_on_disk {
                 return estimate;
             }
 
@@ -330,21 +333,22 @@ impl<W> ModelCache<W> {
             }
             self.load_queue.pop_front();
             active_loads += 1;
-            self.has_unloaded = false;
+            self.has_unloaded_since_load = false;
         }
         Footprint::default()
     }
 
     /// Unloads and deletes models until `required` fits.
     fn evict_to_fit(&mut self, required: Footprint, actions: &mut Vec<CacheAction<W>>) {
-        let is_leaving =
+        let is_being_unloaded =
             |it: &CacheEntry<W>| matches!(it.state, ModelState::Exited | ModelState::Unloading);
         let shortfall_for = |total: Footprint| total.plus(required).minus(self.limit);
         let mut shortfall = Footprint {
-            memory: shortfall_for(self.total_where(|entry| !is_leaving(entry))).memory,
+            memory: shortfall_for(self.total_where(|entry| !is_being_unloaded(entry))).memory,
             disk: shortfall_for(self.total_where(|entry| entry.state != ModelState::Deleting)).disk,
         };
-        let mut needs_forced_eviction = self.must_evict && !self.entries.values().any(is_leaving);
+        let mut needs_forced_eviction =
+            self.must_evict && !self.entries.values().any(is_being_unloaded);
         self.is_short_of_space = shortfall != Footprint::default() || needs_forced_eviction;
 
         let next_to_load = self.load_queue.front().copied();
@@ -354,6 +358,8 @@ impl<W> ModelCache<W> {
                 self.entries.iter_mut().filter(|(_, it)| it.state == ModelState::Draining).collect()
             }
         };
+        // Visit unloaded models first, then idle models, then busy ones, each least recently used
+        // first.
         candidates.sort_by_key(|(_, it)| (it.is_loaded(), it.active_requests > 0, it.last_used));
 
         for (key, entry) in candidates {
@@ -385,6 +391,7 @@ impl<W> ModelCache<W> {
                     actions
                         .extend((entry.active_requests == 0).then_some(CacheAction::Unload(*key)));
                 }
+                // This model's space is no longer needed, so it can serve again.
                 ModelState::Draining => {
                     self.clock += 1;
                     actions.push(CacheAction::Serve(*key, entry.start_serving(self.clock)));

@@ -32,8 +32,8 @@ const FORK_REQUEST_BYTES: usize = 4_096;
 pub(super) struct ForkServer {
     command_socket: UnixStream,
     pub(super) pid: u32,
-    /// The endpoint's environment variables, for built-in models, which have no process to inherit
-    /// them.
+    /// The endpoint's environment variables. Built-in models read them from here, because they run
+    /// in this process and cannot inherit them from the fork server.
     pub(super) environment: BTreeMap<String, String>,
 }
 
@@ -52,7 +52,8 @@ impl ForkServer {
         environment: BTreeMap<String, String>,
         context: &ReplicaContext,
     ) -> Result<Self, ServeError> {
-        // Each model has two sockets, and the usual limit is 1,024.
+        // Raise the limit on open files. Each model needs two sockets, and the usual limit is
+        // 1,024.
         if let Ok((_, hard_limit)) = getrlimit(Resource::RLIMIT_NOFILE) {
             let _ = setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit);
         }
@@ -67,7 +68,8 @@ impl ForkServer {
             return Ok(Self { command_socket, pid, environment });
         }
 
-        // The thread that waits for the process reports why it exited.
+        // The process has exited. The thread that waits for it sends the reason to
+        // `failure_sender`, so do not return a less specific error here.
         std::future::pending().await
     }
 
@@ -94,6 +96,7 @@ impl ForkServer {
         self.command_socket.async_io(Interest::WRITABLE, send).await?;
         drop((child_request_socket, child_control_socket));
 
+        // The control socket carries two lines: the child's process id, and later its exit code.
         let (lines, mut control_socket) = control_socket.into_split();
         let mut lines = BufReader::new(lines).lines();
         let pid = lines.next_line().await?.and_then(|line| line.parse().ok());
@@ -105,6 +108,7 @@ impl ForkServer {
             let line = match task_stop.run_until_cancelled(lines.next_line()).await {
                 Some(line) => line,
                 None => {
+                    // Closing the control socket is the request to kill the child.
                     let _ = control_socket.shutdown().await;
                     lines.next_line().await
                 }

@@ -10,6 +10,8 @@ use crate::program::BROKERED_PIDS;
 fn descendants(pid: u32) -> Vec<u32> {
     let mut pids = vec![pid];
     let mut next_index = 0;
+    // The sandbox's broker starts processes on this replica's behalf, so `/proc` does not list them
+    // as its children.
     if pid == std::process::id() {
         pids.extend(lock(&BROKERED_PIDS).iter());
     }
@@ -44,7 +46,8 @@ pub(super) fn resident_bytes(pid: u32) -> u64 {
     sum_fields(&fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default(), &["VmRSS:"])
 }
 
-/// Returns the memory of a process's descendants. Shared pages are split equally among their users.
+/// Returns the memory of a process's descendants. Each shared page is split equally among the
+/// processes that map it.
 pub(super) fn descendant_bytes(pid: u32) -> u64 {
     descendants(pid).into_iter().map(|current_pid| smaps_bytes(current_pid, &["Pss:"])).sum()
 }

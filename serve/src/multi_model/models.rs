@@ -1,4 +1,6 @@
-//! Carries out the model cache's decisions, and leases models to requests.
+//! Carries out the model cache's decisions, and leases models to requests. A lease keeps a model
+//! loaded while a request uses it. The *shared process* is the Python fork server or model server
+//! that hosts the models.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -20,10 +22,11 @@ use crate::container::ReplicaContext;
 
 /// How often recently used models are measured again.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
-/// Available memory divided by this is held back for growth between two measurements.
+/// One twentieth of the available memory is held back, because models can grow between two
+/// measurements.
 const HEADROOM_DIVISOR: u64 = 20;
-/// How long an oversized model is rejected without a new attempt. Each attempt evicts the other
-/// models.
+/// How long an oversized model is rejected without trying to load it again. Attempts are costly,
+/// because each evicts the other models.
 const REJECTION_TTL: Duration = Duration::from_secs(60);
 
 type Waiter = oneshot::Sender<Result<ModelLease, ModelLoadError>>;
@@ -107,6 +110,7 @@ impl ModelManager {
         limit: Footprint,
     ) -> Arc<Self> {
         let max_concurrent_loads = match runner {
+            // A model's memory is measured as the server's growth, so loads must not overlap.
             ModelRunner::Server(..) => 1,
             ModelRunner::Python(_) => {
                 std::thread::available_parallelism().map_or(1, usize::from).max(8)
@@ -155,13 +159,13 @@ impl ModelManager {
             return Ok(None);
         }
 
-        let (waiter, lease) = oneshot::channel();
+        let (waiter, lease_receiver) = oneshot::channel();
         state.cache.add_waiter(artifact.key, artifact.bytes, waiter);
         state.artifacts.entry(artifact.key).or_insert((artifact, 0));
         drop(state);
 
         self.update(|_| ());
-        Ok(Some(LeaseStatus::Pending(lease)))
+        Ok(Some(LeaseStatus::Pending(lease_receiver)))
     }
 
     /// Updates the state, and starts the cache actions that result.
@@ -192,7 +196,8 @@ impl ModelManager {
             }
         }
 
-        // An undelivered lease is dropped immediately, which takes the lock.
+        // Unlock before granting leases. If a client has disconnected, its lease is dropped at
+        // once, and dropping a lease takes this lock.
         drop(state);
         for (model, waiters) in grants {
             self.grant_leases(&model, waiters);
@@ -281,8 +286,8 @@ impl ModelManager {
             let started_at = Instant::now();
             let base_memory = self.runner.base_memory();
             match self.runner.load(artifact, &folder, disk_bytes, &self.context, &on_memory).await {
-                // The shared process has imported the model's libraries, so a retry needs less
-                // private memory.
+                // The shared process grew by over 1 MiB, because it imported the model's libraries.
+                // Retry, since the model now needs less private memory.
                 Err(ModelLoadError::TooLarge(_))
                     if self.runner.base_memory() > base_memory + (1 << 20) => {}
                 Err(failure) => return Err(failure),
@@ -313,6 +318,7 @@ impl ModelManager {
 
         self.update(|state| {
             state.cache.set_memory_limit(budget);
+            // `false`: the model has not served a request yet.
             state.cache.on_measured(&artifact.key, memory, false);
         });
         Ok(())
@@ -379,7 +385,8 @@ impl ModelManager {
                 lock(&self.state).loaded_models.values().filter(was_used).cloned().collect();
             let _ = tokio::task::spawn_blocking(move || manager.measure(&used_models)).await;
             self.prune_and_report();
-            // Back off, so that measuring hundreds of busy models does not occupy a core.
+            // Sleep at least 20 times as long as measuring took, so that hundreds of busy models do
+            // not occupy a core.
             tokio::time::sleep(MEASURE_INTERVAL.max(started_at.elapsed() * 20)).await;
         }
     }

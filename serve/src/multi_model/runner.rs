@@ -53,7 +53,7 @@ pub(super) enum ModelInstance {
     InServer {
         path: String,
         /// Cancelled once the server no longer has the model.
-        lost_signal: CancellationToken,
+        unloaded_signal: CancellationToken,
         memory: u64,
     },
     /// A built-in model and its estimated memory use.
@@ -63,7 +63,7 @@ pub(super) enum ModelInstance {
 /// Receives a model's memory use while it loads. An error aborts the load.
 pub(super) type MemoryCallback<'a> = &'a (dyn Fn(u64) -> Result<(), ModelLoadError> + Sync);
 
-/// Measures without holding up other tasks.
+/// Calls `read_memory` on a blocking thread, so that it does not stall async tasks.
 async fn measure_memory(read_memory: fn(u32) -> u64, pid: u32) -> u64 {
     spawn_blocking(move || read_memory(pid)).await.unwrap_or(0)
 }
@@ -87,8 +87,8 @@ impl ModelRunner {
         }
 
         match UserProgram::start(exec, context).await? {
-            UserProgram::Http(proxy) => Ok(Self::Server(
-                proxy,
+            UserProgram::Http(client) => Ok(Self::Server(
+                client,
                 measure_memory(memory::descendant_bytes, std::process::id()).await,
             )),
             UserProgram::Handlers(_) => {
@@ -97,7 +97,7 @@ impl ModelRunner {
         }
     }
 
-    /// Returns the memory that belongs to no model.
+    /// Returns the memory that the shared process uses apart from its models.
     pub(super) fn base_memory(&self) -> u64 {
         match self {
             Self::Python(fork_server) => memory::resident_bytes(fork_server.pid),
@@ -116,9 +116,12 @@ impl ModelRunner {
     ) -> Result<ModelInstance, ModelLoadError> {
         let model_dir = folder.join(MODEL_SUBFOLDER);
         match self {
-            Self::Server(proxy, _) => load_in_server(proxy, artifact, disk_bytes, on_memory).await,
+            Self::Server(client, _) => {
+                load_in_server(client, artifact, disk_bytes, on_memory).await
+            }
             Self::Python(fork_server) if is_built_in(&model_dir) => {
-                // The whole file is read, and 16-bit values double in size.
+                // Estimate twice the file size plus 1 MiB: the whole file is read, and 16-bit
+                // values double in size.
                 let memory = disk_bytes.saturating_mul(2) + (1 << 20);
                 on_memory(memory)?;
 
@@ -147,9 +150,9 @@ impl ModelRunner {
     pub(super) async fn unload(&self, instance: &ModelInstance) {
         match (instance, self) {
             (ModelInstance::Python(process, _), _) => drop(process.kill().await),
-            (ModelInstance::InServer { path, lost_signal, .. }, Self::Server(proxy, _)) => {
-                lost_signal.cancel();
-                unload_in_server(proxy, path).await;
+            (ModelInstance::InServer { path, unloaded_signal, .. }, Self::Server(client, _)) => {
+                unloaded_signal.cancel();
+                unload_in_server(client, path).await;
             }
             (ModelInstance::BuiltIn(model, _), _) => model.failure_signal().cancel(),
             (ModelInstance::InServer { .. }, Self::Python(_)) => {}
@@ -167,14 +170,16 @@ impl ModelRunner {
                 let response = tokio::select! {
                     biased;
                     response = handlers.invoke(&head.headers, body) => response,
-                    // A child of the model's process may hold the socket open.
+                    // Also watch for the exit. The socket may never close, because a child of the
+                    // model's process can hold it open.
                     _ = process.wait_for_exit() => None,
                 };
                 if let Some(response) = response {
                     return response;
                 }
 
-                // The process closes the socket before it exits.
+                // The process closes the socket before it exits. Give it a second to exit by
+                // itself, so that the real exit reason is reported.
                 let _ = timeout(Duration::from_secs(1), process.wait_for_exit()).await;
                 let exit_reason = process.kill().await;
                 let text = format!(
@@ -182,17 +187,17 @@ impl ModelRunner {
                 );
                 ModelLoadError::ModelFailed(text).into_response()
             }
-            (ModelInstance::InServer { path, lost_signal, .. }, Self::Server(proxy, _)) => {
+            (ModelInstance::InServer { path, unloaded_signal, .. }, Self::Server(client, _)) => {
                 head.uri = format!("{path}/invoke").parse().unwrap_or_default();
-                let response = program::forward(proxy, head, body).await;
+                let response = program::forward(client, head, body).await;
                 let is_missing = |status| status == StatusCode::NOT_FOUND;
                 // The model itself may return 404, so check that the server has really lost it.
                 if is_missing(response.status())
                     && let Ok(Ok((status, _))) =
-                        timeout(CALL_TIMEOUT, call_model_api(proxy, Method::GET, path, None)).await
+                        timeout(CALL_TIMEOUT, call_model_api(client, Method::GET, path, None)).await
                     && is_missing(status)
                 {
-                    lost_signal.cancel();
+                    unloaded_signal.cancel();
                     // The gateway sends the request again.
                     let text = format!(
                         "the container answers 404 for model `{name}`, which it had loaded"
@@ -223,7 +228,9 @@ impl ModelInstance {
     pub(super) async fn wait_for_exit(&self) -> String {
         let (token, reason) = match self {
             Self::Python(process, _) => return process.wait_for_exit().await,
-            Self::InServer { lost_signal, .. } => (lost_signal, "the container has lost it"),
+            Self::InServer { unloaded_signal, .. } => {
+                (unloaded_signal, "the container has lost it")
+            }
             Self::BuiltIn(model, _) => (model.failure_signal(), "it has failed on a request"),
         };
         token.cancelled().await;
@@ -286,7 +293,7 @@ async fn load_in_python(
 /// Loads a model through `POST /models`. Its memory is measured as the server's growth, so loads
 /// must not overlap.
 async fn load_in_server(
-    proxy: &ContainerClient,
+    client: &ContainerClient,
     artifact: &ModelArtifact,
     disk_bytes: u64,
     on_memory: MemoryCallback<'_>,
@@ -299,7 +306,7 @@ async fn load_in_server(
     let load_request = Some((artifact, json!({ "model_name": name, "url": url })));
     let load_result = match timeout(
         LOAD_TIMEOUT,
-        call_model_api(proxy, Method::POST, "/models", load_request),
+        call_model_api(client, Method::POST, "/models", load_request),
     )
     .await
     {
@@ -329,18 +336,18 @@ async fn load_in_server(
     };
 
     if load_result.is_err() {
-        unload_in_server(proxy, &path).await;
+        unload_in_server(client, &path).await;
     }
     load_result.map(|memory| ModelInstance::InServer {
         path,
-        lost_signal: CancellationToken::new(),
+        unloaded_signal: CancellationToken::new(),
         memory,
     })
 }
 
-async fn unload_in_server(proxy: &ContainerClient, path: &str) {
+async fn unload_in_server(client: &ContainerClient, path: &str) {
     let problem =
-        match timeout(CALL_TIMEOUT, call_model_api(proxy, Method::DELETE, path, None)).await {
+        match timeout(CALL_TIMEOUT, call_model_api(client, Method::DELETE, path, None)).await {
             Ok(Ok((status, _))) if status.is_success() || status == StatusCode::NOT_FOUND => return,
             Ok(Ok((status, text))) => format!("{status}: {text}"),
             Ok(Err(error)) => error,
@@ -352,7 +359,7 @@ async fn unload_in_server(proxy: &ContainerClient, path: &str) {
 /// Calls the server's `/models` API, and returns the status and body. `load_request` holds the
 /// model to load and the JSON body.
 async fn call_model_api(
-    proxy: &ContainerClient,
+    client: &ContainerClient,
     method: Method,
     path: &str,
     load_request: Option<(&ModelArtifact, Value)>,
@@ -367,7 +374,7 @@ async fn call_model_api(
         None => request.body(Body::empty()),
     };
 
-    let response = proxy.send(request.map_err(|error| error.to_string())?).await?;
+    let response = client.send(request.map_err(|error| error.to_string())?).await?;
     let status = response.status();
     let text = to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await.unwrap_or_default();
     Ok((status, String::from_utf8_lossy(&text).trim().to_owned()))

@@ -59,7 +59,7 @@ pub(super) fn target_model_name(headers: &HeaderMap) -> Result<&str, ModelLoadEr
     };
 
     let text = str::from_utf8(value.as_bytes()).unwrap_or_default();
-    // The SDK lists models with a leading slash if the prefix has no trailing one.
+    // The SageMaker SDK lists models with a leading slash if the prefix has no trailing slash.
     let name = text.strip_prefix('/').unwrap_or(text);
     let name = name.strip_suffix('/').unwrap_or(name);
     let is_well_formed = name.len() <= MAX_NAME_BYTES && !name.contains(char::is_control);
@@ -78,7 +78,8 @@ impl ModelSource {
     pub(super) fn new(store: &StoreSection, prefix: &str) -> Self {
         let display_uri = prefix.trim_end_matches('/');
         let (buckets, uri, display_uri) = match display_uri.strip_prefix("file:///") {
-            // The first folder stands for the bucket.
+            // Treat the file system root as a bucket store, with the path's first folder as the
+            // bucket.
             Some(path) => {
                 (BucketBackend::Folder("/".into()), format!("s3://{path}"), format!("/{path}"))
             }
@@ -184,17 +185,18 @@ impl ModelSource {
         let install_result = if source_path.is_file()
             && (has_archive_extension || archive::is_archive(&source_path))
         {
-            let file = folder.join("unnamed");
+            let unnamed_file = folder.join("unnamed");
             let unpack_result = archive::unpack_with_limit(
                 source_path,
                 model_dir.clone(),
                 max_bytes,
-                Some(file.clone()),
+                Some(unnamed_file.clone()),
             );
             let unpack_result = unpack_result.await;
-            // As on SageMaker, a lone file named `.` replaces the folder.
-            match file.is_file() && fs::remove_dir(&model_dir).is_ok() {
-                true => fs::rename(file, model_dir).and(unpack_result),
+            // If the archive holds only a file named `.`, that file replaces the model folder, as
+            // on SageMaker.
+            match unnamed_file.is_file() && fs::remove_dir(&model_dir).is_ok() {
+                true => fs::rename(unnamed_file, model_dir).and(unpack_result),
                 false => unpack_result,
             }
         } else {
@@ -207,14 +209,14 @@ impl ModelSource {
             copy_task.await.map_err(io::Error::other).flatten().map(|()| *bytes)
         };
 
-        // Nothing is downloaded if the buckets are local folders.
+        // Ignore errors: the download folder does not exist if the buckets are local folders.
         let _ = tokio::fs::remove_dir_all(download_path).await;
 
-        // Skipped in a confined replica: it shares its user with the model's process, which could
-        // trace any child.
+        // A sandboxed replica, which has a broker, must not spawn `chmod`. It runs as the same user
+        // as the model's process, which could trace any child of the replica.
         if store::access_scope::is_restricted() && !store::broker::is_installed() {
-            // The model may run as another user. If this fails, the model reports what it cannot
-            // read.
+            // Make the files readable, because the model may run as another user. If `chmod` fails,
+            // the model reports what it cannot read.
             let mut chmod = std::process::Command::new("chmod");
             chmod.args(["-R", "a+rX"]).arg(folder);
             let _ = spawn_blocking(move || chmod.status()).await;
@@ -250,6 +252,7 @@ mod tests {
     #[test]
     fn model_names_cannot_escape_the_prefix() {
         let parts = ["a", ".", "..", "/", "/", "é", "\t", "%2e", " "];
+        // Try names of up to five parts. Each base-9 digit of `number` selects one part.
         for mut number in 0..parts.len().pow(5) {
             let mut text = String::new();
             while number > 0 {

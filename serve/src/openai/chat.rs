@@ -21,16 +21,17 @@ use crate::request_fields::RequestFields;
 const UNCHECKED_TOOLS_HEADER: HeaderName = HeaderName::from_static("x-cohort-unchecked-tools");
 /// Lists the parts of `messages` that the chat template does not show to the model.
 const OMITTED_PARTS_HEADER: HeaderName = HeaderName::from_static("x-cohort-left-out");
-/// Limits that list, because proxies reject long headers.
+/// The maximum number of entries in `OMITTED_PARTS_HEADER`. Proxies reject long headers.
 const MAX_OMITTED_PARTS: usize = 32;
 
 pub(crate) fn parse_request(
     mut fields: RequestFields,
-    reader: Option<&RequestPreprocessor>,
+    preprocessor: Option<&RequestPreprocessor>,
 ) -> Result<GenerationRequest, String> {
     let messages = read_messages("messages", &fields.take_prompts("messages")?)?;
+    // A chat has one prompt, and no default token limit.
     let (mut envelope, mut input) =
-        ResponseEnvelope::from_request(&mut fields, reader, "chatcmpl-", 1, None)?;
+        ResponseEnvelope::from_request(&mut fields, preprocessor, "chatcmpl-", 1, None)?;
 
     let wants_logprobs = fields.take_flag("logprobs")?;
     let top_logprobs = fields.take_u32("top_logprobs")?;
@@ -39,11 +40,12 @@ pub(crate) fn parse_request(
     }
     input.logprobs = wants_logprobs.then_some(top_logprobs.unwrap_or_default());
 
-    let format = format::parse_constraint(&mut fields, "response_format")?;
-    envelope.requires_json = format.is_some();
-    let call_format =
-        reader.and_then(RequestPreprocessor::tool_call_format).unwrap_or(ToolCallFormat::HERMES);
-    let tool_config = ToolConfig::from_request(&mut fields, call_format, format)?;
+    let response_format = format::parse_constraint(&mut fields, "response_format")?;
+    envelope.requires_json = response_format.is_some();
+    let call_format = preprocessor
+        .and_then(RequestPreprocessor::tool_call_format)
+        .unwrap_or(ToolCallFormat::HERMES);
+    let tool_config = ToolConfig::from_request(&mut fields, call_format, response_format)?;
 
     let mut variables = parse_template_variables(&mut fields)?;
     let wants_reasoning =
@@ -55,12 +57,13 @@ pub(crate) fn parse_request(
 
     let conversation = Conversation { messages, tools: tool_config.tools.clone(), variables };
     let PromptPreview { omitted_fields: omitted_parts, reasoning } =
-        reader.map(|it| it.preview(&conversation)).unwrap_or_default();
+        preprocessor.map(|it| it.preview(&conversation)).unwrap_or_default();
     let may_reason = !reasoning.is_closed && wants_reasoning.unwrap_or(reasoning.is_always_on);
     let DecodingConstraints { grammar, tool_calling, unchecked_tools } =
         tool_config.build_constraints(reasoning, may_reason)?;
 
-    // Otherwise the reasoning stays in `content`, where clients expect it.
+    // By default, the reasoning stays in `content`, where clients expect it. It is separated on
+    // request, or if the output must be JSON or a tool call.
     let separates_reasoning =
         fields.take_flag("separate_reasoning")? || tool_config.forbids_free_text();
     input.grammar = grammar;
@@ -75,7 +78,7 @@ pub(crate) fn parse_request(
     let framing = envelope.framing;
     let choices = vec![ChoiceState::default(); inputs.len()];
     let reply = ChatReply { envelope, choices, wants_logprobs, unchecked_tools, omitted_parts };
-    Ok(GenerationRequest { inputs, framing, reply: Box::new(reply) })
+    Ok(GenerationRequest { inputs, framing, formatter: Box::new(reply) })
 }
 
 /// Reads the extra variables for the chat template.
@@ -198,8 +201,8 @@ impl ReplyFormatter for ChatReply {
         self.envelope.with_usage("chat.completion", choices)
     }
 
-    fn format_event(&mut self, piece: StreamEvent) -> Vec<Value> {
-        let (index, deltas, tokens, finish_reason) = match &piece {
+    fn format_event(&mut self, stream_event: StreamEvent) -> Vec<Value> {
+        let (index, deltas, tokens, finish_reason) = match &stream_event {
             StreamEvent::Chunk { index, part } => {
                 (*index, self.choices[*index].deltas(part), &part.logprobs[..], None)
             }
@@ -210,7 +213,8 @@ impl ReplyFormatter for ChatReply {
         };
 
         let choice = &mut self.choices[index];
-        // OpenAI's client counts the log-probabilities of the first chunk twice.
+        // OpenAI's client counts the log-probabilities of the first chunk twice, so start with an
+        // empty chunk that has none.
         let opening_delta = (!tokens.is_empty() && !choice.has_started).then(|| json!({}));
         let empty_delta = deltas.is_empty().then(|| json!({}));
         let to_chunk = |delta| json!({ "index": index, "delta": choice.with_role(delta), "logprobs": null, "finish_reason": null });

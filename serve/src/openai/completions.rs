@@ -15,7 +15,7 @@ const OBJECT_TYPE: &str = "text_completion";
 
 pub(crate) fn parse_request(
     mut fields: RequestFields,
-    reader: Option<&RequestPreprocessor>,
+    preprocessor: Option<&RequestPreprocessor>,
 ) -> Result<GenerationRequest, String> {
     let raw_prompt = fields.take_prompts("prompt")?;
     let text_prompts = parse_one_or_many(&raw_prompt)
@@ -26,7 +26,7 @@ pub(crate) fn parse_request(
 
     let (mut envelope, mut input) = ResponseEnvelope::from_request(
         &mut fields,
-        reader,
+        preprocessor,
         "cmpl-",
         prompts.len(),
         Some(DEFAULT_MAX_TOKENS),
@@ -50,11 +50,13 @@ pub(crate) fn parse_request(
 
     let needs_prompt_text = input.echo || input.logprobs.is_some();
     let choices_for_prompt = |same_prompt_inputs: &[GenerateInput]| {
-        let prompt = match (&same_prompt_inputs[0].prompt, reader) {
+        let prompt = match (&same_prompt_inputs[0].prompt, preprocessor) {
             _ if !needs_prompt_text => String::new(),
             (Prompt::Text(text), _) => text.clone(),
-            (Prompt::Tokens(ids), Some(reader)) if ids.len() <= reader.context_length() => {
-                reader.decode(ids)
+            (Prompt::Tokens(ids), Some(preprocessor))
+                if ids.len() <= preprocessor.context_length() =>
+            {
+                preprocessor.decode(ids)
             }
             _ => String::new(),
         };
@@ -68,7 +70,7 @@ pub(crate) fn parse_request(
     Ok(GenerationRequest {
         inputs,
         framing,
-        reply: Box::new(CompletionsReply { envelope, choices, wants_logprobs }),
+        formatter: Box::new(CompletionsReply { envelope, choices, wants_logprobs }),
     })
 }
 
@@ -81,7 +83,7 @@ struct CompletionsReply {
 #[derive(Clone)]
 struct ChoiceState {
     prompt: String,
-    /// Characters before the next token.
+    /// The number of characters, including the prompt's, before the next generated token.
     offset: usize,
 }
 
@@ -101,7 +103,8 @@ impl CompletionsReply {
         let mut prompt_offset = 0;
         for token in echoed_tokens {
             offsets.push(prompt_offset.min(*offset));
-            // A start token is not in the text.
+            // A special token takes up characters only if the prompt contains its text. An added
+            // start token does not.
             let appears_in_prompt = token.special && prompt.contains(&token.text);
             prompt_offset +=
                 if appears_in_prompt { token.text.chars().count() } else { char_count(token) };
@@ -130,6 +133,7 @@ impl CompletionsReply {
 
 /// Counts the UTF-8 characters that start in a token.
 fn char_count(token: &ScoredToken) -> usize {
+    // Skip UTF-8 continuation bytes, which start with the bits `10`.
     let leading_bytes = token.bytes.iter().filter(|&&byte| byte & 0xc0 != 0x80);
     if token.special { 0 } else { leading_bytes.count() }
 }
@@ -162,8 +166,8 @@ impl ReplyFormatter for CompletionsReply {
         self.envelope.with_usage(OBJECT_TYPE, choices)
     }
 
-    fn format_event(&mut self, piece: StreamEvent) -> Vec<Value> {
-        let choice = match piece {
+    fn format_event(&mut self, stream_event: StreamEvent) -> Vec<Value> {
+        let choice = match stream_event {
             StreamEvent::Chunk { index, part } => self.choice_json(
                 index,
                 &part.prompt,

@@ -37,7 +37,7 @@ impl ResponseEnvelope {
     /// `default_max_tokens`, output is unlimited unless the request sets a limit.
     pub(super) fn from_request(
         fields: &mut RequestFields,
-        reader: Option<&RequestPreprocessor>,
+        preprocessor: Option<&RequestPreprocessor>,
         id_prefix: &str,
         prompt_count: usize,
         default_max_tokens: Option<u32>,
@@ -50,12 +50,12 @@ impl ResponseEnvelope {
         input.truncate = fields.take_u32("truncate_prompt_tokens")?;
 
         let mut model: String = fields.take("model")?.unwrap_or_default();
-        let adapters = reader.map(RequestPreprocessor::adapter_names).unwrap_or_default();
-        let is_removed =
-            reader.is_some_and(|reader| reader.removed_adapter_message(&model).is_some());
+        let adapters = preprocessor.map(RequestPreprocessor::adapter_names).unwrap_or_default();
+        let is_removed_adapter = preprocessor
+            .is_some_and(|preprocessor| preprocessor.removed_adapter_message(&model).is_some());
         match &input.adapter {
             AdapterSelection::Named(name) => model.clone_from(name),
-            _ if model == BASE_MODEL_ID || adapters.contains(&model) || is_removed => {
+            _ if model == BASE_MODEL_ID || adapters.contains(&model) || is_removed_adapter => {
                 input.adapter = AdapterSelection::Named(model.clone());
             }
             _ if adapters.is_empty() => {}
@@ -102,8 +102,8 @@ impl ResponseEnvelope {
         self.completion_tokens += completion.tokens;
         self.unfinished_choices -= 1;
 
-        // Clients take `stop` to mean that the JSON is complete, but a stop sequence has cut it
-        // short.
+        // A stop sequence has cut the JSON short. Report `length`, because clients take `stop` to
+        // mean that the JSON is complete.
         if self.requires_json && completion.stop.is_some() {
             "length"
         } else {
@@ -112,8 +112,8 @@ impl ResponseEnvelope {
     }
 
     /// Builds a response with these choices and the token usage.
-    pub(super) fn with_usage(&self, object: &str, choices: Vec<Value>) -> Value {
-        let mut document = self.wrap_choices(object, choices);
+    pub(super) fn with_usage(&self, object_type: &str, choices: Vec<Value>) -> Value {
+        let mut document = self.wrap_choices(object_type, choices);
         document["usage"] = json!({
             "prompt_tokens": self.prompt_tokens,
             "completion_tokens": self.completion_tokens,
@@ -124,23 +124,23 @@ impl ResponseEnvelope {
     }
 
     /// Builds one chunk per choice, plus a usage chunk at the end of the stream if requested.
-    pub(super) fn stream_chunks(&self, object: &str, choices: Vec<Value>) -> Vec<Value> {
+    pub(super) fn stream_chunks(&self, object_type: &str, choices: Vec<Value>) -> Vec<Value> {
         let chunk = |choice| {
-            let mut chunk = self.wrap_choices(object, vec![choice]);
+            let mut chunk = self.wrap_choices(object_type, vec![choice]);
             if self.streams_usage {
                 chunk["usage"] = Value::Null;
             }
             chunk
         };
 
-        let is_last = self.streams_usage && self.unfinished_choices == 0;
-        let usage = is_last.then(|| self.with_usage(object, Vec::new()));
+        let sends_usage_chunk = self.streams_usage && self.unfinished_choices == 0;
+        let usage = sends_usage_chunk.then(|| self.with_usage(object_type, Vec::new()));
         choices.into_iter().map(chunk).chain(usage).collect()
     }
 
-    fn wrap_choices(&self, object: &str, choices: Vec<Value>) -> Value {
+    fn wrap_choices(&self, object_type: &str, choices: Vec<Value>) -> Value {
         let Self { id, created, model, .. } = self;
-        json!({ "id": id, "object": object, "created": created, "model": model, "choices": choices })
+        json!({ "id": id, "object": object_type, "created": created, "model": model, "choices": choices })
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn parse_constraint(
         "json_schema" => format.flatten(name),
         _ => Ok(()),
     };
-    // `value` is TGI's name.
+    // OpenAI nests the schema under `json_schema`, and TGI under `value`.
     ["json_schema", "value"].into_iter().try_for_each(flatten_wrapper)?;
 
     let schema_key = ["schema", "value"].into_iter().find(|schema_key| format.contains(schema_key));

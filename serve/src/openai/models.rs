@@ -10,16 +10,17 @@ pub(super) const DEFAULT_MODEL_ID: &str = "default";
 /// The model without an adapter.
 pub(super) const BASE_MODEL_ID: &str = "base";
 
-/// The entries of a model, the default first.
+/// The `/v1/models` entries for one deployed model and its adapters. The default entry comes first.
 pub(crate) struct ModelList(Vec<Value>);
 
 impl ModelList {
-    pub(crate) fn from_reader(reader: Option<&RequestPreprocessor>) -> Self {
-        let adapters = reader.map(RequestPreprocessor::adapter_names).unwrap_or_default();
+    pub(crate) fn from_preprocessor(preprocessor: Option<&RequestPreprocessor>) -> Self {
+        let adapters = preprocessor.map(RequestPreprocessor::adapter_names).unwrap_or_default();
         let base = (!adapters.is_empty()).then_some(BASE_MODEL_ID);
-        let has_chat = reader.and_then(RequestPreprocessor::tool_call_format).is_some();
-        let entry =
-            |id: &str| model_entry(id, reader.map(RequestPreprocessor::context_length), has_chat);
+        let has_chat = preprocessor.and_then(RequestPreprocessor::tool_call_format).is_some();
+        let entry = |id: &str| {
+            model_entry(id, preprocessor.map(RequestPreprocessor::context_length), has_chat)
+        };
         let adapter_ids = adapters.iter().map(String::as_str);
         Self([DEFAULT_MODEL_ID].into_iter().chain(base).chain(adapter_ids).map(entry).collect())
     }

@@ -1,5 +1,6 @@
-//! End-to-end chat tests with a mock model that follows a script. Its unconstrained output is
-//! known, so the tests see exactly what tools, schemas and special tokens change.
+//! End-to-end chat tests with a mock model that generates a predefined text, its *script*. Because
+//! the unconstrained output is known, the tests see exactly what tools, schemas and special tokens
+//! change.
 
 use std::sync::{Arc, Mutex};
 
@@ -42,7 +43,7 @@ const JSON_FORMAT: &str = r#""response_format": {"type": "json_object"}"#;
 
 struct ScriptedBackend {
     script: Arc<Mutex<Vec<u32>>>,
-    /// The tokens of all pages.
+    /// A mock KV cache, which stores the token at each position of each page.
     cache: Vec<u32>,
     pages: usize,
     logits: Vec<f32>,
@@ -70,19 +71,19 @@ impl Backend for ScriptedBackend {
         self.pages
     }
 
-    fn step(&mut self, pieces: &[SequenceChunk<'_>]) -> &mut [f32] {
+    fn step(&mut self, chunks: &[SequenceChunk<'_>]) -> &mut [f32] {
         self.logits.clear();
-        for piece in pieces {
+        for chunk in chunks {
             let mut logits = vec![0.0; self.vocab_size()];
             let slot = |index: usize| {
-                piece.pages[index / PAGE_TOKENS] as usize * PAGE_TOKENS + index % PAGE_TOKENS
+                chunk.pages[index / PAGE_TOKENS] as usize * PAGE_TOKENS + index % PAGE_TOKENS
             };
-            (piece.position..)
-                .zip(piece.tokens)
+            (chunk.position..)
+                .zip(chunk.tokens)
                 .for_each(|(index, token)| self.cache[slot(index)] = *token);
 
             let text =
-                (0..piece.position + piece.tokens.len()).map(|index| self.cache[slot(index)]);
+                (0..chunk.position + chunk.tokens.len()).map(|index| self.cache[slot(index)]);
             let mut generated: Vec<u32> =
                 text.rev().take_while(|token| *token != PROMPT_END_TOKEN).collect();
             generated.reverse();
@@ -94,7 +95,7 @@ impl Backend for ScriptedBackend {
             for (rank, token) in ranked_tokens.enumerate() {
                 logits[token as usize] = f32::max(logits[token as usize], 100.0 - rank as f32);
             }
-            self.logits.extend(logits.repeat(piece.logit_rows));
+            self.logits.extend(logits.repeat(chunk.logit_rows));
         }
         &mut self.logits
     }
@@ -103,9 +104,9 @@ impl Backend for ScriptedBackend {
 struct ScriptedModel {
     generator: TextGenerator,
     script: Arc<Mutex<Vec<u32>>>,
-    /// How many of the words are special tokens.
+    /// How many of the first entries of `WORDS` are special tokens.
     special_token_count: usize,
-    draws: u64,
+    random_draw_count: u64,
 }
 
 /// The reasoning, text, calls (name and arguments) and finish reason that a client receives.
@@ -137,6 +138,8 @@ impl ScriptedModel {
         let letters = (0..=u8::MAX).map(|letter| char::from(letter).to_string());
         let tokens = letters.chain(WORDS.map(String::from));
         let vocabulary: Map<String, Value> = tokens.zip((0..).map(Value::from)).collect();
+        // `<end>` and `<user>` are always special. The next five words are the tool and reasoning
+        // tags.
         let special_token_count = if has_special_tags { 7 } else { 2 };
         let added_tokens = (END_TOKEN..).zip(&WORDS[..special_token_count]).map(|(id, word)| {
             json!({"id": id, "content": word, "special": true, "single_word": false, "lstrip": false, "rstrip": false, "normalized": false})
@@ -174,15 +177,15 @@ impl ScriptedModel {
         let descriptor = ModelDescriptor::new("transformer", &parameters);
         let generator =
             TextGenerator::with_backend(&descriptor, Box::new(backend)).expect("a language model");
-        Self { generator, script, special_token_count, draws: 0 }
+        Self { generator, script, special_token_count, random_draw_count: 0 }
     }
 
     /// Returns a deterministic random number below `count`.
     fn random_below(&mut self, count: usize) -> usize {
-        self.draws += 1;
+        self.random_draw_count += 1;
         let unit = random::sample_unit_interval(&mut random::derive_rng(
             "recited",
-            &[&self.draws.to_le_bytes()],
+            &[&self.random_draw_count.to_le_bytes()],
         ));
         (unit * count as f64) as usize % count
     }
@@ -215,6 +218,8 @@ impl ScriptedModel {
         chat::parse_request(settings, Some(self.generator.preprocessor())).expect("accepted")
     }
 
+    /// Runs a chat in which the model follows `script`. `settings` holds extra request fields, and
+    /// `"n": 1` stands for none.
     fn run_script(&mut self, script: &str, settings: &str) -> ClientView {
         self.set_script(script);
         self.run_chat(script, settings)
@@ -222,7 +227,7 @@ impl ScriptedModel {
 
     /// Runs a chat, and checks that the streamed and the full response agree.
     fn run_chat(&mut self, script: &str, settings: &str) -> ClientView {
-        let GenerationRequest { mut inputs, mut reply, .. } =
+        let GenerationRequest { mut inputs, formatter: mut reply, .. } =
             self.parse_request(&format!(r#"{settings}, "logprobs": true"#));
 
         let mut chunks = Vec::new();
@@ -314,13 +319,14 @@ fn all_models() -> impl Iterator<Item = (CallSyntax, ScriptedModel)> {
 #[test]
 fn auto_tool_choice_leaves_plain_text_unchanged() {
     #[rustfmt::skip]
-    let pieces = [
+    let fragments = [
         "So.", " ", "\n", "<tool_call>", "</tool_call>", "<tool_", "[TOOL_CALLS]", "[", "]", "{", "}", "é", "<think>", "</think>",
         r#"{"name": "Ann", "age": 3}"#, r#"{"name": "rea", "arguments": {}, "parameters": {}}"#, r#"{"name": "#, "{'a': 1}",
     ];
     for (_, mut model) in all_models() {
         for _ in 0..40 {
-            let script: String = (0..=model.random_below(6)).map(|_| model.pick(&pieces)).collect();
+            let script: String =
+                (0..=model.random_below(6)).map(|_| model.pick(&fragments)).collect();
             let without_tools = model.run_script(&script, r#""n": 1"#);
             assert_eq!(model.run_chat(&script, TOOLS), without_tools, "{script}");
             let strip_tags =
@@ -519,7 +525,7 @@ fn text_next_to_a_call_is_reported_if_the_template_drops_it() {
                 ScriptedModel::with_message_template(message_template, syntax, false, "");
             let settings = RequestFields::parse("the body", &format!("{{{TOOLS}, {messages}}}"))
                 .expect("JSON");
-            let GenerationRequest { mut inputs, mut reply, .. } =
+            let GenerationRequest { mut inputs, formatter: mut reply, .. } =
                 chat::parse_request(settings, Some(model.generator.preprocessor()))
                     .expect("accepted");
 
@@ -545,18 +551,20 @@ fn text_next_to_a_call_is_reported_if_the_template_drops_it() {
 #[test]
 fn output_without_max_tokens_stops_at_the_context_or_cache_limit() {
     let script = "a".repeat(CONTEXT_LENGTH);
+    // A mock page takes one byte and holds 16 tokens. A size of 0 selects the default cache.
     for (pages, token_capacity) in [(0, CONTEXT_LENGTH), (3, 48)] {
         let mut model = ScriptedModel::new(HERMES, false, "");
         model
             .generator
             .configure(&ServeSection { cache_size: ByteSize(pages), ..ServeSection::default() });
         let (_, text, _, finish_reason) = model.run_script(&script, r#""n": 1"#);
+        // `nulla§` is the rendered prompt: no tools (`null`), the message `a`, and the end marker.
         assert_eq!(
             ("nulla§".chars().count() + text.len(), &*finish_reason),
             (token_capacity + 1, "length")
         );
 
-        let GenerationRequest { inputs, reply, .. } =
+        let GenerationRequest { inputs, formatter: reply, .. } =
             model.parse_request(r#""n": 128, "logprobs": true, "top_logprobs": 20"#);
         assert_eq!(crate::request::check_tokens(inputs.iter()), Ok(()));
         assert!(model.generator.preprocessor().prepare_requests(inputs).is_ok());

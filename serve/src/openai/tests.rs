@@ -41,7 +41,7 @@ fn each_field_is_applied_a_no_op_or_rejected() {
     let unsatisfiable_schema =
         r#"{"type": "object", "properties": {"a": false}, "required": ["a"]}"#;
     let tools = format!(r#""tools": [{{"name": "f", "parameters": {unsatisfiable_schema}}}]"#);
-    let headers = parse_chat(&tools).expect("it may never be called").reply.headers();
+    let headers = parse_chat(&tools).expect("it may never be called").formatter.headers();
     assert_eq!(headers["x-cohort-unchecked-tools"], "0");
 
     for setting in [
@@ -84,20 +84,20 @@ fn context_length_error_code_does_not_depend_on_the_message() {
 #[test]
 fn a_stream_names_the_role_once_and_ends_with_the_usage() {
     let request = parse_chat(r#""n": 2, "stream_options": {"include_usage": true}"#);
-    let mut reply = request.expect("accepted").reply;
+    let mut reply = request.expect("accepted").formatter;
     let part = |text: &str| StreamEvent::Chunk {
         index: 0,
         part: CompletionDelta { text: text.into(), ..CompletionDelta::default() },
     };
     let end = |index| StreamEvent::Finished { index, completion: finished_completion("ab") };
-    let pieces = [part("a"), end(1), part("b"), end(0)];
+    let events = [part("a"), end(1), part("b"), end(0)];
 
-    let parts: Vec<Value> =
-        pieces.into_iter().flat_map(|piece| reply.format_event(piece)).collect();
-    let deltas: Value = parts.iter().map(|part| part["choices"][0]["delta"].clone()).collect();
+    let chunks: Vec<Value> =
+        events.into_iter().flat_map(|event| reply.format_event(event)).collect();
+    let deltas: Value = chunks.iter().map(|part| part["choices"][0]["delta"].clone()).collect();
     let first_delta = |text| json!({"role": "assistant", "content": text});
     assert_eq!(deltas, json!([first_delta("a"), first_delta(""), {"content": "b"}, {}, null]));
-    assert_eq!(parts[4]["usage"]["total_tokens"], 9, "the prompt counts once");
+    assert_eq!(chunks[4]["usage"]["total_tokens"], 9, "the prompt counts once");
 }
 
 #[test]
@@ -105,11 +105,11 @@ fn json_cut_by_a_stop_sequence_finishes_with_length() {
     let truncated = || Completion { stop: Some("\n".into()), ..finished_completion("{") };
     for (kind, expected) in [("text", "stop"), ("json_object", "length")] {
         let format = format!(r#""response_format": {{"type": "{kind}"}}"#);
-        let completion =
+        let completion_fields =
             RequestFields::parse("the body", &format!(r#"{{"prompt": "a", "n": 2, {format}}}"#));
         let chat = parse_chat(&format!(r#""n": 2, {format}"#));
-        for request in [chat, completions::parse_request(completion.expect("JSON"), None)] {
-            let mut reply = request.expect("accepted").reply;
+        for request in [chat, completions::parse_request(completion_fields.expect("JSON"), None)] {
+            let mut reply = request.expect("accepted").formatter;
             let last = reply
                 .format_event(StreamEvent::Finished { index: 1, completion: truncated() })
                 .pop()
@@ -141,7 +141,7 @@ fn an_echo_scores_the_prompt_and_the_end_token() {
     };
 
     let choice =
-        request.expect("accepted").reply.format_response(vec![completion])["choices"][0].take();
+        request.expect("accepted").formatter.format_response(vec![completion])["choices"][0].take();
     let first = "bytes:\\x61\\xc3";
     let second = "bytes:\\xa9";
     let expected = json!({

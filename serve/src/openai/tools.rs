@@ -32,7 +32,7 @@ impl ToolConfig {
     pub(super) fn from_request(
         fields: &mut RequestFields,
         call_format: ToolCallFormat,
-        format: Option<OutputShape>,
+        response_format: Option<OutputShape>,
     ) -> Result<Self, String> {
         let mut tools = read_tools("tools", &fields.take_raw("tools").unwrap_or_default())?;
         let mut is_parallel =
@@ -62,15 +62,17 @@ impl ToolConfig {
         }
 
         let is_required = !tools.is_empty() && choice != "auto";
-        Ok(Self { tools, call_format, is_required, is_parallel, format })
+        Ok(Self { tools, call_format, is_required, is_parallel, format: response_format })
     }
 
     pub(super) fn forbids_free_text(&self) -> bool {
         self.is_required || self.format.is_some()
     }
 
-    /// Builds the constraints for a response that may start with reasoning. An unsupported schema
-    /// must not fail a conversation that might never call its tool.
+    /// Builds the constraints for a response that may start with reasoning.
+    ///
+    /// If a tool's schema is unsupported, its arguments are left unchecked where possible. The
+    /// model might never call that tool, so the request should not fail.
     pub(super) fn build_constraints(
         &self,
         reasoning: ReasoningFormat,
@@ -82,6 +84,7 @@ impl ToolConfig {
             let reasoning_block = [OutputShape::Whitespace, literal(reasoning.open)]
                 .into_iter()
                 .chain(reasoning_tail.clone());
+            // `is_open` means that the prompt has already opened the reasoning block.
             match (reasoning.is_open, may_reason) {
                 (true, _) => OutputShape::Sequence(vec![
                     OutputShape::Sequence(reasoning_tail.into()),
@@ -113,6 +116,8 @@ impl ToolConfig {
             OutputShape::Object,
             literal("}"),
         ]);
+        // The strict shape checks arguments against their schemas. It covers the whole response if
+        // a call is required, and otherwise starts at the invalid call that is regenerated.
         let strict_shape = |arguments: &[OutputShape]| {
             let call = self.single_call_shape(arguments);
             match &self.format {
@@ -148,7 +153,7 @@ impl ToolConfig {
             }
         };
 
-        let (grammar, repair) = match self.format.clone() {
+        let (grammar, repair_grammar) = match self.format.clone() {
             _ if self.is_required => (Some(strict_grammar), None),
             Some(format) => {
                 let calls_or_format =
@@ -168,7 +173,7 @@ impl ToolConfig {
             format: self.call_format,
             tools,
             is_parallel: self.is_parallel,
-            repair_grammar: repair,
+            repair_grammar,
         };
         Ok(DecodingConstraints { grammar, tool_calling: Some(tool_calling), unchecked_tools })
     }
@@ -204,7 +209,8 @@ impl ToolConfig {
         OutputShape::OneOf(self.tools.iter().zip(arguments).map(shape_for_tool).collect())
     }
 
-    /// Returns the shape of a response that consists of such calls.
+    /// Returns the shape of a response that consists only of tool calls, each with the shape
+    /// `call`.
     fn call_list_shape(&self, call: &OutputShape) -> OutputShape {
         let tag = self.call_format.optional_tag().map(|tag| {
             optional(OutputShape::Sequence(vec![literal(tag), OutputShape::Whitespace]))

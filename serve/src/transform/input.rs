@@ -1,4 +1,6 @@
-//! Opens a file of a transform: finds its type, compression and encoding, and reads its records. `rows.rs` reads tables.
+//! Opens an input file of a batch transform: detects its type, compression and encoding, and reads
+//! its records. `rows.rs` reads tables. A *verbatim* transform (`batch.is_verbatim`) sends its
+//! input unconverted.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -61,8 +63,8 @@ pub(super) struct FileFormat {
     pub(super) max_records: usize,
     /// The header row of CSV.
     pub(super) header_row: Option<String>,
-    /// `Some` if the model gets normalized cells rather than raw rows. Holds their header if the
-    /// model uses column names.
+    /// `None` if the model gets raw rows. Otherwise it gets normalized cells, and the inner value
+    /// is their header, or `None` if the model does not use column names.
     pub(super) normalized_header: Option<Option<String>>,
     /// Present if the records of the output get ids.
     pub(super) ids: Option<InferenceIds>,
@@ -70,7 +72,7 @@ pub(super) struct FileFormat {
 
 impl FileFormat {
     /// Chooses the format for a file. `max_records` is the model's limit per request.
-    /// `is_partitioned` means that it needs a column encoded in a folder name.
+    /// `is_partitioned` means that the model needs a column whose value is in a folder name.
     pub(super) fn detect(
         name: &str,
         batch: &BatchConfig,
@@ -80,7 +82,7 @@ impl FileFormat {
         let extension =
             lowercase_name.trim_end_matches(".gz").trim_end_matches(".zst").rsplit_once('.');
         let needs_fields = batch.joins_input || batch.input_filter.is_some();
-        // Parquet is sent whole, unless its rows are needed.
+        // Parquet is sent whole. If its rows are needed, they are sent as CSV instead.
         let needs_rows = needs_fields || is_partitioned || batch.split == Some(SplitType::Line);
         let extension = match extension.unwrap_or_default().1 {
             "parquet" if needs_rows && !batch.is_verbatim => "csv",
@@ -98,7 +100,8 @@ impl FileFormat {
         };
 
         let media = media_type(content_type);
-        // Each line of JSON Lines is JSON.
+        // A JSON Lines file that is declared as `application/json` is still split into lines, since
+        // each line is valid JSON.
         let json_lines_type = type_from_name
             .filter(|it| it.1 == "application/jsonlines" && media == "application/json");
         let default_split = json_lines_type
@@ -171,7 +174,7 @@ pub(super) struct InputReader {
     /// Whether the text was transcoded to UTF-8.
     is_converted: bool,
     /// Whether a blank line is a record.
-    keeps_blanks: bool,
+    keeps_blank_lines: bool,
 }
 
 impl InputReader {
@@ -188,7 +191,8 @@ impl InputReader {
         let model_wants_compressed = format.content_type.as_ref().is_some_and(|content_type| {
             content_type.contains("gzip") || content_type.contains("zstd")
         });
-        // The length of a TFRecord can look like gzip.
+        // A TFRecord file starts with a length, which can look like gzip's magic number. Trust only
+        // the extension there.
         let may_be_compressed = format.split != SplitType::TfRecord || format.name.ends_with(".gz");
         let bytes: Box<dyn Read + Send> = if batch.is_gzip && !raw_reader.fill_buf()?.is_empty() {
             Box::new(MultiGzDecoder::new(raw_reader))
@@ -216,7 +220,7 @@ impl InputReader {
         let records = RecordReader {
             reader,
             split: format.split,
-            has_quotes: is_text && format.is_table(),
+            tracks_csv_quotes: is_text && format.is_table(),
             keeps_frames: format.max_records > 1,
             max_record_bytes,
             position: 0,
@@ -226,7 +230,7 @@ impl InputReader {
             records,
             is_text,
             is_converted,
-            keeps_blanks: !is_verbatim && format.is_plain_text_lines(),
+            keeps_blank_lines: !is_verbatim && format.is_plain_text_lines(),
         })
     }
 
@@ -236,12 +240,12 @@ impl InputReader {
         record: &mut Vec<u8>,
     ) -> Result<Option<u64>, (u64, io::Error)> {
         loop {
-            let has_more =
+            let has_record =
                 self.records.next_record(record).map_err(|e| (self.records.position, e))?;
             let position = self.records.position;
             let is_sent_alone = !self.records.keeps_frames;
             let is_record = match self.records.split {
-                _ if !has_more => return Ok(None),
+                _ if !has_record => return Ok(None),
                 _ if self.is_text => {
                     self.normalize_line(record).map_err(|e| (position, io::Error::other(e)))?
                 }
@@ -267,7 +271,7 @@ impl InputReader {
         let text = text.ok_or("it has bytes that are no text: save the file as UTF-8")?;
         // DOS ends a file with Ctrl-Z.
         let text = text.trim();
-        Ok(text != "\x1a" && (self.keeps_blanks || !text.is_empty()))
+        Ok(text != "\x1a" && (self.keeps_blank_lines || !text.is_empty()))
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) struct ModelInvoker {
     pub(super) joins_csv: bool,
     /// Whether the model's predictions are objects with known fields.
     pub(super) has_known_fields: bool,
-    /// Explains the prediction columns, which a joined CSV header only numbers.
+    /// A message that says what the numbered prediction columns of a joined CSV mean.
     pub(super) legend: Option<String>,
     /// Notes on how the files and requests were parsed.
     pub(super) remarks: Arc<Mutex<ParseNotes>>,
@@ -84,8 +84,8 @@ impl ModelInvoker {
             }
         };
 
-        // Without a response the model may have crashed on these records, so leave them listed for
-        // the crash message.
+        // If the model sent no response, it may have crashed on these records. They then stay in
+        // `in_flight`, so that the crash message can name them.
         if result.as_ref().err().is_none_or(|failure| failure.may_be_bad_record) {
             lock(&self.in_flight).retain(|it| *it != location);
         }
@@ -138,7 +138,8 @@ impl ModelInvoker {
                 }
                 return Ok(group.raw_output(batch, response));
             }
-            // Omitting the line would shift all later predictions.
+            // The model rejected a blank line. Write an empty line for it, so that later
+            // predictions stay aligned with their input.
             Err(failure) if failure.may_be_bad_record && group.is_blank() => {
                 let note =
                     format!("{location} is empty, and gets an empty line: {}", failure.message);

@@ -15,12 +15,13 @@ pub(super) struct RecordReader<R> {
     pub(super) reader: R,
     pub(super) split: SplitType,
     /// Whether a newline inside CSV quotes belongs to the record.
-    pub(super) has_quotes: bool,
+    pub(super) tracks_csv_quotes: bool,
     /// Whether binary records keep their frames.
     pub(super) keeps_frames: bool,
     /// Larger records are an error.
     pub(super) max_record_bytes: u64,
-    /// The one-based starting line, or number, of the latest record.
+    /// The line on which the latest record starts, or the record's number in a binary file. Counted
+    /// from 1.
     pub(super) position: u64,
     /// Number of lines or records that were read.
     pub(super) read_count: u64,
@@ -65,7 +66,7 @@ impl<R: BufRead> RecordReader<R> {
     }
 
     fn read_line(&mut self, record: &mut Vec<u8>) -> io::Result<()> {
-        let mut quotes = self.has_quotes.then(QuoteTracker::new);
+        let mut quotes = self.tracks_csv_quotes.then(QuoteTracker::new);
         loop {
             let start = record.len();
             let remaining = self.max_record_bytes + 2 - record.len() as u64;
@@ -89,7 +90,7 @@ impl<R: BufRead> RecordReader<R> {
 
     /// Appends exactly `bytes` bytes to a record.
     fn append_exact(&mut self, bytes: u64, record: &mut Vec<u8>) -> io::Result<()> {
-        // The frames and the padding do not count here.
+        // Allow 16 extra bytes, because framing and padding do not count towards the limit here.
         self.check_size((record.len() as u64).saturating_add(bytes).saturating_sub(16))?;
         match (&mut self.reader).take(bytes).read_to_end(record)? as u64 == bytes {
             true => Ok(()),
@@ -105,9 +106,10 @@ impl<R: BufRead> RecordReader<R> {
         loop {
             let start = record.len();
             self.append_exact(8, record)?;
-            let word = parse_little_endian(&record[start + 4..]);
-            let continuation_flag = word >> 29;
-            let length = word & ((1 << 29) - 1);
+            let flag_and_length = parse_little_endian(&record[start + 4..]);
+            // The flag is 0 for a whole record, and 1, 2 or 3 for its first, middle or last frame.
+            let continuation_flag = flag_and_length >> 29;
+            let length = flag_and_length & ((1 << 29) - 1);
             if record[start..start + 4] != RECORDIO_MAGIC
                 || continuation_flag > 3
                 || (continuation_flag < 2) != is_first
@@ -120,6 +122,8 @@ impl<R: BufRead> RecordReader<R> {
             self.append_exact(length.next_multiple_of(4), record)?;
             if !self.keeps_frames {
                 record.truncate(start + 8 + length as usize);
+                // Remove the frame's header. In later frames, keep the magic number, which is part
+                // of the record.
                 record.drain(start + if is_first { 0 } else { 4 }..start + 8);
             }
 
@@ -172,7 +176,7 @@ mod tests {
         let mut records = RecordReader {
             reader: io::BufReader::with_capacity(3, bytes),
             split,
-            has_quotes: true,
+            tracks_csv_quotes: true,
             keeps_frames,
             max_record_bytes: 64,
             position: 0,
@@ -190,6 +194,7 @@ mod tests {
     #[test]
     fn rows_end_where_the_csv_library_ends_them() {
         let alphabet = [b'a', b',', b'"', b'\n'];
+        // Try every five-character text over this alphabet.
         for number in 0..4_usize.pow(5) {
             let text: Vec<u8> = (0..5).map(|index| alphabet[number >> (2 * index) & 3]).collect();
             let Ok(actual) = read_all(&text, SplitType::Line, true) else { continue };

@@ -18,9 +18,9 @@ pub(super) struct TableReader {
     table: Table,
     /// The header, comma-separated.
     pub(super) header_row: Option<String>,
-    /// For a model with a layout: the indices of the columns that it gets, and their header if it
-    /// uses names.
-    pub(super) normalized: Option<(Vec<usize>, Option<String>)>,
+    /// For a model with a layout: the indices of the columns to send, and the header to send if the
+    /// model uses column names.
+    pub(super) model_columns: Option<(Vec<usize>, Option<String>)>,
     /// Describes anything guessed or skipped.
     pub(super) notes: Vec<String>,
 }
@@ -58,7 +58,8 @@ impl TableReader {
         let filter = batch.input_filter.as_ref();
         let mut notes = Vec::new();
 
-        // The width of the file says nothing about a model that gets only some of its columns.
+        // Detect the separator and the header from a sample. With an input filter, the model's
+        // layout is no guide to the file's width, because the model gets only some columns.
         if model.is_none() || filter.is_some() {
             let models_with_header = model.iter().filter(|it| it.layout.has_header);
             let names = models_with_header
@@ -67,7 +68,8 @@ impl TableReader {
                 .collect();
             let sample = read_sample(source, names, &options)?;
             if let Some(part) = sample.parts.first() {
-                // An extra prediction is easier to notice than a missing one.
+                // If the header is only a guess, treat the first row as data. An extra prediction
+                // is easier to notice than a missing one.
                 let first_row_is_data = part.is_header_guessed;
                 if first_row_is_data {
                     notes.push(FIRST_ROW_NOTE.into());
@@ -103,7 +105,7 @@ impl TableReader {
         notes.extend(table.notes.iter().filter(is_relevant).cloned());
 
         let Some(part) = table.parts.first() else {
-            return Ok(Self { table, header_row: None, normalized: None, notes });
+            return Ok(Self { table, header_row: None, model_columns: None, notes });
         };
 
         let is_positional = filter.is_none() && model.is_some_and(|it| !it.layout.has_header);
@@ -127,19 +129,20 @@ impl TableReader {
             )
         });
 
-        let normalized = model.map(|model| {
+        let model_columns = model.map(|model| {
             if !model.layout.has_header {
                 let names =
                     model.required_columns.iter().map(|index| &model.layout.columns[*index].name);
                 return (names.filter_map(|name| table.layout.column_index(name)).collect(), None);
             }
 
-            let is_sent = |place: &ColumnSource| match (place, &options.selected_cells) {
-                (ColumnSource::Cell(index), Some(selected_columns)) => {
-                    selected_columns.contains(index)
-                }
-                _ => true,
-            };
+            let is_sent =
+                |column_source: &ColumnSource| match (column_source, &options.selected_cells) {
+                    (ColumnSource::Cell(index), Some(selected_columns)) => {
+                        selected_columns.contains(index)
+                    }
+                    _ => true,
+                };
             let sent_columns: Vec<usize> =
                 columns().filter(|(_, it)| is_sent(it.1)).map(|it| it.0).collect();
             let names = join_cells(
@@ -148,7 +151,7 @@ impl TableReader {
             (sent_columns, Some(names))
         });
 
-        Ok(Self { table, header_row, normalized, notes })
+        Ok(Self { table, header_row, model_columns, notes })
     }
 
     /// Calls `visit` with each row's line number, CSV text and normalized cells. Unless
@@ -160,12 +163,12 @@ impl TableReader {
     ) -> Result<Vec<String>, String> {
         let mut text = String::new();
         let summary = self.table.for_each_row(|row| {
-            let cells: Vec<&str> = if self.normalized.is_some() || row.part.separator != b',' {
+            let cells: Vec<&str> = if self.model_columns.is_some() || row.part.separator != b',' {
                 row.cells().collect()
             } else {
                 Vec::new()
             };
-            let normalized = self.normalized.as_ref().map(|(sent_columns, _)| {
+            let normalized = self.model_columns.as_ref().map(|(sent_columns, _)| {
                 let mut normalized = String::with_capacity(row.raw_line.len() + 2);
                 for (position, index) in sent_columns.iter().enumerate() {
                     normalized
@@ -188,17 +191,19 @@ impl TableReader {
     fn write_as_csv(
         &self,
         row: &Row<'_>,
-        normalized: &[&str],
+        normalized_cells: &[&str],
         output: &mut String,
     ) -> Result<(), String> {
-        let places = &row.part.column_sources;
+        let column_sources = &row.part.column_sources;
         let columns = &self.table.layout.columns;
-        // Only the reader knows what a backslash before a quote means.
+        // Copy a comma-separated line as it is, unless it has a backslash before a quote. Only the
+        // table reader knows whether that is an escape.
         if row.part.separator == b','
             && row.part.format == table_reader::TableFormat::Csv
             && !row.raw_line.contains("\\\"")
         {
-            // Only empty cells can follow the last column.
+            // Pad or cut the row to the table's width. Any extra cells are empty, so nothing is
+            // lost.
             let cells = super::table::cells(row.raw_line).chain(std::iter::repeat(""));
             match super::table::cell_count(row.raw_line) == row.part.width {
                 true => output.push_str(row.raw_line),
@@ -206,28 +211,31 @@ impl TableReader {
             }
         } else {
             let mut cells: Vec<&str> = row.source_cells().collect();
-            for ((place, column), normalized) in places.iter().zip(columns).zip(normalized) {
-                let ColumnSource::Cell(index) = place else { continue };
+            for ((column_source, column), normalized_cell) in
+                column_sources.iter().zip(columns).zip(normalized_cells)
+            {
+                let ColumnSource::Cell(index) = column_source else { continue };
                 let is_number = |it: &str| {
                     ['.', ','].iter().any(|mark| table_reader::parse_number(it, *mark).is_some())
                 };
                 if column.majority_type.is_some()
-                    && self.normalized.is_none()
+                    && self.model_columns.is_none()
                     && cells[*index].contains(',')
                     && is_number(cells[*index])
                 {
-                    let place = row.part.describe_line(row.line);
+                    let location = row.part.describe_line(row.line);
                     let name = &column.name;
-                    return Err(format!("{place}: column `{name}`: {}", column.text_reason));
-                } else if is_localized_number(column, cells[*index]) && !normalized.is_empty() {
-                    cells[*index] = normalized;
+                    return Err(format!("{location}: column `{name}`: {}", column.text_reason));
+                } else if is_localized_number(column, cells[*index]) && !normalized_cell.is_empty()
+                {
+                    cells[*index] = normalized_cell;
                 }
             }
             output.push_str(&join_cells(cells.into_iter()));
         }
 
-        for place in places.iter().filter(|_| self.normalized.is_some()) {
-            if let ColumnSource::Partition(text) = place {
+        for column_source in column_sources.iter().filter(|_| self.model_columns.is_some()) {
+            if let ColumnSource::Partition(text) = column_source {
                 output.extend([",", &quote_cell(text)]);
             }
         }
@@ -255,14 +263,16 @@ mod tests {
     fn render_rows(bytes: impl AsRef<[u8]>, batch: Value, model: Option<&ModelInputs>) -> String {
         let batch: BatchConfig = serde_json::from_value(batch).expect("valid");
         let try_render = || {
-            let rows = TableReader::open(
+            let reader = TableReader::open(
                 &TableSource::from_bytes("a.csv", bytes.as_ref().into()),
                 &batch,
                 model,
             )?;
-            let mut text = rows.header_row.clone().unwrap_or_default();
-            text.extend(rows.normalized.iter().flat_map(|it| [">", it.1.as_deref().unwrap_or("")]));
-            rows.for_each_row(true, |_, row, normalized| {
+            let mut text = reader.header_row.clone().unwrap_or_default();
+            text.extend(
+                reader.model_columns.iter().flat_map(|it| [">", it.1.as_deref().unwrap_or("")]),
+            );
+            reader.for_each_row(true, |_, row, normalized| {
                 text.extend(
                     ["|", row].into_iter().chain(normalized.iter().flat_map(|it| [">", it])),
                 );

@@ -1,5 +1,5 @@
-//! Builds a transform's request bodies and output lines: applies filters and joins, and matches
-//! predictions to records.
+//! Builds a batch transform's request bodies and output lines: applies filters and joins, and
+//! matches predictions to records. A *join* writes each input record together with its prediction.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -298,7 +298,7 @@ impl RecordGroup {
                     if is_table && row.contains('"') {
                         row = table::unquote_numbers(&row);
                     }
-                    // Models skip a blank line.
+                    // Send an empty row as `""`, because models skip blank lines.
                     body.extend_from_slice(if row.is_empty() { b"\"\"" } else { row.as_bytes() });
                 }
                 (None, _) => body.extend_from_slice(self.record(index)),
@@ -315,7 +315,8 @@ impl RecordGroup {
 
     /// Returns the output for a response that is not split.
     pub(super) fn raw_output(&self, batch: &BatchConfig, mut response: ModelResponse) -> Vec<u8> {
-        // Otherwise this response's last prediction would run into the next one's first.
+        // End with a newline, or this response's last prediction would share a line with the next
+        // response's first.
         let needs_separator =
             self.format.split == SplitType::Line && !self.is_last && is_line_delimited(&response);
         if (needs_separator || batch.assemble == Some(AssemblyMode::Line))
@@ -348,25 +349,28 @@ impl RecordGroup {
             RecordSyntax::Text | RecordSyntax::Binary => table::quote_cell(prediction).into(),
         };
 
-        let fields = predictions
+        let first_json_prediction = predictions
             .first()
             .copied()
             .filter(|_| has_known_fields && *syntax == RecordSyntax::Json);
-        let names = self.format.header_row.as_ref().filter(|_| batch.joins_input).map(|names| {
-            match predictions.first().map_or(1, |first| table::cell_count(&to_cells(first))) {
-                1 => format!("{names},{PREDICTION_COLUMN}"),
-                _ if let Some(fields) = fields.and_then(|it| field_names(it, names)) => {
-                    format!("{names},{fields}")
+        let output_header =
+            self.format.header_row.as_ref().filter(|_| batch.joins_input).map(|output_header| {
+                match predictions.first().map_or(1, |first| table::cell_count(&to_cells(first))) {
+                    1 => format!("{output_header},{PREDICTION_COLUMN}"),
+                    _ if let Some(field_header) =
+                        first_json_prediction.and_then(|it| field_names(it, output_header)) =>
+                    {
+                        format!("{output_header},{field_header}")
+                    }
+                    width => (0..width).fold(output_header.clone(), |header, index| {
+                        format!("{header},{PREDICTION_COLUMN}_{index}")
+                    }),
                 }
-                width => (0..width).fold(names.clone(), |header, index| {
-                    format!("{header},{PREDICTION_COLUMN}_{index}")
-                }),
-            }
-        });
+            });
 
-        let mut columns = ColumnSelector::new(filter, names.as_deref());
+        let mut columns = ColumnSelector::new(filter, output_header.as_deref());
         let mut text = String::new();
-        if let Some(names) = names.as_ref().filter(|_| self.is_first) {
+        if let Some(names) = output_header.as_ref().filter(|_| self.is_first) {
             columns.write_selected(names, &mut text).map_err(self.with_location(0))?;
             text.push('\n');
         }
@@ -405,7 +409,7 @@ impl RecordGroup {
                 let syntax = match syntax {
                     _ if batch.joins_input => self.format.syntax,
                     RecordSyntax::Csv | RecordSyntax::Json => *syntax,
-                    // Many servers do not set a content type.
+                    // Many servers do not set a content type, so assume the requested type.
                     _ => {
                         RecordSyntax::from_content_type(batch.accept.as_deref().unwrap_or_default())
                     }
@@ -415,7 +419,7 @@ impl RecordGroup {
                     &ids.annotate(number, syntax, &record).map_err(self.with_location(index))?;
             }
 
-            // CSV readers skip blank lines.
+            // Write an empty row as `""`, because CSV readers skip blank lines.
             text += if is_table && text.len() == line_start { "\"\"\n" } else { "\n" };
         }
         Ok(text.into_bytes())

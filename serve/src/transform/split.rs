@@ -99,6 +99,7 @@ fn piece_owner(span: &Range<u64>, piece: u64, total: u64, instances: u32) -> u32
     // Bit reversal visits the middle, the quarters, the eighths and so on, so any number of pieces
     // is spread evenly.
     let offset = (u128::from(span.end - span.start) * u128::from(piece.reverse_bits())) >> 64;
+    // Take the middle of the byte at that offset. Positions are doubled to keep them integers.
     let point = 2 * (u128::from(span.start) + offset) + 1;
     (point * u128::from(instances) / (2 * u128::from(total))) as u32
 }
@@ -110,7 +111,7 @@ pub(super) fn read_shard(
     mut send: impl FnMut(PipelineStep<RecordGroup>) -> bool,
 ) -> Result<(), ServeError> {
     let TransformContext { plan, shard, .. } = &**context;
-    // Empty files need a reader, too.
+    // Count one extra byte per file, so that an empty file also has a span and therefore an owner.
     let total = plan.files.iter().map(|file| file.bytes + 1).sum();
     let mut offset = 0;
     for (index, file) in plan.files.iter().enumerate() {
@@ -120,6 +121,8 @@ pub(super) fn read_shard(
             Some(records) => {
                 owner(0) != shard.rank.0 || send(PipelineStep::Skip(records, file.bytes))
             }
+            // Skip the file if this process owns none of its pieces. Pieces 0 and `u64::MAX` map to
+            // the two ends of its span.
             None if !(owner(0)..=owner(u64::MAX)).contains(&shard.rank.0) => true,
             None => {
                 let stored_file = Arc::new(StoredFile {
@@ -171,16 +174,16 @@ fn split_file(
         required_columns.clone().any(|it| source.partitions.iter().any(|(key, _)| *key == it.name));
     let mut format = FileFormat::detect(&file.name, batch, (limits.records, is_partitioned))?;
 
-    let rows = (format.is_table() && !batch.is_verbatim)
+    let row_reader = (format.is_table() && !batch.is_verbatim)
         .then(|| TableReader::open(&source, batch, model.as_ref()));
-    let rows = rows.transpose()?;
-    if let Some(TableReader { header_row: names, normalized, .. }) = &rows {
+    let row_reader = row_reader.transpose()?;
+    if let Some(TableReader { header_row: names, model_columns: normalized, .. }) = &row_reader {
         format.header_row = names.clone();
         format.normalized_header = normalized.clone().map(|(_, names)| names);
         format.content_type = Some(match &format.normalized_header {
             Some(Some(_)) => "text/csv; exact=1; header=present".into(),
             Some(None) => "text/csv; exact=1; header=absent".into(),
-            // The text is UTF-8 now.
+            // Drop the `charset` parameter, because the reader has converted the text to UTF-8.
             None => {
                 let parts = format.content_type.iter().flat_map(|kind| kind.split(';'));
                 let parts = parts.filter(|part| !part.trim().to_lowercase().starts_with("charset"));
@@ -206,7 +209,7 @@ fn split_file(
         piece_offset: 0,
     };
 
-    if let Some(rows) = rows {
+    if let Some(row_reader) = row_reader {
         let record_notes = |notes: &[String]| {
             let notes =
                 notes.iter().filter(|_| owns_piece(0)).map(|note| format!("{name}: {note}"));
@@ -215,9 +218,9 @@ fn split_file(
                 ParseNotes { notes: notes.collect(), ..ParseNotes::default() },
             );
         };
-        record_notes(&rows.notes);
+        record_notes(&row_reader.notes);
 
-        let read_result = rows.for_each_row(batch.joins_input, |line, text, normalized| {
+        let read_result = row_reader.for_each_row(batch.joins_input, |line, text, normalized| {
             if text.len().max(normalized.as_ref().map_or(0, String::len)) as u64
                 > limits.record_bytes
             {
@@ -248,13 +251,14 @@ fn split_file(
         let mut input = open_result.map_err(|error| format!("{name}: {error}"))?;
         let mut record = Vec::new();
         let to_error = |(line, error)| format!("{}: {error}", format.describe_range(line, line));
-        while let Some(location) = input.next_record(&mut record).map_err(to_error)? {
-            if !splitter.add_record(location, &record, None) {
+        while let Some(position) = input.next_record(&mut record).map_err(to_error)? {
+            if !splitter.add_record(position, &record, None) {
                 return Ok(false);
             }
         }
     }
 
+    // A file with a single piece needs no `FileEnd`, because saving that piece writes the output.
     Ok(splitter.flush_group(true)
         && (splitter.piece.number == 0 || (splitter.send)(PipelineStep::FileEnd(index))))
 }
@@ -279,8 +283,9 @@ struct RecordSplitter<'a> {
 }
 
 impl RecordSplitter<'_> {
-    /// Returns whether to continue.
-    fn add_record(&mut self, location: u64, record: &[u8], normalized: Option<String>) -> bool {
+    /// Adds a record to the current group, after flushing the group if it is full. Returns whether
+    /// to continue.
+    fn add_record(&mut self, position: u64, record: &[u8], normalized: Option<String>) -> bool {
         let FileFormat { split, header_row: names, max_records: records, .. } = &*self.group.format;
         let record_bytes = normalized.as_ref().map_or(record.len(), String::len)
             + usize::from(*split == SplitType::Line);
@@ -295,12 +300,13 @@ impl RecordSplitter<'_> {
 
         self.group_bytes += record_bytes;
         self.group.bytes.extend_from_slice(record);
-        self.group.records.push((self.group.bytes.len(), location));
+        self.group.records.push((self.group.bytes.len(), position));
         self.group.normalized_rows.extend(normalized);
         true
     }
 
-    /// Returns whether to continue.
+    /// Finishes the current group, and sends it if this process owns its piece and the piece is not
+    /// yet saved. Returns whether to continue.
     fn flush_group(&mut self, is_last: bool) -> bool {
         let (index, file) = self.file;
         let next_group = RecordGroup::new(&self.group.format, false);
@@ -315,12 +321,12 @@ impl RecordSplitter<'_> {
         self.piece_requests += 1;
         self.piece_bytes += std::mem::take(&mut self.group_bytes) as u64;
 
-        let is_complete = is_last
+        let is_piece_complete = is_last
             || self.piece_requests == MAX_REQUESTS_PER_PIECE
             || self.piece_bytes >= self.limits.piece_bytes;
-        if is_complete {
+        if is_piece_complete {
             let read_position = self.stored_file.position.load(Ordering::Relaxed);
-            // The reader is ahead of the records.
+            // The reader buffers ahead, so cap its position by the size of this piece's records.
             let read_position = read_position
                 .min(self.piece_offset + self.piece_bytes)
                 .clamp(self.piece_offset, file.bytes);
@@ -334,14 +340,17 @@ impl RecordSplitter<'_> {
             match ((self.owns_piece)(piece.number), file.saved_pieces.contains(&piece.number)) {
                 (false, _) => true,
                 (true, true) => {
-                    !is_complete || (self.send)(PipelineStep::Skip(piece.records, piece.bytes))
+                    !is_piece_complete
+                        || (self.send)(PipelineStep::Skip(piece.records, piece.bytes))
                 }
-                (true, false) => {
-                    (self.send)(PipelineStep::Group(index, group, is_complete.then_some(*piece)))
-                }
+                (true, false) => (self.send)(PipelineStep::Group(
+                    index,
+                    group,
+                    is_piece_complete.then_some(*piece),
+                )),
             };
 
-        if is_complete && !is_last {
+        if is_piece_complete && !is_last {
             *piece = FilePiece { number: piece.number + 1, ..FilePiece::default() };
             self.piece_requests = 0;
             self.piece_bytes = 0;

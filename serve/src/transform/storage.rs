@@ -5,8 +5,8 @@
 //! Invariants:
 //! - A key includes the file's version and the split limits, so it always refers to the same
 //!   records.
-//! - After saving its last piece of a file, each process checks for all the others, so at least one
-//!   writes the output.
+//! - After saving its last piece of a file, each process checks whether all of the file's pieces
+//!   exist. At least one process therefore finds them all, and writes the output.
 //! - The output is written first, then the marker, and only then are the pieces deleted.
 //! - A marker is valid only while the output exists with the size that the marker records.
 
@@ -146,7 +146,7 @@ impl TransformStorage {
             return Err(StoreError::InvalidAddress(message));
         }
 
-        let is_file = |(_, name): &(&str, &str)| {
+        let names_output_file = |(_, name): &(&str, &str)| {
             !batch.is_verbatim
                 && inputs.uri(&objects[0].1) == *data
                 && name.rsplit_once('.').is_some_and(|(_, it)| OUTPUT_FILE_EXTENSIONS.contains(&it))
@@ -154,7 +154,7 @@ impl TransformStorage {
                 && !output.strip_prefix("file://").is_some_and(|path| Path::new(path).is_dir())
         };
         let single_output =
-            output.rfind('/').map(|index| output.split_at(index + 1)).filter(is_file);
+            output.rfind('/').map(|index| output.split_at(index + 1)).filter(names_output_file);
         let canonical_path =
             |uri: &str| Path::new(uri.strip_prefix("file://")?).canonicalize().ok();
         if single_output.is_some()
@@ -170,6 +170,8 @@ impl TransformStorage {
         let store = Store::open(config, &config.uri)?;
         let root = keys::transform_results(command);
         let writer_prefix = format!("{}g", digest(&root));
+        // Remove partial output that earlier generations left. A writer id is
+        // `{digest}g{generation}`.
         outputs.remove_unfinished(|id| {
             let number = id.strip_prefix(&writer_prefix).and_then(|number| number.parse().ok());
             number.is_some_and(|number: u64| number < generation.0)
@@ -195,8 +197,8 @@ impl TransformStorage {
         Ok((Self { inputs, ids, outputs, single_output, store, root, generation }, files.collect()))
     }
 
-    /// Adds the saved progress to a plan. The first process's plan wins, because others may have
-    /// listed different files.
+    /// Adds the saved progress to a plan. All processes use the plan that was stored first, because
+    /// their file listings may differ.
     pub(super) async fn agree_on_plan(
         &self,
         mut plan: TransformPlan,
@@ -207,10 +209,12 @@ impl TransformStorage {
         let mut files: BTreeMap<_, _> = plan.files.iter_mut().map(|it| (it.id(), it)).collect();
         let mut markers = Vec::new();
         for object in retry_for(store.retry_window, || store.list(&self.root)).await? {
+            // Keys are `/{file id}/done/{records}-{bytes}` for markers, and
+            // `/{file id}/{limits digest}/{piece number}` for pieces.
             let path: Vec<&str> = object.key[self.root.len()..].split(['/', '-']).collect();
-            let ["", id, kind, number, ..] = path[..] else { continue };
+            let ["", id, subfolder, number, ..] = path[..] else { continue };
             match (files.get_mut(id), number.parse()) {
-                (Some(file), Ok(records)) if kind == "done" => {
+                (Some(file), Ok(records)) if subfolder == "done" => {
                     markers.push((
                         id.to_owned(),
                         records,
@@ -218,7 +222,7 @@ impl TransformStorage {
                         object.key.clone(),
                     ));
                 }
-                (Some(file), Ok(piece)) if kind == limits_digest => {
+                (Some(file), Ok(piece)) if subfolder == limits_digest => {
                     _ = file.saved_pieces.insert(piece)
                 }
                 _ => {}
@@ -256,7 +260,7 @@ impl TransformStorage {
             }
             TransformOutputs::Server(bucket, key) => {
                 match bucket.size(format!("{key}/{output}").trim_start_matches('/')).await {
-                    // A policy may allow only writing.
+                    // The bucket's policy may allow writing but not reading, so trust the marker.
                     Err(error) if !error.is_not_found() => return Ok(true),
                     size => size.ok(),
                 }
@@ -277,7 +281,8 @@ impl TransformStorage {
         piece: FilePiece,
         output: Bytes,
     ) -> Result<(), StoreError> {
-        let total_suffix = match (piece.number, piece.file_records) {
+        let record_count_suffix = match (piece.number, piece.file_records) {
+            // This is the file's only piece, so write the output directly.
             (0, Some(records)) => {
                 let content = || stream::iter([Ok(output.clone())]);
                 return self.commit_output(file, records, output.len() as u64, content).await;
@@ -288,7 +293,7 @@ impl TransformStorage {
         };
 
         let key = format!(
-            "{}/{}/{}/{:012}{total_suffix}",
+            "{}/{}/{}/{:012}{record_count_suffix}",
             self.root,
             file.id(),
             digest(&limits),
@@ -310,6 +315,8 @@ impl TransformStorage {
         };
 
         let pieces = list(&digest(&limits)).await?;
+        // Only a file's last piece has a `-{records}` suffix. Its number shows whether any piece is
+        // missing.
         let last_piece =
             pieces.last().and_then(|last_piece| last_piece.key.rsplit('/').next()?.split_once('-'));
         let last_piece = last_piece.filter(|(number, _)| number.parse() == Ok(pieces.len() - 1));
@@ -344,19 +351,20 @@ impl TransformStorage {
         content: impl Fn() -> S,
     ) -> Result<(), StoreError> {
         let name = self.output_name(file);
-        let id = format!("{}g{}", digest(&self.root), self.generation.0);
-        let patience = self.store.retry_window;
+        let writer_id = format!("{}g{}", digest(&self.root), self.generation.0);
+        let retry_window = self.store.retry_window;
 
-        // The output may be in a bucket inside the store's folder.
+        // The output may be inside the store's folder, so check before and after writing that the
+        // folder is mounted.
         let write_output = || async {
             self.store.check_mounted(&name).await?;
-            let result = self.outputs.write(&name, &id, bytes, content()).await;
+            let result = self.outputs.write(&name, &writer_id, bytes, content()).await;
             self.store.check_mounted(&name).await?;
             result
         };
-        retry_for(patience, write_output).await?;
+        retry_for(retry_window, write_output).await?;
 
         let marker = format!("{}/{}/done/{records}-{bytes}", self.root, file.id());
-        retry_for(patience, || self.store.put(&marker, Bytes::new())).await
+        retry_for(retry_window, || self.store.put(&marker, Bytes::new())).await
     }
 }

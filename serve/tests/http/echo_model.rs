@@ -88,30 +88,30 @@ impl Backend for EchoBackend {
         self.pages
     }
 
-    fn step(&mut self, pieces: &[SequenceChunk<'_>]) -> &mut [f32] {
+    fn step(&mut self, chunks: &[SequenceChunk<'_>]) -> &mut [f32] {
         let mut new_prompts = Vec::new();
         let mut sequences = Vec::new();
-        for piece in pieces {
-            for (position, token) in (piece.position..).zip(piece.tokens) {
-                self.cache.entry(piece.pages[position / PAGE_TOKENS]).or_default()
+        for chunk in chunks {
+            for (position, token) in (chunk.position..).zip(chunk.tokens) {
+                self.cache.entry(chunk.pages[position / PAGE_TOKENS]).or_default()
                     [position % PAGE_TOKENS] = *token;
             }
 
-            let sequence = piece.pages.iter().flat_map(|page| self.cache[page]);
-            let sequence: Vec<u32> = sequence.take(piece.position + piece.tokens.len()).collect();
-            let known_length = self
+            let sequence = chunk.pages.iter().flat_map(|page| self.cache[page]);
+            let sequence: Vec<u32> = sequence.take(chunk.position + chunk.tokens.len()).collect();
+            let known_prompt_length = self
                 .prompt_lengths
-                .get(&sequence[..piece.position])
-                .filter(|_| piece.tokens.len() == 1);
-            new_prompts.extend(known_length.is_none().then(|| decode(&sequence)));
-            sequences.push((known_length.copied().unwrap_or(sequence.len()), sequence));
+                .get(&sequence[..chunk.position])
+                .filter(|_| chunk.tokens.len() == 1);
+            new_prompts.extend(known_prompt_length.is_none().then(|| decode(&sequence)));
+            sequences.push((known_prompt_length.copied().unwrap_or(sequence.len()), sequence));
         }
 
         if !new_prompts.is_empty() {
             self.gate.record_and_wait(new_prompts);
         }
 
-        self.logits = vec![0.0; pieces.len() * VOCABULARY_SIZE];
+        self.logits = vec![0.0; chunks.len() * VOCABULARY_SIZE];
         for ((prompt_length, sequence), logits) in
             sequences.into_iter().zip(self.logits.chunks_mut(VOCABULARY_SIZE))
         {

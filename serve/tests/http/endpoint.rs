@@ -275,21 +275,22 @@ async fn invalid_requests_are_rejected_by_the_gateway_or_the_replica() {
 
     // Over HTTP/2 a request may have more headers than a replica reads.
     let client = reqwest::Client::builder().http2_prior_knowledge().build().expect("a client");
-    let mut many_headers = client.post(format!("{}/digits/invocations", gateway.url)).body(IMAGE);
+    let mut request = client.post(format!("{}/digits/invocations", gateway.url)).body(IMAGE);
     for number in 0..150 {
-        many_headers = many_headers.header(format!("x-{number}"), "1");
+        request = request.header(format!("x-{number}"), "1");
     }
-    let many_headers = tokio::time::timeout(TEST_TIMEOUT, many_headers.send())
+    let response = tokio::time::timeout(TEST_TIMEOUT, request.send())
         .await
         .expect("in time")
         .expect("an answer");
-    let replica = many_headers.headers().get("x-cohort-replica").expect("passed on");
+    let replica = response.headers().get("x-cohort-replica").expect("passed on");
     assert_eq!(
-        (many_headers.status().as_u16(), replica.to_str().ok()),
+        (response.status().as_u16(), replica.to_str().ok()),
         (431, Some(&*directory_entry(&only_replica).id))
     );
 
-    // A request that crashes a model must not be retried on another replica.
+    // A pixel sum of 666 crashes the mock model. Such a request must not be retried on another
+    // replica.
     let fatal = gateway.post(r#"{"pixels":[666,0]}"#).await;
     assert_eq!(fatal.status, 500, "{}", fatal.body);
     gateway.stop().await;
@@ -333,7 +334,8 @@ async fn replicas_are_replaced_under_load_without_failures() {
         {
             let old = std::mem::replace(&mut first, second);
             second = start_replica().await;
-            // The directory is updated only afterwards, and every third replica is killed.
+            // Kill every third replica, and stop the others gracefully. The gateway's directory is
+            // updated only afterwards.
             if replaced_count % 3 == 2 {
                 old.task.abort();
             } else {
@@ -341,8 +343,8 @@ async fn replicas_are_replaced_under_load_without_failures() {
             }
             gateway.directory.set_replicas(&[&first, &second]);
             replaced_count += 1;
-            // Let each client make progress: the gateway blames a request that hits three dying
-            // replicas.
+            // Wait until each client has finished a request. If one request hit three dying
+            // replicas, the gateway would take it for the cause.
             for receiver in &mut progress_receivers {
                 receiver.mark_unchanged();
                 let _result = receiver.changed().await;

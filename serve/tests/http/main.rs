@@ -298,9 +298,9 @@ async fn bodies_are_read_as_clients_send_them() {
         b"\r\n--XX--\r\n",
     ]
     .concat();
-    let two_members = [gzip(b"1,2\n"), gzip(b"3,4\n")].concat();
+    let concatenated_gzip = [gzip(b"1,2\n"), gzip(b"3,4\n")].concat();
     let gzipped = gzip(json);
-    let bomb = gzip(&vec![b' '; 1 << 24]);
+    let gzip_bomb = gzip(&vec![b' '; 1 << 24]);
     let zstd = |bytes: &[u8]| zstd::encode_all(bytes, 0).expect("packed in memory");
     let label_three = r#""label":"3""#;
 
@@ -319,8 +319,8 @@ async fn bodies_are_read_as_clients_send_them() {
         ("content-encoding: gzip", &gzipped, 200, label_three),
         ("content-encoding: deflate", &deflate(json), 200, label_three),
         ("content-encoding: zstd", &zstd(json), 200, label_three),
-        ("content-encoding: gzip\r\ncontent-type: text/csv", &two_members, 200, "3,1\n7,1\n"),
-        ("content-encoding: gzip", &bomb, 413, "serve.body_max"),
+        ("content-encoding: gzip\r\ncontent-type: text/csv", &concatenated_gzip, 200, "3,1\n7,1\n"),
+        ("content-encoding: gzip", &gzip_bomb, 413, "serve.body_max"),
         ("content-encoding: zstd", &zstd(&[b' '; 4097]), 413, "serve.body_max"),
         ("content-encoding: gzip", &gzipped[..gzipped.len() - 9], 400, "cannot be read"),
         ("content-encoding: gzip", json, 400, "gzip"),
@@ -366,6 +366,7 @@ async fn compressed_body_is_budgeted_by_decompressed_size() {
     let request = request.header("content-encoding", "gzip").body(gzip(body.as_bytes()));
     let pending = tokio::spawn(request.send());
     server.wait_for_batches(1).await;
+    // The body has just over 5 KiB, and the budget rounds sizes up to whole KiB.
     server.wait_for_metric("cohort_serve_queue_bytes 6144").await;
 
     server.gate.set_closed(false);
@@ -384,7 +385,7 @@ async fn queued_requests_are_batched_and_overflow_is_rejected() {
     let first = post_pixel(0);
     server.wait_for_batches(1).await;
 
-    // The model holds the first; three more fill the queue, in any order of arrival.
+    // The first request blocks the model at the gate. Three more fill the queue, in any order.
     let mut pending: Vec<_> = (1..4).map(&post_pixel).collect();
     server.wait_for_metric("cohort_serve_queue_depth 3").await;
     let (status, body) = server.post("application/json", r#"{"pixels":[9,0]}"#).await;
@@ -393,6 +394,7 @@ async fn queued_requests_are_batched_and_overflow_is_rejected() {
     // A client that disconnects frees its queue slot, even though the model is still busy.
     pending.remove(0).abort();
     server.wait_for_metric("cohort_serve_abandoned_total 1").await;
+    // Each of the four bodies counts as 1 KiB, because the budget rounds up.
     assert!(server.get("/metrics").await.1.contains("cohort_serve_queue_bytes 4096"));
     let two_kib_body = format!(r#"{{"pixels":[4,0]{}}}"#, " ".repeat(1500));
     pending.push(server.spawn_post(two_kib_body));
@@ -517,10 +519,10 @@ async fn generations_time_out_waiting_for_cache_space() {
     server.wait_for_metric("cohort_serve_queue_depth 2").await;
 
     server.gate.set_closed(false);
-    let late_request = late_request.await.expect("no panic").expect("an answer");
+    let late_response = late_request.await.expect("no panic").expect("an answer");
     assert!(
-        late_request.status() == 503 && late_request.headers().contains_key("retry-after"),
-        "{late_request:?}"
+        late_response.status() == 503 && late_response.headers().contains_key("retry-after"),
+        "{late_response:?}"
     );
     let (status, body) = first.await.expect("no panic");
     assert_eq!((status, body.matches(r#""more""#).count()), (200, 2), "it had begun: {body}");
@@ -620,7 +622,7 @@ async fn model_panic_stops_the_server() {
 #[tokio::test]
 async fn a_stream_that_is_not_read_does_not_delay_others() {
     let server = start_server(ServeSection::default()).await;
-    // Far more than the buffers of two sockets hold.
+    // `flood` generates 1 MiB per token, so the response far exceeds the socket buffers.
     let body = r#"{"prompt":"flood","max_tokens":64,"stream":true}"#;
     let length = body.len();
     let head = format!("POST /invocations HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n");

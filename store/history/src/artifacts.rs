@@ -105,6 +105,7 @@ impl ArtifactStore {
         let folder = normalize_path(folder)?;
         let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
         let saved_files = self.saved_files(&folder).await?.into_iter();
+        // Both lists hold (path, size, is_read_only).
         let saved_files = saved_files.map(|(path, (_, bytes))| (path, bytes, true));
         let logged_files = self.list_objects(&folder).await?.into_iter().filter_map(|object| {
             let path = object.key.strip_prefix(&self.root)?.strip_prefix('/')?;
@@ -179,8 +180,9 @@ impl ArtifactStore {
             )));
         }
 
-        // An empty folder would be in the way.
+        // In a local store, a leftover empty folder at this key would prevent creating the file.
         self.store.remove_empty_folders(&key);
+        // `InvalidAddress` only carries the upload's error through `put_stream`.
         match self.store.put_stream(&key, bytes, content.map_err(StoreError::InvalidAddress)).await
         {
             Err(StoreError::InvalidAddress(reason)) => Err(ArtifactError::Invalid(format!(
@@ -241,7 +243,8 @@ impl ArtifactStore {
         }
     }
 
-    /// Maps the paths of saved files to their keys and sizes. Empty if `path` cannot lead to any.
+    /// Maps the paths of saved files to their keys and sizes. Skips the lookup if saved files
+    /// appear under `SAVED_FOLDER` and `path` is in another folder.
     async fn saved_files(&self, path: &str) -> Result<BTreeMap<String, (String, u64)>, StoreError> {
         let mut files = BTreeMap::new();
         if self.includes_saved && !matches!(path.split('/').next(), Some("" | SAVED_FOLDER)) {

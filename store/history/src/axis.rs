@@ -41,6 +41,8 @@ impl Axis {
         }
 
         let is_constant = high - low <= (high.abs() * RESOLUTION).max(1e-305);
+        // Widen a constant range: by half a decade, by 10 %, or by one unit (0.25 after
+        // projection).
         let margin = match scale {
             AxisScale::Logarithmic if high - low <= RESOLUTION * 1e3 => 0.5,
             _ if !is_constant => 0.0,
@@ -70,8 +72,8 @@ impl Axis {
             _ if self.is_empty => Vec::new(),
             AxisScale::Logarithmic if high - low >= 1.0 => logarithmic_ticks(low, high, count),
             AxisScale::Logarithmic => {
-                let quarter = |exponent| 10f64.powf(exponent).min(f64::MAX) / 4.0;
-                linear_ticks(quarter(low), quarter(high), count, 0.0)
+                let to_linear_scale = |exponent| 10f64.powf(exponent).min(f64::MAX) / 4.0;
+                linear_ticks(to_linear_scale(low), to_linear_scale(high), count, 0.0)
             }
             AxisScale::Integer => linear_ticks(low.max(0.0), high, count, 1.0),
             AxisScale::Linear => linear_ticks(low, high, count, 0.0),
@@ -86,7 +88,7 @@ impl Axis {
 }
 
 /// Returns ticks at multiples of 1, 2 or 5 times a power of ten. `low` and `high` have been divided
-/// by 4.
+/// by 4, as in `project`.
 fn linear_ticks(low: f64, high: f64, count: f64, min_step: f64) -> Vec<(f64, String)> {
     let target_step = ((high - low) / count * 4.0).clamp(min_step.max(1e-307), 1e308);
     let exponent = target_step.log10().floor();
@@ -119,6 +121,7 @@ fn linear_ticks(low: f64, high: f64, count: f64, min_step: f64) -> Vec<(f64, Str
 /// Returns ticks at powers of ten, and between them if there are few. `low` and `high` are
 /// exponents.
 fn logarithmic_ticks(low: f64, high: f64, count: f64) -> Vec<(f64, String)> {
+    // Choose by the number of ticks available per decade.
     let factors: &[u8] = match count / (high - low) {
         2.5.. => &[1, 2, 5],
         1.5.. => &[1, 3],

@@ -1,5 +1,5 @@
-//! Storage formats for the data that grows with a cluster's history, such as metrics and logs. It
-//! is held in the object store, as segments.
+//! Storage formats for the data that grows with a cluster's history, such as metrics and logs. This
+//! data is held in the object store, in files called segments.
 
 #![forbid(unsafe_code)]
 

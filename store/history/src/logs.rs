@@ -1,7 +1,7 @@
 //! Stores a task's output as zstd-compressed JSON lines.
 //!
-//! A worker uploads *chunks*, each named after its first line number. Later it merges them into
-//! files named after their line range, and readers ignore anything that such a file covers. A
+//! A worker uploads *chunks*, each named after its first line number. Later it merges chunks into
+//! files named after their line range. Readers ignore chunks whose lines are in a merged file. A
 //! merged file has several zstd frames, so that a reader need not decompress all of it.
 
 mod merge;

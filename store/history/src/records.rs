@@ -62,7 +62,8 @@ pub fn segment_folder(cluster: &str) -> String {
     format!("records/{cluster}")
 }
 
-/// Returns the key of a segment whose newest batch is `last_batch`.
+/// Returns a segment's key. Records are archived in numbered batches, and `last_batch` is the
+/// newest batch in the segment.
 pub fn segment_key(cluster: &str, last_batch: u64, nonce: &str) -> String {
     format!("{}/{last_batch:012}-{nonce}.jsonl.zst", segment_folder(cluster))
 }

@@ -30,8 +30,8 @@ use crate::{local, nonce};
 
 /// The store subfolder that holds user buckets.
 const BUCKETS_FOLDER: &str = "buckets";
-/// Number of leading key components where symlinks are trusted. Only an administrator can create
-/// one there, for example to put a bucket on another disk.
+/// The number of leading key components, such as `buckets/NAME`, in which symlinks are trusted.
+/// Only an administrator can create a symlink there, for example to put a bucket on another disk.
 const TRUSTED_KEY_COMPONENTS: usize = 2;
 
 /// The resources that one task may access.
@@ -46,22 +46,23 @@ pub struct TaskPermissions {
     /// Whether the task may also write to those buckets.
     #[serde(rename = "writes_buckets")]
     pub can_write_buckets: bool,
-    /// The files referred to by the settings that the task may read.
+    /// The configuration files, such as certificates, that the task may read.
     #[serde(rename = "settings")]
     pub config_files: Vec<PathBuf>,
 }
 
 impl TaskPermissions {
     fn allows(&self, key: &str, is_write: bool) -> bool {
-        let object = key.strip_prefix("buckets/");
+        let bucket_path = key.strip_prefix("buckets/");
         let folder = format!("{key}/");
         let covers_key = |granted_key: &String| {
             granted_key == key || granted_key.ends_with('/') && folder.starts_with(granted_key)
         };
-        let in_bucket = object.is_some_and(|it| self.reach.contains(&format!("s3://{it}")));
+        let is_in_project_bucket =
+            bucket_path.is_some_and(|it| self.reach.contains(&format!("s3://{it}")));
 
         is_valid_path(key)
-            && (in_bucket && (self.can_write_buckets || !is_write)
+            && (is_in_project_bucket && (self.can_write_buckets || !is_write)
                 || self.keys.iter().any(|(granted_key, is_writable)| {
                     covers_key(granted_key) && (*is_writable || !is_write)
                 }))
@@ -93,7 +94,8 @@ impl BrokerServer {
     /// # Errors
     /// If the process has too many open files.
     pub fn new(config: StoreSection, mut permissions: TaskPermissions) -> io::Result<Self> {
-        permissions.keys.extend(config.mark.clone().map(|mark| (mark, false)));
+        // Every task may read the marker object that identifies the cluster in the store.
+        permissions.keys.extend(config.mark.clone().map(|marker_key| (marker_key, false)));
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (staged_files, s3_providers, cloud_clients) = Default::default();
         Ok(Self { config, permissions, runtime, staged_files, s3_providers, cloud_clients })
@@ -129,6 +131,7 @@ impl BrokerServer {
                 let content_type = content_type.filter(|_| path.starts_with(&buckets));
                 commit_staging_file(file, &buckets, &path, content_type, may_replace)?;
 
+                // Sync the parent of each new folder. Skip the file itself and its own folder.
                 let mut ancestors = path.ancestors().skip(2).take(created_folder_count);
                 json!(ancestors.try_for_each(|folder| File::open(folder)?.sync_all())?)
             }
@@ -246,15 +249,16 @@ impl BrokerServer {
         let created_folder_count = folder.ancestors().take_while(|it| !it.is_dir()).count();
         fs::create_dir_all(folder)?;
 
-        // Users see every file in these folders, including leftovers from a killed process, so
-        // stage elsewhere if possible.
+        // Users can see every file under `buckets/` and `pipelines/`, including staging files left
+        // by a killed process. Stage in the uploads folder instead, if it is on the same file
+        // system.
         let is_user_visible = key.starts_with("buckets/") || key.starts_with("pipelines/");
         let use_uploads_folder = is_user_visible
             && fs::create_dir_all(&uploads).is_ok()
             && uploads.metadata()?.dev() == folder.metadata()?.dev();
 
         let staging_id = u64::from_str_radix(&nonce(), 16).unwrap_or_default();
-        // `object_store` omits files with such names from listings.
+        // `object_store` omits files named `NAME#NUMBER` from listings.
         let name = if use_uploads_folder {
             format!(".tmp{staging_id}")
         } else {

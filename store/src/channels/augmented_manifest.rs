@@ -34,7 +34,7 @@ pub async fn gather_manifest_files(
     uri: &str,
     manifest: &Path,
     store: &StoreSection,
-    scratch: &Path,
+    scratch_folder: &Path,
     on_progress: &mut dyn FnMut(DownloadProgress),
 ) -> Result<PathBuf, StoreError> {
     let file_references =
@@ -49,9 +49,14 @@ pub async fn gather_manifest_files(
         .map(String::as_str)
         .chain([uri])
         .try_for_each(crate::access_scope::check_manifest_uri)?;
-    let local_paths =
-        fetch_files(uri, uris.values().map(String::as_str).collect(), store, scratch, on_progress)
-            .await?;
+    let local_paths = fetch_files(
+        uri,
+        uris.values().map(String::as_str).collect(),
+        store,
+        scratch_folder,
+        on_progress,
+    )
+    .await?;
 
     let name = manifest.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let manifest_object = object_for_file(manifest)
@@ -68,10 +73,10 @@ pub async fn gather_manifest_files(
         index.files.insert(reference.clone(), ManifestFile { uri: file_uri.clone(), path });
     }
 
-    let to_store_error = |error: std::io::Error| StoreError::from_local_io(scratch, &error);
+    let to_store_error = |error: std::io::Error| StoreError::from_local_io(scratch_folder, &error);
     let index_json = serde_json::json!(index).to_string();
-    fs::create_dir_all(scratch).map_err(to_store_error)?;
-    let index_file = tempfile::NamedTempFile::new_in(scratch).map_err(to_store_error)?;
+    fs::create_dir_all(scratch_folder).map_err(to_store_error)?;
+    let index_file = tempfile::NamedTempFile::new_in(scratch_folder).map_err(to_store_error)?;
     fs::write(index_file.path(), &index_json).map_err(to_store_error)?;
     // The index must be readable by a container's user.
     fs::set_permissions(index_file.path(), fs::Permissions::from_mode(0o644))
@@ -89,7 +94,7 @@ pub async fn gather_manifest_files(
         .collect();
     let id = Some(short_digest(&index_json));
     copies.push(LocalCopy { object: &index_object, relative_path: ManifestIndex::FILE.into(), id });
-    link_into_cache(Path::new("/"), uri, &copies, scratch, on_progress)
+    link_into_cache(Path::new("/"), uri, &copies, scratch_folder, on_progress)
 }
 
 /// Returns the values of all attributes that refer to a file.
@@ -117,7 +122,7 @@ fn read_references(uri: &str, manifest: &Path) -> Result<BTreeSet<String>, Store
 }
 
 /// Converts a reference to a URI. Relative paths start at the manifest's folder.
-fn resolve_reference(reference: &str, manifest: &str) -> String {
+fn resolve_reference(reference: &str, manifest_uri: &str) -> String {
     let mut rest = reference.trim();
     if rest.contains("://") {
         return rest.to_owned();
@@ -126,9 +131,10 @@ fn resolve_reference(reference: &str, manifest: &str) -> String {
         return format!("file://{rest}");
     }
 
-    let mut folder = parent_key(manifest);
+    let mut folder = parent_key(manifest_uri);
     while let Some((dots @ ("." | ".."), tail)) = rest.split_once('/') {
-        // Never go above the bucket or the file system root.
+        // Never go above the bucket or the file system root. Both `s3://b/` and `file:///` have
+        // three slashes.
         if dots == ".." && folder.matches('/').count() <= 3 {
             break;
         }
@@ -142,10 +148,10 @@ fn resolve_reference(reference: &str, manifest: &str) -> String {
 
 /// Maps each URI to a local path, downloading remote objects.
 async fn fetch_files<'a>(
-    manifest: &str,
+    manifest_uri: &str,
     uris: BTreeSet<&'a str>,
     store: &StoreSection,
-    scratch: &Path,
+    scratch_folder: &Path,
     on_progress: &mut dyn FnMut(DownloadProgress),
 ) -> Result<BTreeMap<&'a str, PathBuf>, StoreError> {
     let mut local_paths: BTreeMap<&'a str, PathBuf> = BTreeMap::new();
@@ -177,7 +183,12 @@ async fn fetch_files<'a>(
         }
 
         let folder = bucket
-            .ensure_version(&format!("files of {manifest}"), &copies, scratch, on_progress)
+            .ensure_version(
+                &format!("files of {manifest_uri}"),
+                &copies,
+                scratch_folder,
+                on_progress,
+            )
             .await?;
         local_paths.extend(
             found_uris.into_iter().zip(copies.iter().map(|it| folder.join(&it.relative_path))),
@@ -186,8 +197,8 @@ async fn fetch_files<'a>(
     Ok(local_paths)
 }
 
-/// Describes a file as an object under `/`. Symlinks are resolved first, because a hard link to one
-/// could dangle.
+/// Describes a local file as an object in a bucket rooted at `/`. Symlinks are resolved first,
+/// because the file is later hard-linked into the cache, where a symlink could dangle.
 fn object_for_file(path: &Path) -> Option<BucketObject> {
     let path = path.canonicalize().ok().filter(|path| path.is_file())?;
     stat_local_object(Path::new("/"), path.to_str()?.trim_start_matches('/'))

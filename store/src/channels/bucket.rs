@@ -284,7 +284,8 @@ impl BucketReader {
             return Err(changed_error());
         }
         if partial_range.is_some() && response.status().as_u16() != 206 {
-            // Do not read the body, which may not fit in memory.
+            // The server ignored the range and is sending the whole object. Do not read it, because
+            // it may not fit in memory.
             return Err(context.rejected_error("with the whole object in place of a part".into()));
         }
 
@@ -303,6 +304,7 @@ impl BucketReader {
             }
         }
 
+        // An empty read is an error unless the range is empty. Otherwise `read` would loop forever.
         if content.is_empty() {
             context.check_complete(Bytes::new(), expected_bytes)?;
         }
@@ -373,7 +375,7 @@ fn header<'a>(response: &'a HttpResponse, name: &str) -> Option<&'a str> {
     response.headers().get(name)?.to_str().ok()
 }
 
-/// Removes quotes, and the prefix that proxies add.
+/// Removes an ETag's quotes, and the `W/` prefix that proxies add.
 fn normalize_etag(etag: &str) -> String {
     etag.trim_start_matches("W/").trim_matches('"').to_owned()
 }

@@ -1,7 +1,8 @@
 //! This host's cache of data channels (a job's named inputs). Downloads are retained for later jobs
 //! until their disk space is needed.
 //!
-//! Each source (server, bucket, key) has its own folder and lock file:
+//! A *source* is a server, bucket and key. A *version* is a folder with the source's files as one
+//! listing found them. Each source has its own folder and lock file:
 //!
 //! ```text
 //! SOURCE.lock            locked by a process that changes the source; contains the machine's boot id
@@ -42,8 +43,12 @@ pub(crate) struct SourceCache {
 
 impl SourceCache {
     /// Locks the cache for `source`. Calls `on_wait` if another process holds the lock.
-    pub fn open(scratch: &Path, source: &str, on_wait: impl FnOnce()) -> Result<Self, StoreError> {
-        let folder = scratch.join(short_digest(source));
+    pub fn open(
+        cache_root: &Path,
+        source: &str,
+        on_wait: impl FnOnce(),
+    ) -> Result<Self, StoreError> {
+        let folder = cache_root.join(short_digest(source));
         create_folder(&folder.join(OBJECTS_FOLDER))?;
 
         let lock = open_lock_file(&folder)?;
@@ -57,7 +62,7 @@ impl SourceCache {
         };
         lock_result.map_err(|error| StoreError::from_local_io(&folder, &error))?;
 
-        let cache = Self { scratch: scratch.to_owned(), folder, lock };
+        let cache = Self { scratch: cache_root.to_owned(), folder, lock };
         cache.recover()?;
         Ok(cache)
     }
@@ -125,12 +130,12 @@ impl SourceCache {
             return Ok(());
         }
 
-        let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
+        let to_gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
         let problem = format!(
             "{:.1} GiB are free, but the data needs another {:.1} GiB: free some space, or set \
              `cluster.dir` to a folder on a larger disk",
-            gib(space.free),
-            gib(needed_bytes)
+            to_gib(space.free),
+            to_gib(needed_bytes)
         );
         Err(StoreError::Host { path: self.scratch.display().to_string(), problem })
     }
@@ -210,6 +215,7 @@ impl SourceCache {
 /// Space on the disk, in bytes.
 struct DiskSpace {
     free: u64,
+    /// The space that eviction tries to keep free.
     reserve: u64,
 }
 
@@ -252,7 +258,8 @@ fn remove_unused_versions(
     for version in subfolder_paths(source)?.iter().filter(|path| !path.ends_with(OBJECTS_FOLDER)) {
         if open_lock_file(version)?.try_lock().is_ok() {
             remove_folder(version)?;
-            // No process waits for this lock while the source is locked.
+            // Deleting the version's lock file is safe: a process opens it only while holding the
+            // source's lock.
             let _ = std::fs::remove_file(lock_path(version));
         }
     }
@@ -308,13 +315,13 @@ fn open_lock_file(folder: &Path) -> Result<File, StoreError> {
 mod tests {
     use super::*;
 
-    fn open_cache(scratch: &Path, source: &str) -> SourceCache {
-        SourceCache::open(scratch, source, || ()).expect("opens")
+    fn open_cache(cache_root: &Path, source: &str) -> SourceCache {
+        SourceCache::open(cache_root, source, || ()).expect("opens")
     }
 
     /// Creates a source with one version of one object. Returns the object and version paths.
-    fn create_source(scratch: &Path, source: &str) -> (PathBuf, PathBuf) {
-        let cache = open_cache(scratch, source);
+    fn create_source(cache_root: &Path, source: &str) -> (PathBuf, PathBuf) {
+        let cache = open_cache(cache_root, source);
         let (object_path, _) = cache.object_path_and_size("id");
         append_to_object(&object_path, b"x").expect("written");
         let entries = [(Path::new("a"), Some(object_path.clone()))];
@@ -323,12 +330,12 @@ mod tests {
 
     #[test]
     fn unused_sources_are_evicted_to_free_space() {
-        let scratch = tempfile::tempdir().expect("a folder");
-        let (unused_object, _) = create_source(scratch.path(), "unread");
-        let (pinned_object, version) = create_source(scratch.path(), "read");
+        let cache_root = tempfile::tempdir().expect("a folder");
+        let (unused_object, _) = create_source(cache_root.path(), "unread");
+        let (pinned_object, version) = create_source(cache_root.path(), "read");
         pin_version(&version).expect("locked");
 
-        let cache = open_cache(scratch.path(), "new");
+        let cache = open_cache(cache_root.path(), "new");
         cache.ensure_free_space([1].into_iter()).expect("a byte fits");
         let error = cache.ensure_free_space([1 << 60].into_iter()).expect_err("no such disk");
         assert!(error.to_string().contains("needs another 1073741824.0 GiB: free some"), "{error}");
@@ -337,8 +344,8 @@ mod tests {
 
     #[test]
     fn child_process_inherits_the_version_lock() {
-        let scratch = tempfile::tempdir().expect("a folder");
-        let (_, version) = create_source(scratch.path(), "source");
+        let cache_root = tempfile::tempdir().expect("a folder");
+        let (_, version) = create_source(cache_root.path(), "source");
         pin_version(&version).expect("locked");
 
         let output = std::process::Command::new("ls").args(["-l", "/proc/self/fd/"]).output();
@@ -349,19 +356,19 @@ mod tests {
 
     #[test]
     fn incomplete_objects_are_removed_after_a_reboot() {
-        let scratch = tempfile::tempdir().expect("a folder");
-        let (complete_object, version) = create_source(scratch.path(), "source");
-        let cache = open_cache(scratch.path(), "source");
+        let cache_root = tempfile::tempdir().expect("a folder");
+        let (complete_object, version) = create_source(cache_root.path(), "source");
+        let cache = open_cache(cache_root.path(), "source");
         let partial_object = cache.object_path_and_size("part").0;
         append_to_object(&partial_object, b"x").expect("written");
         let lock_file_path = lock_path(&cache.folder);
         drop(cache);
 
-        drop(open_cache(scratch.path(), "source"));
+        drop(open_cache(cache_root.path(), "source"));
         assert!(partial_object.exists(), "the machine was not restarted");
 
         std::fs::write(lock_file_path, "another boot id").expect("written");
-        drop(open_cache(scratch.path(), "source"));
+        drop(open_cache(cache_root.path(), "source"));
         assert!(!partial_object.exists() && complete_object.exists() && version.join("a").exists());
     }
 }

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 const MIN_CONCURRENCY: usize = 2;
 const INITIAL_CONCURRENCY: usize = 8;
 pub(crate) const MAX_CONCURRENCY: usize = 64;
-/// A faster request raises the limit by one. A request that takes over twice this long lowers it by
-/// one.
+/// A request that is faster than this raises the concurrency limit by one. A request that takes
+/// over twice this long lowers the limit by one.
 const TARGET_LATENCY: Duration = Duration::from_secs(5);
 
 /// Limits the number of concurrent requests.

@@ -29,14 +29,16 @@ use crate::confined::{self, Sandbox};
 use crate::encryption::bucket_files::{self, BucketFileReader};
 use crate::error::StoreError;
 
-/// Data within both limits is hashed by content, which takes about a second.
+/// Data within both this limit and `MAX_HASHED_FILES` is hashed by content, which takes about a
+/// second.
 const MAX_HASHED_BYTES: u64 = 256 << 20;
 const MAX_HASHED_FILES: u64 = 10_000;
 /// Bytes hashed between cancellation points.
 const HASH_CHUNK_BYTES: u64 = 1 << 20;
 /// Maximum number of cached file hashes.
 const MAX_CACHED_HASHES: usize = 200_000;
-/// A file that changed this recently could change again without getting a new timestamp.
+/// Hashes of younger files are not cached, because such a file could change again without getting a
+/// new timestamp.
 const MIN_CACHEABLE_AGE_SECONDS: i64 = 3;
 
 /// A file's device, inode, size and ctime (seconds, nanoseconds). Unlike mtime, ctime cannot be set
@@ -85,8 +87,8 @@ async fn compute_digest(
     run_off_runtime(move || async move {
         confined::check_access(&SpecAddress::Read(uri.clone()))?;
 
-        // An augmented manifest's digest covers its labels and URIs, but not the files they refer
-        // to.
+        // Digest an augmented manifest as a plain file. This covers its labels and URIs, but not
+        // the files that it refers to.
         let selection = selection.filter(|it| it.rule != SelectionRule::Augmented);
         let selection = selection.map(|it| resolve_selection(&it, &uri, &store));
 
@@ -207,6 +209,7 @@ impl DigestBuilder {
     fn add_link(&mut self, name: &Path, path: &Path) {
         let target = fs::read_link(path).unwrap_or_default();
         for hasher in [&mut self.metadata_hasher, &mut self.content_hasher] {
+            // A size of `u64::MAX` distinguishes a link from a file.
             hash_entry(hasher, name, u64::MAX, target.as_os_str().as_bytes());
         }
     }

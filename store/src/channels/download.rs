@@ -17,7 +17,7 @@ use crate::channels::concurrency::{AdaptiveLimiter, MAX_CONCURRENCY};
 use crate::channels::local_names::{LocalNameMapper, is_valid_file_name, parent_key};
 use crate::error::StoreError;
 
-/// Bytes per request. All requests together take at most 256 MiB of memory.
+/// Bytes per request. `MAX_CONCURRENCY` requests of this size take 256 MiB of memory.
 const CHUNK_BYTES: u64 = 4 << 20;
 
 /// The progress of a download.
@@ -69,7 +69,7 @@ impl BucketReader {
     pub async fn download(
         &self,
         key: &str,
-        scratch: &Path,
+        cache_root: &Path,
         on_progress: &mut dyn FnMut(DownloadProgress),
     ) -> Result<PathBuf, StoreError> {
         let ResolvedKey { objects, is_folder } = self.resolve_key(key).await?;
@@ -81,31 +81,33 @@ impl BucketReader {
             false => parent_key(key),
         };
 
-        let mut names = LocalNameMapper::new(&objects, prefix);
+        let mut name_mapper = LocalNameMapper::new(&objects, prefix);
         let to_local_copy = |object| {
-            let id = (!names.is_folder(object)).then(|| content_id(object));
-            LocalCopy { object, relative_path: root.join(names.assign_path(object)), id }
+            let id = (!name_mapper.is_folder(object)).then(|| content_id(object));
+            LocalCopy { object, relative_path: root.join(name_mapper.assign_path(object)), id }
         };
         let copies: Vec<LocalCopy<'_>> = objects.iter().map(to_local_copy).collect();
 
-        let version = self.ensure_version(key, &copies, scratch, on_progress).await?;
+        let version = self.ensure_version(key, &copies, cache_root, on_progress).await?;
         Ok(version.join(if is_folder { root } else { &copies[0].relative_path }))
     }
 
-    /// Returns the cache folder that contains exactly `copies`, building it if necessary.
+    /// Returns the cache folder (a *version*) that contains exactly `copies`, building it if
+    /// necessary.
     pub(super) async fn ensure_version(
         &self,
         key: &str,
         copies: &[LocalCopy<'_>],
-        scratch: &Path,
+        cache_root: &Path,
         on_progress: &mut dyn FnMut(DownloadProgress),
     ) -> Result<PathBuf, StoreError> {
         copies.iter().try_for_each(|copy| self.check_downloadable(copy.object))?;
         let name = &version_name(copies);
 
-        // A trailing slash does not make a key a different source.
+        // `key` and `key/` share one cache entry.
         let source = format!("{} {}", self.url(), key.trim_end_matches('/'));
-        let cache = SourceCache::open(scratch, &source, || on_progress(DownloadProgress::Waiting))?;
+        let cache =
+            SourceCache::open(cache_root, &source, || on_progress(DownloadProgress::Waiting))?;
 
         let version = match cache.find_version(name) {
             Some(version) => version,
@@ -145,6 +147,7 @@ impl BucketReader {
             bytes += cached_bytes;
             match object.bytes - cached_bytes.min(object.bytes) {
                 0 => {
+                    // Nothing is missing, but an empty object still needs its file.
                     append_to_object(&path, &[])?;
                     objects += 1;
                 }
@@ -170,10 +173,10 @@ impl BucketReader {
         )?;
 
         let limiter = &AdaptiveLimiter::new();
-        let small_downloads = small_downloads
+        let small_requests = small_downloads
             .iter()
             .map(|download| self.download_chunk(limiter, download, download.range.clone()));
-        let large_downloads = large_downloads.iter().flat_map(|download| {
+        let large_requests = large_downloads.iter().flat_map(|download| {
             let starts = download.range.clone().step_by(CHUNK_BYTES as usize);
             starts.map(move |start| {
                 self.download_chunk(
@@ -185,9 +188,8 @@ impl BucketReader {
         });
 
         // A large object's chunks are appended to its file, so they must be yielded in order.
-        let small_downloads = stream::iter(small_downloads).buffer_unordered(MAX_CONCURRENCY);
-        let mut chunks =
-            small_downloads.chain(stream::iter(large_downloads).buffered(MAX_CONCURRENCY));
+        let small_chunks = stream::iter(small_requests).buffer_unordered(MAX_CONCURRENCY);
+        let mut chunks = small_chunks.chain(stream::iter(large_requests).buffered(MAX_CONCURRENCY));
         while let Some((download, end, content)) = chunks.try_next().await? {
             append_to_object(&download.path, &content)?;
             bytes += content.len() as u64;

@@ -123,11 +123,12 @@ impl TransformInputs {
 }
 
 fn is_hidden(name: &str) -> bool {
-    name.split('/').any(|chunk| chunk.starts_with('.') || IGNORED_NAMES.contains(&chunk))
+    name.split('/')
+        .any(|component| component.starts_with('.') || IGNORED_NAMES.contains(&component))
 }
 
-/// Lists the files under a folder. An inaccessible file is an error, because it would silently get
-/// no predictions.
+/// Lists the files under a folder. An inaccessible file is an error, because skipping it would
+/// silently leave it without predictions.
 fn list_folder_files(folder: &Path) -> Result<Vec<(String, BucketObject)>, StoreError> {
     let mut keys = Vec::new();
     find_keys(folder, "", "", &mut keys)
@@ -176,7 +177,7 @@ impl TransformOutputs {
                 }
             };
 
-        // A confined task has to create the folder through the sandbox.
+        // For a task that is confined to a project, this call checks access and creates the folder.
         Sandbox::for_writing(&root, None)?;
         for folder in
             [&root, &staging_folder].into_iter().filter(|it| broker::brokered_key(it).is_none())
@@ -207,6 +208,7 @@ impl TransformOutputs {
         let destination = root.join(name);
         let to_store_error = |error: io::Error| StoreError::from_local_io(&destination, &error);
         if let Some(key) = broker::brokered_key(&destination) {
+            // `(None, true)`: store no content type, and replace any existing file.
             return broker::file_writer::write_file(
                 (&destination, key),
                 (None, true),

@@ -132,9 +132,9 @@ mod tests {
         let mut objects: Vec<BucketObject> = keys.iter().map(object).collect();
         objects.sort();
 
-        let mut names = LocalNameMapper::new(&objects, prefix);
+        let mut mapper = LocalNameMapper::new(&objects, prefix);
         let to_pair = |object| {
-            let path = names.assign_path(object).display().to_string();
+            let path = mapper.assign_path(object).display().to_string();
             (object.key[prefix.len()..].to_owned(), path)
         };
         objects.iter().map(to_pair).collect()

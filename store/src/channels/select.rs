@@ -28,8 +28,8 @@ use crate::error::StoreError;
 
 /// Largest manifest: about a million keys.
 const MAX_MANIFEST_BYTES: u64 = 64 << 20;
-/// Number of objects looked up before a command is accepted. The job's processes later look up all
-/// of them.
+/// The number of objects that are checked when a job is submitted. The job's processes later look
+/// up all objects.
 const MAX_VALIDATED_OBJECTS: usize = 1_000;
 pub(super) const LOOKUP_CONCURRENCY: usize = 32;
 
@@ -53,7 +53,7 @@ pub async fn fetch_selection(
     uri: &str,
     selection: &ObjectSelection,
     store: &StoreSection,
-    scratch: &Path,
+    cache_root: &Path,
     on_progress: &mut dyn FnMut(DownloadProgress),
 ) -> Result<(PathBuf, Option<String>), StoreError> {
     let selection = &resolve_selection(selection, uri, store);
@@ -75,10 +75,10 @@ pub async fn fetch_selection(
 
     let version = match &source {
         BucketSource::Server(bucket) => {
-            bucket.ensure_version(&key, &copies, scratch, on_progress).await?
+            bucket.ensure_version(&key, &copies, cache_root, on_progress).await?
         }
         BucketSource::Folder(bucket) => {
-            link_into_cache(bucket, &key, &copies, scratch, on_progress)?
+            link_into_cache(bucket, &key, &copies, cache_root, on_progress)?
         }
     };
     Ok((version.join(if is_file { &copies[0].relative_path } else { root }), warning))
@@ -108,7 +108,7 @@ pub(super) fn direct_local_path(uri: &str, selection: &ObjectSelection) -> Optio
 pub fn plaintext_path(
     path: &Path,
     store: &StoreSection,
-    scratch: &Path,
+    cache_root: &Path,
     on_progress: &mut dyn FnMut(DownloadProgress),
 ) -> Result<PathBuf, StoreError> {
     // Called for its side effect of registering whether the buckets folder is encrypted.
@@ -140,9 +140,11 @@ pub fn plaintext_path(
         id: Some(content_id(object)),
     };
     let copies: Vec<LocalCopy<'_>> = objects.iter().map(to_local_copy).collect();
-    Ok(link_into_cache(parent, name, &copies, scratch, on_progress)?.join(name))
+    Ok(link_into_cache(parent, name, &copies, cache_root, on_progress)?.join(name))
 }
 
+/// Returns whether a file is encrypted, in which case its plaintext size differs from its size on
+/// disk.
 fn is_object_encrypted(bucket: &Path, object: &BucketObject) -> bool {
     let path = bucket.join(&object.key);
     path.metadata()
@@ -155,11 +157,11 @@ pub(super) fn link_into_cache(
     bucket: &Path,
     key: &str,
     copies: &[LocalCopy<'_>],
-    scratch: &Path,
+    cache_root: &Path,
     on_progress: &mut dyn FnMut(DownloadProgress),
 ) -> Result<PathBuf, StoreError> {
     let source = format!("{} {key}", bucket.display());
-    let cache = SourceCache::open(scratch, &source, || on_progress(DownloadProgress::Waiting))?;
+    let cache = SourceCache::open(cache_root, &source, || on_progress(DownloadProgress::Waiting))?;
     let name = version_name(copies);
 
     let version = match cache.find_version(&name) {
@@ -168,13 +170,13 @@ pub(super) fn link_into_cache(
             cache.evict_unused(&|_| false)?;
 
             let device_of = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-            let scratch_device = device_of(scratch);
+            let cache_device = device_of(cache_root);
             let needs_copy = |copy: &&LocalCopy<'_>| {
-                device_of(&bucket.join(&copy.object.key)) != scratch_device
+                device_of(&bucket.join(&copy.object.key)) != cache_device
                     || is_object_encrypted(bucket, copy.object)
             };
-            // Request at least one byte to trigger eviction: hard links take no space, but those of
-            // other sources may keep deleted objects alive.
+            // Request at least one byte, so that eviction runs even if everything is hard-linked.
+            // Old links in the cache may be holding the disk space of deleted objects.
             cache.ensure_free_space(
                 copies.iter().filter(needs_copy).map(|it| it.object.bytes).chain([1]),
             )?;
@@ -251,7 +253,7 @@ pub(super) fn select_objects<'a>(
                 let look_up_entry = async |name: &String| {
                     let relative_path = name.trim_start_matches('/');
                     let key = format!("{key}{name}");
-                    // The prefix can be a bucket without a slash.
+                    // If the prefix is just `s3://bucket`, the name is the whole key.
                     let key = if prefix.matches('/').count() == 2 { relative_path } else { &key };
                     crate::access_scope::check_manifest_uri(&format!(
                         "{}/{key}",
@@ -309,15 +311,15 @@ async fn select_by_prefix(
         (listing, _) => (listing?, None),
     };
 
-    let mut names = LocalNameMapper::new(&listing, parent_key(&key));
+    let mut name_mapper = LocalNameMapper::new(&listing, parent_key(&key));
     let mut objects = BTreeMap::new();
     let name_prefix = &key[parent_key(&key).len()..];
     for object in &listing {
-        if names.is_folder(object) {
+        if name_mapper.is_folder(object) {
             continue;
         }
 
-        let path = names.assign_path(object);
+        let path = name_mapper.assign_path(object);
         let nested_path =
             path.strip_prefix(name_prefix).ok().filter(|rest| !rest.as_os_str().is_empty());
         let relative_path = nested_path.unwrap_or(&path).to_owned();

@@ -63,6 +63,7 @@ pub(super) fn open(
         .with_http_connector(CaBundle::default());
 
     let has_key = credentials.iter().any(|it| matches!(it.0, Key::AccessKey | Key::SasKey));
+    // A sandboxed task gets its tokens from its broker, the process that holds the credentials.
     let builder = match crate::broker::is_installed() && !has_key {
         true => builder.with_credentials(Arc::new(BrokerTokenProvider {
             bucket: format!("az://{name}"),
@@ -148,6 +149,7 @@ fn resolve_settings(
     check_endpoint(("Azure", "azure"), &server, config.allow_http)?;
 
     let reveal = |secret: &Option<Secret>| non_empty(secret.as_ref()?.reveal());
+    // These are in order of precedence. The first that is set wins.
     let keys = [
         (Key::AccessKey, reveal(&config.access_key)),
         (Key::SasKey, reveal(&config.sas_token)),

@@ -51,6 +51,7 @@ pub(super) fn open(
         .with_http_connector(CaBundle::default());
     let builder = match credentials {
         Credentials::Anonymous => builder.with_skip_signature(true),
+        // A sandboxed task gets its tokens from its broker, the process that holds the credentials.
         _ if crate::broker::is_installed() => {
             builder.with_credentials(Arc::new(BrokerTokenProvider {
                 bucket: format!("gs://{name}"),

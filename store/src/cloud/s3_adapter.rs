@@ -52,8 +52,8 @@ const ATTRIBUTE_HEADERS: [(&str, Attribute); 5] = [
     ("content-type", Attribute::ContentType),
 ];
 const METADATA_HEADER_PREFIX: &str = "x-amz-meta-";
-/// Azure shows a folder as an empty object with this metadata, if the account has a hierarchical namespace. Hadoop and
-/// BlobFuse write such objects in other accounts, too.
+/// The metadata key that marks an empty object as a folder. Azure sets it in accounts with a
+/// hierarchical namespace. Hadoop and BlobFuse also set it in other accounts.
 const FOLDER_MARKER_KEY: &str = "hdi_isfolder";
 const COPY_SOURCE_HEADER: &str = "x-amz-copy-source";
 /// Parameters that change the meaning of a request in a way that is not supported.
@@ -90,7 +90,7 @@ const INVALID_ARGUMENT: AdapterError =
 const NO_SUCH_KEY: AdapterError = AdapterError::Rejected(StatusCode::NOT_FOUND, "NoSuchKey");
 const TOO_LARGE: AdapterError = AdapterError::Rejected(StatusCode::BAD_REQUEST, "EntityTooLarge");
 
-/// The objects and folders (`None`) of a listing, by their keys.
+/// The entries of a listing, by key. The value is `None` for a folder.
 type ListingEntries = BTreeMap<String, Option<ObjectMeta>>;
 type AdapterResult = Result<HttpResponse, AdapterError>;
 
@@ -579,6 +579,8 @@ impl S3Adapter {
     /// Pairs a listed object with its real key, restoring the trailing slash that `object_store`
     /// drops from folder markers.
     async fn restore_key(&self, meta: ObjectMeta) -> Result<(String, Option<ObjectMeta>), Error> {
+        // An empty entry is a folder marker unless an empty object really exists at the key without
+        // the slash.
         let is_folder =
             meta.size == 0 && self.head_object(&meta.location).await?.is_none_or(|it| it.size > 0);
         Ok((format!("{}{}", meta.location, if is_folder { "/" } else { "" }), Some(meta)))

@@ -5,9 +5,10 @@
 //! paths come from [`BucketBackend::from_config`](crate::BucketBackend::from_config), which
 //! registers the encrypted folders.
 //!
-//! The format is the same as for other encrypted objects, with two differences: the magic bytes
-//! differ, and a file's key does not depend on its name, because files are renamed into place.
-//! Files without the magic bytes come from users or earlier releases, and are read as plaintext.
+//! The format is the same as for other encrypted objects, with two differences. The magic bytes
+//! differ, and a file's encryption key does not depend on its name, because files are renamed into
+//! place. Files without the magic bytes come from users or earlier releases, and are read as
+//! plaintext.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Write};
@@ -51,6 +52,7 @@ pub(crate) fn register_root(path: &Path, config: &EncryptionSection) {
     }
 
     let mut roots = lock(&ENCRYPTED_ROOTS);
+    // Replace an existing entry only if `config` has different, non-empty key settings.
     if !roots.iter().any(|it| it.path == path && (it.config == *config || !has_key)) {
         let path = path.to_owned();
         let config = config.clone();
@@ -182,8 +184,8 @@ impl BucketFileReader {
             }
 
             let end = remaining_range.end.min(remaining_range.start + READ_CHUNK_BYTES);
-            // Allocate here. Otherwise, each of the many blocking threads would retain megabytes of
-            // its own.
+            // Allocate on this thread. Otherwise, the allocator would retain megabytes for each of
+            // the many blocking threads.
             let buffer = Vec::with_capacity((end - remaining_range.start) as usize + 128);
             let read = move || {
                 let chunk = reader.read_into(buffer, remaining_range.start..end)?;

@@ -13,11 +13,12 @@ const SECRET_DIGITS: usize = 64;
 /// Number of leading hex digits in an API key ID that encode its creation time.
 const TIME_DIGITS: usize = 11;
 
-/// Identifies the signing key behind a credential ID. This is needed because a signed S3 request
-/// can be checked against only one secret.
+/// Identifies which of the cluster's signing keys a credential was derived from. The ID must reveal
+/// this, because a signed S3 request can be checked against only one secret.
 pub(super) enum SigningKeyRef {
     /// The key that was current at this time.
     CurrentAt(u64),
+    /// The key at this index in the cluster's list of signing keys.
     Index(usize),
 }
 
@@ -62,25 +63,31 @@ fn parse_id(id: &str) -> Option<(AuthMethod, &str)> {
 
 impl Credential {
     /// Derives the credential for `id`. Returns `None` unless `id` is an API key ID or a job ID.
-    pub fn derive(token: &Secret, id: &str) -> Option<Self> {
-        // The project is not signed, because it only selects among the user's own projects.
+    pub fn derive(signing_key: &Secret, id: &str) -> Option<Self> {
+        // An API key's secret does not cover the project suffix, which only selects among the
+        // user's own projects.
         let signed_id = match parse_id(id)?.0 {
             AuthMethod::Key(key) => key,
             _ => id.to_owned(),
         };
-        Some(Self { id: id.to_owned(), secret: derive_credential_secret(token, &signed_id) })
+        Some(Self { id: id.to_owned(), secret: derive_credential_secret(signing_key, &signed_id) })
     }
 
     /// Derives a task's credential from the signing key at `key_index`. The ID includes `worker`,
     /// so revoking the worker invalidates it.
-    pub(super) fn for_task(key: &Secret, key_index: usize, task: &TaskId, worker: &str) -> Self {
+    pub(super) fn for_task(
+        signing_key: &Secret,
+        key_index: usize,
+        task: &TaskId,
+        worker: &str,
+    ) -> Self {
         let suffix = match (key_index, worker) {
             (0, "") => String::new(),
             (_, "") => format!("_{key_index}"),
             _ => format!("_{key_index}_{worker}"),
         };
         let id = format!("job_{}_{}_{}{suffix}", task.workload, task.generation.0, task.rank.0);
-        Self { secret: derive_credential_secret(key, &id), id }
+        Self { secret: derive_credential_secret(signing_key, &id), id }
     }
 
     pub(super) fn signing_key_ref(id: &str) -> Option<SigningKeyRef> {
@@ -91,6 +98,7 @@ impl Credential {
                     .unwrap_or("0");
                 SigningKeyRef::CurrentAt(u64::from_str_radix(time, 16).ok()?)
             }
+            // The key's index is the fifth field of a job ID.
             _ => SigningKeyRef::Index(id.split('_').nth(4).unwrap_or("0").parse().ok()?),
         })
     }
@@ -126,13 +134,14 @@ impl Credential {
     pub fn caller(&self) -> Caller {
         // Fall back to an empty ID, which matches no API key.
         let (proof, project) = parse_id(&self.id).unwrap_or((AuthMethod::Key(String::new()), ""));
+        // The worker is the sixth field of a job ID, and may itself contain `_`.
         let worker = self.id.splitn(6, '_').nth(5).unwrap_or_default().to_owned();
         Caller { auth_method: proof, project: project.to_owned(), worker, ..Caller::default() }
     }
 }
 
-fn derive_credential_secret(token: &Secret, id: &str) -> Secret {
-    derive_secret(token, &format!("credential {id}"))
+fn derive_credential_secret(signing_key: &Secret, id: &str) -> Secret {
+    derive_secret(signing_key, &format!("credential {id}"))
 }
 
 #[cfg(test)]
@@ -143,7 +152,7 @@ mod tests {
     #[test]
     fn only_unmodified_tokens_from_this_cluster_verify() {
         let token = Secret::new("token");
-        let key = Credential::derive(&token, "key-19af3").expect("a key");
+        let api_key = Credential::derive(&token, "key-19af3").expect("a key");
         let workload = "train-7".parse().expect("a name");
         let task = TaskId { workload, generation: Generation(2), rank: Rank(1) };
         let [keys, other_cluster_keys] =
@@ -154,12 +163,12 @@ mod tests {
         assert_eq!([&job.id, &job_with_worker.id], ["job_train-7_2_1", "job_train-7_2_1_0_w1_7"]);
         assert_eq!(job.in_project("other").caller().auth_method, AuthMethod::Job(task));
 
-        let project_credential = keys.verify(key.in_project("vision").to_token().reveal());
+        let project_credential = keys.verify(api_key.in_project("vision").to_token().reveal());
         let Caller { auth_method: proof, project, .. } =
             project_credential.expect("the same key").caller();
         assert_eq!((proof, project.as_str()), (AuthMethod::Key("key-19af3".into()), "vision"));
 
-        for credential in [key, job, job_with_worker] {
+        for credential in [api_key, job, job_with_worker] {
             let text = credential.to_token().reveal().to_owned();
             assert_eq!(keys.verify(&text), Some(credential));
             assert_eq!(other_cluster_keys.verify(&text), None);

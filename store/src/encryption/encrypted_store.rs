@@ -29,12 +29,13 @@ use crate::encryption::sealing::{
     self, EncryptionError, HEADER_BYTES, MasterKey, ObjectKey, SEALED_SEGMENT_BYTES, SEGMENT_BYTES,
 };
 
-/// Capacity of the object key cache, which is cleared when full. A cached key saves one request per
-/// range read.
+/// The capacity of the cache of per-object encryption keys, which is cleared when full. A cached
+/// key saves one request per range read.
 const MAX_CACHED_OBJECT_KEYS: usize = 4096;
 /// Marks an encrypted object in a folder that may also hold unencrypted ones.
 const ENCRYPTED_SUFFIX: &str = ".sealed";
-/// How long a writer waits for the encryption marker before using the key it already has.
+/// How long a writer waits to read the encryption marker, the object that identifies the store's
+/// current key. After that, the writer uses the key that it already has.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Encrypts the objects of `inner`.
@@ -226,8 +227,9 @@ fn encrypted_name_and_path(prefix: &Path, location: &Path) -> Option<(String, Pa
     let name: Path = location.prefix_match(prefix)?.collect();
     let mut parts = name.parts();
     let top_folder = parts.next()?;
-    let kind = parts.nth(1)?;
-    let stored_path = match (top_folder.as_ref(), kind.as_ref()) {
+    // The third component, such as `checkpoints` in `jobs/NAME/checkpoints`.
+    let subfolder = parts.nth(1)?;
+    let stored_path = match (top_folder.as_ref(), subfolder.as_ref()) {
         ("jobs", "artifacts" | "checkpoints" | "files" | "model")
         | ("pipelines", "cache")
         | ("images" | "runs", _)
@@ -301,13 +303,13 @@ pub(super) fn decrypt_segments(
     let last_segment = sealing::segment_count(plaintext_len) - 1;
     let mut length = 0;
 
-    for number in first_segment..=last_segment {
+    for segment_index in first_segment..=last_segment {
         if position == data.len() {
             break;
         }
         let end = data.len().min(position + SEALED_SEGMENT_BYTES);
         let decrypted_len =
-            key.open(number, number == last_segment, &mut data[position..end])?.len();
+            key.open(segment_index, segment_index == last_segment, &mut data[position..end])?.len();
         // Compact in place, because an object may take up half of the available memory.
         data.copy_within(position..position + decrypted_len, length);
         position = end;
@@ -467,6 +469,7 @@ impl ObjectStore for EncryptedStore {
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         if let Some((name, stored_path)) = encrypted_name_and_path(&self.prefix, location) {
             match self.get_encrypted(&stored_path, name, options.clone()).await {
+                // Fall back to an unencrypted copy from an earlier release.
                 Err(Error::NotFound { .. }) if stored_path != *location => {}
                 result => return result,
             }
@@ -480,7 +483,7 @@ impl ObjectStore for EncryptedStore {
     ) -> BoxStream<'static, Result<Path>> {
         let inner = Arc::clone(&self.inner);
         let prefix = self.prefix.clone();
-        let delete_both = async move {
+        let delete_both_copies = async move {
             let locations: Vec<Path> = locations.try_collect().await?;
             let mut paths_to_delete = Vec::new();
             for location in &locations {
@@ -499,7 +502,7 @@ impl ObjectStore for EncryptedStore {
             }
             Ok::<_, Error>(stream::iter(locations).map(Ok::<_, Error>))
         };
-        stream::once(delete_both).try_flatten().boxed()
+        stream::once(delete_both_copies).try_flatten().boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -512,7 +515,7 @@ impl ObjectStore for EncryptedStore {
     }
 
     async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
-        // An object's key depends on its name, so a copy could not be decrypted.
+        // An object's encryption key depends on its name, so a copy could not be decrypted.
         Err(unsupported_error("copy"))
     }
 }

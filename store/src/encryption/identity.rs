@@ -1,5 +1,5 @@
-//! Credentials for MLflow clients. They are signed with the cluster token, so they need not be
-//! stored.
+//! Credentials for MLflow clients. They are signed with a secret of the cluster, so they need not
+//! be stored.
 
 use api::{Secret, TaskId};
 use serde::{Deserialize, Serialize};
@@ -31,28 +31,28 @@ impl TrackingIdentity {
 
     /// Returns the environment variables that make MLflow clients log to `url`. They contain a
     /// secret.
-    pub fn env_vars(&self, token: &Secret, url: &str) -> [(&'static str, String); 3] {
+    pub fn env_vars(&self, signing_secret: &Secret, url: &str) -> [(&'static str, String); 3] {
         [
             (Self::URI_VARIABLE, url.to_owned()),
-            (Self::TOKEN_VARIABLE, self.credentials(token).reveal().to_owned()),
+            (Self::TOKEN_VARIABLE, self.credentials(signing_secret).reveal().to_owned()),
             ("MLFLOW_DISABLE_TELEMETRY", "true".to_owned()),
         ]
     }
 
     /// Returns this identity's signed credentials.
-    pub fn credentials(&self, token: &Secret) -> Secret {
+    pub fn credentials(&self, signing_secret: &Secret) -> Secret {
         Secret::new(format!(
             "{}{}",
             Self::PREFIX,
-            sign(token, SIGNING_PURPOSE, &json!(self).to_string())
+            sign(signing_secret, SIGNING_PURPOSE, &json!(self).to_string())
         ))
     }
 
     /// Verifies `credentials` and returns their identity, or `None` if they were not signed with
-    /// `token`.
-    pub fn from_credentials(token: &Secret, credentials: &str) -> Option<Self> {
+    /// `signing_secret`.
+    pub fn from_credentials(signing_secret: &Secret, credentials: &str) -> Option<Self> {
         serde_json::from_str(&verify(
-            token,
+            signing_secret,
             SIGNING_PURPOSE,
             credentials.strip_prefix(Self::PREFIX)?,
         )?)

@@ -29,6 +29,7 @@ pub(crate) struct EncryptionMarker {
     /// The format version: 2 if there are previous keys, otherwise 1.
     pub version: u32,
     pub key_id: String,
+    /// The previous keys, encrypted under the current key and hex-encoded.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "former")]
     previous_keys: String,
@@ -50,6 +51,7 @@ impl EncryptionMarker {
         if !previous_keys.is_empty() {
             let mut data: Vec<u8> = previous_keys.iter().flat_map(MasterKey::bytes).collect();
             let (header, key) = current_key.new_object_key(ENCRYPTION_MARKER)?;
+            // The keys fit in one segment, which has index 0 and is the last.
             key.seal(0, true, &mut data)?;
             marker.version = Self::VERSION;
             marker.previous_keys = api::hex([&header[..], &data].concat());
@@ -79,6 +81,7 @@ pub(crate) struct Keyring(Mutex<KeyringState>);
 
 #[derive(Debug)]
 struct KeyringState {
+    /// The keys in this host's configuration.
     store_key: StoreKey,
     current_key: MasterKey,
     previous_keys: Vec<MasterKey>,
@@ -120,7 +123,8 @@ impl Keyring {
             .is_none_or(|refreshed_at| refreshed_at.elapsed() > REFRESH_INTERVAL)
     }
 
-    /// Applies the marker before a write. If that fails, the writer continues with its current key.
+    /// Updates the keys from the marker's JSON, if it could be read. On failure, the current key
+    /// stays in use.
     pub fn refresh(&self, marker: Option<&[u8]>) {
         let marker = marker.and_then(|json| serde_json::from_slice::<EncryptionMarker>(json).ok());
         if let Some(Err(problem)) = marker.map(|marker| self.apply_marker(&marker)) {
@@ -131,26 +135,26 @@ impl Keyring {
 
     /// Switches to the key that the marker identifies. This may run the configured key command.
     pub fn apply_marker(&self, marker: &EncryptionMarker) -> Result<(), String> {
-        let (active_key, mut store_key) = {
+        let (key_in_use, mut store_key) = {
             let state = lock(&self.0);
             (state.current_key.clone(), state.store_key.clone())
         };
         let matches_marker = |key: &&MasterKey| format_key_id(&key.id()) == marker.key_id;
-        let marker_id = &marker.key_id;
+        let marker_key_id = &marker.key_id;
 
-        if !store_key.keys.iter().chain([&active_key]).any(|key| matches_marker(&key)) {
+        if !store_key.keys.iter().chain([&key_in_use]).any(|key| matches_marker(&key)) {
             let reloaded_key = StoreKey::load(&store_key.config).map_err(|error| {
-                format!("the store is now encrypted under key `{marker_id}`, but {error}")
+                format!("the store is now encrypted under key `{marker_key_id}`, but {error}")
             })?;
             store_key = reloaded_key.unwrap_or(store_key);
         }
 
         let Some(current_key) =
-            store_key.keys.iter().chain([&active_key]).find(matches_marker).cloned()
+            store_key.keys.iter().chain([&key_in_use]).find(matches_marker).cloned()
         else {
             let configured_id = store_key.id();
             return Err(format!(
-                "the store is encrypted under key `{marker_id}`, the configured key is `{configured_id}`"
+                "the store is encrypted under key `{marker_key_id}`, the configured key is `{configured_id}`"
             ));
         };
 

@@ -77,6 +77,8 @@ mod tests {
     async fn open_stores_pick_up_a_rotation_and_the_old_key_cannot_read_new_objects() {
         let folder = tempfile::tempdir().expect("a folder");
         let uri = format!("file://{}/store", folder.path().display());
+        // Writes `keys` to the key file `name`, and opens the store with it. `"11"` is a key of 32
+        // bytes 0x11.
         let open = |name: &str, keys: &[&str]| {
             let key_file = folder.path().join(name);
             let lines = Vec::from_iter(keys.iter().map(|digits| digits.repeat(32))).join("\r\n");
@@ -88,19 +90,22 @@ mod tests {
 
         let old_object = "jobs/a/model/old";
         let new_object = "jobs/a/logs/new";
-        let open_store = open("key", &["11"]);
+        let already_open_store = open("key", &["11"]);
         let old_key_store = open("other", &["11"]);
         assert!(
-            open_store.rotate_key().await.is_err_and(|it| it.to_string().contains("last line"))
+            already_open_store
+                .rotate_key()
+                .await
+                .is_err_and(|it| it.to_string().contains("last line"))
         );
 
-        open_store.put(old_object, "1".into()).await.expect("written");
+        already_open_store.put(old_object, "1".into()).await.expect("written");
         for keys in [["11", "22"], ["22", "33"]] {
             open("key", &keys).rotate_key().await.expect("renewed");
         }
         open("key", &["22", "33"]).put(new_object, "2".into()).await.expect("written");
 
-        for store in [open_store, open("key", &["33"])] {
+        for store in [already_open_store, open("key", &["33"])] {
             assert_eq!(store.get(old_object).await.expect("read"), "1");
             assert_eq!(store.get_range(new_object, 0..1, 1).await.expect("read"), "2");
         }
@@ -132,9 +137,11 @@ mod tests {
 
         let list = async |store: &Store| {
             let objects = store.list("jobs").await.expect("listed").into_iter();
+            // Strip the 15 characters of `jobs/j/metrics/`.
             objects.map(|it| format!("{} {}", &it.key[15..], it.bytes)).collect::<Vec<_>>()
         };
         assert_eq!(list(&encrypted_store).await, ["a 100", "b 100", "c 100"]);
+        // Encryption adds a 56-byte header and a 16-byte tag.
         assert_eq!(list(&plain_store).await, ["a 100", "b.sealed 172", "c.sealed 172"]);
 
         for key in [&a, &b] {

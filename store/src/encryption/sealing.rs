@@ -1,11 +1,12 @@
 //! Object encryption: AES-256-GCM over independently readable segments. As in `ring`, to *seal* is
 //! to encrypt and authenticate, and to *open* is the reverse.
 //!
-//! The construction is that of Tink's streaming AEAD, AES256-GCM-HKDF (Google Tink, "Streaming AEAD",
-//! developers.google.com/tink; analysed by Hoang and Shen, "Security of Streaming Encryption in
-//! Google's Tink Library", CCS 2020), which is STREAM (Hoang, Reyhanitabar, Rogaway, Vizár, "Online
-//! Authenticated-Encryption and its Nonce-Reuse Misuse-Resistance", CRYPTO 2015) under a key of its
-//! own for every object:
+//! The construction is Tink's streaming AEAD, AES256-GCM-HKDF (Google Tink, "Streaming AEAD",
+//! developers.google.com/tink). Hoang and Shen analyse it in "Security of Streaming Encryption in
+//! Google's Tink Library" (CCS 2020).
+//!
+//! It applies STREAM (Hoang, Reyhanitabar, Rogaway, Vizár, "Online Authenticated-Encryption and its
+//! Nonce-Reuse Misuse-Resistance", CRYPTO 2015) with a separate key for every object:
 //!
 //! ```text
 //! object   = header ‖ segment 0 ‖ segment 1 ‖ … ‖ segment n
@@ -33,8 +34,8 @@ pub(crate) const SEGMENT_BYTES: usize = 64 << 10;
 pub(crate) const SEALED_SEGMENT_BYTES: usize = SEGMENT_BYTES + MAX_TAG_LEN;
 /// Bytes before the first segment.
 pub(crate) const HEADER_BYTES: usize = 56;
-/// The first bytes of every encrypted object. They cannot start a zstd frame, JSON or a safetensors
-/// file (whose header would be 10^17 bytes long).
+/// The first bytes of every encrypted object. No zstd frame, JSON document or safetensors file
+/// starts with them. In safetensors, they would mean a header of 10^17 bytes.
 pub(crate) const MAGIC: [u8; 8] = *b"COHORT\xe5\x01";
 /// Length of the store's key.
 pub(crate) const KEY_BYTES: usize = 32;
@@ -124,21 +125,21 @@ impl MasterKey {
     ) -> ([u8; HEADER_BYTES], ObjectKey) {
         let key = blake3::derive_key("cohort 2026-12 synthetic salts", &self.0);
         let mut hasher = blake3::Hasher::new_keyed(&key);
-        let mut salt = [0; NONCE_PREFIX_RANGE.end - SALT_RANGE.start];
+        let mut salt_and_nonce_prefix = [0; NONCE_PREFIX_RANGE.end - SALT_RANGE.start];
         hasher.update(blake3::hash(name.as_bytes()).as_bytes()).update(content);
-        hasher.finalize_xof().fill(&mut salt);
-        self.build_header_and_key(name, salt)
+        hasher.finalize_xof().fill(&mut salt_and_nonce_prefix);
+        self.build_header_and_key(name, salt_and_nonce_prefix)
     }
 
     fn build_header_and_key(
         &self,
         name: &str,
-        salt: [u8; NONCE_PREFIX_RANGE.end - SALT_RANGE.start],
+        salt_and_nonce_prefix: [u8; NONCE_PREFIX_RANGE.end - SALT_RANGE.start],
     ) -> ([u8; HEADER_BYTES], ObjectKey) {
         let mut header = [0; HEADER_BYTES];
         header[..8].copy_from_slice(&MAGIC);
         header[8..16].copy_from_slice(&self.id());
-        header[SALT_RANGE.start..NONCE_PREFIX_RANGE.end].copy_from_slice(&salt);
+        header[SALT_RANGE.start..NONCE_PREFIX_RANGE.end].copy_from_slice(&salt_and_nonce_prefix);
         (header, self.derive_object_key(&header, name))
     }
 
@@ -256,13 +257,15 @@ mod tests {
             assert_eq!(plaintext_size(ciphertext_len), Some(plaintext_len));
         }
 
-        // Smaller than the smallest encrypted object.
+        // The smallest encrypted object has 72 bytes: a header and one tag.
         assert_eq!((0..72).filter_map(plaintext_size).next(), None);
 
         let boundary = ciphertext_size(segment);
         let sizes_near_boundary: Vec<_> =
             (boundary - 1..boundary + 20).map(plaintext_size).collect();
         assert_eq!(&sizes_near_boundary[..2], &[Some(segment - 1), Some(segment)]);
+        // A second segment needs its 16-byte tag and at least one byte, so the sizes in between are
+        // invalid.
         assert!(sizes_near_boundary[2..18].iter().all(Option::is_none), "{sizes_near_boundary:?}");
         assert_eq!(sizes_near_boundary[18], Some(segment + 1));
     }

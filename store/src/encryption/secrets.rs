@@ -20,6 +20,7 @@ pub fn seal_secret(token: &Secret, name: &str, value: &Secret) -> Option<String>
     let mut data = value.reveal().as_bytes().to_vec();
     let (header, key) =
         master_key_for(token).new_object_key(name).ok().filter(|_| data.len() <= SEGMENT_BYTES)?;
+    // The value fits in one segment, which has index 0 and is the last.
     key.seal(0, true, &mut data).ok()?;
     Some(api::hex([&header[..], &data].concat()))
 }
@@ -69,7 +70,7 @@ pub fn sign(token: &Secret, purpose: &str, message: &str) -> String {
 /// signed with another token or purpose.
 pub fn verify(token: &Secret, purpose: &str, signed_message: &str) -> Option<String> {
     let message = String::from_utf8(from_hex(signed_message.split_once('.')?.0)?).ok()?;
-    // These hashes are compared in constant time.
+    // Compare hashes rather than strings, because `blake3::Hash` compares in constant time.
     let hash = |message: &str| blake3::hash(message.as_bytes());
     (hash(&sign(token, purpose, &message)) == hash(signed_message)).then_some(message)
 }

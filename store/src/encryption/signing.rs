@@ -1,9 +1,11 @@
 //! The cluster's tokens and signing keys, and their rotation. Only coordinators hold them.
 //!
-//! Initially, one secret is both token 0 and signing key 0. A new secret is accepted as soon as a
-//! coordinator learns of it, but is used only a little later, once all coordinators know it. A
-//! retired secret no longer authenticates anyone, but is retained to decrypt the stored secrets it
-//! encrypted.
+//! Initially, one secret is both token 0 and signing key 0. A coordinator accepts a new secret as
+//! soon as it learns of it. The secret comes into use a little later, once all coordinators know
+//! it.
+//!
+//! A retired secret no longer authenticates anyone. It is retained to decrypt the values that were
+//! encrypted with it.
 
 use api::{Secret, TaskId};
 use serde::{Deserialize, Serialize};
@@ -41,7 +43,8 @@ fn index_at(versions: &[SecretVersion], time_ms: u64) -> usize {
     versions.iter().rposition(|it| it.since_ms <= time_ms).unwrap_or(0)
 }
 
-/// Returns the index of the version in use. A lagging clock does not revive a retired version.
+/// Returns the index of the version in use. This is never older than the oldest accepted version,
+/// even if this host's clock lags.
 pub fn active_index(versions: &[SecretVersion]) -> usize {
     let oldest_accepted = versions.iter().position(|it| !it.is_retired).unwrap_or(0);
     index_at(versions, api::now_ms()).max(oldest_accepted)
@@ -58,8 +61,8 @@ pub fn token_id(token: &Secret) -> String {
 }
 
 impl SecretRing {
-    /// Encodes the ring of a restored cluster that has never rotated a secret. The result only
-    /// identifies the correct token.
+    /// Encodes a placeholder ring for a restored cluster that has never rotated a secret. The
+    /// placeholder holds only `id`, the ID of the correct token.
     pub fn encode_initial(id: &str) -> Vec<u8> {
         serde_json::json!({ "token_id": id }).to_string().into_bytes()
     }
@@ -68,8 +71,8 @@ impl SecretRing {
     /// or no randomness is available.
     pub fn seal(&self) -> Option<Vec<u8>> {
         let plaintext = Secret::new(serde_json::to_string(self).ok()?);
-        // Use a derived key, because the leader decrypts for a user's command anything that was
-        // encrypted with the token itself.
+        // Use a derived key. The leader decrypts user secrets with the token itself, so a user
+        // could otherwise submit this ciphertext as a secret and read the ring.
         let seal = |token: &Secret| {
             seal_secret(&derive_secret(token, RING_PURPOSE), RING_PURPOSE, &plaintext)
         };
@@ -173,8 +176,8 @@ impl SigningKeys {
     }
 
     /// Returns the key that was current at `time_ms`, even if it is retired. Use this to derive
-    /// secrets that must never change: for one shared by a workload's processes, pass the
-    /// workload's creation time.
+    /// secrets that must survive a key rotation. For a secret that a workload's processes share,
+    /// pass the workload's creation time.
     pub fn key_at(&self, time_ms: u64) -> Secret {
         let ring = self.0.borrow();
         ring.keys[index_at(&ring.keys, time_ms)].secret.clone()
@@ -260,6 +263,8 @@ mod tests {
         let key_and_task_credentials =
             |id| [keys.credential(id).expect("a key"), keys.task_credential(&task, "")];
 
+        // An API key's ID starts with its creation time in hex. This key is from 1 ms before
+        // `ROTATED_AT_MS`.
         let old_credentials = key_and_task_credentials("key-18fffffffff7");
         assert_eq!(
             old_credentials[1],

@@ -39,6 +39,8 @@ impl StoreKey {
     /// If the file or command does not provide a key. The error does not contain their content.
     pub fn load(config: &EncryptionSection) -> Result<Option<Self>, StoreError> {
         let (source, bytes) = match (&config.key_file, config.key_command.as_slice()) {
+            // A sandboxed task gets the keys from its broker, the process that may read the key
+            // file.
             _ if broker::is_installed() && *config != EncryptionSection::default() => {
                 let keys = broker::request_value::<String>(&broker::BrokerRequest::StoreKey);
                 let keys = keys.map_err(|error| StoreError::Settings(error.to_string()))?;
@@ -207,7 +209,8 @@ mod tests {
         let message = run_script("exec 1>&-; exec sleep 3600").expect_err("it does not end");
         assert!(message.contains("did not end"), "{message}");
 
-        // The command's children are killed too.
+        // The command's children are killed too. One child holds a FIFO open, so the reader sees
+        // the end of the file only once that child is dead.
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("fifo");
         let status = Command::new("mkfifo").arg(&path).status().expect("it starts");

@@ -10,7 +10,8 @@ use super::secrets::derive_secret;
 use super::tickets::app_secret;
 use crate::SigningKeys;
 
-/// The SageMaker API and analysis jobs pass the region as a secret that belongs to no project.
+/// Every project may decrypt these variables, because the SageMaker API and analysis jobs pass the
+/// region as a secret that belongs to no project.
 const REGION_VARIABLES: [&str; 2] = ["AWS_DEFAULT_REGION", "AWS_REGION"];
 
 /// Builds a task's secrets. `created_ms` is the workload's creation time, and `project` is its
@@ -28,11 +29,12 @@ pub fn build_task_secrets(
     let Credential { id, secret } = keys.task_credential(task, worker);
     let mut secrets = TaskSecrets { credential_id: id, credential: secret, ..Default::default() };
 
-    let (owner, programs) = match assignment {
+    let (replica_group, programs) = match assignment {
         Assignment::Train(_) => (task.workload.to_string(), Vec::new()),
         Assignment::Serve(serve) => {
-            // All workloads of an endpoint share the replica secret. They are named `NAME` or
-            // `NAME--2`, with long names truncated to fit the suffix.
+            // All workloads of an endpoint share the replica secret, so derive it from their common
+            // name. They are named `NAME` or, for example, `NAME--2`. A long name is truncated to
+            // fit the suffix, so only the first 58 characters are used.
             let name = serve.endpoint.as_str();
             let name_and_suffix =
                 name.rsplit_once("--").filter(|(_, it)| it.parse::<u32>().is_ok());
@@ -56,12 +58,12 @@ pub fn build_task_secrets(
                 TrackingIdentity { user, task: Some(current_task), worker }.credentials(&key);
 
             let model_programs =
-                command.spec.transform.iter().flat_map(|work| work.model.programs());
+                command.spec.transform.iter().flat_map(|transform| transform.model.programs());
             (task.workload.to_string(), model_programs.chain([&command.spec]).collect())
         }
     };
 
-    secrets.replicas = derive_secret(&key, &format!("replicas of {owner}"));
+    secrets.replicas = derive_secret(&key, &format!("replicas of {replica_group}"));
     for (name, sealed) in programs.into_iter().flat_map(|program| &program.secrets) {
         if let Some(value) = decrypt_for_project(project, keys, name, sealed) {
             secrets.variables.insert(TaskSecrets::variable_key(name, sealed), value);

@@ -40,7 +40,9 @@ impl TicketKind<'_> {
     pub fn issue(self, signer: &Secret, caller: &Caller, expires_ms: u64) -> String {
         let payload = serde_json::json!([expires_ms, caller.user, caller.auth_method]).to_string();
         match Credential::parse(signer.reveal()) {
-            Some(key) => format!("{}~{}", key.id, sign(&key.secret, &self.purpose(), &payload)),
+            Some(api_key) => {
+                format!("{}~{}", api_key.id, sign(&api_key.secret, &self.purpose(), &payload))
+            }
             None => sign(signer, &self.purpose(), &payload),
         }
     }
@@ -48,16 +50,17 @@ impl TicketKind<'_> {
     /// Verifies a ticket and returns its caller, or `None` if it is invalid, expired or for another
     /// purpose.
     pub fn authenticate(self, keys: &SigningKeys, ticket: &str, now_ms: u64) -> Option<Caller> {
-        let (key, signed_payload) = match ticket.split_once('~') {
+        let (api_key, signed_payload) = match ticket.split_once('~') {
             Some((id, signed_payload)) => (Some(keys.credential(id)?), signed_payload),
             None => (None, ticket),
         };
-        let signers =
-            key.as_ref().map_or_else(|| keys.accepted_tokens(), |key| vec![key.secret.clone()]);
+        let signers = api_key
+            .as_ref()
+            .map_or_else(|| keys.accepted_tokens(), |api_key| vec![api_key.secret.clone()]);
         let payload =
             signers.iter().find_map(|signer| verify(signer, &self.purpose(), signed_payload))?;
 
-        let (expires_ms, user, proof) =
+        let (expires_ms, user, auth_method) =
             match serde_json::from_str::<(u64, String, AuthMethod)>(&payload) {
                 Ok(claims) => claims,
                 // Tickets from earlier releases contain only an expiry and a user name.
@@ -67,15 +70,12 @@ impl TicketKind<'_> {
                 }
             };
 
-        let key_caller = key.map(|key| key.caller());
-        let (proof, worker) =
-            key_caller.map_or((proof, String::new()), |it| (it.auth_method, it.worker));
-        (now_ms < expires_ms).then(|| Caller {
-            user,
-            auth_method: proof,
-            worker,
-            ..Caller::default()
-        })
+        // If an API key signed the ticket, ignore the payload's method and authenticate as that
+        // key.
+        let key_caller = api_key.map(|api_key| api_key.caller());
+        let (auth_method, worker) =
+            key_caller.map_or((auth_method, String::new()), |it| (it.auth_method, it.worker));
+        (now_ms < expires_ms).then(|| Caller { user, auth_method, worker, ..Caller::default() })
     }
 }
 
@@ -120,8 +120,8 @@ mod tests {
     #[test]
     fn key_signed_tickets_are_bound_to_the_key_and_legacy_tickets_only_name_a_user() {
         let token = Secret::new("a");
-        let key = Credential::derive(&token, "key-1").expect("a key");
-        let ticket = ConsoleLink.issue(&key.to_token(), &Caller::with_cluster_token("ann"), 9);
+        let api_key = Credential::derive(&token, "key-1").expect("a key");
+        let ticket = ConsoleLink.issue(&api_key.to_token(), &Caller::with_cluster_token("ann"), 9);
         let keys = SigningKeys::from_token(token.clone());
         let authenticate = |ticket: &str| ConsoleLink.authenticate(&keys, ticket, 0);
 

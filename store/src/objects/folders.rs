@@ -109,7 +109,7 @@ fn list_local_folder(
         let path = folder.join(&name);
         let metadata = path.metadata().ok()?;
         if metadata.is_dir() {
-            // Deleted objects leave empty folders.
+            // Hide empty folders, which deleted objects leave behind.
             return has_files(&path).then_some(FolderEntry {
                 name,
                 bytes: None,

@@ -1,9 +1,9 @@
 //! Removes output files that an earlier run wrote but this run did not, such as a data flow's
 //! `validation.csv`.
 //!
-//! A command opts in by including an [`OutputClaim`] in its files. At the destination, the file
-//! with the same name lists what each run has published, so a file is deleted only if an earlier
-//! run wrote exactly its current content.
+//! A program opts in by writing an [`OutputClaim`] to `.published.json` in its output. At the
+//! destination, `.published.json` is instead an index of what each run has published. A file is
+//! deleted only if this index shows that an earlier run wrote exactly its current content.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -58,6 +58,7 @@ impl Publisher {
                 *name == claim.name || files.keys().any(|it| claim.files.contains(it))
             });
 
+        // These are `(path, is_file)` pairs.
         let mut stale_files = Vec::new();
         for (name, hash) in replaced_runs.into_values().flatten() {
             let is_used = claim.files.contains(&name) || claim.input_files.contains(&name);

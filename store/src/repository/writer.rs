@@ -1,4 +1,5 @@
-//! Adds one backup to a repository.
+//! Adds one backup to a repository. A backup consists of file *chunks*, the *pages* of its file
+//! index, and a *head* that lists the pages.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,15 +35,15 @@ pub struct BackupWriter {
 }
 
 impl BackupWriter {
-    /// Starts the backup that follows `heads`. If the newest backup is damaged, everything is
+    /// Starts the next backup after `backups`. If the newest backup is damaged, everything is
     /// copied again.
     pub async fn start(
         repository: &BackupRepository,
-        heads: &BackupList,
+        backups: &BackupList,
     ) -> Result<Self, StoreError> {
-        let number = heads.newest_number().unwrap_or(0) + 1;
+        let number = backups.newest_number().unwrap_or(0) + 1;
         let mut previous_index = Arc::<BackupIndex>::default();
-        let newest_head = heads.readable.last().filter(|it| it.number + 1 == number);
+        let newest_head = backups.readable.last().filter(|it| it.number + 1 == number);
         if let Some(newest_head) = newest_head {
             match repository.snapshot(newest_head).await {
                 Err(error @ StoreError::Corrupt { .. }) => {
@@ -58,7 +59,8 @@ impl BackupWriter {
             newest_head.filter(|_| !previous_index.is_empty()).into_iter().flat_map(|it| &it.pages),
         );
 
-        // Check against the listing, so that a lost or truncated chunk is written again.
+        // Reuse only chunks that the store still lists, and record their sizes, so that a lost or
+        // truncated chunk is written again.
         let mut reusable_chunks = HashMap::new();
         let listing = repository.store.for_each_object(DATA_FOLDER, |object, _| {
             let chunk = ChunkRef::parse(&object.key)
@@ -92,11 +94,11 @@ impl BackupWriter {
         folder: &str,
         objects: Vec<(String, Option<String>)>,
     ) -> Result<BTreeMap<String, Option<(u64, String)>>, StoreError> {
-        let this = &*self;
+        let writer = &*self;
         let copy_one = |(key, version): (String, Option<String>)| async move {
-            let entry = match this.reusable_entry(&format!("{folder}/{key}"), &version) {
+            let entry = match writer.reusable_entry(&format!("{folder}/{key}"), &version) {
                 Some(entry) => Some(entry),
-                None => this
+                None => writer
                     .copy_object(source, &key)
                     .await?
                     .map(|entry| BackupFile { version, ..entry }),
@@ -141,8 +143,8 @@ impl BackupWriter {
         let BackupSnapshot { repository, index } = &self.files;
         let number = self.number;
 
-        // Page boundaries are content-defined (one name in 256), so a change leaves the other pages
-        // intact.
+        // End a page after each name whose hash starts with a zero byte, about one name in 256.
+        // Adding or removing a file then leaves the other pages unchanged and reusable.
         let is_page_boundary = |name: &String| blake3::hash(name.as_bytes()).as_bytes()[0] == 0;
         let entries = Vec::from_iter(index.iter());
         let mut pages = Vec::new();
@@ -177,7 +179,8 @@ impl BackupWriter {
             return conflict_error();
         }
 
-        // If this process stalled, later backups may already have pruned its chunks.
+        // If this process stalled and a later backup has appeared, that backup may have pruned this
+        // one's chunks. Delete this backup's head again.
         if newest_number().await? > Some(number) {
             repository.store.delete(&key).await?;
             return conflict_error();

@@ -40,11 +40,12 @@ impl BatchDeleteStore {
 
     /// Deletes `paths` and yields the results in the same order.
     async fn delete_batch(self, paths: Vec<Path>) -> BoxStream<'static, Result<Path>> {
-        // A server may trim the keys in XML, and would then delete another object.
-        let has_spaces = paths.iter().any(|path| path.as_ref().trim() != path.as_ref());
+        // A server may trim whitespace around the keys in a batch's XML, and would then delete the
+        // wrong object. Delete such keys one by one.
+        let has_outer_whitespace = paths.iter().any(|path| path.as_ref().trim() != path.as_ref());
         let path_stream = || stream::iter(paths.clone()).map(Ok).boxed();
 
-        if paths.len() > 1 && !has_spaces {
+        if paths.len() > 1 && !has_outer_whitespace {
             match self.batch_client.delete_stream(path_stream()).try_collect::<Vec<Path>>().await {
                 Ok(_) => return path_stream(),
                 // Single requests will either succeed or produce a clearer error.
@@ -164,6 +165,7 @@ mod tests {
         // `expected` is the number of batch requests and of single requests.
         for (batch_response, count, key_suffix, is_encrypted, expected) in [
             (supported, 2_500, "", false, [3, 0]),
+            // An encrypted store deletes both the plain and the encrypted name of each log.
             (supported, 1_000, "", true, [2, 0]),
             (supported, 1, "", false, [0, 1]),
             (supported, 0, "", false, [0, 0]),

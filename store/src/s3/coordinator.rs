@@ -36,8 +36,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Returns a configuration that accesses the store and buckets through any of the `coordinators`,
-/// as an API key or a job. `url` is a coordinator's HTTP port, or empty. Earlier releases serve the
-/// store only on that port.
+/// with the credential of an API key or a job. `url` is the URL of a coordinator's HTTP port, or
+/// empty. Earlier releases serve the store only on that port.
 pub fn coordinator_store_config(
     coordinators: &[Address],
     url: &str,

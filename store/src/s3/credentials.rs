@@ -71,11 +71,14 @@ struct ProcessCredentials {
 
 impl S3CredentialProvider {
     pub(super) async fn get(&self) -> Result<Arc<AwsCredential>, HttpError> {
-        let kind = HttpErrorKind::Unknown;
+        let error_kind = HttpErrorKind::Unknown;
         let (source, mut cache) = match self {
             Self::Fixed(credentials) => return Ok(credentials.clone()),
             Self::Role(role) => {
-                return role.get_credential().await.map_err(|error| HttpError::new(kind, error));
+                return role
+                    .get_credential()
+                    .await
+                    .map_err(|error| HttpError::new(error_kind, error));
             }
             Self::Profile(source, cache) => (source.clone(), cache.lock().await),
         };
@@ -86,15 +89,15 @@ impl S3CredentialProvider {
             return Ok(cached.credentials.clone());
         }
 
-        let mut is_temporary = false;
+        let mut is_transient_error = false;
         let load_result = match source {
             CredentialSource::Coordinator(issuer) => {
                 match super::sts::fetch_credentials(&issuer).await {
-                    // Refresh halfway through the lifetime, so that the other half can cover a
-                    // coordinator outage.
+                    // An unlimited margin schedules the refresh halfway through the lifetime, so
+                    // that the other half can cover a coordinator outage.
                     Ok(response) => parse_process_output(&response, Duration::MAX),
                     Err((problem, is_retryable)) => {
-                        is_temporary = is_retryable;
+                        is_transient_error = is_retryable;
                         Err(problem)
                     }
                 }
@@ -115,12 +118,12 @@ impl S3CredentialProvider {
                 );
                 Ok(previous.credentials.clone())
             }
-            (Err(problem), _) if is_temporary => {
+            (Err(problem), _) if is_transient_error => {
                 Err(HttpError::new_boxed(HttpErrorKind::Connect, problem.into()))
             }
             // The source has worked before, so the caller may retry.
-            (Err(problem), Some(_)) => Err(HttpError::new_boxed(kind, problem.into())),
-            (Err(problem), None) => Err(HttpError::new(kind, StoreError::Settings(problem))),
+            (Err(problem), Some(_)) => Err(HttpError::new_boxed(error_kind, problem.into())),
+            (Err(problem), None) => Err(HttpError::new(error_kind, StoreError::Settings(problem))),
         }
     }
 
@@ -312,6 +315,7 @@ mod tests {
         force_refresh(false).await;
         assert_eq!(provider.get().await.expect("keys").key_id, "third");
 
+        // An invalid expiry time makes the refresh fail.
         write_credentials("fourth", "never");
         force_refresh(false).await;
         assert_eq!(provider.get().await.expect("still valid").key_id, "third");

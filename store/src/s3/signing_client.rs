@@ -95,8 +95,8 @@ impl HttpService for SigningClient {
                 return result;
             }
 
-            // Retry a slow part here: `object_store` would give up by now, and every part would
-            // have to be uploaded again.
+            // `object_store` does not retry after `RETRY_TIMEOUT`, so retry a slow part here.
+            // Otherwise the whole multipart upload would fail and have to start over.
             let should_retry_part = is_part_upload && started_at.elapsed() > RETRY_TIMEOUT;
             let (head, body) = match result {
                 Err(error) if should_retry_part && error.kind() != HttpErrorKind::Timeout => {
@@ -105,6 +105,7 @@ impl HttpService for SigningClient {
                 Ok(response) if should_retry_part && response.status().is_server_error() => {
                     continue;
                 }
+                // These statuses can mean a wrong region or stale credentials.
                 Ok(response) if matches!(response.status().as_u16(), 301 | 307 | 400 | 403) => {
                     response.into_parts()
                 }
@@ -122,6 +123,7 @@ impl HttpService for SigningClient {
             let code = xml_element_text(&text, "Code");
             let mut bucket_region =
                 region_header(&response).or(xml_element_text(&text, "Region").map(str::to_owned));
+            // The response names neither a region nor an error, so ask the bucket for its region.
             if bucket_region.is_none() && code.is_none() && status != StatusCode::FORBIDDEN {
                 let head_response =
                     self.bucket_request(Method::HEAD, "", &credentials, &region).await;
@@ -142,7 +144,8 @@ impl HttpService for SigningClient {
                 return Ok(response);
             }
 
-            // A response to HEAD has no error code.
+            // Without an error code, as in a response to HEAD, stale credentials cannot be ruled
+            // out.
             let may_be_stale = code.is_none_or(|code| STALE_CREDENTIAL_CODES.contains(&code));
             if may_be_stale
                 && !has_refreshed

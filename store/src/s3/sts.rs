@@ -47,15 +47,17 @@ struct AssumeRoleResult {
 /// Returns the URI prefixes that a policy grants to a project's task. `task_uris` are the URIs in
 /// the task's spec.
 ///
-/// The default project may access `files/`, except `files/projects/`, but including
-/// `files/projects/default/`. No policy can express that, because a Deny overrides every Allow. So
-/// if a task uses `files/projects/default/`, its access to the rest of `files/` is narrowed to the
-/// folders it refers to.
-fn project_prefixes(scope: &AccessScope, store: &str, task_uris: &[String]) -> Vec<String> {
-    // For the same reason, skip any prefix that contains the store.
+/// The default project may access everything in `files/` except other projects' folders in
+/// `files/projects/`. A policy cannot deny `files/projects/` and still allow
+/// `files/projects/default/`, because a Deny overrides every Allow. If a task uses
+/// `files/projects/default/`, the policy therefore grants only those other folders of `files/` that
+/// the task refers to.
+fn project_prefixes(scope: &AccessScope, store_uri: &str, task_uris: &[String]) -> Vec<String> {
+    // Skip any prefix that contains the store. It would need a Deny for the store, which would also
+    // block the task's own keys.
     let mut allowed_prefixes =
-        Vec::from_iter(scope.allowed.iter().filter(|it| !store.starts_with(*it)).cloned());
-    let files_prefix = default_uri(store, "");
+        Vec::from_iter(scope.allowed.iter().filter(|it| !store_uri.starts_with(*it)).cloned());
+    let files_prefix = default_uri(store_uri, "");
     let project_prefix = format!("{files_prefix}projects/{}/", scope.project);
 
     if !allowed_prefixes.contains(&files_prefix) {
@@ -79,18 +81,18 @@ fn project_prefixes(scope: &AccessScope, store: &str, task_uris: &[String]) -> V
 /// `(key, is_writable)` pairs. `task_uris` are the URIs in the task's spec.
 pub fn session_policy(
     scope: &AccessScope,
-    store: &str,
+    store_uri: &str,
     keys: &[(String, bool)],
     task_uris: &[String],
 ) -> Value {
-    let store = format!("{}/", store.trim_end_matches('/'));
+    let store_uri = format!("{}/", store_uri.trim_end_matches('/'));
     let is_under = |inner: &String, outer: &String| inner.starts_with(outer.as_str());
-    let allowed_prefixes = project_prefixes(scope, &store, task_uris);
+    let allowed_prefixes = project_prefixes(scope, &store_uri, task_uris);
     let denied_prefixes =
         scope.denied.iter().filter(|it| allowed_prefixes.iter().any(|prefix| is_under(it, prefix)));
     let store_uris = |is_writable: bool| {
         let keys = keys.iter().filter(move |it| it.1 == is_writable);
-        keys.map(|(key, _)| format!("{store}{key}"))
+        keys.map(|(key, _)| format!("{store_uri}{key}"))
     };
     let write_patterns =
         resource_patterns(allowed_prefixes.iter().cloned().chain(store_uris(true)));
@@ -130,12 +132,14 @@ pub fn session_policy(
         })
     }));
 
-    let files_patterns =
-        resource_patterns(allowed_prefixes.into_iter().filter(|it| *it == default_uri(&store, "")));
+    let files_patterns = resource_patterns(
+        allowed_prefixes.into_iter().filter(|it| *it == default_uri(&store_uri, "")),
+    );
     if let Some((bucket, files_prefix)) =
         files_patterns.first().and_then(|it| it.strip_suffix('*')?.split_once('/'))
     {
-        // Listing any of these prefixes would reveal other projects' file names.
+        // Deny listings that would reveal other projects' file names: those whose prefix under
+        // `files/` is empty, `p`, `pr` and so on up to `projects`, or matches `projects/*`.
         let projects_pattern = "projects/*";
         let prefix_lengths =
             (0..=projects_pattern.len()).filter(|end| *end != projects_pattern.len() - 1);
@@ -221,8 +225,8 @@ pub async fn issue_credentials(
     let url = format!("{}/", server.trim_end_matches('/'));
     *request.uri_mut() =
         url.parse().map_err(|_| IssueError::InvalidEndpoint { address: url.clone() })?;
-    let form = HeaderValue::from_static("application/x-www-form-urlencoded");
-    request.headers_mut().insert(CONTENT_TYPE, form);
+    let form_content_type = HeaderValue::from_static("application/x-www-form-urlencoded");
+    request.headers_mut().insert(CONTENT_TYPE, form_content_type);
     AwsAuthorizer::new(&credentials, "sts", &settings.region)
         .try_authorize(&mut request, Some(hash.as_ref()))?;
 
@@ -251,7 +255,8 @@ pub(super) async fn fetch_credentials(
         (format!("no coordinator gives keys for the store: {}", root_cause(&error)), true)
     };
 
-    // The URL points to the worker's local tunnel.
+    // The URL points to the worker's local tunnel to the coordinators, so no proxy or CA
+    // certificates are needed.
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]);
     let client = client.connect_timeout(CONNECT_TIMEOUT).timeout(IDLE_TIMEOUT).build();
     let request = client.map_err(request_error)?.post(format!("{}{CREDENTIALS_PATH}", issuer.url));

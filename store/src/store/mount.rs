@@ -48,8 +48,8 @@ impl MountedFolder {
                 let problem = format!("it lacks the cluster's mark `{marker}`: mount it again");
                 Err(Error::Generic { store: "folder", source: io::Error::other(problem).into() })
             }
-            // A confined thread may be unable to open the marker. The operation itself reports any
-            // other error.
+            // Ignore other errors, because a sandboxed thread may not be allowed to open the
+            // marker. If the folder really has a problem, the operation itself reports it.
             _ => Ok(()),
         }
     }

@@ -10,7 +10,7 @@ use crate::error::StoreError;
 
 /// Attempts made even with a zero retry window. `object_store` also retries within each attempt.
 const MIN_ATTEMPTS: u32 = 3;
-/// Half the delay after the first failure. The delay doubles with each further failure.
+/// The delay is this value doubled once per failure, so the first retry waits 200 ms.
 pub(super) const BASE_BACKOFF: Duration = Duration::from_millis(100);
 /// Caps the delay at 3.2 seconds.
 const MAX_BACKOFF_DOUBLINGS: u32 = 5;

@@ -72,14 +72,14 @@ pub async fn import_weights(
     name: &Name,
     key: Option<String>,
     descriptor: Bytes,
-    weights: &Path,
+    weights_path: &Path,
     on_progress: &(dyn Fn(u64) + Sync),
 ) -> Result<ModelArtifact, StoreError> {
-    let path = weights.to_owned();
+    let path = weights_path.to_owned();
     let hash_task = tokio::task::spawn_blocking(move || sha256_of(&File::open(path)?));
     let hash_result = hash_task.await.unwrap_or_else(|error| Err(io::Error::other(error)));
     let (sha256, bytes) =
-        hash_result.map_err(|error| StoreError::from_local_io(weights, &error))?;
+        hash_result.map_err(|error| StoreError::from_local_io(weights_path, &error))?;
 
     let identity = [name.as_str().as_bytes(), &descriptor, sha256.as_bytes()].concat();
     let hash = blake3::hash(&identity).to_hex();
@@ -89,17 +89,17 @@ pub async fn import_weights(
 
     let weights_key = format!("{key}/{}", keys::MODEL_WEIGHTS);
     store.check_encryption_key_once().await?;
-    copy_file_to_store(store, &weights_key, weights, on_progress).await?;
+    copy_file_to_store(store, &weights_key, weights_path, on_progress).await?;
 
-    // Write the descriptor last, so that its presence implies the weights.
+    // Write the descriptor last, so that a model with a descriptor always has its weights.
     let descriptor_key = format!("{key}/{}", keys::MODEL_DESCRIPTOR);
     crate::store::retry_for(store.retry_window, || store.put(&descriptor_key, descriptor.clone()))
         .await?;
     Ok(ModelArtifact { key, sha256, bytes, ..ModelArtifact::default() })
 }
 
-/// Re-uploads a model if files are missing, which can happen when the deletion of an earlier import
-/// of the same content overlaps with this import.
+/// Uploads a model again if files are missing. Imports of the same content share a folder, so
+/// deleting an earlier import can remove files that this import has just written.
 ///
 /// Call this after registering the model, which stops such deletions. `folder` holds the model's
 /// files, or its descriptor and weights.
@@ -114,6 +114,7 @@ pub async fn complete_import(
     let key = &model.key;
     let existing_keys = BTreeSet::from_iter(store.list(key).await?.into_iter().map(|it| it.key));
 
+    // A model without a program belongs to a built-in algorithm, and has only these two files.
     if model.program.is_none() {
         for name in [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR] {
             let object = format!("{key}/{name}");
@@ -138,7 +139,7 @@ pub async fn complete_import(
 
 /// Builds a multi-container model from `chain`, whose files are already under `key`.
 pub fn join_models(name: &Name, key: String, chain: ContainerChain) -> ModelArtifact {
-    let models = || chain.containers.iter().map(|member| &member.artifact);
+    let models = || chain.containers.iter().map(|container| &container.artifact);
     let hashes: String = models().map(|model| model.sha256.as_str()).collect();
     let sha256 = api::hex(Sha256::digest(hashes));
     let bytes = models().map(|model| model.bytes).sum();

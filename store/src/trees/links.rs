@@ -31,6 +31,7 @@ impl FileTree {
             };
 
             if target != source_path {
+                // `0` follows `/` in ASCII, so this range holds exactly the paths under `target/`.
                 let children = self.entries.range(format!("{target}/")..format!("{target}0"));
                 let Some(remaining_budget) =
                     entry_budget.checked_sub(children.clone().take(entry_budget + 1).count())

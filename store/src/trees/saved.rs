@@ -109,8 +109,9 @@ impl FileTree {
     }
 }
 
-/// Merges what the latest generation before `before_generation` saved. Returns `None` if another
-/// host has written a newer tree and is deleting these.
+/// Merges the trees of the latest generation before `before_generation`. Returns `None` if a listed
+/// tree has disappeared, because another host has written a newer one. The caller must then list
+/// again.
 async fn load_latest(
     store: &Store,
     command: &Name,
@@ -125,29 +126,29 @@ async fn load_latest(
         .max();
 
     let mut base = FileTree::default();
-    let mut hosts = Vec::new();
+    let mut host_trees = Vec::new();
     for tree in trees.iter().filter(|tree| latest.is_some() && generation_of(&tree.key) == latest) {
         let is_base =
             latest.is_some_and(|latest| tree.key == keys::base_files_tree(command, latest));
         match FileTree::read(store, &tree.key).await {
             Err(error) if error.is_not_found() => return Ok(None),
             result if is_base => base = result?,
-            result => hosts.push(result?),
+            result => host_trees.push(result?),
         }
     }
-    Ok(Some(merge(&base, &hosts)))
+    Ok(Some(merge(&base, &host_trees)))
 }
 
 /// Merges the trees of a generation's hosts, which all started from `base`.
 ///
 /// If several hosts changed a file, the newest version wins. A file that one host deleted is
 /// dropped, unless another host wrote it.
-fn merge(base: &FileTree, hosts: &[FileTree]) -> FileTree {
-    let all_paths = hosts.iter().chain([base]).flat_map(|tree| tree.entries.keys());
+fn merge(base: &FileTree, host_trees: &[FileTree]) -> FileTree {
+    let all_paths = host_trees.iter().chain([base]).flat_map(|tree| tree.entries.keys());
     let mut merged_entries = BTreeMap::new();
     for path in all_paths.collect::<BTreeSet<&String>>() {
         let base_entry = base.entries.get(path);
-        let host_entries = || hosts.iter().map(|host| host.entries.get(path));
+        let host_entries = || host_trees.iter().map(|host| host.entries.get(path));
         let changed_entries = || {
             host_entries().filter(|host_entry| match (host_entry, base_entry) {
                 (Some(host_entry), Some(original)) => !host_entry.is_equivalent(original),
@@ -159,7 +160,8 @@ fn merge(base: &FileTree, hosts: &[FileTree]) -> FileTree {
             TreeEntry::File(file) => file.modified_ns,
             TreeEntry::Link { .. } | TreeEntry::Folder => 0,
         });
-        // Prefer a host's re-uploaded copy, because source folders are eventually deleted.
+        // For an unchanged file, prefer a copy that a host has uploaded again. The base's copy may
+        // be in an uploaded source folder, and those are eventually deleted.
         let unchanged_entry = host_entries()
             .flatten()
             .find(|host_entry| Some(*host_entry) != base_entry)
@@ -197,6 +199,7 @@ mod tests {
 
     #[test]
     fn merge_combines_the_changes_of_all_hosts() {
+        // Each case is (base, the hosts' trees, expected result).
         let cases: [(&str, &[&str], &str); 7] = [
             ("", &["a=1"], "a=1"),
             // Each rank writes its shard.
@@ -210,9 +213,14 @@ mod tests {
             ("a=1", &[], "a=1"),
         ];
 
-        for (base, hosts, expected) in cases {
-            let hosts: Vec<FileTree> = hosts.iter().map(|host| parse_tree(host)).collect();
-            assert_eq!(merge(&parse_tree(base), &hosts), parse_tree(expected), "from `{base}`");
+        for (base, host_trees, expected) in cases {
+            let host_trees: Vec<FileTree> =
+                host_trees.iter().map(|host| parse_tree(host)).collect();
+            assert_eq!(
+                merge(&parse_tree(base), &host_trees),
+                parse_tree(expected),
+                "from `{base}`"
+            );
         }
     }
 

@@ -356,13 +356,13 @@ impl FileTree {
         store.put_if_absent(key, json.into()).await
     }
 
-    /// Loads the files that all hosts added to the model in the folder `model`.
+    /// Loads the files that all hosts added to the model in `model_folder`.
     ///
     /// # Errors
     /// Fails on a store error.
-    pub async fn load_model(store: &Store, model: &str) -> Result<Self, StoreError> {
+    pub async fn load_model(store: &Store, model_folder: &str) -> Result<Self, StoreError> {
         let mut tree = Self::default();
-        for object in store.list(model).await? {
+        for object in store.list(model_folder).await? {
             if keys::is_model_files(&object.key) {
                 tree.entries.extend(Self::read(store, &object.key).await?.entries);
             }
@@ -384,7 +384,8 @@ impl FileTree {
                 && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)))
         };
 
-        // Validate the keys: a user may have written them, and readers of single files trust them.
+        // Accept only keys that end in a content hash. A user may have written this tree, and could
+        // otherwise point a file at any object in the store.
         let has_content_key =
             |file: &StoredFile| file.key.is_empty() || blake3::Hash::from_hex(file.hash()).is_ok();
         if let Some((path, _)) = tree.files().find(|(_, file)| !has_content_key(file)) {
@@ -485,19 +486,21 @@ async fn upload_file(store: &Store, path: &Path, file: &StoredFile) -> Result<bo
         return Ok(false);
     }
 
-    let upload_attempts = retry_for(store.retry_window, || async {
+    let upload_with_retries = retry_for(store.retry_window, || async {
         let mut parts = read_verified_parts(store, path, file)?;
         if file.bytes > PART_BYTES {
             return upload_parts(store, &file.key, parts).await;
         }
 
+        // A small file has at most one part. Read to the end anyway, because the hash is checked
+        // there.
         let mut content = PutPayload::default();
         while let Some(part) = parts.try_next().await? {
             content = part;
         }
         store.put_payload(&file.key, content).await
     });
-    match upload_attempts.await {
+    match upload_with_retries.await {
         Err(StoreError::Changed { .. }) => Ok(false),
         result => result.map(|()| true),
     }

@@ -20,6 +20,7 @@ use crate::{excerpt, spelling};
 const FAMILIES: [CellForm; 3] = [NUMBER, DATE, BOOLEAN];
 const NO_VALUE: CellForm = EMPTY | MISSING | SPREADSHEET_ERROR;
 
+/// Returns the family's bit, or 0 for text.
 fn family_of(kind: ColumnType) -> CellForm {
     match kind {
         ColumnType::Text => 0,
@@ -35,9 +36,11 @@ pub(crate) struct ColumnHints<'a> {
     pub(crate) name: String,
     /// The type set by the user or the model.
     pub(crate) expected_type: Option<ColumnType>,
+    /// Whether `expected_type` comes from the user.
     pub(crate) is_declared: bool,
     /// Whether a cell of another type is an error.
     pub(crate) is_strict: bool,
+    /// The matching column of the table on which the model was trained.
     pub(crate) model_column: Option<&'a Column>,
     /// The column as declared in a Parquet schema.
     pub(crate) source_column: Option<Column>,
@@ -72,6 +75,7 @@ impl<'a> ColumnProfile<'a> {
                 if is_parquet_string
                     && (options.uses_legacy_rules || group.form & (DATE | MISSING) == 0)
                 {
+                    // Form 0 is plain text.
                     group.form = 0;
                 }
                 (index, group)
@@ -103,6 +107,7 @@ impl<'a> ColumnProfile<'a> {
             _ => options.date_format.as_ref().map(|_| 0),
         };
 
+        // For each part and style, the number of cells that are valid in only that style.
         let mut exclusive_counts = vec![[0; 2]; counts.len()];
         for (part, group) in
             profile.groups.iter().filter(|(_, group)| group.form & profile.family != 0)
@@ -131,7 +136,7 @@ impl<'a> ColumnProfile<'a> {
     }
 
     /// Returns the family and styles that this column's own cells establish.
-    pub(crate) fn style_evidence(&self) -> impl Iterator<Item = (CellForm, usize)> {
+    pub(crate) fn unambiguous_styles(&self) -> impl Iterator<Item = (CellForm, usize)> {
         let is_consistent = self
             .value_groups()
             .all(|(_, group)| group.form & self.family != 0 && group.form & CODE == 0);
@@ -142,8 +147,8 @@ impl<'a> ColumnProfile<'a> {
             .map(|style| (self.family, *style))
     }
 
-    /// Chooses the style for parts whose cells are ambiguous, with a note if it is a guess.
-    /// `table_evidence` comes from all columns.
+    /// Chooses the style for parts whose cells are ambiguous. Also returns a note for the user if
+    /// the style is a guess. `table_evidence` holds the `unambiguous_styles` of all columns.
     fn resolve_style(
         &self,
         parts: &[TablePart],
@@ -175,17 +180,18 @@ impl<'a> ColumnProfile<'a> {
 
         let separator = char::from(parts[*part].separator);
         let is_number = self.family == NUMBER;
-        let has_point = is_number && group.form & WHOLE[0] == 0;
+        let has_decimal_point = is_number && group.form & WHOLE[0] == 0;
         // In a comma-separated file a point is a decimal point. Commas in another column may just
         // separate a list.
-        let is_point_in_csv = has_point
+        let is_point_in_csv = has_decimal_point
             && separator == ','
             && parts[*part].format == TableFormat::Csv
             && parts[*part].width > 1;
         let has_model_separator =
             self.options.model.as_ref().is_some_and(|it| it.layout.separator == separator);
         let has_plain_integers = self.find_group(WHOLE[0] | WHOLE[1]).is_some();
-        // Dollars, pounds and yen, which are written with a decimal point.
+        // The one-based positions in `UNITS` of dollars, pounds and yen, which are written with a
+        // decimal point.
         let is_point_currency = matches!(group.form >> UNIT_SHIFT, 2 | 4 | 5);
 
         let ambiguity = format!(
@@ -207,13 +213,13 @@ impl<'a> ColumnProfile<'a> {
         let has_no_digit_groups =
             is_number && self.hints.model_column.is_some_and(|it| it.has_no_digit_groups);
         let (style, is_guess) = match (table_style, model_style) {
-            _ if has_no_digit_groups && (has_point || separator != ',') => {
-                (usize::from(!has_point), false)
+            _ if has_no_digit_groups && (has_decimal_point || separator != ',') => {
+                (usize::from(!has_decimal_point), false)
             }
             (Some(style), _) if table_style == model_style => (style, false),
             (None, Some(style)) if has_model_separator || !is_number => (style, false),
             (None, Some(1)) if !is_point_in_csv => (1, true),
-            (None, Some(0)) if has_point => (0, separator == ';'),
+            (None, Some(0)) if has_decimal_point => (0, separator == ';'),
             (None, Some(0)) if separator == ';' && !is_point_currency => {
                 return Err(format!("{ambiguity}, {advice}"));
             }
@@ -228,9 +234,11 @@ impl<'a> ColumnProfile<'a> {
             (Some(style), _) => (style, true),
             _ if is_number && is_point_currency => (0, false),
             _ if is_number && separator == ';' && !has_plain_integers => {
-                (usize::from(!has_point), true)
+                (usize::from(!has_decimal_point), true)
             }
-            _ if has_point && separator != ';' => (0, has_plain_integers || separator != ','),
+            _ if has_decimal_point && separator != ';' => {
+                (0, has_plain_integers || separator != ',')
+            }
             _ => return Err(format!("{ambiguity}, {advice}")),
         };
 
@@ -260,7 +268,7 @@ impl<'a> ColumnProfile<'a> {
             return Ok(None);
         };
 
-        // 0.12 may be 12 %.
+        // In a column of percentages, a bare fraction counts as another unit: 0.12 may mean 12 %.
         let has_other_unit = |it: &&FormGroup| {
             unit_of(it)
                 .map_or(first_unit == "%" && it.form & ROUND == 0, |other| other != first_unit)
@@ -282,7 +290,7 @@ impl<'a> ColumnProfile<'a> {
         }
     }
 
-    /// Describes two distinct codes that are equal as numbers, such as 1.1 and 1.10.
+    /// Describes two cells that differ as text but are equal as numbers, such as 1.1 and 1.10.
     fn describe_numeric_collision(&self, decimal: char) -> Option<String> {
         let mut numbers = Vec::from_iter(
             self.text_counts
@@ -297,7 +305,8 @@ impl<'a> ColumnProfile<'a> {
         Some(format!("`{}` and `{}` are the same number", excerpt(pair[0].1), excerpt(pair[1].1)))
     }
 
-    /// Notes totals and variant spellings in a text column. Returns the replacements to apply.
+    /// Returns a map from rare spellings in a text column to their common spelling. Adds notes
+    /// about such spellings, and about cells such as `Total`.
     fn merge_spellings(&self, column: &Column, notes: &mut Vec<String>) -> HashMap<String, String> {
         let mut counts =
             Vec::from_iter(self.text_counts.texts.iter().map(|(text, count)| (&**text, *count)));
@@ -367,6 +376,7 @@ impl<'a> ColumnProfile<'a> {
             .describe_numeric_collision('.')
             .filter(|_| self.family == NUMBER && !has_expected_type);
         let is_string = self.find_group(NUMBER | TYPED_STRING).is_some();
+        // A code is an identifier such as `007`. A column of codes stays text.
         let code_reason = self
             .find_group(CODE)
             .map(|it| format!("{} would change as a number", describe_cell(it)));

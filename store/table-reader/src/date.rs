@@ -81,8 +81,8 @@ impl ParsedDate {
             .or_else(|| Self::parse_common(text, is_month_first))
     }
 
-    /// Parses a cell that [`Self::write_canonical`] would leave unchanged, if it has neither a
-    /// fraction nor an offset.
+    /// Parses the output format of [`Self::write_canonical`]. Fractional seconds and UTC offsets
+    /// are not supported.
     #[inline]
     pub(crate) fn parse_canonical(text: &str) -> Option<Self> {
         Self::parse_iso(text, b' ')
@@ -137,6 +137,7 @@ impl ParsedDate {
 
     /// Converts days since the end of 1899, as spreadsheets count them.
     pub(crate) fn from_spreadsheet_serial(days: f64) -> Option<Self> {
+        // 25,569 is the spreadsheet day number of the Unix epoch.
         let milliseconds = ((days - 25_569.0) * 86_400_000.0).round() as i64;
         let datetime = jiff::Timestamp::from_millisecond(milliseconds).ok()?;
         Some(Self::from_datetime(jiff::tz::Offset::UTC.to_datetime(datetime), days.fract() != 0.0))
@@ -174,6 +175,7 @@ impl ParsedDate {
         }
 
         let text = &mut text;
+        // Each component is (value, digit count).
         let first = take_component(text)?;
         let separator = take_separator(text)?;
         let second = take_component(text)?;
@@ -281,6 +283,7 @@ impl ParsedDate {
             (":", minute),
             (":", second),
         ];
+        // The first four fields are the date.
         fields[..if has_time { 7 } else { 4 }]
             .iter()
             .for_each(|(prefix, value)| push_two_digits(prefix, *value));

@@ -13,7 +13,8 @@ const BUFFER_BYTES: u64 = 1 << 16;
 /// has no line feeds. Invalid UTF-8 is passed through.
 pub struct Utf8Reader<'a> {
     reader: Box<dyn Read + Send + 'a>,
-    /// Unknown while everything is ASCII: the first other character may come late.
+    /// `None` while all text so far is ASCII. The first non-ASCII character may come late in the
+    /// file.
     encoding: Option<&'static Encoding>,
     has_cr_line_endings: Option<bool>,
     buffer: Vec<u8>,
@@ -83,7 +84,8 @@ impl BufRead for Utf8Reader<'_> {
             }
 
             if line_ending_unknown {
-                // A last `\r` may be followed by `\n`.
+                // Ignore a `\r` at the very end of a full buffer: the next block may start with its
+                // line feed.
                 let prefix = &self.buffer[..self.buffer.len().min(BUFFER_BYTES as usize - 1)];
                 let has_lf_and_cr = [self.buffer.contains(&b'\n'), prefix.contains(&b'\r')];
                 self.has_cr_line_endings =

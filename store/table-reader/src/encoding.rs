@@ -1,5 +1,5 @@
-//! Decodes the text of a file in UTF-8, UTF-16 or an older encoding. Only the byte order mark is
-//! removed.
+//! Decodes the text of a file in UTF-8, UTF-16 or an older encoding. The text is returned
+//! unchanged, except that a byte order mark is removed.
 
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
 use encoding_rs::{Encoding, MACINTOSH, UTF_8, UTF_16BE, UTF_16LE};
@@ -15,7 +15,7 @@ pub enum DecodedContent {
     Damaged(String),
 }
 
-/// Decodes text, and recognises other content.
+/// Decodes `bytes` as text, or reports that they are binary or damaged.
 pub fn decode(mut bytes: Vec<u8>) -> DecodedContent {
     let (bom_encoding, bom_length) = Encoding::for_bom(&bytes).unzip();
     let bom_length = bom_length.unwrap_or_default();
@@ -39,10 +39,11 @@ pub fn decode(mut bytes: Vec<u8>) -> DecodedContent {
 
 /// Decodes UTF-16. `start_offset` is the position of `bytes` in the file, for error messages.
 fn decode_utf16(bytes: &[u8], encoding: &'static Encoding, start_offset: usize) -> DecodedContent {
-    let convert_unit = if encoding == UTF_16LE { u16::from_le_bytes } else { u16::from_be_bytes };
+    let convert_code_unit =
+        if encoding == UTF_16LE { u16::from_le_bytes } else { u16::from_be_bytes };
     let (pairs, rest) = bytes.as_chunks();
     let mut text = String::with_capacity(bytes.len());
-    for character in char::decode_utf16(pairs.iter().map(|pair| convert_unit(*pair))) {
+    for character in char::decode_utf16(pairs.iter().map(|pair| convert_code_unit(*pair))) {
         match character {
             Ok('\0') => return DecodedContent::NotText,
             Ok(character) => text.push(character),
@@ -114,10 +115,11 @@ fn decode_non_utf8(bytes: &[u8], offset: usize, has_bom: bool) -> DecodedContent
     }
 
     let damaged = || DecodedContent::Damaged(format!("damaged UTF-8 text at byte {offset}"));
-    let mut valid_chars = 0;
+    let mut valid_non_ascii_chars = 0;
     let mut invalid_sequences = 0;
     for chunk in bytes.utf8_chunks() {
-        valid_chars += chunk.valid().chars().filter(|character| !character.is_ascii()).count();
+        valid_non_ascii_chars +=
+            chunk.valid().chars().filter(|character| !character.is_ascii()).count();
         invalid_sequences += usize::from(!chunk.invalid().is_empty());
     }
 
@@ -128,9 +130,12 @@ fn decode_non_utf8(bytes: &[u8], offset: usize, has_bom: bool) -> DecodedContent
         guess => guess,
     };
 
-    // Legacy text can be valid UTF-8 by chance: rarely in single-byte encodings, often in
-    // double-byte ones.
-    if has_bom || valid_chars >= invalid_sequences * if encoding.is_single_byte() { 1 } else { 8 } {
+    // Enough valid non-ASCII characters per invalid sequence indicate damaged UTF-8. Double-byte
+    // encodings need a higher ratio, because they often form valid UTF-8 by chance.
+    if has_bom
+        || valid_non_ascii_chars
+            >= invalid_sequences * if encoding.is_single_byte() { 1 } else { 8 }
+    {
         return damaged();
     }
 
@@ -168,8 +173,8 @@ mod tests {
         bytes.into_owned()
     }
 
-    fn utf16_bytes(text: &str, convert_unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
-        text.encode_utf16().flat_map(convert_unit).collect()
+    fn utf16_bytes(text: &str, convert_code_unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(convert_code_unit).collect()
     }
 
     #[test]
@@ -219,12 +224,15 @@ mod tests {
         );
 
         for text in [text, "hi", "一 二\n最高", "最高最高 一"] {
-            for (convert_unit, encoding) in
+            for (convert_code_unit, encoding) in
                 [(u16::to_le_bytes as fn(u16) -> [u8; 2], UTF_16LE), (u16::to_be_bytes, UTF_16BE)]
             {
                 let expected = DecodedContent::Text(text.into(), encoding);
-                assert_eq!(decode(utf16_bytes(text, convert_unit)), expected);
-                assert_eq!(decode(utf16_bytes(&format!("\u{feff}{text}"), convert_unit)), expected);
+                assert_eq!(decode(utf16_bytes(text, convert_code_unit)), expected);
+                assert_eq!(
+                    decode(utf16_bytes(&format!("\u{feff}{text}"), convert_code_unit)),
+                    expected
+                );
             }
         }
         assert_eq!(decode(Vec::new()), DecodedContent::Text(String::new(), UTF_8));

@@ -15,7 +15,7 @@ pub(crate) const STYLES: [CellForm; 2] = [1 << 3, 1 << 4];
 const BOTH_STYLES: CellForm = STYLES[0] | STYLES[1];
 /// The two styles give different values.
 pub(crate) const AMBIGUOUS: CellForm = 1 << 5;
-/// For each style, the cell has no fraction, or no time.
+/// Indexed by style: the cell is a number without a fraction, or a date without a time.
 pub(crate) const WHOLE: [CellForm; 2] = [1 << 6, 1 << 7];
 /// The fraction is zero.
 pub(crate) const ROUND: CellForm = 1 << 8;
@@ -23,6 +23,7 @@ pub(crate) const ROUND: CellForm = 1 << 8;
 pub(crate) const TOO_MANY_DIGITS: CellForm = 1 << 9;
 /// The cell is an identifier such as `007`, which would change if read as a number.
 pub(crate) const CODE: CellForm = 1 << 10;
+/// The cell is a date such as `01/02/2024`, whose order of day and month depends on convention.
 pub(crate) const SLASHED_DATE: CellForm = 1 << 11;
 pub(crate) const HAS_TIME_ZONE: CellForm = 1 << 12;
 pub(crate) const EMPTY: CellForm = 1 << 13;
@@ -42,7 +43,8 @@ pub(crate) const TYPED_STRING: CellForm = 1 << 19;
 pub(crate) const SHORT_YEAR: CellForm = 1 << 20;
 /// The cell is already in normalized form, with a decimal point.
 pub(crate) const CANONICAL: CellForm = 1 << 23;
-/// The bits from here up hold the one-based index of the unit.
+/// The bits from here up hold the currency or percent sign, as a one-based index into
+/// `number::UNITS`.
 pub(crate) const UNIT_SHIFT: u32 = 24;
 
 const BOOLEAN_WORDS: [&str; 12] =
@@ -78,6 +80,7 @@ fn is_spreadsheet_error(text: &str) -> bool {
 
 /// Parses `true` and `false`, and with `accepts_aliases` also `yes`, `1` and the like.
 pub(crate) fn parse_boolean(text: &str, accepts_aliases: bool) -> Option<bool> {
+    // The words alternate between true and false.
     const BOOLEAN_WORDS: [&str; 12] =
         ["true", "false", "1", "0", "yes", "no", "t", "f", "y", "n", "1.0", "0.0"];
     let words = &BOOLEAN_WORDS[..if accepts_aliases { BOOLEAN_WORDS.len() } else { 2 }];
@@ -87,6 +90,7 @@ pub(crate) fn parse_boolean(text: &str, accepts_aliases: bool) -> Option<bool> {
 /// Computes the forms of cells.
 #[derive(Default)]
 pub(crate) struct CellClassifier<'a> {
+    /// Whether amounts such as `$5` and spreadsheet errors count as text.
     pub(crate) date_format: Option<&'a str>,
     pub(crate) uses_legacy_rules: bool,
     pub(crate) scratch: String,
@@ -154,11 +158,11 @@ impl CellClassifier<'_> {
             is_canonical |= mark == '.' && self.scratch == text && text.contains(['e', 'E']);
             let is_finite = parsed.is_round || self.scratch.parse().is_ok_and(f64::is_finite);
             let is_amount = parsed.unit.is_some() || parsed.has_brackets;
-            let is_huge = parsed.is_round
+            let overflows_i64 = parsed.is_round
                 && parsed.whole_digits > 18
                 && self.scratch.split('.').next().is_some_and(|it| it.parse::<i64>().is_err());
             (is_finite && !(is_amount && self.uses_legacy_rules))
-                .then_some(NumberSyntax { is_code: parsed.is_code || is_huge, ..parsed })
+                .then_some(NumberSyntax { is_code: parsed.is_code || overflows_i64, ..parsed })
         };
 
         let with_point = parse_with_mark('.');

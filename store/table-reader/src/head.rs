@@ -1,7 +1,7 @@
 //! Detects a table's separator, title lines and header from its first lines.
 //!
-//! A *value* here is a number or a date. A *request* is a table sent for prediction, in which every
-//! row counts.
+//! A *value* here is a number or a date. A *request* is a table sent for prediction. Each of its
+//! rows needs a prediction, so even rows of empty cells are retained.
 
 use std::collections::HashSet;
 
@@ -66,6 +66,7 @@ struct LineSample {
 }
 
 impl LineSample {
+    /// Splits the lines from `start`, which is a line number and a byte offset.
     fn new(text: &[u8], start: (u64, usize), separator: u8, quote: u8, is_request: bool) -> Self {
         let mut cells = CellParser::new(text, separator, quote);
         let mut lines = Vec::new();
@@ -131,6 +132,8 @@ impl LineSample {
             return None;
         }
 
+        // 4: the column names match. 3: the width, types and categories match. 2: the width and
+        // types match. 1: only the width matches.
         let model_score = model.map_or(0, |model| {
             let matches_type = |(index, cell): (&usize, &String)| {
                 model.layout.columns[*index].kind == ColumnType::Text
@@ -169,7 +172,8 @@ impl LineSample {
         ))
     }
 
-    /// Returns whether lines such as `20,5` under a single name are one number each.
+    /// Returns whether the table is one named column of numbers with a decimal comma, such as
+    /// `20,5`.
     fn is_one_column(&self) -> bool {
         let is_number = |line: &SampleLine| {
             line.cells.len() == 1 || parse_number(&line.cells.join(","), ',').is_some()
@@ -204,6 +208,7 @@ impl LineSample {
             .map(|it| split_with(*it))
             .filter_map(|lines| Some((lines.score(model)?, lines)));
         match scored_samples.max_by_key(|(score, _)| *score) {
+            // Split on semicolons instead, so that the decimal commas stay inside their cells.
             Some((_, lines)) if lines.is_one_column() => split_with(b';'),
             Some((_, lines)) => lines,
             None => split_with(b','),
@@ -211,7 +216,7 @@ impl LineSample {
     }
 }
 
-fn cell_recurs_below(line: &SampleLine, index: usize, below: &[SampleLine]) -> bool {
+fn cell_repeats_below(line: &SampleLine, index: usize, below: &[SampleLine]) -> bool {
     below
         .iter()
         .any(|other| other.cells.get(index) == line.cells.get(index) && other.cells != line.cells)
@@ -242,7 +247,7 @@ fn has_model_column_names(line: &SampleLine, below: &[SampleLine], model: &Model
         .filter(|index| names.contains(&spelling::name_key(&line.cells[*index])));
     let name_indices = Vec::from_iter(name_indices.filter(|index| is_text(&line.cells[*index])));
     let is_unambiguous_name = |index: &usize| {
-        !cell_recurs_below(line, *index, below) && !is_category(&line.cells[*index])
+        !cell_repeats_below(line, *index, below) && !is_category(&line.cells[*index])
     };
     (name_indices.len() > 1 && name_indices.len() * 2 > model.required_columns.len())
         || (line.value_count() == 0 && name_indices.iter().any(is_unambiguous_name))
@@ -287,7 +292,7 @@ fn classify_first_row(
     let has_known_name = |index: usize| {
         is_text(&cells[index])
             && options.header_names.iter().any(|it| it.eq_ignore_ascii_case(&cells[index]))
-            && !cell_recurs_below(line, index, below)
+            && !cell_repeats_below(line, index, below)
     };
     if options.model.as_ref().is_some_and(|model| has_model_column_names(line, below, model))
         || (0..cells.len()).any(has_known_name)
@@ -295,24 +300,24 @@ fn classify_first_row(
         return HeaderVerdict::Header;
     }
 
-    let is_unique = |index: usize| !cell_recurs_below(line, index, below);
+    let is_unique = |index: usize| !cell_repeats_below(line, index, below);
     let text_above_values = count_text_above_values(line, below);
     let is_model_request = options.is_request && options.model.is_some();
 
     let year = |cell: &String| cell.parse::<i32>().ok().filter(|it| (1900..=2100).contains(it));
     let years = Vec::from_iter(cells.iter().filter_map(year));
-    let steps = Vec::from_iter(years.windows(2).map(|pair| pair[1] - pair[0]));
+    let year_gaps = Vec::from_iter(years.windows(2).map(|pair| pair[1] - pair[0]));
     let is_year_below = |other: &&SampleLine| {
         cells.iter().zip(&other.cells).any(|(a, b)| year(a).and(year(b)).is_some())
     };
     let are_years = years.len() == value_count
-        && !steps.is_empty()
-        && steps.iter().all(|step| (1..=10).contains(&(step * steps[0].signum())))
+        && !year_gaps.is_empty()
+        && year_gaps.iter().all(|step| (1..=10).contains(&(step * year_gaps[0].signum())))
         && below.len() >= if value_count < cells.len() { 2 } else { SAMPLE_LINE_RANGE.0 - 1 }
         && below.iter().filter(is_year_below).count() * 4 < below.len();
 
-    // Unnamed data frames number their columns. A short data row may read 0, 1, 2 by chance, but
-    // rarely among rows with fractions.
+    // A data frame without column names writes 0, 1, 2 as its header. A short data row may have
+    // these values by chance, but rarely if the other rows have fractions.
     let has_fractions = |other: &SampleLine| {
         other.non_empty_cells().filter(|it| it.contains(['.', ','])).count() * 2 >= value_count
     };
@@ -405,8 +410,8 @@ impl TableHead {
             return head;
         }
 
-        let (upper, below) = lines.split_at_mut(candidate + 1);
-        align_header_width(&mut upper[candidate], below, width);
+        let (through_candidate, below) = lines.split_at_mut(candidate + 1);
+        align_header_width(&mut through_candidate[candidate], below, width);
         let verdict = match options.header {
             Some(true) => HeaderVerdict::Header,
             None if !options.is_exact => {
@@ -497,12 +502,15 @@ fn count_title_lines(lines: &[SampleLine], width: usize) -> usize {
         let is_narrow = filled_count * 2 <= used_columns
             || line.non_empty_cells().next().is_none()
             || (line.is_comment() && (width == 1 || line.cells.len() != width));
-        let is_fence = line.cells[0].starts_with("```") || line.cells[0].starts_with("sep=");
-        (is_narrow || is_fence) && line.non_empty_cells().next().is_none_or(|cell| is_text(cell))
+        let is_code_fence_or_sep_hint =
+            line.cells[0].starts_with("```") || line.cells[0].starts_with("sep=");
+        (is_narrow || is_code_fence_or_sep_hint)
+            && line.non_empty_cells().next().is_none_or(|cell| is_text(cell))
     };
     let count = lines.iter().take_while(is_title).count();
 
-    // A title can fill its line, as `Report,Saved,2024-01-31` does. Then it has words above numbers, like the header below it.
+    // A title can be as wide as the table, such as `Report,Saved,2024-01-31`, and then looks like a
+    // header. Skip it if the next line is all text above columns of values.
     let is_header = |index: &usize| {
         let title = &lines[index - 1];
         let line = &lines[*index];
@@ -578,7 +586,7 @@ fn choose_header_line(
             || known_name_count(line) > 0;
         count_text_above_values(line, below) > usize::from(!has_evidence)
             && (0..line.cells.len()).all(|index| {
-                is_missing(&line.cells[index]) || !cell_recurs_below(line, index, below)
+                is_missing(&line.cells[index]) || !cell_repeats_below(line, index, below)
             })
     };
 

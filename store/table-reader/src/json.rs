@@ -28,7 +28,7 @@ fn is_comment(line: &[u8]) -> bool {
     line.starts_with(b"#") || line.starts_with(b"//")
 }
 
-/// Returns whether text starts like JSON. `[m],x` is a CSV header.
+/// Returns whether text starts like JSON. A leading bracket is not enough: `[m],x` is a CSV header.
 pub fn is_json(mut prefix: &[u8]) -> bool {
     while is_comment(prefix) {
         prefix = &prefix[prefix
@@ -140,10 +140,10 @@ pub(crate) struct JsonConverter<'a> {
     /// For each name, how many objects have it.
     pub(crate) key_counts: Vec<u64>,
     pub(crate) row_count: u64,
-    /// Describes any guesses.
+    /// Messages that tell the user what was guessed.
     pub(crate) notes: Vec<String>,
     has_lists: bool,
-    /// These names are never treated as wrapper keys.
+    /// The column names of the model, which are never treated as wrapper keys.
     model_columns: Vec<&'a str>,
 }
 
@@ -178,6 +178,7 @@ impl<'k> JsonConverter<'k> {
                         .read_to_string(&mut line)
                         .map_err(read_error)?;
                 }
+                // Pad with newlines, so that parse errors report the right line.
                 first_document = Some("\n".repeat(line_number - 1) + &line);
                 continue;
             }
@@ -210,13 +211,14 @@ impl<'k> JsonConverter<'k> {
         if is_whole_table { self.add_table(value, 0) } else { self.add_row(value) }
     }
 
-    fn find_wrapped<'a>(&self, members: &Members<'a>, keys: &[&str]) -> Option<&'a RawValue> {
+    fn find_nested_value<'a>(&self, members: &Members<'a>, keys: &[&str]) -> Option<&'a RawValue> {
         let is_key = |key: &str| keys.contains(&key) && !self.model_columns.contains(&key);
         members.iter().find(|(key, value)| is_key(key) && is_nested(value)).map(|it| it.1)
     }
 
-    /// Notes that a data frame's index is dropped, unless it just numbers the rows. Millisecond
-    /// timestamps exceed `u32`, so they are noted.
+    /// Tells the user that a data frame's index is dropped, unless the index holds only row
+    /// numbers. Parsing as `u32` distinguishes row numbers from millisecond timestamps, which are
+    /// larger.
     fn note_dropped_index<'a>(
         &mut self,
         index: impl Iterator<Item = &'a str> + Clone,
@@ -240,17 +242,21 @@ impl<'k> JsonConverter<'k> {
         };
 
         let data = self
-            .find_wrapped(&members, &["data"])
+            .find_nested_value(&members, &["data"])
             .and_then(parse_items)
             .filter(|rows| rows.iter().all(|it| is_nested(it)));
-        if let Some(rows) = self.find_wrapped(&members, &TABLE_WRAPPER_KEYS) {
+        if let Some(rows) = self.find_nested_value(&members, &TABLE_WRAPPER_KEYS) {
             return self.add_table(rows, depth + 1);
         } else if let Some(rows) = data {
-            let names =
-                self.find_wrapped(&members, &["columns"]).and_then(parse_items).unwrap_or_default();
+            let names = self
+                .find_nested_value(&members, &["columns"])
+                .and_then(parse_items)
+                .unwrap_or_default();
             let names = Vec::from_iter(names.into_iter().map(value_text));
-            let index =
-                self.find_wrapped(&members, &["index"]).and_then(parse_items).unwrap_or_default();
+            let index = self
+                .find_nested_value(&members, &["index"])
+                .and_then(parse_items)
+                .unwrap_or_default();
             let index = Vec::from_iter(index.into_iter().map(value_text));
             self.note_dropped_index(index.iter().map(String::as_str), "only `data` has cells");
             return rows.into_iter().try_for_each(|row| {
@@ -269,7 +275,7 @@ impl<'k> JsonConverter<'k> {
             });
         }
 
-        // A list for each column, an object for each column, or an object for each row.
+        // Three layouts remain: a list per column, an object per column, or an object per row.
         let lists: Option<Vec<_>> = members.iter().map(|it| parse_items(it.1)).collect();
         let objects: Option<Vec<_>> = members.iter().map(|it| parse_members(it.1)).collect();
         let is_index = |keys: &Members<'_>| keys.iter().all(|it| it.0.parse::<i64>().is_ok());
@@ -281,7 +287,7 @@ impl<'k> JsonConverter<'k> {
         };
 
         let columns = match (lists, objects) {
-            _ if self.find_wrapped(&members, &ROW_WRAPPER_KEYS).is_some() => {
+            _ if self.find_nested_value(&members, &ROW_WRAPPER_KEYS).is_some() => {
                 return self.add_row(value);
             }
             (Some(lists), _) if lists.iter().all(|it| it.len() == lists[0].len()) => lists,
@@ -318,7 +324,7 @@ impl<'k> JsonConverter<'k> {
             let Some(members) = parse_members(value) else { break };
             // Unwrapping would lose sibling keys, such as a label.
             match self
-                .find_wrapped(&members, &ROW_WRAPPER_KEYS)
+                .find_nested_value(&members, &ROW_WRAPPER_KEYS)
                 .filter(|_| members.len() == 1 || !self.model_columns.is_empty())
             {
                 Some(inner) => value = inner,

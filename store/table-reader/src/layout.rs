@@ -61,7 +61,7 @@ pub struct Column {
     pub unit: Option<String>,
     /// A time zone such as `Europe/Rome`, or `offset` if each cell has its own.
     pub zone: Option<String>,
-    /// The type of most cells, if the column is text only because of `text_reason`. Models should
+    /// The type of most cells, if the column fell back to text (see `text_reason`). Models should
     /// not train on such a column.
     #[serde(rename = "usual")]
     pub majority_type: Option<ColumnType>,
@@ -104,7 +104,8 @@ impl TableLayout {
     }
 }
 
-/// A model's record of its training table. All numbers are column indices.
+/// Describes the table on which a model was trained. Columns are identified by their index in
+/// `layout`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ModelInputs {
@@ -132,7 +133,8 @@ impl ModelInputs {
             None if self.label.is_some() && width + 1 == indices.len() => {
                 Some(indices.filter(|index| Some(*index) != self.label).collect())
             }
-            // Without names, one column too many is as likely to be a mistake as the label.
+            // Accept a row that includes the label only if the training table had a header.
+            // Otherwise the extra cell is just as likely to be a mistake.
             None => (width == indices.len() && self.layout.has_header).then(|| indices.collect()),
         }
     }

@@ -26,6 +26,7 @@ fn apply_model_names(
         .as_ref()
         .filter(|selection| selection.iter().all(|index| *index < width));
     let is_excluded = |index: usize| selection.is_some_and(|selection| !selection.contains(&index));
+    // `__index_level_N__` is pandas' name for an unnamed index column.
     let placeholder_name = |index: usize| {
         if is_excluded(index) {
             format!("(cell {})", index + 1)
@@ -55,33 +56,36 @@ fn apply_model_names(
         (0..width).filter(|index| part.header.as_ref().is_none_or(|it| !is_index(&it[*index]))),
     );
     let cell_indices = selection.cloned().unwrap_or(cell_indices);
-    let shorter_order = model
+    let order_without_last_cell = model
         .order_for_width(width - 1)
         .filter(|_| part.has_trailing_separator && part.header.is_none() && selection.is_none());
-    let mut order = match (model.order_for_width(cell_indices.len()), shorter_order) {
-        (Some(full_order), Some(shorter_order))
-            if !full_order.starts_with(&shorter_order) && width != model.required_columns.len() =>
+    let mut order = match (model.order_for_width(cell_indices.len()), order_without_last_cell) {
+        (Some(full_order), Some(order_without_last_cell))
+            if !full_order.starts_with(&order_without_last_cell)
+                && width != model.required_columns.len() =>
         {
             return Err("its rows end with a separator, so the first cell may be a label or a feature: remove the separator, or add a header".into());
         }
         (None, None) if part.options.is_lenient => return Ok(()),
-        (full_order, shorter_order) => full_order.or(shorter_order).ok_or_else(|| {
-            let names = if model.layout.has_header {
-                format!(": {}", required_names())
-            } else {
-                String::new()
-            };
-            let header_names = part
-                .header
-                .as_ref()
-                .map(|it| format!(" ({})", format_names(it)))
-                .unwrap_or_default();
-            format!(
-                "found {} columns{header_names}, expected {} columns{names}",
-                cell_indices.len(),
-                model.required_columns.len()
-            )
-        })?,
+        (full_order, order_without_last_cell) => {
+            full_order.or(order_without_last_cell).ok_or_else(|| {
+                let names = if model.layout.has_header {
+                    format!(": {}", required_names())
+                } else {
+                    String::new()
+                };
+                let header_names = part
+                    .header
+                    .as_ref()
+                    .map(|it| format!(" ({})", format_names(it)))
+                    .unwrap_or_default();
+                format!(
+                    "found {} columns{header_names}, expected {} columns{names}",
+                    cell_indices.len(),
+                    model.required_columns.len()
+                )
+            })?
+        }
     };
 
     if let Some(header) = part.header.as_ref().filter(|_| model.layout.has_header) {
@@ -121,6 +125,7 @@ pub(crate) fn match_columns<'a>(
     options: &'a ReadOptions,
     notes: &mut NoteCollector,
 ) -> Result<Vec<ColumnHints<'a>>, String> {
+    // Headerless files of the same width take their column names from this file.
     let reference_part = parts
         .iter()
         .find(|part| part.header.is_some())
@@ -163,6 +168,7 @@ pub(crate) fn match_columns<'a>(
         }
 
         let mut sources = Vec::from_iter((0..part.width).map(ColumnSource::Cell));
+        // Folders named `key=value` add a column, unless the file already has one with that name.
         for (key, value) in &part.source.partitions {
             if names.iter().any(|name| name.eq_ignore_ascii_case(key)) {
             } else if options.uses_legacy_rules || header.is_none() {
@@ -182,18 +188,18 @@ pub(crate) fn match_columns<'a>(
             NameMatcher::new(all_names.iter()).find_all(&names)
         };
         part.column_sources = vec![ColumnSource::Absent; all_names.len()];
-        for (index, ((name, source), existing)) in
+        for (index, ((name, source), existing_index)) in
             names.into_iter().zip(sources).zip(matches).enumerate()
         {
             let declared_column = part.declared_columns.get(index).cloned();
-            match existing {
-                Some(existing) => {
-                    part.column_sources[existing] = source;
+            match existing_index {
+                Some(existing_index) => {
+                    part.column_sources[existing_index] = source;
                     // Ignore the declared type if files disagree on it.
                     let has_other_type = |it: &mut crate::Column| {
                         declared_column.as_ref().map(|it| it.kind) != Some(it.kind)
                     };
-                    Option::take_if(&mut source_columns[existing], has_other_type);
+                    Option::take_if(&mut source_columns[existing_index], has_other_type);
                 }
                 None => {
                     part.column_sources.push(source);

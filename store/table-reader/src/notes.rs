@@ -7,7 +7,7 @@ const MAX_NOTES: usize = 50;
 /// Deduplicates notes, tracking the files or columns that each applies to.
 pub(crate) struct NoteCollector {
     has_multiple_files: bool,
-    /// The note, whether it is about columns rather than files, and their names.
+    /// Each entry is (note, is a column note, names of the affected columns or files).
     entries: Vec<(String, bool, Vec<String>)>,
 }
 

@@ -82,8 +82,8 @@ pub(crate) fn normalize(
     decimal: char,
     normalized: &mut String,
 ) -> Option<NumberSyntax> {
-    let narrowed = (!text.is_ascii()).then(|| to_half_width(text));
-    let mut text = narrowed.as_deref().unwrap_or(text);
+    let half_width_text = (!text.is_ascii()).then(|| to_half_width(text));
+    let mut text = half_width_text.as_deref().unwrap_or(text);
     let mut syntax = NumberSyntax::default();
     let mut sign = None;
 
@@ -106,11 +106,13 @@ pub(crate) fn normalize(
     }
 
     let (text, exponent) = text.split_at(text.find(['e', 'E']).unwrap_or(text.len()));
-    let power = exponent.get(1..).map(|rest| rest.strip_prefix(['-', '+']).unwrap_or(rest));
+    let exponent_digits =
+        exponent.get(1..).map(|rest| rest.strip_prefix(['-', '+']).unwrap_or(rest));
     let (whole, fraction) = text.split_once(decimal).unwrap_or((text, ""));
-    syntax.has_fraction = whole.len() < text.len() || power.is_some();
+    syntax.has_fraction = whole.len() < text.len() || exponent_digits.is_some();
 
-    let is_valid = power.is_none_or(|it| (1..=3).contains(&it.len()) && it.chars().all(is_digit))
+    let is_valid = exponent_digits
+        .is_none_or(|it| (1..=3).contains(&it.len()) && it.chars().all(is_digit))
         && fraction.chars().all(is_digit)
         && !(whole.is_empty() && fraction.is_empty())
         && !text.ends_with(',')
@@ -120,7 +122,7 @@ pub(crate) fn normalize(
     }
 
     syntax.whole_digits = whole.chars().filter(|it| is_digit(*it)).count();
-    syntax.is_round = power.is_none() && fraction.bytes().all(|digit| digit == b'0');
+    syntax.is_round = exponent_digits.is_none() && fraction.bytes().all(|digit| digit == b'0');
     syntax.is_code = (whole.len() > 1 && whole.starts_with('0'))
         || (sign == Some('+') && syntax.whole_digits > 6 && !syntax.has_fraction);
 
@@ -155,6 +157,7 @@ fn is_digit(character: char) -> bool {
     character.is_ascii_digit()
 }
 
+/// Returns whether the thousands separators in an integer part are correctly placed.
 fn has_valid_grouping(whole: &str, decimal: char) -> bool {
     let mark = whole.chars().find(|it| !is_digit(*it));
     let Some(mark) = mark.filter(|it| *it != decimal && ".,' ".contains(*it)) else { return false };

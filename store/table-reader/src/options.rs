@@ -58,13 +58,14 @@ pub struct ReadOptions {
     /// Names by which a header is recognised.
     #[serde(rename = "names")]
     pub header_names: Vec<String>,
-    /// The model whose column names and types the table takes on.
+    /// A trained model's inputs. The table is read with their column names and types.
     #[serde(rename = "like")]
     pub model: Option<ModelInputs>,
-    /// With `model`, the cells of each row that the model gets, in order.
+    /// The indices of the cells in each row that are passed to `model`, in order.
     #[serde(rename = "only")]
     pub selected_cells: Option<Vec<usize>>,
-    /// Every record needs a prediction, so rows of empty cells are retained.
+    /// Whether the table is a prediction request. Every row then needs a prediction, so rows of
+    /// empty cells are retained.
     pub is_request: bool,
     /// With `is_request`: the records come from a saved file, so totals and empty rows at its end are skipped.
     pub is_file: bool,
@@ -125,16 +126,16 @@ impl ReadOptions {
     /// matches -99.0.
     #[inline]
     pub(crate) fn is_missing_marker(&self, text: &str, is_text: bool) -> bool {
-        // `1.000` need not mean 1.
+        // Exclude numbers with exactly three decimals: `1.000` may mean one thousand.
         let numeric_value = |it: &str| {
             plain_digit_counts(it.as_bytes()).filter(|it| it.1 != 3).and(it.parse::<f64>().ok())
         };
-        let is_equal = |word: &str| {
+        let is_numerically_equal = |word: &str| {
             !is_text
                 && numeric_value(word)
                     .is_some_and(|it| numeric_value(&text.replace(',', ".")) == Some(it))
         };
-        self.missing_markers.iter().any(|word| word == text || is_equal(word))
+        self.missing_markers.iter().any(|word| word == text || is_numerically_equal(word))
     }
 
     pub(crate) fn validate(&self) -> Result<(), String> {

@@ -57,8 +57,8 @@ fn declared_column(file: &ParquetFile, name: &str, reader: Option<&Reader<'_>>) 
     }
 }
 
-/// Returns the column names. A range index that the model or flow has never seen is named like an
-/// unnamed index.
+/// Returns the column names. A pandas range index is renamed to `__index_level_0__` under the
+/// legacy rules, or if the model has no such column. Columns with that name are dropped later.
 pub(crate) fn header_names(
     columns: &[Column],
     options: &ReadOptions,
@@ -71,11 +71,11 @@ pub(crate) fn header_names(
     }
 
     let name = |it: &Column| {
-        let is_new = options
+        let is_unknown_to_model = options
             .model
             .as_ref()
             .is_some_and(|model| model.layout.column_index(&it.name).is_none());
-        match it.is_index && (options.uses_legacy_rules || is_new) {
+        match it.is_index && (options.uses_legacy_rules || is_unknown_to_model) {
             true => "__index_level_0__".into(),
             false => it.name.clone(),
         }
@@ -175,7 +175,7 @@ pub(crate) fn read_blocks<'a>(
     let mut number_readers = Vec::new();
     let width = requested_types.len();
     let columns = file.columns();
-    let has_values = columns.iter().any(|(_, reader)| reader.is_some());
+    let has_readable_columns = columns.iter().any(|(_, reader)| reader.is_some());
     for (index, ((name, reader), requested_type)) in
         columns.into_iter().zip(requested_types).enumerate()
     {
@@ -188,7 +188,7 @@ pub(crate) fn read_blocks<'a>(
         }
     }
 
-    let groups = file.metadata.row_groups().iter().filter(move |_| has_values);
+    let groups = file.metadata.row_groups().iter().filter(move |_| has_readable_columns);
     let mut groups =
         groups.map(|it| usize::try_from(it.num_rows()).unwrap_or(0)).filter(|rows| *rows > 0);
     let total_rows = row_count(file).min(limit);
@@ -227,6 +227,7 @@ pub(crate) fn read_blocks<'a>(
             text.push_str(if text.len() == start { "\"\"\n" } else { "\n" });
         }
 
+        // Size the next block from this block's bytes per row. Each number takes 8 bytes.
         block_rows =
             (BLOCK_BYTES * rows / (text.len() + 8 * rows * numbers.len())).clamp(1, 1 << 14);
         let block = RowBlock { text: text.into(), line: rows_read + 1, numbers };

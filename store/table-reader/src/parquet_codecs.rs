@@ -5,7 +5,8 @@ use std::io::{self, Read};
 use flate2::bufread::MultiGzDecoder;
 use parquet::basic::Compression;
 
-/// Decompresses a page whose size is known. A longer page is an error, or is cut off just after that size.
+/// Decompresses a page, given its expected size. A longer page either fails or yields one extra
+/// byte, so the caller must check the length.
 pub(crate) type DecompressFn = fn(&[u8], usize) -> io::Result<Vec<u8>>;
 
 /// Returns `None` if the pages are not compressed, or the `parquet` crate rejects their codec.

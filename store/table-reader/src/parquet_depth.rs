@@ -7,12 +7,13 @@ use parquet::file::reader::{ChunkReader, Length};
 
 use crate::parquet_pages::read_varint;
 
-/// A list takes two levels.
+/// The maximum nesting depth of a schema. Each list counts as two levels.
 pub(crate) const MAX_DEPTH: usize = 200;
 
-/// Returns whether the schema exceeds `MAX_DEPTH`. `None` means damage that the `parquet` crate
-/// detects itself.
+/// Returns whether the schema exceeds `MAX_DEPTH`. Returns `None` for a damaged footer, which the
+/// `parquet` crate will report.
 pub(crate) fn is_too_deep(file: &File) -> Option<bool> {
+    // The file ends with the footer's length and a magic number, 4 bytes each.
     let end = file.len().checked_sub(8)?;
     let length = u32::from_le_bytes(*file.get_bytes(end, 4).ok()?.first_chunk()?);
     let footer = file.get_bytes(end.checked_sub(length.into())?, length as usize).ok()?;
@@ -22,6 +23,7 @@ pub(crate) fn is_too_deep(file: &File) -> Option<bool> {
     read_varint(&mut bytes)?;
     bytes = bytes.strip_prefix(b"\x19")?;
     let inline_count = u64::from(bytes.split_off_first()? >> 4);
+    // In a Thrift list header, 15 means that the length follows as a varint.
     let element_count = if inline_count == 15 { read_varint(&mut bytes)? } else { inline_count };
 
     // How many children of each open group are still to come.

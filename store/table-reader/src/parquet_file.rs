@@ -28,7 +28,7 @@ pub struct ParquetFile {
     file: Arc<File>,
     /// The footer metadata.
     pub metadata: ParquetMetaData,
-    /// A virtual last column, with its start and step.
+    /// A pandas `RangeIndex`, exposed as an extra last column: (descriptor, (start, step)).
     pub(crate) range_index: Option<(ColumnDescPtr, (i64, i64))>,
 }
 
@@ -133,8 +133,8 @@ impl ParquetFile {
     }
 }
 
-/// Finds a column's time zone, which Parquet lacks. Arrow stores it in a FlatBuffer, at
-/// `Message.header.fields[].type.timezone`.
+/// Finds a column's time zone, which Parquet's own schema does not record. Arrow stores it in a
+/// FlatBuffer, at `Message.header.fields[].type.timezone`.
 fn find_arrow_time_zone(message: &[u8], name: &str) -> Option<String> {
     const TIMESTAMP: u8 = 10;
     let read_u32 = |offset: usize| Some(u32::from_le_bytes(*message.get(offset..)?.first_chunk()?));
@@ -153,6 +153,8 @@ fn find_arrow_time_zone(message: &[u8], name: &str) -> Option<String> {
         str::from_utf8(message.get(offset + 4..offset + 4 + read_u32(offset)? as usize)?).ok()
     };
 
+    // Field numbers: `Message.header` is 2 and `Schema.fields` is 1. In a `Field`, the name is 0,
+    // the type tag 2 and the type 3.
     let fields =
         follow_offset(field_offset(follow_offset(field_offset(follow_offset(0)?, 2)?)?, 1)?)?;
     let mut fields = (0..read_u32(fields)? as usize)
@@ -180,8 +182,8 @@ pub struct ColumnCursor<'a> {
 pub struct ColumnBatch<V> {
     /// One value per row, or all values of its lists.
     pub values: Vec<V>,
-    /// For each value, the nested list that it continues: 1 is the outermost, and 0 starts a new
-    /// row.
+    /// For each value, the depth of the list that the value continues, where 1 is the outermost
+    /// list. Level 0 starts a new row.
     pub repetition_levels: Vec<i16>,
 }
 
@@ -293,8 +295,8 @@ fn read_batch<V>(
     }
 }
 
-/// Replaces times that the crate panics on when formatting: those over 260,000 years away, such as
-/// a database's `infinity`.
+/// Replaces times that are 250,000 years or more from 1970, such as a database's `infinity`. The
+/// `parquet` crate panics when it formats a time over 260,000 years away.
 #[inline]
 fn replace_out_of_range(field: Field) -> Field {
     let years = match field {

@@ -19,7 +19,7 @@ use parquet::file::serialized_reader::SerializedPageReader;
 
 use crate::parquet_codecs::{self, DecompressFn};
 
-/// The most string lengths in one delta-encoded page. Typical writers produce about 20,000.
+/// The maximum number of strings in one delta-encoded page. Typical writers produce about 20,000.
 const MAX_DELTA_LENGTHS: u64 = 1 << 26;
 /// A page may inflate to this size, plus [`MAX_COMPRESSION_RATIO`] times its compressed size.
 /// Typical pages are about 1 MiB.
@@ -46,7 +46,8 @@ pub(crate) fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
 ///
 /// A header starts with three Thrift integers: the page's type, size and compressed size.
 fn declared_size(mut header: &[u8]) -> Option<u64> {
-    // The crate ignores the types of the fields.
+    // Check only that the field ids are consecutive. The `parquet` crate ignores the field types
+    // too.
     let mut next_field = || {
         header.split_off_first().filter(|it| **it >> 4 == 1)?;
         header.iter().take(5).find(|it| **it < 128)?;
@@ -110,7 +111,8 @@ impl ChunkReader for CheckedChunkReader {
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
-        // The crate would reserve the memory first.
+        // Check the range here, because the `parquet` crate allocates `length` bytes before it
+        // reads.
         if start.saturating_add(length as u64) > self.len() {
             return Err(damaged_page_error());
         }
@@ -166,7 +168,8 @@ impl CheckedPageReader {
         let (levels, compressed) =
             buf.split_at_checked(levels_length).ok_or_else(damaged_page_error)?;
         let page_size = self.page_size.load(Ordering::Relaxed) as usize;
-        // A header can repeat a field, so the stored size that it declares first may be false.
+        // Check again with the actual compressed size. A header can repeat a field, so the
+        // compressed size that `declared_size` saw may be false.
         if !is_plausible(page_size as u64, buf.len() as u64) {
             return Err(damaged_page_error());
         }
@@ -180,12 +183,13 @@ impl CheckedPageReader {
         Ok(())
     }
 
-    /// Checks the value counts inside a page. `None` means damage that the `parquet` crate detects
-    /// itself.
+    /// Checks the value counts inside a page. Returns `None` for a damaged page, which the
+    /// `parquet` crate will report.
     fn declares_too_many_values(&self, page: &Page) -> Option<bool> {
         let mut bytes = &page.buffer()[..];
-        let length_lists = match page.encoding() {
+        let length_list_count = match page.encoding() {
             _ if page.is_dictionary_page() => {
+                // Each value takes at least one bit.
                 return Some(page.num_values() as usize > 8 * bytes.len());
             }
             Encoding::DELTA_LENGTH_BYTE_ARRAY => 1,
@@ -208,7 +212,7 @@ impl CheckedPageReader {
         }
 
         // Each list of lengths has a header, then blocks made of equally sized miniblocks.
-        for _ in 0..length_lists {
+        for _ in 0..length_list_count {
             let [block_size, miniblock_count, count, _] = [(); 4].map(|()| read_varint(&mut bytes));
             if count? > MAX_DELTA_LENGTHS {
                 return Some(true);

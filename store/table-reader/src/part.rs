@@ -18,7 +18,7 @@ use crate::{excerpt, format_names, json, parquet, tail, xlsx};
 
 const BLOCK_BYTES: usize = 1 << 18;
 const MAX_ROW_BYTES: usize = 64 << 20;
-/// The most rows, and the most cells, converted when sampling Parquet.
+/// (Maximum rows, maximum cells) to convert when sampling a Parquet file.
 const SAMPLE_LIMITS: (usize, usize) = (2000, 3 << 17);
 const NEEDS_FULL_SCAN: &str = "its first rows do not tell how to read it";
 
@@ -91,14 +91,15 @@ pub struct TablePart {
     /// Whether the rows are already normalized CSV.
     pub(crate) is_normalized: bool,
     pub(crate) rules: Arc<Vec<NormalizationRule>>,
-    /// For each column, the style (an index into `form::STYLES`) that this file's cells establish,
-    /// if any.
+    /// For each column, the notation that this file uses, if its cells reveal it: 0 for a decimal
+    /// point or day-first dates, 1 for a decimal comma or month-first dates.
     pub(crate) styles: Vec<Option<usize>>,
     pub(crate) options: Arc<ReadOptions>,
     csv_source: TableSource,
     /// Whether `csv_source` has all rows.
     pub(crate) is_fully_converted: bool,
     encoding: Option<&'static Encoding>,
+    /// The line number and byte offset of the first data row.
     data_start: (u64, usize),
 }
 
@@ -196,9 +197,8 @@ impl TablePart {
             .map_err(read_error_message)?;
         prefix.extend((prefix.last() != Some(&b'\n')).then_some(b'\n'));
 
-        let hinted_options = previous_header.filter(|it| !it.is_empty()).map(|names| ReadOptions {
-            header_names: names.to_vec(),
-            ..ReadOptions::clone(options)
+        let options_with_header_names = previous_header.filter(|it| !it.is_empty()).map(|names| {
+            ReadOptions { header_names: names.to_vec(), ..ReadOptions::clone(options) }
         });
         let separator =
             if part.format == TableFormat::Csv { options.separator_byte()? } else { Some(b',') };
@@ -216,7 +216,7 @@ impl TablePart {
             &prefix,
             (separator, quote),
             previous_header.is_none(),
-            hinted_options.as_ref().unwrap_or(options),
+            options_with_header_names.as_ref().unwrap_or(options),
             notes,
         );
         part.min_width = head.names.as_ref().map_or(head.width, |names| {
@@ -288,20 +288,20 @@ impl TablePart {
                     .flat_map(|it| &it.layout.columns)
                     .map(|it| it.name.as_str());
                 let mut rows = json::JsonConverter::new(model_columns.collect());
-                // Keys can appear in any row.
+                // Read all rows even when sampling, because a new key can appear in any row.
                 self.is_fully_converted = rows.read(text, options.limit.unwrap_or(u64::MAX))?;
 
-                let partial_keys = Vec::from_iter(
+                let sometimes_missing_keys = Vec::from_iter(
                     rows.names
                         .iter()
                         .zip(&rows.key_counts)
                         .filter(|it| *it.1 < rows.row_count)
                         .map(|it| it.0),
                 );
-                if !partial_keys.is_empty() {
+                if !sometimes_missing_keys.is_empty() {
                     notes.push(format!(
                         "some rows lack a key, and have a missing value there: {}",
-                        format_names(partial_keys)
+                        format_names(sometimes_missing_keys)
                     ));
                 }
 
@@ -317,8 +317,7 @@ impl TablePart {
         Ok(())
     }
 
-    /// Converts the first rows of a Parquet file, of which sampling has so far read only the
-    /// metadata.
+    /// Converts the first rows of a Parquet file. When sampling, `open` reads only the metadata.
     pub(crate) fn load_sample(&mut self) -> Result<(), String> {
         let rows = SAMPLE_LIMITS.0.min(1 + SAMPLE_LIMITS.1 / self.width);
         self.convert_to_csv(rows as u64, &mut Vec::new())
@@ -395,8 +394,8 @@ impl TablePart {
         consume(&mut blocks.map(|block| block.map_err(with_file_name)))
     }
 
-    /// Opens a block reader. With `is_scan`, it reads only the rows already converted, and never
-    /// demands a full scan.
+    /// Opens a block reader. `is_scan` is set during type inference. The reader then returns only
+    /// rows that are already converted to CSV, and never fails with `NEEDS_FULL_SCAN`.
     pub(crate) fn block_reader(&self, is_scan: bool) -> Result<BlockReader<'_>, String> {
         let open = || {
             let mut text = if self.is_fully_converted
@@ -447,7 +446,7 @@ impl TablePart {
         })?;
 
         let mut quote_parser = CellParser::new(text, self.separator, self.quote);
-        let mut ends = DelimiterScanner::new(text, self.separator);
+        let mut delimiters = DelimiterScanner::new(text, self.separator);
         let mut cells = Vec::new();
         let mut start = 0;
         let options = &self.options;
@@ -457,7 +456,7 @@ impl TablePart {
             let offset = start;
             cells.clear();
             loop {
-                let mut end = ends.next();
+                let mut end = delimiters.next();
                 let mut cell =
                     Cell { text: trim_fast(&utf8_text[start..end]).into(), is_quoted: false };
                 if cell.text.as_bytes().first() == Some(&self.quote) {
@@ -481,7 +480,7 @@ impl TablePart {
                     cell.is_quoted = true;
                     if cell_end != end {
                         end = cell_end;
-                        ends.seek(end + 1);
+                        delimiters.seek(end + 1);
                     }
                 }
 
@@ -592,8 +591,8 @@ impl BlockReader<'_> {
                 return Ok(self.buffer.len());
             }
 
-            // Hold blank lines back for the next row, because at the end of the file they are not
-            // rows.
+            // Leave trailing blank lines in the buffer. They count as rows only if more data
+            // follows.
             let last = self.buffer[..end].trim_ascii_end().len();
             end = self.buffer[last..end]
                 .iter()
@@ -646,11 +645,12 @@ impl BlockReader<'_> {
                 .into();
             }
 
-            let has_late_encoding = !part.is_transcoded && self.text.converted_from().is_some();
+            let is_non_utf8_after_sample =
+                !part.is_transcoded && self.text.converted_from().is_some();
             let has_stray_quote = part.separator == b'\t' && self.has_line_breaks;
             if self.verifies_sample
                 && (has_stray_quote
-                    || has_late_encoding
+                    || is_non_utf8_after_sample
                     || (self.is_at_end && tail::may_end_with_footer(part, &block)))
             {
                 return Err(NEEDS_FULL_SCAN.into());

@@ -17,11 +17,11 @@ use crate::tally::{PARALLEL_BLOCKS, Tally};
 use crate::{excerpt, form};
 
 impl TablePart {
-    /// Returns whether normalization would leave every byte unchanged. `tally_indices` maps table
-    /// columns to tally columns.
+    /// Returns whether normalization would leave every byte unchanged. `tally` holds the cell
+    /// statistics from type inference. `tally_indices` gives each table column's index in `tally`.
     pub(crate) fn is_already_normalized(&self, tally: &Tally, tally_indices: &[usize]) -> bool {
         let is_unchanged = |(position, rule): (usize, &NormalizationRule)| {
-            let (required, excluded) = match rule.kind {
+            let (required_flags, excluded_flags) = match rule.kind {
                 ColumnType::Text => {
                     return rule.spelling_fixes.is_empty() && rule.categories.is_none();
                 }
@@ -36,7 +36,9 @@ impl TablePart {
                 tally.columns[tally_indices[position]].groups.iter().map(|group| group.form);
             (rule.error.is_none() && rule.date_format.is_none() && rule.categories.is_none())
                 && self.styles[position].unwrap_or(rule.style) == 0
-                && forms.all(|form| form == EMPTY || form & (required | excluded) == required)
+                && forms.all(|form| {
+                    form == EMPTY || form & (required_flags | excluded_flags) == required_flags
+                })
         };
 
         let has_no_padding = tally.is_complete && tally.unpadded_bytes == tally.bytes;
@@ -168,10 +170,11 @@ pub struct ReadSummary {
     pub skipped_rows: u64,
     /// Notes for the user, in addition to the table's.
     pub notes: Vec<String>,
-    /// The row index, file index and line number of each row that does not directly follow the
-    /// previous one.
+    /// Maps rows back to their source lines, as (row index, file index, line number). Rows on
+    /// consecutive lines share the entry of the first such row.
     pub origins: Vec<(u64, usize, u64)>,
-    /// The first note of each topic, and how often it occurred.
+    /// The first note of each topic, and how often it occurred. A topic is (type, column index).
+    /// The types are 0 skipped row, 1 padded row, 2 blank line and 3 respelled category.
     #[serde(skip)]
     notes_by_topic: BTreeMap<(u8, usize), (String, u64)>,
 }
@@ -356,8 +359,8 @@ impl Table {
             text.clear();
             cell_bounds.clear();
             cell_bounds.push(0);
-            for (position, (place, column)) in part.column_sources.iter().zip(&self.layout.columns).enumerate() {
-                let (cell, is_quoted) = match place {
+            for (position, (source, column)) in part.column_sources.iter().zip(&self.layout.columns).enumerate() {
+                let (cell, is_quoted) = match source {
                     ColumnSource::Cell(position) => {
                         cells.get(*position).map_or(("", false), |cell| (&*cell.text, cell.is_quoted))
                     }

@@ -13,7 +13,7 @@ pub(crate) struct NormalizationRule {
     pub(crate) name: String,
     /// The target type. For a mixed column, the majority type.
     pub(crate) kind: ColumnType,
-    /// An index into `form::STYLES`.
+    /// 0 for a decimal point or day-first dates, 1 for a decimal comma or month-first dates.
     pub(crate) style: usize,
     pub(crate) date_format: Option<String>,
     /// Whether `007` is an identifier rather than a number.

@@ -23,9 +23,11 @@ use crate::table::Table;
 #[serde(default)]
 struct TableRequest {
     files: Vec<PathBuf>,
+    /// Folders such as `year=2024` between this folder and a file become columns.
     root: PathBuf,
     /// The file to write to. If absent, the response holds the cells.
     output: Option<PathBuf>,
+    /// Whether the client can read Parquet files itself.
     #[serde(rename = "direct")]
     can_read_parquet: bool,
     /// Set when the request has a body.
@@ -51,8 +53,10 @@ struct TableResponse<'a> {
     notes: &'a [String],
     #[serde(rename = "read")]
     summary: crate::ReadSummary,
+    /// For each file, the text that precedes a line number in messages.
     #[serde(rename = "places")]
     location_prefixes: Vec<String>,
+    /// The Parquet files that the client should read itself, or null.
     #[serde(rename = "direct")]
     direct_files: Value,
 }
@@ -62,7 +66,8 @@ struct TableResponse<'a> {
 /// # Errors
 /// Fails if the other process has exited, or violates the protocol.
 pub fn serve(mut input: impl BufRead, mut output: impl Write) -> io::Result<()> {
-    // Generic code would be instantiated in the CLI crate, which is not optimised.
+    // Delegate to a non-generic function. Generic code would be compiled in the CLI crate, which is
+    // built without optimisation.
     serve_requests(&mut input, &mut output)
 }
 
@@ -100,8 +105,9 @@ fn serve_requests(input: &mut dyn BufRead, output: &mut dyn Write) -> io::Result
 fn directly_readable_files(table: &Table, options: &ReadOptions) -> Option<Value> {
     let mut files = Vec::new();
     for part in &table.parts {
-        let is_plain_parquet = part.format == TableFormat::Parquet && !part.source.open().ok()?.2;
-        (is_plain_parquet && options.model.is_none() && options.missing_markers.is_empty())
+        let is_uncompressed_parquet =
+            part.format == TableFormat::Parquet && !part.source.open().ok()?.2;
+        (is_uncompressed_parquet && options.model.is_none() && options.missing_markers.is_empty())
             .then_some(())?;
 
         let mut partitions = serde_json::Map::new();
@@ -111,10 +117,10 @@ fn directly_readable_files(table: &Table, options: &ReadOptions) -> Option<Value
             match source {
                 ColumnSource::Cell(cell) => {
                     let declared_column = &part.declared_columns[*cell];
-                    let is_same = declared_column.kind == column.kind
+                    let matches_schema = declared_column.kind == column.kind
                         && declared_column.name == column.name
                         && !declared_column.is_index;
-                    (is_same
+                    (matches_schema
                         && (column.kind != ColumnType::Text
                             || column.majority_type == declared_column.majority_type)
                         && part.rules[index].spelling_fixes.is_empty())
@@ -228,9 +234,9 @@ fn handle_request(
     let location_prefixes = Vec::from_iter(
         table.parts.iter().map(|part| part.describe_line(0).trim_end_matches('0').to_owned()),
     );
-    let is_request = request.content_type.is_some();
+    let has_body = request.content_type.is_some();
     let layout =
-        Some(&table.layout).filter(|it| !is_request || Some(*it) != previous_layout.as_ref());
+        Some(&table.layout).filter(|it| !has_body || Some(*it) != previous_layout.as_ref());
     let metadata_json = serde_json::to_string(&TableResponse {
         layout,
         notes: &table.notes,
@@ -240,8 +246,9 @@ fn handle_request(
     });
     let metadata_json = metadata_json.map_err(|error| error.to_string())?;
 
-    if is_request {
+    if has_body {
         *previous_layout = Some(table.layout);
     }
+    // Splice the cells into the metadata object, replacing its opening brace.
     Ok(format!("{{\"cells\":[{}],{}", String::from_utf8_lossy(&cells), &metadata_json[1..]))
 }

@@ -93,7 +93,8 @@ impl TableSource {
         Ok((bytes, magic, true))
     }
 
-    /// Returns the content as a file, copying it if necessary. Formats with a footer need to seek.
+    /// Returns the content as a seekable file, as needed to read a Parquet footer. Copies the
+    /// content unless it is an uncompressed local file.
     pub fn to_seekable_file(&self) -> io::Result<File> {
         match (self.open()?, &self.path) {
             ((_, _, false), Some(path)) => File::open(path),

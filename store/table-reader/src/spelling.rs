@@ -27,7 +27,10 @@ pub(crate) fn name_key(text: &str) -> String {
     if letters.is_empty() { text.into() } else { letters }
 }
 
-/// Finds a name by exact match, or else by a unique loose match.
+/// Finds a name by exact match, or else by a unique match of its `name_key`.
+///
+/// The two maps give a name's index by exact name and by key. A key that several names share maps
+/// to `None`.
 pub struct NameMatcher<'a>(HashMap<&'a str, usize>, HashMap<String, Option<usize>>);
 
 impl<'a> NameMatcher<'a> {
@@ -73,11 +76,14 @@ pub fn find_variants(counts: &[(&str, u64)]) -> Vec<(usize, usize)> {
     let mut pairs = Vec::new();
     for index in order {
         let (text, count) = counts[index];
-        let common: usize = *by_loose_key.entry(fold_case(text)).or_insert(index);
-        let is_rare = count * 4 <= counts[common].1;
-        let common =
-            *by_normalized.entry(normalize(text)).or_insert(if is_rare { common } else { index });
-        pairs.extend((common != index).then_some((index, common)));
+        let common_index: usize = *by_loose_key.entry(fold_case(text)).or_insert(index);
+        let is_rare = count * 4 <= counts[common_index].1;
+        let common_index = *by_normalized.entry(normalize(text)).or_insert(if is_rare {
+            common_index
+        } else {
+            index
+        });
+        pairs.extend((common_index != index).then_some((index, common_index)));
     }
     pairs
 }
@@ -99,6 +105,7 @@ struct CategoryIndex {
 /// into 7, and 7 into 7.0.
 fn loose_key(text: &str) -> String {
     let value = text.trim().parse::<f64>().ok().filter(|value| value.abs() < 1e15);
+    // Adding 0.0 turns -0.0 into 0.0.
     value.map_or_else(|| fold_case(text), |value| (value + 0.0).to_string())
 }
 

@@ -13,9 +13,9 @@ impl<'a> DelimiterScanner<'a> {
     /// Starts scanning at the beginning of `text`.
     #[inline(always)]
     pub fn new(text: &'a [u8], separator: u8) -> Self {
-        let mut ends = Self { text, separator, mask: 0, base: 0 };
-        ends.seek(0);
-        ends
+        let mut scanner = Self { text, separator, mask: 0, base: 0 };
+        scanner.seek(0);
+        scanner
     }
 
     /// Continues scanning from `offset`.
@@ -66,9 +66,9 @@ fn match_mask(bytes: &[u8; 64], predicate: impl Fn(u8) -> bool) -> u64 {
     mask
 }
 
-/// Parses cells of 1 to 4 digits, such as pixels and counts, until a different cell appears or
-/// `values` is full. A separator must precede `start` and follow each cell. Returns the count, and
-/// advances `start` to the next cell.
+/// Parses consecutive cells of 1 to 4 digits, such as pixels and counts. Stops at any other cell,
+/// or when `values` is full. A separator must precede `start` and follow each cell. Returns the
+/// count, and advances `start` to the next cell.
 #[inline(always)]
 pub fn parse_short_integers(
     text: &[u8],
@@ -77,6 +77,7 @@ pub fn parse_short_integers(
     values: &mut [f32],
 ) -> usize {
     let mut count = 0;
+    // The window holds the 4 bytes before `start`, then the 64 bytes to scan.
     while let Some(window) = text.get(start.wrapping_sub(4)..).and_then(<[u8]>::first_chunk::<68>) {
         let bytes = window.last_chunk().expect("64 of 68");
         let ends = match_mask(bytes, |byte| byte == separator);
@@ -84,6 +85,7 @@ pub fn parse_short_integers(
         let empty_cells = ends & (ends << 1 | 1);
         let long_runs = (0..5).fold(digits, |runs, shift| runs & digits >> shift);
         let stop_mask = !(ends | digits) | empty_cells | long_runs;
+        // Retain only the separators before the first bit of `stop_mask`.
         let mut ends = ends & stop_mask.wrapping_sub(1) & !stop_mask;
         let batch_count = (ends.count_ones() as usize).min(values.len() - count);
         let mut end = 0;
@@ -104,6 +106,7 @@ pub fn parse_short_integers(
     for value in &mut values[..count] {
         let bytes = value.to_bits();
         let separator = u32::from(separator);
+        // Mask out the last separator and the bytes before it, which belong to earlier cells.
         let mut digit_mask = 0x0f0f_0f0f;
         for offset in 0..3 {
             digit_mask = if (bytes >> (8 * offset)) & 255 == separator {
@@ -206,9 +209,10 @@ impl<'a> CellParser<'a> {
     /// Returns the cells of the row at `start`, and the offset of the next row.
     pub(crate) fn parse_row(&mut self, mut start: usize) -> Option<(Vec<String>, usize)> {
         let mut cells = Vec::new();
-        let ends = [self.separator, b'\n'];
+        let delimiters = [self.separator, b'\n'];
         loop {
-            let end = start + self.text[start..].iter().position(|byte| ends.contains(byte))?;
+            let end =
+                start + self.text[start..].iter().position(|byte| delimiters.contains(byte))?;
             let (cell, end) = self.parse_cell(start, end)?;
             cells.push(String::from_utf8_lossy(cell).trim().replace('\r', ""));
             start = end + 1;
@@ -226,20 +230,20 @@ pub(crate) fn complete_rows_end(text: &[u8], separator: u8, quote: u8) -> (usize
         return (text.len(), false);
     }
 
-    let mut cells = CellParser::new(text, separator, quote);
-    let mut ends = DelimiterScanner::new(text, separator);
+    let mut parser = CellParser::new(text, separator, quote);
+    let mut delimiters = DelimiterScanner::new(text, separator);
     let mut start = 0;
     let mut rows_end = 0;
     while start < text.len() {
-        let delimiter = ends.next();
-        let Some((_, end)) = cells.parse_cell(start, delimiter) else { break };
+        let delimiter = delimiters.next();
+        let Some((_, end)) = parser.parse_cell(start, delimiter) else { break };
         start = end + 1;
         if end != delimiter {
-            ends.seek(start);
+            delimiters.seek(start);
         }
         if text[end] == b'\n' {
             rows_end = start;
         }
     }
-    (rows_end, cells.line_breaks > 0)
+    (rows_end, parser.line_breaks > 0)
 }

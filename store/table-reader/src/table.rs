@@ -121,8 +121,8 @@ impl Table {
             Vec::from_iter(column_hints.iter().enumerate().map(|(column_index, hints)| {
                 ColumnProfile::new(hints, &counts(column_index), &options)
             }));
-        let evidence = Vec::from_iter(HashSet::<(u32, usize)>::from_iter(
-            profiles.iter().flat_map(ColumnProfile::style_evidence),
+        let table_styles = Vec::from_iter(HashSet::<(u32, usize)>::from_iter(
+            profiles.iter().flat_map(ColumnProfile::unambiguous_styles),
         ));
 
         let mut columns = Vec::new();
@@ -133,7 +133,7 @@ impl Table {
             let name = excerpt(&column_hints[column_index].name);
             let mut column_notes = Vec::new();
             let (mut column, rule) = profile
-                .infer_column(&parts, &evidence, &mut column_notes)
+                .infer_column(&parts, &table_styles, &mut column_notes)
                 .map_err(|it| format!("column `{name}`: {it}"))?;
 
             let is_unnamed = column_hints[column_index].model_column.is_none()
@@ -144,6 +144,7 @@ impl Table {
                 && column.is_blank
                 && column_index + column_hints.len() > 1
                 && (header.is_some() || column_index + 1 == column_hints.len());
+            // `__index_level_N__` is pandas' name for an unnamed index, which is dropped.
             if !is_padding && !column.name.starts_with("__index_level_") {
                 column.is_index = column_index == 0
                     && header.is_some()
@@ -238,7 +239,7 @@ fn scan_part(
     part.skipped_lines = tally.repeated_headers.iter().map(|line| *line..line + 1).collect();
     if tally.is_complete && tally.rows < limit {
         let end = tail::find_data_end(part, &tally.tail_rows, tally.trailing_empty_lines, notes)?;
-        part.skipped_lines.retain(|hole| end.is_none_or(|end| hole.end <= end));
+        part.skipped_lines.retain(|skipped_range| end.is_none_or(|end| skipped_range.end <= end));
         part.skipped_lines.extend(end.map(|end| end..u64::MAX));
     }
     if !part.skipped_lines.is_empty() {

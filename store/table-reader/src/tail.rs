@@ -31,18 +31,18 @@ fn has_mean_label(row: &TailRow) -> bool {
     row.1.iter().any(|cell| words().any(|it| it.eq_ignore_ascii_case(cell.trim_end_matches(':'))))
 }
 
-/// Returns whether a row is a remark, a code fence or a row count. A truncated data row is an error
-/// instead.
+/// Returns whether a row is a remark, a Markdown code fence or a row count. A truncated data row is
+/// not a footer, and is reported as an error.
 fn is_footer(part: &TablePart, (_, cells): &TailRow, above: &[TailRow]) -> bool {
     let is_lone_text =
         part.width > 1 && cells[1..].iter().all(String::is_empty) && !is_number_or_date(&cells[0]);
-    let is_among_values = above.iter().any(|row| is_number_or_date(&row.1[0]));
+    let has_values_above = above.iter().any(|row| is_number_or_date(&row.1[0]));
     let is_remark = cells[0].starts_with(['#', '*', '(', '©']) || cells[0].contains(": ");
 
     cells[0] == "```"
         || (is_lone_text
             && !is_missing(&cells[0])
-            && (is_remark || (is_among_values && cells[0].contains(' '))))
+            && (is_remark || (has_values_above && cells[0].contains(' '))))
 }
 
 /// Returns whether at least half of a row's numbers are far larger than those above them.
@@ -53,12 +53,12 @@ fn has_outsized_numbers(row: &TailRow, above: &[TailRow]) -> bool {
         value > 2.0 * above.iter().filter_map(|it| magnitude(it.1.get(index)?)).fold(0.0, f64::max)
     };
 
-    let results = Vec::from_iter(
+    let outsized_flags = Vec::from_iter(
         row.1.iter().enumerate().filter_map(|(index, it)| Some(is_outsized(index, magnitude(it)?))),
     );
     above.len() >= 4
-        && !results.is_empty()
-        && results.iter().filter(|it| **it).count() * 2 >= results.len()
+        && !outsized_flags.is_empty()
+        && outsized_flags.iter().filter(|it| **it).count() * 2 >= outsized_flags.len()
 }
 
 pub(crate) fn collect_rows(part: &TablePart, text: &[u8], line: u64) -> Vec<TailRow> {
@@ -77,8 +77,8 @@ pub(crate) fn may_have_footer(part: &TablePart) -> bool {
         && (part.header.is_some() || !options.is_request)
 }
 
-/// Returns whether the caller matches predictions to rows by position. A workbook always counts as
-/// a saved file instead.
+/// Returns whether no row may be skipped, because the caller matches predictions to rows by
+/// position. This applies to CSV requests, but not to saved files or workbooks.
 fn must_keep_every_row(part: &TablePart) -> bool {
     part.options.is_request && !part.options.is_file && part.format == TableFormat::Csv
 }
@@ -193,20 +193,20 @@ pub(crate) fn find_data_end(
         };
         values.iter().any(Option::is_some).then(|| values.iter().zip(sums).any(is_near))
     };
-    let results = Vec::from_iter(row.1.iter().zip(column_sums(part, row.0)?).filter_map(is_sum));
-    let matches = results.iter().filter(|it| **it).count();
+    let sum_checks = Vec::from_iter(row.1.iter().zip(column_sums(part, row.0)?).filter_map(is_sum));
+    let matching_sums = sum_checks.iter().filter(|it| **it).count();
 
     let has_gap = row
         .1
         .iter()
         .zip(&above[above.len() - 1].1)
         .any(|(cell, previous_cell)| cell.is_empty() && !previous_cell.is_empty());
-    let most_sums_match = matches * 2 >= results.len();
+    let most_sums_match = matching_sums * 2 >= sum_checks.len();
     let is_totals = match has_total_label(row) {
-        true => matches > 0 && (most_sums_match || !part.options.uses_legacy_rules),
+        true => matching_sums > 0 && (most_sums_match || !part.options.uses_legacy_rules),
         false => {
             most_sums_match
-                && matches + usize::from(has_gap) >= 2
+                && matching_sums + usize::from(has_gap) >= 2
                 && !part.options.uses_legacy_rules
         }
     };
@@ -217,7 +217,7 @@ pub(crate) fn find_data_end(
             row.0
         ));
         return Ok(Some(row.0));
-    } else if matches > 0 || row.1.iter().any(|cell| is_total(cell)) {
+    } else if matching_sums > 0 || row.1.iter().any(|cell| is_total(cell)) {
         notes.push(format!(
             "line {} is kept, although it looks like a row of totals: remove it if it is one",
             row.0

@@ -48,8 +48,10 @@ impl Hasher for FastHasher {
 #[derive(Clone, Default)]
 pub(crate) struct ColumnCounts {
     pub(crate) groups: Vec<FormGroup>,
-    /// Counts the first distinct cells that are neither integers nor dates.
+    /// Occurrences of each cell that is neither an integer nor a date, for up to
+    /// `MAX_DISTINCT_TEXTS` distinct cells.
     pub(crate) texts: HashMap<Box<str>, u64, BuildHasherDefault<FastHasher>>,
+    /// Whether `texts` is incomplete.
     pub(crate) has_more_texts: bool,
 }
 
@@ -96,7 +98,7 @@ pub(crate) struct Tally {
     pub(crate) unpadded_bytes: usize,
     /// The last non-empty rows.
     pub(crate) tail_rows: Vec<TailRow>,
-    /// The first and last line of the empty rows after those.
+    /// The first and last line of the empty rows after `tail_rows`.
     pub(crate) trailing_empty_lines: Option<(u64, u64)>,
     /// The lines that repeat the header.
     pub(crate) repeated_headers: Vec<u64>,
@@ -129,6 +131,7 @@ impl Tally {
             let batch_size = if is_sequential {
                 1
             } else {
+                // A block has about 2^18 bytes.
                 PARALLEL_BLOCKS.min(1 + ((byte_budget - total.bytes) >> 18))
             };
             let batch = std::iter::from_fn(|| blocks.next_block().transpose())
@@ -199,14 +202,14 @@ impl Tally {
                 tail_offsets.push_back((bytes.start, line));
             }
 
-            let has_rows = |text: &str| {
+            let looks_like_rows = |text: &str| {
                 text.contains('\n')
                     && text.matches(char::from(part.separator)).count()
                         >= (part.width - 1) * text.matches('\n').count()
             };
             if tally.runaway_quote_line.is_none()
                 && may_have_runaway_quote
-                && cells.iter().any(|cell| cell.is_quoted && has_rows(&cell.text))
+                && cells.iter().any(|cell| cell.is_quoted && looks_like_rows(&cell.text))
             {
                 tally.runaway_quote_line = Some(line);
             }
@@ -252,11 +255,14 @@ impl Tally {
                         && !is_quoted
                         && !options.uses_legacy_rules =>
                     {
-                        let is_day = |millis: u64| {
+                        let is_midnight_timestamp = |millis: u64| {
                             millis.is_multiple_of(86_400_000)
                                 && (1..50).contains(&(millis / 10_u64.pow(11)))
                         };
-                        flag_if(text.len() > 11 && text.parse().is_ok_and(is_day), CONVERTIBLE)
+                        flag_if(
+                            text.len() > 11 && text.parse().is_ok_and(is_midnight_timestamp),
+                            CONVERTIBLE,
+                        )
                     }
                     _ => flag_if(is_typed && is_quoted && form != EMPTY, TYPED_STRING),
                 };

@@ -34,7 +34,9 @@ fn read_zip_entry(zip: &[u8], name: &str) -> Result<Option<String>, String> {
         .rposition(|it| it == b"PK\x05\x06")
         .ok_or_else(|| corruption_message("it is cut off"))?;
 
-    // Walk the central directory. The offsets are those of the zip format's headers.
+    // Walk the central directory. Field offsets in an entry: 10 compression method, 16 CRC, 20
+    // compressed size, 24 size, 28 name length, 30 extra length, 32 comment length, 42 local header
+    // offset, 46 name.
     let mut offset = read_integer(end_record + 16, 4)?;
     while zip.get(offset..offset + 4) == Some(b"PK\x01\x02") {
         let length = read_integer(offset + 28, 2)?;
@@ -78,7 +80,8 @@ fn read_zip_entry(zip: &[u8], name: &str) -> Result<Option<String>, String> {
 
 enum XmlEvent<'a> {
     Open(&'a BytesStart<'a>),
-    /// Holds the text of the `t` and `v` elements since the last `si` or `c` opened.
+    /// Holds the content of the current shared string (`si`) or cell (`c`), gathered from its text
+    /// (`t`) and value (`v`) elements.
     Close(&'a str),
 }
 
@@ -143,7 +146,8 @@ fn parse_number_formats(xml: &str) -> Result<Vec<String>, String> {
         (b"cellXfs", event) => is_in_cell_styles = matches!(event, XmlEvent::Open(_)),
         (b"numFmt", XmlEvent::Open(element)) => {
             let code = attribute(element, "formatCode").to_lowercase();
-            // Brackets hold colours and currencies, which are dropped, but also a duration's hours.
+            // Bracketed colours and currencies are dropped below. `[h]` means a duration's hours,
+            // so unwrap it first.
             let code = code.replace("[h]", "h").replace("[hh]", "h");
             let code = String::from_iter(code.split(['"', '[', ']']).step_by(2));
             let parts = code.split(['\\', '_', '*']).enumerate();
@@ -154,6 +158,7 @@ fn parse_number_formats(xml: &str) -> Result<Vec<String>, String> {
         (b"xf", XmlEvent::Open(element)) if is_in_cell_styles => {
             let id = attribute(element, "numFmtId");
             formats.push(custom_formats.get(&id).cloned().unwrap_or_else(|| match id.parse() {
+                // The ids of Excel's built-in date, percent and time formats.
                 Ok(14..=17 | 22 | 27..=31 | 34..=36 | 50..=58) => "d".into(),
                 Ok(9 | 10) => "%".into(),
                 Ok(18..=21 | 45..=47) => "h".into(),
@@ -165,7 +170,8 @@ fn parse_number_formats(xml: &str) -> Result<Vec<String>, String> {
     Ok(formats)
 }
 
-/// Appends a number as its format shows it, as far as that changes its meaning.
+/// Appends a number. Applies only formats that change its meaning: dates, times, percentages and
+/// zero padding.
 fn write_number(text: &str, format: &str, epoch_offset_days: f64, output: &mut String) {
     let value = text.parse::<f64>().ok();
     let date = value
@@ -220,6 +226,7 @@ pub(crate) fn convert_to_csv(
     let mut sheet_paths = HashMap::new();
     let mut shared_strings = Vec::new();
     let mut collect_metadata = |name: &[u8], event: XmlEvent<'_>| match (name, event) {
+        // "idden" matches both `hidden` and `veryHidden`.
         (b"sheet", XmlEvent::Open(element))
             if sheet_name.is_some() || !attribute(element, "state").ends_with("idden") =>
         {
@@ -228,6 +235,7 @@ pub(crate) fn convert_to_csv(
         (b"workbookPr", XmlEvent::Open(element))
             if matches!(&*attribute(element, "date1904"), "1" | "true") =>
         {
+            // The days between Excel's 1900 and 1904 date systems.
             epoch_offset_days = 1462.0
         }
         (b"Relationship", XmlEvent::Open(element)) => {
@@ -254,10 +262,10 @@ pub(crate) fn convert_to_csv(
         let mut cells = Vec::new();
         let mut position = (0, 0);
         let mut type_and_style = <(String, String)>::default();
-        // Libraries save a formula without its value, or with 0. Those are listed as
-        // `(row, has no value)`.
+        // Libraries save a formula without its value, or with 0. `uncomputed_formulas` lists such
+        // cells as `(row, has no value)`.
         let mut is_formula = false;
-        let mut has_results = false;
+        let mut has_computed_formula = false;
         let mut uncomputed_formulas = Vec::new();
         walk_xml(&xml, &mut |name, event| match (name, event) {
             (b"row", XmlEvent::Open(element)) => {
@@ -298,7 +306,7 @@ pub(crate) fn convert_to_csv(
                 }
                 uncomputed_formulas
                     .extend((is_formula && text == "0").then_some((position.0, false)));
-                has_results |= is_formula && text != "0";
+                has_computed_formula |= is_formula && text != "0";
                 cells.push((position, output));
             }
             _ => {}
@@ -323,7 +331,8 @@ pub(crate) fn convert_to_csv(
             return Err(format!(
                 "has a formula without a value in row {row}: open it in a spreadsheet program, and save it"
             ));
-        } else if let Some((row, _)) = uncomputed_formulas.first().filter(|_| !has_results) {
+        } else if let Some((row, _)) = uncomputed_formulas.first().filter(|_| !has_computed_formula)
+        {
             notes.push(format!(
                 "all formulas, from row {row} on, have the value 0: if they were never computed, open the file in a spreadsheet program, and save it"
             ));

@@ -69,6 +69,8 @@ fn images_start_as_on_sagemaker() {
 
     names.into_iter().filter(|name| *name != "libcuda.so").for_each(add_mock_file);
     let search_path = format!("{}:/bin", driver_dir.display());
+    // The output is both search paths, then a 1 or 0 for whether each of `files` exists in the
+    // image.
     assert_eq!(
         probe_driver_files("1").stdout,
         format!("/.cohort-driver:{search_path} /.cohort-driver:{search_path} 1 1 1 1 0")

@@ -147,6 +147,7 @@ fn run_and_check_search(wrapper: &[&str]) -> String {
     assert!(!output.stderr.contains("results.csv"), "{output:?}");
     assert_eq!(
         run_shell(&folder.join("user"), INSPECT_SCRIPT),
+        // The merged CSV files, the folder listings, the database sum, and every trial's `best`.
         "given same same same x,y 1,1 1,1 1,1 out: only-1 only-2 only-3 stale: 6 1 2 3"
     );
     assert!(logs.contains("warning: this run has replaced"), "{logs}");
@@ -227,6 +228,7 @@ fn files_that_arrive_while_their_folder_is_renamed_are_not_lost() {
                 written_count += usize::from(
                     fs::write(folder.join(format!("user/inbox/new{written_count}")), "").is_ok(),
                 );
+                // Spawning a shell paces the writes.
                 run_shell(folder, "true");
             }
         });
@@ -437,6 +439,7 @@ fn overlapping_scheduled_runs_are_isolated_unless_they_share_the_folder() {
     let script = "touch new-$COHORT_JOB ../signals/$COHORT_JOB; \
                   until [ $(ls ../signals | wc -l) = 2 ]; do sleep 0.05; done; \
                   ls new-* | wc -l >> found";
+    // `expected` holds each run's count, then the number of files left in the user's folder.
     for (name, extra_flag, expected) in
         [("own", None, "1 1 2"), ("all", Some("--shared-folder"), "2 2 2")]
     {

@@ -20,6 +20,7 @@ fn command_status_is_accurate_and_down_stops_the_cluster() {
     let folder = &*new_scratch_dir();
     let dir = &folder.join("c");
     let is_free = |port: u16| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
+    // The HTTP port is the cluster port plus 10.
     let port = eventually("two ports", || Some(free_ports(1)[0]).filter(|port| is_free(port + 10)));
     let mut cluster = spawn_cli(dir, &["up", "--slots", "2", "--port", &port.to_string()]);
     let address = format!("127.0.0.1:{}", port + 10);
@@ -57,7 +58,8 @@ fn command_status_is_accurate_and_down_stops_the_cluster() {
         run_script("killed", &[], "echo old warning >&2; kill -USR1 $$").expect_code(138);
     assert!(killed_run.stderr.trim_end().ends_with("killed by signal 10"), "{killed_run:?}");
 
-    // Passing both the id and the name of the newer command must not also delete the older command.
+    // Two commands are now named `red`. Deleting the newer command by both id and name must not
+    // also delete the older command.
     run_script("red", &[], "true").expect_code(0);
     let newer_id = invoke_cli_json(dir, &["job", "red"]).expect_code(0).last_json()["id"].clone();
     let single_delete = cli_stdout(&["delete", newer_id.as_str().expect("an id"), "red"]);

@@ -34,7 +34,8 @@ fn a_process_gets_torchrun_variables_and_the_callers_virtualenv() {
     let cores = std::thread::available_parallelism().expect("known");
     assert_eq!(sorted_output(&[]), [format!("0 0/1 0 0 no {cores}")]);
 
-    // Lightning would not start its other processes if it found the variable.
+    // `LOCAL_RANK` is hidden from Lightning unless the user sets it. Lightning would not start its
+    // other processes if it found the variable.
     let lightning_script = "import os; print(os.environ['LOCAL_RANK']); __name__ = 'lightning'; print('LOCAL_RANK' in os.environ)";
     for (options, expected) in [(&[][..], "0\nFalse"), (&["--env", "LOCAL_RANK=0"], "0\nTrue")] {
         let output = invoke_cli(

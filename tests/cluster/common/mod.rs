@@ -37,7 +37,8 @@ pub fn cluster_binary() -> Command {
     command.current_dir(repo_path(""));
     command.env_remove("COHORT_DIR").env_remove("COHORT_CONFIG").env_remove("COHORT_LOG");
 
-    // Jobs that install packages need a package index, which offline mode requires to be explicit.
+    // Some jobs install packages. In offline mode, that requires an explicitly configured package
+    // index.
     let index_url = std::env::var("UV_DEFAULT_INDEX").unwrap_or("https://pypi.org/simple".into());
     command.env(api::offline::OFFLINE_VARIABLE, "1");
     command.env("UV_DEFAULT_INDEX", &index_url).env("PIP_INDEX_URL", &index_url);
@@ -70,6 +71,8 @@ pub fn new_scratch_dir() -> ScratchDir {
 pub fn free_ports(count: usize) -> Vec<u16> {
     const PORT_RANGE: std::ops::Range<u16> = 10_000..29_000;
     let reserve = |port: &u16| {
+        // An abstract Unix socket serves as the lock. It is leaked, so it lasts until this process
+        // exits.
         let name = SocketAddr::from_abstract_name(format!("cohort-test-port-{port}"));
         let port_lock = name.and_then(|name| UnixListener::bind_addr(&name));
         port_lock.map(std::mem::forget).is_ok() && TcpListener::bind(("127.0.0.1", *port)).is_ok()
@@ -343,7 +346,7 @@ impl RunningProcess {
         child_ranks(self.pid())
     }
 
-    /// Returns each rank process with the generation and rank that it was started with.
+    /// Returns the pid of each rank process, with its `GenerationAndRank` at startup.
     pub fn tasks(&self) -> Vec<(GenerationAndRank, Pid)> {
         child_tasks(self.pid())
     }

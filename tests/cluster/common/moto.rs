@@ -89,6 +89,7 @@ pub fn write_s3_config(folder: &Path, endpoint: &str, bucket: &str) -> PathBuf {
 pub struct PausableProxy {
     /// The proxy's listen address.
     pub address: String,
+    /// Whether the proxy is paused, and a condition variable that signals changes.
     pause_state: Arc<(Mutex<bool>, Condvar)>,
 }
 
@@ -130,7 +131,7 @@ impl Drop for PausableProxy {
     }
 }
 
-/// Copies the bytes of one connection to another one.
+/// Copies bytes from `source` to `destination`, blocking while the proxy is paused.
 fn forward(
     mut source: TcpStream,
     mut destination: TcpStream,

@@ -11,8 +11,8 @@ use super::run;
 pub struct NetworkNamespaceGuard(File);
 
 /// Moves this thread, and all threads and processes that it starts later, into a new network
-/// namespace. Call this first in a test that runs tasks with `--strict`. Returns `None` without
-/// root, in which case the test is skipped.
+/// namespace. Call this first in a test that runs tasks after `cluster roles on --strict`. Returns
+/// `None` without root, in which case the test is skipped.
 pub fn enter_network_namespace() -> Option<NetworkNamespaceGuard> {
     let previous_namespace = File::open("/proc/thread-self/ns/net").expect("a network namespace");
     if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {

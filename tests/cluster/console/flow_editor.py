@@ -58,10 +58,10 @@ def press(page, name):
         page.get_by_role("button", name=name, exact=True).press("Enter")
 
 
-def add_step(page, step, ticks=(), **values):
+def add_step(page, step, checkboxes=(), **values):
     page.locator("#add select").select_option(label=step)
     press(page, "Add step")
-    for name in ticks:
+    for name in checkboxes:
         page.get_by_role("checkbox", name=name, exact=True).press("Space")
     for name, value in values.items():
         field = page.locator(f"[name='key.{name}']")

@@ -17,6 +17,7 @@ BINARY, CLUSTER_DIR, WORK_DIR = sys.argv[1:]
 AXE_SCRIPT = (Path(sys.prefix) / "axe.min.js").read_text()
 TIMEOUT_MS = 200_000
 TABLE_PATH = Path(WORK_DIR) / "rows.csv"
+# The pipeline's step fails until this file exists.
 GATE_FILE = Path(WORK_DIR) / "gate"
 # This column name must survive quoting in TOML, HTML and the shell.
 LABEL = '<b>"y"</b>'
@@ -53,14 +54,14 @@ def click_links(page, *names):
         page.get_by_role("link", name=name, exact=True).first.click()
 
 
-def assert_form_rejected(page, verb, why):
+def assert_form_rejected(page, button_name, expected_error):
     """Submits the form, and asserts that it shows the error, keeps its values and has no serious axe-core
     violation.
     """
     read_fields_js = "form => [...new FormData(form)].filter(([name]) => name != 'once')"
     original_fields = page.locator("form.start").evaluate(read_fields_js)
-    page.get_by_role("button", name=verb, exact=True).click()
-    expect(page.get_by_role("alert")).to_contain_text(why)
+    page.get_by_role("button", name=button_name, exact=True).click()
+    expect(page.get_by_role("alert")).to_contain_text(expected_error)
     page.wait_for_load_state()
     assert sorted(page.locator("form.start").evaluate(read_fields_js)) == sorted(original_fields)
 
@@ -73,7 +74,7 @@ def assert_form_rejected(page, verb, why):
     ], violations
 
 
-def submit_form(page, verb, state="succeeded"):
+def submit_form(page, button_name, state="succeeded"):
     """Submits the form twice, like a double click, and asserts that both lead to the same record."""
     first_result_url = page.locator("form.start").evaluate("""async form => {
         const sent = ([name, value]) => [name, value.replaceAll("\\n", "\\r\\n")];
@@ -82,7 +83,7 @@ def submit_form(page, verb, state="succeeded"):
         return answer.ok ? answer.url : answer.text();
     }""")
 
-    page.get_by_role("button", name=verb, exact=True).click()
+    page.get_by_role("button", name=button_name, exact=True).click()
     assert first_result_url.startswith("http"), first_result_url
     expect(page).to_have_url(first_result_url)
     expect(page.locator(".heading .state").first).to_have_text(state)

@@ -14,6 +14,7 @@ from playwright.sync_api import expect, sync_playwright
 
 BINARY, CLUSTER_DIR, WORK_DIR = sys.argv[1:]
 TIMEOUT_MS = 200_000
+# Scripts pause until the test creates a file of the expected name in this folder.
 GATES_DIR = Path(WORK_DIR, "gates")
 SOURCE_DIR = Path(WORK_DIR, "source")
 HOSTILE_FILE_NAME = 'a "b" <i>ä.html'

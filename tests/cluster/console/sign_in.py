@@ -46,10 +46,10 @@ def cluster(line, folder="cluster", key=""):
     return [json.loads(line) for line in stdout.splitlines()]
 
 
-def start_process(stack, word, *command):
+def start_process(stack, ready_marker, *command):
     process = stack.enter_context(subprocess.Popen(command, cwd=WORK_DIR, stdout=subprocess.PIPE))
     stack.callback(process.terminate)
-    assert any(word in line for line in process.stdout), command
+    assert any(ready_marker in line for line in process.stdout), command
 
 
 def write_provider_settings():
@@ -101,6 +101,7 @@ def roles_by_user():
 
 
 def check_sign_in_flows(browser, url, pre_roles_link):
+    # This sign-in link was created before roles were turned on.
     pre_roles_page = open_page(browser, pre_roles_link)
     expect_text(sign_in(browser, url, "3"), "openid.roles gives none to the groups guests")
     expect_text(sign_in(browser, url, "nobody"), "the provider says access_denied")

@@ -236,6 +236,7 @@ fn workers_and_tasks_get_s3_credentials_scoped_to_their_prefixes() {
         let policy = store::sts::session_policy(
             &access_scope,
             &store_config.uri,
+            // `true` allows writes under this prefix.
             &[("jobs/own/".into(), true)],
             &[],
         );
@@ -245,6 +246,7 @@ fn workers_and_tasks_get_s3_credentials_scoped_to_their_prefixes() {
     };
 
     let worker_key = fs::read_to_string(worker_dir.join("token")).expect("the worker's key");
+    // A worker presents a job's name and this grant to get S3 credentials for that job.
     let grant = fs::read_to_string(worker_dir.join(format!("worker-w1/logs/{job}/g1/r0/grant")));
     let grant = grant.expect("the grant of a task that has ended");
     let request_worker_keys = |body: &str| -> Value {

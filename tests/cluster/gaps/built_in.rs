@@ -18,8 +18,8 @@ use crate::common::{
 
 const LINEAR_JOB: &str = "name = \"line\"\nalgorithm = \"linear-learner\"\n[channels]\ntrain = { uri = \"train.csv\" }\n\
                     [hyperparameters]\npredictor_type = \"regressor\"\nepochs = 1\n";
-/// An inference handler that responds with its UID and whether it can see the replica process that
-/// calls it.
+/// An inference handler that responds with its UID. It also reports whether the replica process is
+/// visible in `/proc`.
 const HANDLER: &str = r#"
 import os
 def model_fn(folder): return os.getuid()
@@ -55,6 +55,7 @@ fn start_encrypted_cluster(folder: &Path) -> (RunningProcess, PathBuf) {
     (cluster, dir)
 }
 
+/// Returns the lowest of a process's real, effective, saved and filesystem UIDs.
 fn process_uid(process: Pid) -> u32 {
     let status = fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
     let ids = status.lines().find_map(|line| line.strip_prefix("Uid:")).expect("its users");

@@ -49,6 +49,7 @@ fn start_cluster(folder: &Path, count: usize) -> (PathBuf, Vec<u16>, Vec<Running
     (admin_config, ports, coordinators)
 }
 
+/// Runs `cluster join`. `dir` and the `invitation` file are relative to `folder`.
 fn join(folder: &Path, dir: &str, invitation: &str, name: &str) -> RunningProcess {
     let invitation = folder.join(invitation);
     spawn_cli(&folder.join(dir), &["join", invitation.to_str().expect("UTF-8"), "--name", name])
@@ -136,8 +137,8 @@ fn a_host_that_joins_gets_no_token_and_can_do_nothing_once_it_is_revoked() {
     run_expecting(&admin_config, "revoke w1", 3);
     assert_output_contains(&run_expecting(&admin_config, "audit --action join", 0), "worker/w1");
 
-    // Revoking a mistyped name cancels no invitation. Deleting an identity cancels only the
-    // invitation that it came from, even after a renewal.
+    // Revoking a mistyped name cancels no invitation. Deleting a worker's identity cancels only the
+    // invitation with which that worker joined, even if the identity has been renewed.
     write_invitation(&admin_config, "own", "invite --uses 2");
     write_invitation(&admin_config, "other", "invite --uses 1");
     run_expecting(&admin_config, "revoke w9", 3);
@@ -171,8 +172,8 @@ fn an_invitation_admits_a_limited_number_of_hosts() {
     );
     first_worker.stop();
 
-    // A plain invitation still provides the token unless roles are strict, because scripts for
-    // earlier releases rely on it.
+    // Unless roles are strict, an invitation without `--uses` still provides the cluster token.
+    // Scripts for earlier releases rely on that behaviour.
     run_expecting(&admin_config, "roles on", 0);
     write_invitation(&admin_config, "plain", "invite");
     let token_worker = join(folder, "w4", "plain", "w4");
@@ -264,6 +265,7 @@ fn workers_move_from_the_token_to_an_identity_and_renew_it_while_they_train_and_
     install_worker_identity("former", "w1");
     run_expecting(&admin_config, &format!("{certs_command} w1 --renew"), 0);
     install_worker_identity("w1", "w1");
+    // The record mentions the `former` credentials until the renewal is complete.
     eventually("the end of the renewal", || {
         (!run_expecting(&admin_config, "--json get worker-identity w1", 0)
             .stdout

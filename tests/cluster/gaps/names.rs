@@ -70,8 +70,8 @@ fn start_apps(dir: &Path, roles_command: &str, second_app: &str) {
     });
 }
 
-/// Opens both apps in Chromium. `domain` is the suffix of their host names. `second_app_names`
-/// holds the name that the second app requests and the name that it is assigned.
+/// Opens both apps in Chromium. `domain` is the suffix of their host names. `second_app_names` is
+/// [requested name, name assigned by the cluster].
 fn run_browser_test(toml: &str, roles_command: &str, domain: &str, second_app_names: [&str; 2]) {
     let Some(_network) = enter_network_namespace() else { return };
     let Some(python) = find_python("COHORT_TEST_BROWSER") else { return };
@@ -127,6 +127,7 @@ fn only_strict_roles_require_a_separate_origin_per_app() {
     let location = redirect
         .split_once("location: http://lab-")
         .and_then(|it| it.1.split_once(".localhost:7099/apps/lab/"));
+    // The subdomain ends with a 128-bit digest in hex.
     assert_eq!(location.map(|(digest, _)| digest.len() * 4), Some(128), "{redirect}");
 }
 

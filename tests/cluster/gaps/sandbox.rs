@@ -219,7 +219,8 @@ fn a_task_reaches_neither_a_metadata_service_nor_the_loopback_of_others() {
 
     let _server = cluster.start_job("speech", [PYTHON, "-c", SERVER_SCRIPT], "port 9000");
     assert_reachable("vision", "");
-    // This probe runs on the other worker, as a second rank would.
+    // This probe runs on the other worker, as a second rank would, and still reaches its own
+    // project's server.
     assert_reachable("speech", " speech");
     workers.into_iter().for_each(RunningProcess::stop);
 }
@@ -289,8 +290,8 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_does_not_affect_other
     fs::write(large_dir.join("more"), vec![0; 3 << 20]).expect("written");
     cluster.run_job("modest", ["sh", "-ec", write_checkpoint]).expect_code(0);
 
-    // The project's home folder is not deleted. The error suggests a command for shrinking it,
-    // which also works on a full disk.
+    // The worker does not delete the project's home folder. Instead, the error suggests a command
+    // for cleaning up the folder. That command also works on a full disk.
     let suggested_command = eventually("the refusal", || {
         let output = cluster.run_job("greedy", ["sh", "-c", "true"]).stderr;
         let args = output.split('`').find_map(|it| it.strip_prefix("cluster run "))?;

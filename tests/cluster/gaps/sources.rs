@@ -63,6 +63,7 @@ fn identical_sources_and_models_are_isolated_between_projects() {
     for line in ["project add a", "project add b", "user add ada --administrator", "roles on"] {
         run_ok(admin_config, line);
     }
+    // Each user is (client config, API key).
     let [ann, eve, dan] =
         [("ann", "a"), ("eve", "b"), ("dan", "default")].map(|(user, project)| {
             run_ok(admin_config, &format!("user add {user} --role {project}=member"));

@@ -6,10 +6,10 @@ use std::path::Path;
 use super::{TinyModel, assert_near, events_of_kind, losses, read_traces, with_gpus};
 use crate::common::{CommandOutput, build_cli_command, cluster_binary, new_scratch_dir, run};
 
-const BF16: [&str; 3] =
+const BF16_OVERRIDES: [&str; 3] =
     ["resources.precision=bf16", "hyperparameters.schedule=constant", "batch.lanes=2"];
-/// The environment variable that selects a mock GPU whose tensor cores misplace fragment elements.
-/// cuBLAS stays correct on that GPU.
+/// Set this environment variable to a mock GPU's index to make its tensor cores return wrong
+/// results. cuBLAS stays correct on that GPU.
 const FAULTY_TENSOR_CORES_VAR: &str = "STANDIN_WRONG_TENSOR_CORES";
 const REJECTED_KERNELS: &str = "refused=fast_attention_128,fast_attention_64";
 
@@ -36,13 +36,13 @@ fn faulty_tensor_cores_cause_a_fallback_to_plain_kernels_with_a_warning() {
     let folder = &*new_scratch_dir();
     let healthy_dir = &folder.join("right");
     let faulty_dir = &folder.join("wrong");
-    let fast_run = run(&mut TinyModel::Gpt.on_gpu(healthy_dir, &BF16)).expect_code(0);
+    let fast_run = run(&mut TinyModel::Gpt.on_gpu(healthy_dir, &BF16_OVERRIDES)).expect_code(0);
     let kernels = ["fast_attention_64", "fast_attention_d_keys_64", "fast_attention_d_queries_64"];
     assert_eq!(launched_attention_kernels(healthy_dir), kernels);
     assert!(!combined_output(&fast_run).contains("differs from the plain one"), "{fast_run:?}");
 
     let fallback_run =
-        run(TinyModel::Gpt.on_gpu(faulty_dir, &BF16).env(FAULTY_TENSOR_CORES_VAR, "0"))
+        run(TinyModel::Gpt.on_gpu(faulty_dir, &BF16_OVERRIDES).env(FAULTY_TENSOR_CORES_VAR, "0"))
             .expect_code(0);
     assert_eq!(
         launched_attention_kernels(faulty_dir),
@@ -54,7 +54,9 @@ fn faulty_tensor_cores_cause_a_fallback_to_plain_kernels_with_a_warning() {
     let status = events_of_kind(&fallback_run, "status").pop().expect("a status");
     assert!(status["warning"].to_string().contains("differs from the plain one"), "{status}");
 
-    let cpu_run = run(&mut TinyModel::Gpt.on_cpu(&folder.join("exact"), &BF16[1..])).expect_code(0);
+    // Omit the first override, so that the CPU reference runs in f32.
+    let cpu_run =
+        run(&mut TinyModel::Gpt.on_cpu(&folder.join("exact"), &BF16_OVERRIDES[1..])).expect_code(0);
     assert_near(&losses(&fallback_run), &losses(&cpu_run), 1e-2, "with the plain kernels");
     assert_near(&losses(&fast_run), &losses(&cpu_run), 1e-2, "with the fast kernels");
 
@@ -69,7 +71,7 @@ fn faulty_tensor_cores_cause_a_fallback_to_plain_kernels_with_a_warning() {
 #[test]
 fn ranks_of_a_strict_job_must_use_the_same_kernels() {
     let folder = &*new_scratch_dir();
-    let overrides = [&BF16[..], &["resources.ranks=2"]].concat();
+    let overrides = [&BF16_OVERRIDES[..], &["resources.ranks=2"]].concat();
     let last_event =
         run(TinyModel::Gpt.on_gpu(folder, &overrides).env(FAULTY_TENSOR_CORES_VAR, "1"))
             .expect_code(7)

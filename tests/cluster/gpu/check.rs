@@ -28,16 +28,17 @@ fn with_gpus<'a>(command: &'a mut Command, folder: &Path, gpus: u32) -> &'a mut 
     super::with_gpus(command, folder, gpus).env("STANDIN_GPUS", gpus.to_string())
 }
 
-/// Creates a folder of mock libraries in which NVRTC is a symlink to an unrelated library. If the
-/// file were simply missing, the host's real NVRTC might be loaded.
+/// Creates a folder of mock libraries with an unusable NVRTC: a symlink to libm. If the file were
+/// simply missing, the host's real NVRTC might be loaded.
 fn libraries_without_nvrtc(folder: &Path) -> PathBuf {
     let mocks_dir = cuda::testing::mock_library_dir();
     let libraries = folder.join("libraries");
-    let libm = cuda::library::Library::find("libm", &["libm.so.6"], &[], "").expect("found").path;
+    let libm_path =
+        cuda::library::Library::find("libm", &["libm.so.6"], &[], "").expect("found").path;
 
     std::fs::create_dir_all(&libraries).expect("a folder");
     let links = ["libcuda.so.1", "libcublas.so.13"].map(|name| (mocks_dir.join(name), name));
-    for (file, name) in links.into_iter().chain([(libm, "libnvrtc.so.13")]) {
+    for (file, name) in links.into_iter().chain([(libm_path, "libnvrtc.so.13")]) {
         std::os::unix::fs::symlink(file, libraries.join(name)).expect("linked");
     }
     libraries
@@ -148,7 +149,7 @@ fn the_check_reports_faulty_crashing_and_hanging_gpus_and_continues() {
 #[test]
 fn unsupported_checks_are_skipped_with_a_reason() {
     let folder = &*new_scratch_dir();
-    let mut turing = check_command(folder, 1, &["--only", "speed,all-reduce,training"]);
+    let mut turing_command = check_command(folder, 1, &["--only", "speed,all-reduce,training"]);
     let expected = [
         "skipped  GPU 0, speed in bf16: Stand-in GPU (sm_75) cannot multiply in bf16",
         "skipped  all-reduce: this host has one usable GPU",
@@ -156,7 +157,7 @@ fn unsupported_checks_are_skipped_with_a_reason() {
         "skipped  recovery on 2 GPUs",
     ];
     assert_contains_all(
-        &run(turing.env("STANDIN_ARCHITECTURE", "75")).expect_code(0).stdout,
+        &run(turing_command.env("STANDIN_ARCHITECTURE", "75")).expect_code(0).stdout,
         &expected,
     );
 

@@ -16,7 +16,8 @@ const SIZES: [&str; 4] = [
     "hyperparameters.validation_fraction=0",
 ];
 const ONE_MICROBATCH: [&str; 2] = ["batch.global=1", "batch.lanes=1"];
-const LAUNCHES_PER_BLOCK: usize = 50;
+/// A block is a transformer layer, the embedding or the output head.
+const MAX_LAUNCHES_PER_BLOCK: usize = 50;
 
 /// The GPU calls of a job's last step, and the prediction from `cluster plan`.
 struct StepProfile {
@@ -34,8 +35,9 @@ impl StepProfile {
             [&SIZES[..], &["resources.device=cuda", &ranks_override], overrides].concat();
         let mut job_command = model.on_gpu(&folder, &all_overrides);
         std::fs::write(folder.join("text.txt"), "let x = 1;\n".repeat(500)).expect("written");
-        // The worker's self-test needs little more than the 32 MiB cuBLAS workspace, so it stays
-        // below this threshold and is really computed.
+        // The mocks skip computation above this much GPU memory. The worker's self-test needs real
+        // results, and stays below the threshold: it uses little more than the 32 MiB cuBLAS
+        // workspace.
         job_command.env("STANDIN_DRY_ABOVE_MIB", "33");
         run(&mut job_command).expect_code(0);
 
@@ -55,6 +57,7 @@ impl StepProfile {
             &all_overrides,
         ));
         let plan: Value = serde_json::from_str(&plan.expect_code(0).stdout).expect("JSON");
+        // `given` is the prediction for the job's own settings.
         Self { label: format!("{model:?} with {overrides:?}"), steps, plan: plan["given"].clone() }
     }
 
@@ -64,6 +67,7 @@ impl StepProfile {
     }
 
     fn launches(&self) -> impl Iterator<Item = &GpuCall> {
+        // In a trace, `product` is a matrix multiplication.
         self.calls(&["launch", "product", "memset", "copy"])
     }
 
@@ -83,26 +87,31 @@ impl StepProfile {
     /// Compares peak memory with the plan. The cuBLAS workspace is excluded, because it is larger
     /// than these models.
     fn assert_planned_memory(&self) {
-        let parts = self.plan["memory"].as_object().expect("parts");
-        let workspace = parts["program"].as_f64().expect("bytes");
-        let planned = parts.values().filter_map(Value::as_f64).sum::<f64>() - workspace;
+        let planned_memory = self.plan["memory"].as_object().expect("parts");
+        let workspace = planned_memory["program"].as_f64().expect("bytes");
+        let planned = planned_memory.values().filter_map(Value::as_f64).sum::<f64>() - workspace;
         let measured = self.live_bytes().max().expect("calls") as f64 - workspace;
         let is_near = measured <= planned && planned < 1.5 * measured;
-        assert!(is_near, "{}: {measured} bytes, but {planned} planned: {parts:?}", self.label);
+        assert!(
+            is_near,
+            "{}: {measured} bytes, but {planned} planned: {planned_memory:?}",
+            self.label
+        );
     }
 
     fn assert_planned_kernels(&self) {
         let total = |metric: fn(&GpuCall) -> u64| self.launches().map(metric).sum::<u64>() as f64;
-        let products = total(|call| if call.kind == "product" { call.operations } else { 0 });
-        let attention =
+        let matmul_operations =
+            total(|call| if call.kind == "product" { call.operations } else { 0 });
+        let attention_operations =
             total(|call| if call.name.contains("attention") { call.operations } else { 0 });
 
         for (name, measured, tolerance) in [
             ("launches", total(|_| 1), 0.0),
             // The plan leaves out the padding.
-            ("product_operations", products, 0.005),
+            ("product_operations", matmul_operations, 0.005),
             // The mock estimates the next two values from a sample of each kernel's thread blocks.
-            ("attention_operations", attention, 0.01),
+            ("attention_operations", attention_operations, 0.01),
             ("bytes", total(|call| call.bytes), 0.05),
         ] {
             let planned = self.plan["kernels"][name].as_f64().expect("a number");
@@ -137,13 +146,14 @@ fn a_step_has_one_sync_and_at_most_50_launches_per_block_as_planned() {
 
         // The embedding and the head are blocks too.
         assert!(
-            shallow_launches <= 3 * LAUNCHES_PER_BLOCK && deep_launches <= 5 * LAUNCHES_PER_BLOCK,
+            shallow_launches <= 3 * MAX_LAUNCHES_PER_BLOCK
+                && deep_launches <= 5 * MAX_LAUNCHES_PER_BLOCK,
             "{}: {deep_launches}",
             three_layers.label
         );
         assert!(
             deep_launches > shallow_launches
-                && deep_launches - shallow_launches <= 2 * LAUNCHES_PER_BLOCK,
+                && deep_launches - shallow_launches <= 2 * MAX_LAUNCHES_PER_BLOCK,
             "{}: {shallow_launches}, {deep_launches}",
             three_layers.label
         );

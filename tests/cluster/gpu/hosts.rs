@@ -52,6 +52,8 @@ fn commands_get_a_raised_memlock_limit_and_cumem_is_off_on_cuda_12_drivers() {
     let folder = &*new_scratch_dir();
     let script = format!("echo \"[${CUMEM_VAR}] $(ulimit -l)\"");
     let user_override = format!("--env={CUMEM_VAR}=1");
+    // Each case is (driver version, run option, the variable's value on the worker, expected
+    // output).
     let cases = [
         ("575.57.08", "--gpus=0", None, "[0] 64"),
         ("580.65.06", "--gpus=0", None, "[] 64"),
@@ -163,15 +165,15 @@ fn the_cluster_check_runs_an_all_reduce_across_all_workers() {
     };
 
     let check_args = ["check", "gpu", "--cluster", "--max-size", "64B"];
-    let first = start_worker("w1", "4", "23007");
+    let worker_1 = start_worker("w1", "4", "23007");
     assert_contains_all(
         &invoke_cli(coordinator_config, &check_args).expect_code(2).stderr,
         &["offer 1 GPU, but"],
     );
 
-    let second = start_worker("w2", "1,2,3", "23007");
+    let worker_2 = start_worker("w2", "1,2,3", "23007");
     // This worker has an NCCL version that can hang.
-    let third = start_worker("w3", "5", "22805");
+    let worker_3 = start_worker("w3", "5", "22805");
     let healthy_check = invoke_cli_json(
         coordinator_config,
         &[&check_args[..], &["--host-label", "nccl=23007"]].concat(),
@@ -196,5 +198,5 @@ fn the_cluster_check_runs_an_all_reduce_across_all_workers() {
         &text,
         &["worker   w3", "FAILED   GPU 5, all-reduce on w3: ", "0 passed, 1 failed"],
     );
-    [third, second, first, coordinator].into_iter().for_each(RunningProcess::stop);
+    [worker_3, worker_2, worker_1, coordinator].into_iter().for_each(RunningProcess::stop);
 }

@@ -38,6 +38,7 @@ fn check_training(model: TinyModel, meshes: &[&str]) {
     let expected = losses(&run(&mut model.on_cpu(&new_scratch_dir(), &[])).expect_code(0));
     assert!(expected.len() == STEPS + 1 && expected[0] != expected[1], "{expected:?}");
 
+    // The reference digests without and with tensor parallelism.
     let mut digests = [None, None];
     for mesh in meshes {
         let folder = &*new_scratch_dir();
@@ -86,6 +87,7 @@ fn check_calls(folder: &Path, mesh: &str, label: &str) {
         let collectives: Vec<&GpuCall> =
             steps.iter().filter(|call| call.kind == "exchange").collect();
         assert_eq!(collectives.is_empty(), rank_traces.len() == 1, "{label}");
+        // Stream 1 is the communication stream.
         assert!(collectives.iter().all(|call| call.stream == "1"), "{label}: {collectives:#?}");
         let is_unordered = collectives.iter().any(|call| call.name.contains("AllReduce"));
         assert_eq!(is_unordered, mesh.contains("relaxed"), "{label}: {collectives:#?}");
@@ -125,8 +127,8 @@ fn the_cnn_trains_on_meshes() {
     check_training(Cnn, &["3 zero=3", "4 pipeline=2"]);
 }
 
-/// The optimizer's bf16 copy of the weights must be bit-identical to the cast that ranks perform
-/// when the weights are sharded.
+/// The bf16 weights come either from the optimizer or, if the weights are sharded, from a cast on
+/// each rank. Both paths must give the same bits.
 #[test]
 fn every_model_trains_in_bf16() {
     let check_in_bf16 = |model, meshes: &[&str]| {
@@ -193,6 +195,7 @@ fn check_recovery(model: TinyModel, steps: u64, precision: &str, meshes: &[&str]
         assert_at_most_one_step_redone(&mut process, 2, steps);
         let output = process.finish().expect_code(0);
         let last_event = output.last_json();
+        // A regroup is a restart in which the surviving ranks keep their processes.
         assert_eq!([&last_event["restarts"], &last_event["regroups"]], [1, 1], "{output:?}");
         assert_eq!(weights_digest(&output), expected, "{model:?} on {mesh}");
     }

@@ -39,6 +39,7 @@ fn nccl_listens_only_on_the_interface_that_the_ranks_use() {
     for environment in environments {
         let environment = String::from_utf8_lossy(&environment);
         let has_variable = |variable| environment.split('\0').any(|entry| entry == variable);
+        // In NCCL, the value `=lo` matches the interface name exactly.
         assert!(has_variable("NCCL_SOCKET_IFNAME==lo") && !has_variable("NCCL_RAS_ENABLE=0"));
     }
 }

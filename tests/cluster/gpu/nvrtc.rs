@@ -15,10 +15,11 @@ use crate::common::{list_files_under, new_scratch_dir, repo_path};
 const REGISTERS_PER_BLOCK: u32 = 65_536;
 /// A kernel without `__launch_bounds__` must fit the largest block.
 const MAX_THREADS_PER_BLOCK: u32 = 1024;
-/// Warning 177 (unused declaration) is suppressed, because no file uses the whole prelude.
+/// Warning 177 (unused declaration) is suppressed, because no kernel file uses every declaration in
+/// the shared prelude.
 const COMPILER_OPTIONS: [&str; 2] = ["--ptxas-options=-v", "--diag-suppress=177"];
 const FAST_ATTENTION: &str = "fast_attention";
-/// `mma.sync`, `ldmatrix` and `cp.async` in machine code.
+/// The machine instructions for PTX's `mma.sync`, `ldmatrix` and `cp.async`.
 const FAST_INSTRUCTIONS: [&str; 3] = ["HMMA", "LDSM", "LDGSTS"];
 
 fn sources() -> Vec<&'static Source> {

@@ -76,22 +76,22 @@ fn text_and_image_predictions_match_the_cpu() {
     assert_eq!(count_calls("download") - calls_before[0], 12, "only the logits of each token");
     assert_eq!(count_calls("upload") - calls_before[1], 12, "only the plan of each step");
 
-    // Recreate the endpoint. An update would replay the last text request as a check, which the
-    // image model would fail.
+    // Recreate the endpoint instead of updating it. An update tests the new model with the last
+    // request, and the image model would reject that text request.
     invoke_cli(&dir, &["stop", "tiny", "--endpoint"]).expect_code(0);
     assert_eq!(deploy(&dir, &["tiny:3", "--gpus", "1"])["device"], "cuda");
     let image = folder.join("image.json");
     let pixels: Vec<usize> = (0..64).map(|pixel| pixel * 3 % 17).collect();
     std::fs::write(&image, json!({ "pixels": pixels }).to_string()).expect("written");
 
-    let calls_before = count_calls("download");
+    let downloads_before = count_calls("download");
     let [actual, expected] = ["tiny", "tiny:3"].map(|model| {
         let response = predict(&dir, model, &["--input", image.to_str().expect("UTF-8")]);
         let classes = response["probabilities"].as_array().expect("a list").iter();
         classes.map(|class| class[1].as_f64().expect("a number")).collect::<Vec<_>>()
     });
     assert_near(&actual, &expected, 1e-5, "the probabilities");
-    assert_eq!(count_calls("download") - calls_before, 1);
+    assert_eq!(count_calls("download") - downloads_before, 1);
 
     let predict_locally = |memory_mib: &str| {
         let mut predict = build_cli_command(&dir, &["--json", "predict", "tiny:2", "--gpu"]);

@@ -79,15 +79,15 @@ def assert_succeeds(function, ranks=1):
     return results[0][1]
 
 
-def assert_rejected(function, text, ranks=1):
+def assert_rejected(function, expected_message, ranks=1):
     code, output = run_ranks(function, ranks)[0]
     last_line = output.splitlines()[-1] if output else ""
     assert (
         code == 1
         and last_line.startswith("error: ")
-        and text in last_line
+        and expected_message in last_line
         and "Traceback" not in output
-    ), (text, code, output)
+    ), (expected_message, code, output)
 
 
 def register_case(function):
@@ -104,6 +104,8 @@ def make_small_run(width=4, **options):
     return net, optimizer, Run(net, optimizer, **options)
 
 
+# `inside` replaces `step.update()` in the `with` block. `outside` runs after the block, and ends the loop by
+# returning a true value.
 def train_loop(run, net, length=23, inside=None, outside=None, **options):
     for step in run.steps(length, **{"global_batch": 8, "epochs": 2, **options}):
         with step:
@@ -245,6 +247,7 @@ def a_run_continues_on_other_ranks_after_a_signal_and_a_crash():
     results = run_ranks(
         lambda: train_until(4, lambda run: signal.raise_signal(signal.SIGTERM), workers=1), 3
     )
+    # 143 is 128 + SIGTERM.
     assert [code for code, _ in results] == [143] * 3 and "stopped at step 4/" in results[0][1], (
         results
     )
@@ -277,6 +280,7 @@ def ranks_must_leave_the_loop_together():
 def an_error_swallowed_by_one_rank_still_fails():
     def swallow_error():
         with contextlib.suppress(ZeroDivisionError):
+            # Only rank 0 divides by zero.
             train_small_model(inside=lambda step: [1 / current_rank(), step.update()])
 
     assert_rejected(swallow_error, "rank 0 left the loop", ranks=2)

@@ -44,6 +44,7 @@ class Net(nn.Module):
         self.layers = nn.Sequential(
             nn.Linear(4, 8, bias=False), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 1)
         )
+        # `rare` gets a gradient only from sample 7's microbatch, and `never` gets none.
         self.rare = nn.Parameter(torch.ones(()))
         self.never = nn.Parameter(torch.ones(3))
 
@@ -137,7 +138,7 @@ def main():
     if "CLUSTER_MODEL_DIR" in os.environ:
         torch.save(result, Path(os.environ["CLUSTER_MODEL_DIR"], "result.pt"))
 
-    # A job may have only one Run, so detach this process from the cluster before the baseline.
+    # A job may have only one Run. The baseline needs a second Run, so detach this process from the cluster first.
     for name in ("COHORT_RANK_SOCKET", "WORLD_SIZE"):
         os.environ.pop(name, None)
     sys.modules["cohort.torch.run"]._links.clear()

@@ -38,9 +38,10 @@ fn apply_operation(value: Option<u64>, operation: Operation) -> Option<Option<u6
     }
 }
 
-/// Searches for a valid order of `calls`. If there is none, returns the call that no order gets
-/// past.
+/// Searches for a valid order of `calls`. If there is none, returns the latest call at which the
+/// search got stuck.
 pub fn check_linearizable(calls: &[Call]) -> Result<(), Call> {
+    // A state is (which calls are already ordered, the register's value).
     let initial_state = (vec![false; calls.len()], None);
     let mut stack = vec![initial_state];
     let mut visited = HashSet::new();

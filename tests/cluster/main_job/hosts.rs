@@ -52,6 +52,7 @@ pub struct ClusterLayout {
 
 struct Host {
     disk: PathBuf,
+    /// The name of the veth interface that connects the host to the bridge.
     link: String,
     coordinator: Option<RunningProcess>,
     worker: RunningProcess,

@@ -74,8 +74,9 @@ impl S3Server {
     }
 }
 
-/// A proxy that stalls checkpoint uploads midway once they pass a given step. Training waits for
-/// its uploads, so a job cannot outrun the test, and the last committed step is known.
+/// A proxy that stalls, in mid-transfer, the upload of any checkpoint after a given step. Training
+/// waits for its uploads. A job therefore cannot outrun the test, and its last committed step is
+/// known.
 pub struct StallingProxy {
     pub address: String,
     barrier: Arc<UploadBarrier>,

@@ -44,6 +44,7 @@ ROWS = list(generate_rows())
 class TableVariant:
     # The file's content, or for a folder, a map from paths to contents.
     content: str | bytes | dict
+    # The file extension.
     ending: str = "csv"
     # The name of the variant whose results this one must match.
     like: str = "clean"

@@ -1,9 +1,9 @@
-"""Passes each variant ("form") of a table to the nine features that read tables, and compares the results.
+"""Passes each variant ("form") of a table to the nine parts of Cohort that read tables, and compares the results.
 
 Usage: ways.py PROGRAM CLUSTER_FOLDER [FORM...]
 
-Learners, endpoints and transforms run in the cluster. For speed, the Python commands run in this process, where
-they use the binary's table reader just as they do on a worker.
+The linear learner, endpoints and batch transforms run in the cluster. For speed, the parts written in Python run in
+this process, where they use the binary's table reader just as they do on a worker.
 """
 
 import contextlib

@@ -5,6 +5,7 @@ import sys
 
 import mlflow
 
+# The generation is 1 at first, and increases with each restart.
 attempt = os.environ["COHORT_GENERATION"]
 with mlflow.start_run(tags={"team": "a"}):
     assert mlflow.get_run("fit").info.status == "RUNNING"

@@ -99,7 +99,8 @@ impl FieldCollector<'_> {
                 None => name.to_owned(),
             };
 
-            // A worker has a reason only in some states, and its state changes a moment later.
+            // Documents with `lease_ms` describe a worker. Its `reason` exists only in short-lived
+            // states, so always record the field.
             if document["lease_ms"].is_number() {
                 document["reason"] = Value::Null;
             }
@@ -110,11 +111,11 @@ impl FieldCollector<'_> {
                     (Value::Null, Value::Null);
             }
 
-            // A schedule's workload has the same fields as `cluster jobs`.
+            // Omit a schedule's workload, whose fields are already covered by `cluster jobs`.
             if document["spec"]["run"].is_object() {
                 document["spec"]["run"] = Value::Null;
             }
-            // The commands of monitors and analyses also have those fields.
+            // Likewise, omit the workloads of monitors, analyses and triggers.
             for pointer in ["/spec/command", "/spec/baseline/command"] {
                 let command_spec = document.pointer_mut(pointer).filter(|it| it["argv"].is_array());
                 command_spec.map(Value::take);
@@ -136,6 +137,8 @@ impl FieldCollector<'_> {
         }
     }
 
+    /// Records the path of every field in `value`. With `is_map`, the keys of `value` are recorded
+    /// as `*`.
     fn record_paths(&mut self, path: &str, value: &Value, is_map: bool) {
         match value {
             Value::Array(items) => {

@@ -1,7 +1,9 @@
 """Sends each request in rights.txt as each caller, and checks that every denial is in the audit log.
 
 Arguments: the `cluster` binary, a folder with a small job.toml and a running cluster in `cluster`, and the names of
-all record kinds.
+all record kinds (types of record, such as `job`).
+
+The records under test belong to the project `vision`. Their names start with `zz-`, so leaks are easy to find.
 """
 
 import http.client
@@ -32,7 +34,9 @@ SAGEMAKER_API_MODEL = json.loads((ROOT / "frontends/sagemaker/src/api-model.json
 CLIENT_CONFIG = json.loads(Path(FOLDER, "cluster/client.json").read_text())
 TIMEOUT_SECONDS = 60
 ROLES = ["viewer", "member", "approver", "administrator"]
+# `other` belongs to another project, `shop` has a key for a single endpoint, and `none` has no valid key.
 CALLERS = [*ROLES, "other", "shop", "expired", "none"]
+# The callers that each permission level in rights.txt allows.
 ALLOWED_CALLERS = {
     "anyone": CALLERS,
     "probe": [*ROLES, "other", "shop", "none"],
@@ -72,9 +76,13 @@ REQUEST_COUNTER = itertools.count()
 @dataclass(frozen=True)
 class PermissionRow:
     front: str
+    # A key of ALLOWED_CALLERS, with optional suffixes. `?`: the caller `other` may get an empty result or an error
+    # instead of a denial. `!`: only denied callers send the request. `+`: `other` creates a record in its own
+    # project.
     level: str
     name: str
     detail: str = ""
+    # Whether `rows_of_kind` generated this row.
     is_of_kind: bool = False
 
 
@@ -120,6 +128,7 @@ def send_cli(row, caller):
     if "Usage:" in result.stderr:
         return Response(False, False, BROKEN_ROW_PREFIX + result.stderr)
     request = row.detail.replace("flow.toml", FLOW)
+    # Exit code 6 means that the request was denied.
     return Response(
         result.returncode == 6, result.returncode == 0, result.stdout + result.stderr, request
     )

@@ -43,8 +43,8 @@ const COORDINATOR_ROUTES: [&str; 18] = [
     "POST /endpoints/NAME/async-invocations",
     "GET /endpoints/NAME/async-invocations/ID",
 ];
-/// Without a token or a body, these requests are rejected before the feature group is looked up, so
-/// it need not exist.
+/// The feature group need not exist. These requests have no token or body, so they are rejected
+/// before the group is looked up.
 const FEATURE_STORE_ROUTES: [&str; 5] = [
     "GET /features/GROUP/records",
     "PUT /features/GROUP/records",

@@ -14,8 +14,8 @@ use crate::common::{
     cluster_binary, cluster_up_with_slots, invoke_cli_json, new_scratch_dir, repo_path, run,
 };
 
-/// Returns the keys or values that `T` accepts at `path`, parsed from serde's error for an unknown
-/// one.
+/// Returns the keys or values that `T` accepts at `path`. Deserializes `probe`, which contains the
+/// invalid name `?`, and extracts the valid names from serde's error message.
 fn accepted_names<T: DeserializeOwned>(path: &[String], probe: Value) -> Vec<String> {
     let wrap = |inner: Value, key: &String| match key.as_str() {
         "[]" => json!([inner]),
@@ -67,7 +67,8 @@ fn no_setting_disappears() {
     settings.remove("job.toml origin");
     settings.remove("job.toml marks");
 
-    // The error about `ranks` lists no keys, because it can also be a number.
+    // `ranks` can be a number or a table, so serde's error lists no keys. Probe the table's type
+    // directly.
     let elastic_keys = accepted_names::<api::job::ElasticRange>(&[], json!({ "?": 0 }));
     settings.extend(elastic_keys.iter().map(|key| format!("job.toml resources.ranks.{key}")));
 

@@ -147,6 +147,7 @@ fn check_cache_matches_uncached_runs(seed: u64, step_count: usize, edits_per_rou
     // Change each input once, and then change it back.
     let edits = [(); 2].map(|()| shuffled(&mut rng, 0..EDITABLE_INPUTS.len())).concat();
     for round in edits.chunks(edits_per_round) {
+        // Each input toggles between the values 0 and 1.
         round.iter().for_each(|index| values[*index] ^= 1);
         let (expected, _) = run_with_inputs(&values, &["--set=name=plain", "--set=cache=false"]);
         let (actual, step_results) = run_with_inputs(&values, &[]);
@@ -287,7 +288,8 @@ fn an_input_that_grows_during_a_step_is_not_treated_as_a_log() {
     let dir = &folder.join("c");
     let file = folder.join("flow/p.toml");
     let rows = folder.join("a.csv");
-    // The cache cannot know which process appended the row.
+    // The step itself appends to the file, but the cache cannot tell that from a write by another
+    // process.
     let append_command = format!("echo 2 >> {}", rows.display());
     write_file(&folder.join("flow/add.sh"), &append_command);
     let _cluster_process = cluster_up(dir, &[]);
@@ -370,7 +372,7 @@ fn with_roles_the_cache_reads_only_data_owned_by_the_project() {
         run_pipeline("in=s3://of-b/part").contains("not in a bucket or a folder of its project")
     );
 
-    // Each new pair of models creates a version, but the cache hit does not.
+    // Three of the four runs missed the cache, and each of them created a model version.
     let latest_version =
         invoke_cli_json(dir, &["--project", "a", "get", "model", "both"]).expect_code(0);
     assert_eq!(latest_version.last_json()["id"], "both:3");

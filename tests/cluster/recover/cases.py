@@ -69,9 +69,10 @@ class SimulatedJob:
         again=False,
         **settings,
     ):
-        """Runs one attempt (generation) of the job, and returns the exit codes.
+        """Runs one attempt (generation) of the job on `size` ranks, and returns the exit codes.
 
-        With `again`, the generation stays the same, as for the next program in a shell script.
+        The rank `victim` performs `action` at the fault point `place`. With `again`, the generation stays the same,
+        as for the next program in a shell script.
         """
         self.generation += not again
         variables = {"COHORT_GENERATION": self.generation, **self.variables}

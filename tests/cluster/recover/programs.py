@@ -153,6 +153,7 @@ def trainer(log, stream=False, noisy=False, width=8, patience=None, own=False, *
     data = Stream() if stream else fold_dataset(fold)
     callbacks = [LoggingCallback()]
     if patience:
+        # No improvement reaches the threshold of 1000, so only `patience` decides when to stop.
         callbacks.append(transformers.EarlyStoppingCallback(patience, 1000))
     hf_trainer = Trainer(
         net, args, train_dataset=data, eval_dataset=SampleDataset(), callbacks=callbacks
@@ -261,6 +262,7 @@ def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False,
     log.inject_fault_at("after")
 
 
+# Returns the samples of each step, the evaluations and the final weights.
 def read_results(folder):
     entries = collections.defaultdict(lambda: collections.defaultdict(list))
     for kind, step, value in map(json.loads, Path(folder, "log").read_text().splitlines()):
@@ -269,9 +271,9 @@ def read_results(folder):
     return steps, dict(entries["evaluated"]), torch.tensor(entries["weights"][0][-1])
 
 
-def assert_same_results(folder, undisturbed, repeated=()):
+def assert_same_results(folder, baseline_folder, repeated=()):
     """Asserts that both runs have the same samples in each step, the same evaluations and the same weights."""
-    (steps, evaluations, weights), expected = read_results(folder), read_results(undisturbed)
+    (steps, evaluations, weights), expected = read_results(folder), read_results(baseline_folder)
     expected_steps = {
         step: sorted(samples * (2 if step in repeated else 1))
         for step, samples in expected[0].items()

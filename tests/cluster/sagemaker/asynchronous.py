@@ -162,7 +162,7 @@ refused("ValidationError", invoke, InputLocation="s3://mine/../cohort/x")
 refused("not found", invoke, EndpointName="other", InputLocation="s3://mine/in/one")
 refused("expected 1 to 3600", invoke_async, "one", InvocationTimeoutSeconds=3601)
 
-# A large payload is transferred in chunks. Reading buckets or listing other requests requires the token.
+# A large payload is transferred in chunks.
 (folder / "large").write_bytes(os.urandom(5 << 20))
 cluster("predict", "slow", "--async", "-i", f"{folder}/large", "-o", f"{folder}/copy")
 assert (folder / "copy").read_bytes() == (folder / "large").read_bytes()
@@ -170,6 +170,7 @@ assert (folder / "copy").read_bytes() == (folder / "large").read_bytes()
 options = ["--async-backlog", "3", "--success-topic", "", "--error-topic", ""]
 url = cluster("deploy", "echo", "--name", "slow", *options)[0]["url"]
 url = url.replace("/invocations", "/async-invocations")
+# Listing other requests or reading an input from a bucket requires the token.
 same(
     [
         http_request()[0],

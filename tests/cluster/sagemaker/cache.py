@@ -1,5 +1,5 @@
-"""Tests that a cached SageMaker pipeline step reruns when its URI, the files next to a marker, or a model's data
-change.
+"""Tests that a cached SageMaker pipeline step reruns when its inputs change: a URI, the files next to a `_SUCCESS`
+marker, or a model's data.
 """
 
 import json

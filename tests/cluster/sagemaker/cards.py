@@ -71,6 +71,7 @@ sagemaker.add_tags(ResourceArn=arn, Tags=[{"Key": "team", "Value": "a"}])
 same(cluster("get", "model-card", "told")[0]["tags"], {"team": "a"})
 
 same(first_version.export_pdf("s3://mine/cards/", "one"), "s3://mine/cards/Told/one.pdf")
+# The PDF stores each line of text as a hex string.
 rows = re.findall(r"<(\w*)> '", get("cards/Told/one.pdf").decode())
 assert r"  model_description: first (é, \u{732b})".encode("latin-1").hex() in rows, rows
 refused("ConflictException", card.export_pdf, "s3://mine/cards", "one")

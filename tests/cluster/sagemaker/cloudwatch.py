@@ -117,7 +117,10 @@ while get_statistics(endpoint_metric("Invocations")).get("Sum") != 4:
     time.sleep(0.2)
 same(get_statistics(endpoint_metric("InvocationsPerInstance"))["Sum"], 4)
 same(
-    [get_statistics(endpoint_metric(f"Invocation{kind}XXErrors"))["Average"] for kind in "45"],
+    [
+        get_statistics(endpoint_metric(f"Invocation{status_class}XXErrors"))["Average"]
+        for status_class in "45"
+    ],
     [0, 0.25],
 )
 latency = get_statistics(endpoint_metric("ModelLatency"))

@@ -32,9 +32,9 @@ def invoke(named, by=runtime, endpoint="Shared"):
     return by.invoke_endpoint(**request, **named)["Body"].read()
 
 
-def wait_until_in_service(named, copies=1):
+def wait_until_in_service(component, copies=1):
     def poll():
-        description = sagemaker.describe_inference_component(**named)
+        description = sagemaker.describe_inference_component(**component)
         state = (
             description["InferenceComponentStatus"],
             description["RuntimeConfig"]["CurrentCopyCount"],
@@ -119,7 +119,8 @@ cluster(*deploy_args, fails_with="is for inference components")
 stop_flag = []
 pool = ThreadPool(1)
 background_requests = pool.apply_async(until, [lambda: same(invoke(FIRST), b"6") or stop_flag])
-# If the new model fails to load, the previous one stays in service and in the description.
+# The second model fails to load, because `unknown` is an undefined name in its script. The previous model then
+# stays in service and in the description.
 for value in ("7", "unknown"):
     container = {"Image": SKLEARN, "ArtifactUrl": data(value)}
     sagemaker.update_inference_component(**SECOND, Specification={"Container": container})

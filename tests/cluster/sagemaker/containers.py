@@ -69,9 +69,9 @@ def invoke_stream(body, **options):
     return runtime.invoke_endpoint_with_response_stream(**request)
 
 
-def cli_output(*args, given=""):
+def cli_output(*args, stdin_text=""):
     command = [sys.argv[1], "--dir", sys.argv[-1], *args]
-    result = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
+    result = subprocess.run(command, input=stdin_text, capture_output=True, text=True, check=False)
     return result.stdout + result.stderr
 
 
@@ -148,11 +148,11 @@ assert "container-2 has broken off: OSError: no more" in expect_stream_error(
     invoke_stream("parts break")["Body"]
 )
 refused("broken off: OSError: no more", invoke, "parts break")
-output = cli_output("predict", "chain", "--input", "-", given="parts break")
+output = cli_output("predict", "chain", "--input", "-", stdin_text="parts break")
 assert output.startswith("one\nerror: the answer has broken off"), output
 
-# A client that disconnects frees the process. A process that dies takes down its replica, and the replacement
-# responds.
+# When a client disconnects, the container stops streaming and can serve the next request. When a container's
+# process dies, its whole replica is replaced, and the new replica responds.
 abandoned_stream = invoke_stream("parts endless")["Body"]
 next(iter(abandoned_stream))
 abandoned_stream.close()
@@ -192,9 +192,9 @@ for name, endpoint in (("direct", "chain"), ("unnamed", "unnamed")):
 
 sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="chain")
 assert invoke("1", TargetContainerHostname="First").startswith("1|a A text/csv own/type")
-assert cli_output("predict", "chain", "-i", "-", "--container", "second", given="1").startswith(
-    "1|b B"
-)
+assert cli_output(
+    "predict", "chain", "-i", "-", "--container", "second", stdin_text="1"
+).startswith("1|b B")
 refused("found none, expected one of First, second", invoke, "1")
 refused("found `third`", invoke, "1", TargetContainerHostname="third")
 

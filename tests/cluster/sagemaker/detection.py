@@ -42,6 +42,7 @@ cluster("deploy", "squares")
 for number, (colour, left, top) in enumerate([("blue", 8, 30), ("red", 33, 5)]):
     Path("ask.png").write_bytes(square(COLOURS[colour], b"\x80" * 3, left, top))
     top_detection = cluster("predict", "squares", "--input", "ask.png")[-1]["prediction"][0]
+    # A detection is [class, score, left, top, right, bottom], with coordinates relative to the image size.
     same(top_detection[0], number)
     for actual, expected in zip(
         top_detection[2:], [left, top, left + SQUARE, top + SQUARE], strict=True

@@ -101,6 +101,7 @@ same(
     [("AllTraffic", 3), ("B", 0)],
 )
 
+# `web--2` is the CLI's name for the endpoint's second variant.
 cluster("stop", "web--2")
 deadline = time.monotonic() + 60
 while "FailureReason" not in wait_until_in_service():

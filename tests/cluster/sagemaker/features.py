@@ -107,8 +107,8 @@ cluster("features", "remove", *stale_delete_args, fails_with="is not later")
 deleted_count = cluster("features", "sql", "SELECT count(*) AS n FROM people WHERE is_deleted")
 same(deleted_count[0]["values"], {"n": 0})
 
-# A table large enough to load in two parallel lanes, with missing values, lists and many equal timestamps. The last
-# row is invalid on the first attempt.
+# This table is large enough to be loaded in two parallel parts. It has missing values, lists and many equal
+# timestamps. Its last row is invalid on the first attempt.
 many = pandas.DataFrame({"id": [n % 7 for n in range(21_000)], "n": range(21_000)})
 many = many.assign(at=1.7e9 - many.n // 10_500, half=(many.n / 2).where(many.n % 2 == 1))
 many.assign(tags=["[1, 2]"] * 20_999 + ["[x]"]).to_csv("wrong.csv", index=False)

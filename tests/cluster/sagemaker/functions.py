@@ -94,7 +94,8 @@ same(*(invoke({"code": "context.aws_request_id, time.time()"}, retrying_client) 
 refused("is no JSON", lambda_client.invoke, **FUNCTION_ARGS, Payload=b"{")
 refused("ResourceNotFoundException", lambda_client.get_function, FunctionName="my-work")
 
-# Another project has its own function of this name, from a bucket that it may read.
+# Another project can create its own function with the same name. A function's code must come from an S3 location
+# that its project may read.
 viewer = create_client(bob, "lambda")
 other_project_client = create_client(eve, "lambda")
 zip_buffer = io.BytesIO()

@@ -164,7 +164,7 @@ description = wait_until_in_service()
 same((description["EndpointConfigName"], description["LastDeploymentConfig"]), ("Old", config))
 assert f"alarm `{ALARM_NAME}` was raised" in description["FailureReason"], description
 
-# The request that the gateway rejected also counts.
+# The 41 invocations are the 40 successful requests and the request to an unknown variant.
 eventually(lambda: endpoint_statistics("Invocations")[:2], [41, 41])
 same(
     endpoint_statistics("Invocations", VariantName="All", EndpointConfigName="New")[0],

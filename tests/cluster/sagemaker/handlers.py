@@ -118,7 +118,7 @@ pickled_model = Path(__file__).with_name("xgboost-0.90-classifier.pkl").read_byt
 same(deploy("labels", {"xgboost-model": pickled_model}, LEGACY_IMAGE)("0.1,0.2\n0.9,0.8"), "3,7")
 sagemaker.delete_endpoint(EndpointName="labels")
 
-# The SDK sets the variable to an empty string if there is no script.
+# The SDK sets SAGEMAKER_PROGRAM to an empty string if there is no script.
 invoke = deploy("ensemble", read_artifacts("folds"), SAGEMAKER_PROGRAM="")
 body = "0.05,0.5\n0.95,\n"
 low, high = scores = [float(line) for line in invoke(body).splitlines()]

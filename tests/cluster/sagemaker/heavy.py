@@ -33,7 +33,7 @@ def container_for(name: str) -> dict[str, object]:
         return {"Image": image, "Environment": {"HF_MODEL_ID": "org/model", **variables}}
 
     if name == "greedy":
-        # Each of these numbers takes 32 bytes when it is parsed.
+        # This model needs a lot of memory to import: each of these numbers takes 32 bytes when it is parsed.
         files = {"model.json": b"[" + b"0," * 20_000_000 + b"0]", "model.safetensors": b""}
         return {"Image": "x/image-classification:1", "ModelDataUrl": upload_model(name, files)}
 

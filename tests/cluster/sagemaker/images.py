@@ -51,7 +51,7 @@ def build_image(word, what="tell"):
     return COMPRESSED_LAYER, config, json.dumps(manifest).encode()
 
 
-def expect_response(status, method, path, body=b"", says=""):
+def expect_response(status, method, path, body=b"", expected_text=""):
     """Sends a request to the next coordinator in turn and checks the response. Returns its Location header or body."""
     COORDINATOR_ADDRESSES.append(COORDINATOR_ADDRESSES.pop(0))
     connection = http.client.HTTPConnection(COORDINATOR_ADDRESSES[0])
@@ -60,7 +60,11 @@ def expect_response(status, method, path, body=b"", says=""):
     )
     response = connection.getresponse()
     content = response.read()
-    assert response.status == status and says.encode() in content, (path, response.status, content)
+    assert response.status == status and expected_text.encode() in content, (
+        path,
+        response.status,
+        content,
+    )
     return response.getheader("location") or content
 
 

@@ -76,12 +76,14 @@ for brightness, expected in [(20, [1, 0]), (230, [0, 1])]:
 sagemaker.delete_endpoint(EndpointName="times")
 
 
-def run_data_check(lines, kind="", more=ONE_EPOCH, fails_with="", algorithm="image-classification"):
+def run_data_check(
+    lines, kind="", extra_settings=ONE_EPOCH, fails_with="", algorithm="image-classification"
+):
     """Runs `cluster data check` on a manifest saved as PowerShell would: UTF-16 with CRLF."""
     (FOLDER / "out/output.manifest").write_text(to_json_lines(lines), "utf-16", newline="\r\n")
     kind = kind and f", content_type = 'application/jsonlines;attributes={kind}'"
     (FOLDER / "job.toml").write_text(
-        f"name = 'a'\nalgorithm = '{algorithm}'\n{more}\n"
+        f"name = 'a'\nalgorithm = '{algorithm}'\n{extra_settings}\n"
         f"channels.train = {{ uri = 'out/output.manifest'{kind} }}"
     )
     return json.dumps(cluster("data", "check", str(FOLDER / "job.toml"), fails_with=fails_with))
@@ -101,7 +103,7 @@ for invalid_line, message in [
 ]:
     run_data_check([*valid_lines, invalid_line], fails_with=f"line 33: {message}")
 assert "line 33" in run_data_check(
-    [*valid_lines, invalid_line], more=f"{ONE_EPOCH}\nallow_skipped = true"
+    [*valid_lines, invalid_line], extra_settings=f"{ONE_EPOCH}\nallow_skipped = true"
 )
 mislabeled_line = valid_lines[0] | {"time": 1}
 run_data_check(
@@ -111,6 +113,8 @@ run_data_check(
 )
 
 text_lines = [manifest_line(index, f"file://{FOLDER}/{index}.txt") for index in range(32)]
-assert "mode is `supervised`" in run_data_check(text_lines, more="", algorithm="blazingtext")
+assert "mode is `supervised`" in run_data_check(
+    text_lines, extra_settings="", algorithm="blazingtext"
+)
 run_data_check(text_lines, "source-ref,tiem", "", "has no label `tiem`", algorithm="blazingtext")
 cluster("data", "check", str(FOLDER / "out/output.manifest"), fails_with="names no image")

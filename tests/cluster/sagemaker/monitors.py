@@ -37,6 +37,7 @@ def list_executions(name):
 
 
 def finished_executions(name, count):
+    # Select the statuses Completed, CompletedWithViolations and Failed by their first letter.
     finished = [
         entry for entry in list_executions(name) if entry["MonitoringExecutionStatus"][0] in "CF"
     ]

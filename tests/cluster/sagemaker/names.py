@@ -1,6 +1,7 @@
 """Tests that two projects can each use the name `digits`, in every frontend.
 
-Expects a small job.toml in the parent of the cluster directory.
+The project `vision` uses the name first, so the records of `speech` get the ID `digits--in-speech`. Expects a small
+job.toml in the parent of the cluster directory.
 """
 
 import json
@@ -92,6 +93,7 @@ def listed_projects(line: str) -> set[str]:
 
 def check_cli() -> None:
     for seed, user in enumerate((ann, eve)):
+        # Exit code 3 means not found, and 6 means denied. Ann's job exists by the time of Eve's turn.
         user.run("job digits", 6 if user is eve else 3)
         overrides = f"--set name=digits --set seed={seed} --set stop.max_steps=1"
         user.does(f"submit {WORK_DIR}/job.toml --follow {overrides}")

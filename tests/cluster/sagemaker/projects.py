@@ -40,6 +40,7 @@ class User:
         credentials = {"aws_access_key_id": key_id, "aws_secret_access_key": secret}
         return boto3.client(service, endpoint_url=URL, config=config, **credentials)
 
+    # Runs `cluster` as this user, and asserts that it exits with `code`. Exit code 6 means denied.
     def does(self, *args, code=0):
         result = subprocess.run(
             [sys.argv[1], "--dir", self.folder, *args],

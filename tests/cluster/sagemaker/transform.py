@@ -51,6 +51,7 @@ put("rows/a/1.gz", gzip.compress(rows))
 put("lines/1", b"a\n\nb")
 put("lines/empty", b"")
 put("manifest", json.dumps([{"prefix": "s3://mine/lines/"}, "1"]))
+# 0xCED7230A is RecordIO's magic number.
 put("frames", b"".join(struct.pack("<II", 0xCED7230A, 1) + it + b"\0\0\0" for it in (b"a", b"b")))
 put("json", b'{"id": 12345678901234567890, "x": [1]}\n')
 put("slow", b"a\nhang\n")

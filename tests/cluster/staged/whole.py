@@ -44,6 +44,7 @@ def assert_loaded_step(loaded, step):
 def save(checkpoints, step, **options):
     tensors = state(step)
     was_saved = checkpoints.save(step, tensors, b"\0extra" * step, {"loss": 1 / step}, **options)
+    # Changing a tensor after `save` returns must not affect the checkpoint.
     tensors["model.tied"].detach().zero_()
     return was_saved
 
@@ -83,6 +84,7 @@ if checkpoint is None:
     checkpoints_dir.parent.mkdir(parents=True, exist_ok=True)
     checkpoints_dir.touch()
     checkpoints.reserve(state(0))
+    # Both buffers are stuck uploading, so the third save is skipped.
     assert [save(checkpoints, step) for step in (1, 2, 3)] == [True, True, False]
     while not crash_trigger.exists():
         time.sleep(0.02)

@@ -1,4 +1,6 @@
-"""Reports whether it started warm or cold, then waits to be killed. The argument selects the test case."""
+"""Reports whether this process started warm (forked with its libraries already imported) or cold, then waits to be
+killed. The argument selects the test case. The generation counts the job's starts from 1.
+"""
 
 import json
 import os

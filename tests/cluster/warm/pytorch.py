@@ -1,6 +1,6 @@
 """Prints values that must match between a warm and a cold start, and random draws that must differ between ranks.
 
-The first start waits to be killed.
+A warm start forks a process that has already imported the libraries. The first start waits to be killed.
 """
 
 import atexit

@@ -26,8 +26,8 @@ pub trait Algorithm: Send + Sync {
     /// Returns the algorithm's hyperparameters, input channels and metrics.
     fn schema(&self) -> AlgorithmSchema;
 
-    /// Copies the base model's hyperparameters into a job before the job is resolved. Fails if the
-    /// job sets a value that contradicts the model.
+    /// Copies the base model's hyperparameters into a job, before the job's defaults are filled in.
+    /// Fails if the job sets a value that contradicts the model.
     fn inherit_hyperparameters(
         &self,
         _model: &ModelDescriptor,
@@ -37,7 +37,8 @@ pub trait Algorithm: Send + Sync {
         Err(AlgorithmError::Hyperparameters(format!("`{name}` cannot start from a trained model")))
     }
 
-    /// Reads the data and builds the model of a resolved job ([`JobSpec::resolve`]).
+    /// Reads the data and builds the model. `spec` must already have its defaults filled in by
+    /// [`JobSpec::resolve`].
     fn open(
         &self,
         spec: &JobSpec,
@@ -133,7 +134,8 @@ impl NetworkProblem {
         tensor_rank: usize,
     ) -> Result<Vec<f32>, AlgorithmError> {
         let name = &entry.spec.name;
-        // A new adapter is not in the file.
+        // A new LoRA adapter is not in the base model's weight file, so it gets fresh initial
+        // values.
         match self
             .base
             .as_ref()
@@ -173,8 +175,8 @@ pub trait Predictor: Send {
         None
     }
 
-    /// Delegates the forward pass to an external runtime. Returns whether this predictor supports
-    /// that.
+    /// Delegates the forward pass to an external runtime. Returns `false` if this predictor does
+    /// not support delegation.
     fn use_external_network(&mut self, _network: ExternalNetwork) -> bool {
         false
     }

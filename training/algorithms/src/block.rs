@@ -39,8 +39,8 @@ pub enum Sharding {
     /// Every rank holds an equal share of each segment's columns. Segments, such as queries, keys
     /// and values, are concatenated in one tensor. The vector lists their widths.
     Columns(Vec<usize>),
-    /// Uses the inner sharding if the attention head count is divisible by the rank count,
-    /// otherwise [`Sharding::Replicated`].
+    /// Holds the attention head count and a sharding. That sharding applies if the head count is
+    /// divisible by the rank count. Otherwise the tensor is [`Sharding::Replicated`].
     ByHeads(usize, Box<Sharding>),
 }
 
@@ -115,13 +115,13 @@ impl Block {
         Self { params, frozen: Vec::new(), forward: Box::new(forward) }
     }
 
-    /// Freezes the block's parameters and makes `params` trainable instead.
+    /// Freezes the block's existing parameters, and adds `params` as its new trainable parameters.
     pub(crate) fn freeze(self, params: Vec<ParamSpec>) -> Self {
         Self { params, frozen: self.params, ..self }
     }
 
-    /// Computes the `[batch, features]` output. `params[i]` is a flat tensor that holds
-    /// `self.params[i]`, or this rank's shard of it.
+    /// Computes the `[batch, features]` output. `params` holds the frozen weights followed by the
+    /// trainable parameters. Each is a flat tensor with this rank's shard.
     pub fn forward(
         &self,
         params: &[Tensor<1>],

@@ -30,12 +30,14 @@ pub const CPU_TARGETS_PER_CHUNK: usize = 512;
 
 /// Returns the chunk size on a GPU for a rank with `classes` classes. The logits take up to 2 GiB.
 pub fn gpu_targets_per_chunk(classes: usize) -> usize {
-    // Correct predictions are counted in an `f32`, which is exact only up to 2^24.
+    // 2^29 `f32` logits take 2 GiB. Assuming at least 32 classes caps a chunk at 2^24 targets.
+    // Correct predictions are counted in an `f32`, which is exact only up to that number.
     let targets = (1 << 29) / classes.max(32);
     (targets - targets % CPU_TARGETS_PER_CHUNK).max(CPU_TARGETS_PER_CHUNK)
 }
 
-/// Supplies the weights for a pass and receives its gradients.
+/// Supplies the weights for a pass and receives its gradients. In this file, "the host" means an
+/// implementation of this trait, not a machine.
 pub trait BlockHost {
     /// Returns a block's frozen weights followed by its parameters. An error aborts the pass
     /// immediately.
@@ -54,8 +56,8 @@ pub trait BlockHost {
 pub struct RetentionPolicy {
     /// The blocks that save only their input and are recomputed.
     pub recompute: Recompute,
-    /// Whether the other blocks' graphs retain their weight matrices. If not, the host supplies
-    /// them again.
+    /// Whether blocks that are not recomputed retain their weight matrices. If not, the host
+    /// supplies the matrices again for the backward pass.
     pub retain_matrices: bool,
 }
 
@@ -77,7 +79,9 @@ pub enum BackwardSeed<'a> {
 
 /// The state saved from one block's forward pass.
 enum SavedBlock {
+    /// The block's autograd graph and its output.
     Graph(BlockGraph, Tensor<2>),
+    /// Only the block's input. The backward pass recomputes the block.
     Input(BlockInput),
     /// Nothing is saved, because neither this block nor any earlier block is trained.
     Frozen,
@@ -97,8 +101,10 @@ struct BlockGraph {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PassAbandoned;
 
-/// Frees the activations and weights of passes that were dropped before their backward pass. burn does that only at the end
-/// of another backward pass, so a GPU would need memory for the old activations and the new ones.
+/// Frees the activations and weights of passes that were dropped before their backward pass.
+///
+/// burn frees them only at the end of some other backward pass, so this runs a trivial one.
+/// Otherwise a GPU would need memory for both the old and the new activations.
 pub fn free_abandoned_passes() {
     FlatBuffer::from(vec![0.0]).into_tensor().autodiff().require_grad().backward();
 }
@@ -184,7 +190,7 @@ impl Activations {
         self,
         model: &Model,
         table: &ParamTable,
-        upstream: BackwardSeed<'_>,
+        seed: BackwardSeed<'_>,
         host: &mut dyn BlockHost,
         mut deferred_gradients: Option<&mut DeferredGradients>,
     ) -> Result<(Option<Tensor<2>>, Option<PendingLossSums>), PassAbandoned> {
@@ -196,10 +202,11 @@ impl Activations {
                 .unwrap_or(&mut immediate_gradients)
                 .0
                 .push((block, param_gradients));
+            // If the gradients were deferred, this list is empty and the flush does nothing.
             immediate_gradients.flush(table, host)
         };
 
-        let (mut upstream, sums) = match upstream {
+        let (mut upstream, sums) = match seed {
             BackwardSeed::Gradient(gradient) => (Some(gradient), None),
             BackwardSeed::Targets(batch) => {
                 let head = self.blocks.end;
@@ -217,6 +224,7 @@ impl Activations {
                 SavedBlock::Graph(graph, output) => (graph, output),
                 SavedBlock::Input(input) => {
                     let weights = host.weights(index)?;
+                    // `omits_matrices` is false, because this graph is used immediately.
                     BlockGraph::compute(model, index, blocks.start, weights, input, &context, false)
                 }
                 SavedBlock::Frozen => {
@@ -254,6 +262,7 @@ impl Activations {
             BlockGraph::compute(model, head, head, weights.clone(), input, &self.context, false)
         };
         let sums = self.compute_loss_in_chunks(model, batch, forward, |graph, loss| {
+            // The head's graph retains its matrices, so none are lent, and no gradient is deferred.
             let (input, param_gradients) = graph.backward(model, loss, Vec::new(), false);
             input_gradients.extend(input.map(FlatBuffer::from));
             for (param, gradient) in param_gradients {
@@ -289,11 +298,11 @@ impl Activations {
         forward: impl Fn(BlockInput) -> (T, Tensor<2>),
         mut on_loss: impl FnMut(T, Tensor<1>),
     ) -> PendingLossSums {
-        let [count] = batch.targets.dims();
+        let [target_count] = batch.targets.dims();
         let [samples, features] = self.output.dims();
         let chunk_size = self.targets_per_chunk(model);
         let inputs = match &batch.packing {
-            None => self.output().reshape([count, samples * features / count]),
+            None => self.output().reshape([target_count, samples * features / target_count]),
             Some(SequencePacking { sequences, loss_positions: target_rows }) => {
                 let element_count = samples * features;
                 let width = samples * features / sequences.total_rows();
@@ -321,8 +330,8 @@ impl Activations {
             return CPU_TARGETS_PER_CHUNK;
         }
 
-        // The class count is one dimension of the head's matrix. If the other dimension is larger,
-        // using it only makes the chunks smaller.
+        // Estimate the class count as the largest dimension of the head's weights. An overestimate
+        // is safe, because it only makes the chunks smaller.
         let Block { params, frozen, .. } = &model.blocks[self.blocks.end];
         let extents = params.iter().chain(frozen).flat_map(|param| &param.shape);
         gpu_targets_per_chunk(
@@ -384,11 +393,12 @@ impl BlockGraph {
     ) -> (Self, Tensor<2>) {
         let Block { params, frozen, .. } = &model.blocks[index];
         let frozen: Vec<_> = weights.drain(..frozen.len()).map(Tensor::autodiff).collect();
-        // Adapters are small, so their graphs keep them.
+        // A block with frozen weights trains only adapters. These are small, so the graph retains
+        // them.
         let omits_matrices = omits_matrices && frozen.is_empty();
 
-        // A view would keep the whole block's memory alive, so copy the vectors out in a single
-        // operation.
+        // The graph retains the 1-D weights even if it omits the matrices. As views they would keep
+        // all of the block's weights alive, so copy them out in a single operation.
         let vectors = weights
             .iter()
             .zip(params)

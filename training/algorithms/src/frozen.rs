@@ -37,10 +37,13 @@ impl FrozenWeights {
         let entries = blocks.into_iter().flat_map(|block| &table.blocks[block]);
         let mut keys_to_load: BTreeSet<_> = entries.map(|&entry| (entry, tensor_rank)).collect();
         self.tensor_rank = tensor_rank;
+        // Free the tensors that are no longer needed, and leave only the missing ones in
+        // `keys_to_load`.
         self.tensors.retain(|key, _| keys_to_load.remove(key));
 
         for key in keys_to_load {
             let entry = &table.entries[key.0];
+            // The seed of 0 is unused, because frozen weights are read from the base model.
             let mut values = FlatBuffer::from(
                 entry.to_tensor(problem.initial_values(entry, 0, tensor_rank)?.into()),
             );

@@ -13,7 +13,8 @@ use crate::transformer::chat::{ReasoningFormat, ToolCallFormat};
 pub enum Prompt {
     /// Plain text.
     Text(String),
-    /// A conversation for the assistant to continue. Shared by all the choices of a request.
+    /// A conversation for the assistant to continue. Shared when a request asks for several
+    /// completions.
     Chat(Arc<Conversation>),
     /// Raw token IDs. No start token is added.
     Tokens(Vec<u32>),
@@ -48,7 +49,7 @@ impl From<&str> for Prompt {
     }
 }
 
-/// Selects the adapter that handles a request. The name `base` selects no adapter.
+/// Selects the LoRA adapter that handles a request. The name `base` selects no adapter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AdapterSelection {
     /// The model's default adapter, if it has one.
@@ -63,7 +64,7 @@ pub enum AdapterSelection {
 pub struct GenerateInput {
     /// The prompt, which must not be empty.
     pub prompt: Prompt,
-    /// Truncates the prompt to its last this many tokens.
+    /// The maximum number of prompt tokens. A longer prompt loses tokens from its start.
     pub truncate: Option<u32>,
     /// The adapter to generate with.
     pub adapter: AdapterSelection,
@@ -122,9 +123,9 @@ pub struct ToolCallConfig {
     pub tools: Vec<(String, String)>,
     /// Whether generation continues after the first call.
     pub is_parallel: bool,
-    /// If set, the model first writes a call unconstrained. An invalid call is regenerated with
-    /// this grammar, starting at the opening brace. If `None`, the response's grammar allows only
-    /// valid calls.
+    /// If set, the model first writes each call without constraints. An invalid call is then
+    /// regenerated with this grammar, starting at its opening brace. If `None`, no repair is
+    /// needed, because the request's grammar allows only valid calls.
     pub repair_grammar: Option<grammar::Grammar>,
 }
 
@@ -141,7 +142,8 @@ impl GenerateInput {
     /// Expands this request into `count` independently seeded requests. The first keeps the
     /// original seed.
     pub fn into_choices(self, count: u32) -> Vec<Self> {
-        // With `seed + index`, requests with neighboring seeds would share outputs.
+        // Scramble the index with the golden-ratio constant. With a plain `seed + index`, requests
+        // with neighboring seeds would share outputs.
         let seed = |index| Some(self.seed? ^ u64::from(index).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         (0..count).map(|index| Self { seed: seed(index), ..self.clone() }).collect()
     }

@@ -9,8 +9,8 @@ use learners::{BUILTIN_ALGORITHMS, LearningAlgorithm, SavedModel};
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 
-fn find_method(algorithm: &str) -> Option<&'static dyn LearningAlgorithm> {
-    BUILTIN_ALGORITHMS.iter().copied().find(|method| method.schema().name == algorithm)
+fn find_learner(algorithm: &str) -> Option<&'static dyn LearningAlgorithm> {
+    BUILTIN_ALGORITHMS.iter().copied().find(|learner| learner.schema().name == algorithm)
 }
 
 /// Writes a learner's model in other frameworks' formats and returns the file names. Most models
@@ -23,8 +23,8 @@ pub fn write_exports(
     weights: &[u8],
     folder: &Path,
 ) -> Result<Vec<&'static str>, AlgorithmError> {
-    let Some(method) = find_method(&descriptor.algorithm) else { return Ok(Vec::new()) };
-    let model = method
+    let Some(learner) = find_learner(&descriptor.algorithm) else { return Ok(Vec::new()) };
+    let model = learner
         .load(&SavedModel::new(&descriptor.parse_parameters(&descriptor.algorithm)?, weights)?)?;
 
     for name in model.export_file_names() {
@@ -65,7 +65,8 @@ pub fn write_model(
 /// # Errors
 /// If the model cannot be converted.
 pub fn import_learner_model(algorithm: &str, folder: &Path) -> Result<bool, AlgorithmError> {
-    let imported_model = find_method(algorithm).map(|method| method.import(folder)).transpose()?;
+    let imported_model =
+        find_learner(algorithm).map(|learner| learner.import(folder)).transpose()?;
     let Some(model) = imported_model.flatten() else { return Ok(false) };
     write_model(
         &ModelDescriptor::new(algorithm, &model.parameters),

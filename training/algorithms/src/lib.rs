@@ -3,9 +3,10 @@
 //! An algorithm consists of a schema, a data reader, a model made of blocks, and a predictor.
 //! Ranks, steps and checkpoints are the trainer's concern.
 //!
-//! A language model contains its adapters, so versioning, rollouts and permissions need no special
-//! handling for them. A LoRA job's training state is just the adapter. OpenAI, TGI and DJL requests
-//! are all converted to the request type in `generation.rs`.
+//! LoRA adapters are stored inside their language model, so they are versioned, deployed and
+//! access-controlled along with it. A LoRA job's training state is just the adapter.
+//!
+//! OpenAI, TGI and DJL requests are all converted to the request type in `generation.rs`.
 
 mod algorithm;
 mod base;

@@ -17,19 +17,20 @@ pub struct ParamEntry {
     pub spec: ParamSpec,
     /// The range that the parameter, or this rank's shard of it, occupies in every flat buffer.
     pub range: Range<usize>,
-    /// The first block that uses the parameter. The gradient is complete once this block's backward
-    /// pass finishes.
+    /// The first block that uses the parameter. The backward pass runs in reverse, so the gradient
+    /// is complete once this block's backward pass finishes.
     pub block: usize,
     /// The number of ranks across which the parameter is sharded.
     pub ranks: usize,
 }
 
-/// The parameters of a model in block order, then in the block's own order.
+/// A model's parameters, ordered by block and then by their position within the block.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ParamTable {
     /// The parameters in buffer order, with no gaps between them.
     pub entries: Vec<ParamEntry>,
-    /// The entries that each block uses, in the block's own order.
+    /// For each block, the indices into `entries` of its parameters, in the order the block takes
+    /// them.
     pub blocks: Vec<Vec<usize>>,
     /// The total number of elements.
     pub len: usize,

@@ -55,7 +55,9 @@ fn all_algorithms() -> Vec<Arc<dyn Algorithm>> {
     let mut registry: Vec<Arc<dyn Algorithm>> =
         vec![Arc::new(ImageClassification), Arc::new(Transformer)];
     registry.extend(
-        learners::BUILTIN_ALGORITHMS.iter().map(|method| Arc::new(LearnerAlgorithm(*method)) as _),
+        learners::BUILTIN_ALGORITHMS
+            .iter()
+            .map(|learner| Arc::new(LearnerAlgorithm(*learner)) as _),
     );
     registry
 }

@@ -63,7 +63,7 @@ pub(crate) fn validation_fraction() -> Hyperparameter {
     )
 }
 
-/// Declares the `train_description` and `validation` channels with the same content types.
+/// Declares the `train` and `validation` channels with the same content types.
 pub(crate) fn train_and_validation_channels(
     content_types: &[&str],
     train_description: &str,

@@ -1,9 +1,11 @@
 //! Shards model parameters across a tensor-parallel group (Shoeybi et al. 2019).
 //!
-//! Each parameter declares how it is sharded. A rank holds one slice of the tensor, or one slice of
-//! each segment (such as queries, keys and values). The rank's flat buffers store these slices
-//! consecutively in row-major order, so each is contiguous for checkpointing. The model's blocks
-//! instead take the segments side by side, as in the full tensor.
+//! Each parameter declares how it is sharded. A rank holds one slice of the tensor. If the tensor
+//! fuses several segments, such as queries, keys and values, the rank holds one slice of each.
+//!
+//! A shard has two layouts. In *flat buffer order*, whole slices follow one another, so that each
+//! is contiguous for checkpointing. In the layout that the model's blocks use, each row holds its
+//! part of every segment, as in the full tensor.
 
 use std::ops::Range;
 
@@ -101,6 +103,7 @@ impl ParamEntry {
     /// identical.
     fn local_segment_widths(&self) -> Option<Vec<usize>> {
         let widths: Vec<usize> = self.slices(0).iter().map(|(_, range)| range.len()).collect();
+        // The layouts differ only if there are several segments and more than one row.
         (widths.len() > 1 && self.range.len() > widths.iter().sum()).then_some(widths)
     }
 }

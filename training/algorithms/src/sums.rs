@@ -42,6 +42,7 @@ impl PendingLossSums {
         let take_sums = |Self { chunks, counts: [targets, samples, tokens] }: &Self| {
             let chunk_values =
                 rest.split_off(..2 * chunks.len()).expect("two numbers for each chunk");
+            // Losses are at even offsets, and correct prediction counts at odd ones.
             let sum_from = |offset| {
                 chunk_values.iter().skip(offset).step_by(2).fold(0.0, |sum, x| sum + f64::from(*x))
             };

@@ -46,20 +46,10 @@ pub(crate) fn test_geometry(
     (mean, std): (f32, f32),
 ) -> ImageGeometry {
     let labels = (0..classes).map(|class| format!("class {class}")).collect();
-    let maximum = 255.0;
+    let white_level = 255.0;
     let background = 255;
     let columns = vec![];
-    ImageGeometry {
-        height,
-        width,
-        channels,
-        labels,
-        mean,
-        std,
-        white_level: maximum,
-        background,
-        columns,
-    }
+    ImageGeometry { height, width, channels, labels, mean, std, white_level, background, columns }
 }
 
 /// Returns the model's initial values plus noise, so that none is exactly 0 or 1 and every path has
@@ -238,6 +228,7 @@ pub(crate) fn gradients_on_device(
         *weight = flat.into_tensor();
     };
 
+    // Each is `(recompute, retain_matrices, should_defer)`.
     let strategies = [
         (Recompute::None, true, false),
         (Recompute::None, true, true),
@@ -282,9 +273,11 @@ pub(crate) fn gradients_on_device(
     first
 }
 
-/// Compares the gradients with those of one autograd graph over the whole model, and with finite
-/// differences of the loss along one random direction per parameter, which involves all its
-/// elements. Differences below `tolerance · floor` are noise.
+/// Checks the block-wise gradients against two references: a single autograd graph over the whole
+/// model, and finite differences along one random direction per parameter.
+///
+/// `step` is the finite-difference step and `tolerance` is the relative error allowed. Absolute
+/// errors below `tolerance · floor` are always accepted.
 pub(crate) fn check_gradients(
     model: &Model,
     values: &[f32],
@@ -299,9 +292,11 @@ pub(crate) fn check_gradients(
     };
     let params = table.group_by_block(&table.entries.iter().map(leaf).collect::<Vec<_>>());
     let output = model.forward(&params, batch.input.clone(), TRAIN_MODE);
-    let mut graph = Model::loss(output, &batch.targets, &TensorGroup::single_rank()).sum.backward();
-    // A shared parameter has one gradient, that of its first use.
-    let gradient = |p: Tensor<1>| p.grad_remove(&mut graph).map(tensor_into_vec);
+    let mut autograd_gradients =
+        Model::loss(output, &batch.targets, &TensorGroup::single_rank()).sum.backward();
+    // `grad_remove` returns a shared parameter's gradient only for its first occurrence, which
+    // matches the flat buffer layout.
+    let gradient = |p: Tensor<1>| p.grad_remove(&mut autograd_gradients).map(tensor_into_vec);
     let reference: Vec<f32> = params.into_iter().flatten().filter_map(gradient).flatten().collect();
 
     if batch.targets.dims()[0] <= CPU_TARGETS_PER_CHUNK {
@@ -351,8 +346,8 @@ pub(crate) fn run_gradient_descent(
     by_sign: bool,
 ) -> DescentResult {
     let mut values = ParamTable::from_model(model).initial_buffer(5);
-    let count = batch.targets.dims()[0] as f32;
-    let loss_before = compute_loss(model, &values, batch, TRAIN_MODE) / f64::from(count);
+    let target_count = batch.targets.dims()[0] as f32;
+    let loss_before = compute_loss(model, &values, batch, TRAIN_MODE) / f64::from(target_count);
 
     for step in 0..steps {
         let (_, gradients) = compute_gradients(model, &values, batch);
@@ -362,12 +357,12 @@ pub(crate) fn run_gradient_descent(
             learning_rate
         };
         for (value, gradient) in values.iter_mut().zip(gradients) {
-            let mean = gradient / count;
+            let mean = gradient / target_count;
             *value -= learning_rate * if by_sign { mean / (mean.abs() + 1e-6) } else { mean };
         }
     }
 
-    let loss_after = compute_loss(model, &values, batch, TRAIN_MODE) / f64::from(count);
+    let loss_after = compute_loss(model, &values, batch, TRAIN_MODE) / f64::from(target_count);
     DescentResult { loss_before, loss_after, values }
 }
 

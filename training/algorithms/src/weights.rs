@@ -140,12 +140,16 @@ impl WeightFile {
         }
     }
 
-    fn read_parts(&self, spec: &ParamSpec, is_table: bool) -> Result<Vec<Matrix>, AlgorithmError> {
+    fn read_parts(
+        &self,
+        spec: &ParamSpec,
+        is_embedding_table: bool,
+    ) -> Result<Vec<Matrix>, AlgorithmError> {
         let StoredTensor { header, bytes } = self.find_tensor(spec)?;
         let parts = match (&header.packing, spec.shape.as_slice()) {
-            (Some(packing), _) if packing.is_table == is_table => packing.matrices(bytes),
+            (Some(packing), _) if packing.is_table == is_embedding_table => packing.matrices(bytes),
             (None, &[rows, columns]) => {
-                let matrix = match is_table {
+                let matrix = match is_embedding_table {
                     true => Matrix::from_rows(WeightFormat::F32, [rows, columns], bytes),
                     false => Matrix::from_columns([columns, rows], bytes),
                 };
@@ -158,9 +162,9 @@ impl WeightFile {
         let parts = parts.map_err(tensor_error(spec))?;
         parts.iter().try_for_each(check_finite).map_err(tensor_error(spec))?;
 
-        if is_table {
-            // Unless the table is tied to the head, only the rows of tokens that occur are read
-            // again.
+        if is_embedding_table {
+            // Release the pages that the check above loaded. Inference reads only the rows of the
+            // tokens that occur, unless the table is tied to the head.
             bytes.release_pages();
         }
         Ok(parts)

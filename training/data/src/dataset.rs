@@ -59,8 +59,8 @@ impl Microbatch {
 pub struct SequencePacking {
     /// The token range of each example.
     pub sequences: Sequences,
-    /// For each target, the position of the preceding token, in ascending order. Each example has
-    /// at least one.
+    /// For each target token, the input position that predicts it, in ascending order. Each example
+    /// has at least one target.
     pub loss_positions: Arc<[usize]>,
 }
 

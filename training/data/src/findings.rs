@@ -10,14 +10,14 @@ use api_job::data_report::{
 use crate::error::DataError;
 use crate::files::source::DataSource;
 
-/// Skipping more than one in this many samples is an error, unless the job allows it.
+/// Skipping more than 1 in 100 samples is an error, unless the job sets `allow_skipped`.
 const MAX_SKIPPED_ONE_IN: u64 = 100;
 
 /// A builder for a [`ChannelReport`].
 #[derive(Clone, Debug, Default)]
 pub struct ChannelFindings {
     report: ChannelReport,
-    /// Grouped by the kind of conversion.
+    /// Files that were converted while reading, grouped by the kind of conversion.
     converted_files: Vec<SkippedItems>,
     /// Samples that look like mistakes, grouped by reason.
     suspicious_samples: Vec<SkippedItems>,

@@ -59,6 +59,7 @@ pub struct ImageOptions {
 pub struct ImageDataset {
     pixels: Arc<PixelBuffer>,
     classes: Arc<[u32]>,
+    /// The indices of the images in `pixels` and `classes` that belong to this split.
     rows: Arc<[u32]>,
     geometry: ImageGeometry,
     augment: AugmentOptions,
@@ -119,7 +120,8 @@ pub fn open_listed_images(
 
     findings.check_skipped(&source, store.classes.len() as u64, channel.allow_skipped)?;
     if store.classes.is_empty() {
-        // The reason for the first skipped sample is more useful than "holds no image".
+        // Check again with skipping disallowed, to fail with the reason for the first skipped
+        // sample. That is more useful than "holds no image".
         findings.check_skipped(&source, 0, false)?;
         return Err(source.malformed("holds no image"));
     }
@@ -218,8 +220,9 @@ fn discover_files(
     let files = skip_compressed_copies(source, walk_files(source, findings)?, findings);
     let has_format = |format: StorageFormat| files.iter().any(|path| format.matches_file(path));
     let format = declared_format.unwrap_or_else(|| {
-        // A table next to class folders only describes the images. A single folder of plots next to
-        // a table is not a class folder.
+        // If there are both tables and images, several image folders suggest classes, with the
+        // table as mere metadata. A single image folder more likely holds plots, so the table is
+        // the data.
         if has_format(StorageFormat::Idx) {
             StorageFormat::Idx
         } else if has_format(StorageFormat::Tables)
@@ -287,7 +290,7 @@ impl ImageDataset {
             pixels,
             mut classes,
             labels,
-            white_level: white,
+            white_level: declared_white_level,
             background,
             columns,
         } = store;
@@ -296,12 +299,13 @@ impl ImageDataset {
 
         let geometry = expected_geometry.cloned().unwrap_or_else(|| {
             let (mean, std) = pixels.mean_and_std(&rows, shape.value_count());
-            let maximum = white.unwrap_or_else(|| pixels.maximum());
-            let maximum = if maximum > 0.0 { maximum } else { 255.0 };
+            let white_level = declared_white_level.unwrap_or_else(|| pixels.maximum());
+            let white_level = if white_level > 0.0 { white_level } else { 255.0 };
             let ImageShape { height, width, channels } = shape;
-            let corner_brightness =
-                pixels.mean_at_positions(shape.value_count(), &shape.corner_indices()) / maximum
-                    * 255.0;
+            let corner_brightness = pixels
+                .mean_at_positions(shape.value_count(), &shape.corner_indices())
+                / white_level
+                * 255.0;
             let background = background.unwrap_or(corner_brightness.round() as u8);
             let columns = columns.and_then(|columns| columns.names).unwrap_or_default();
             ImageGeometry {
@@ -311,7 +315,7 @@ impl ImageDataset {
                 labels,
                 mean,
                 std,
-                white_level: maximum,
+                white_level,
                 background,
                 columns,
             }

@@ -30,14 +30,15 @@ const FAILURE_KEY: &str = "failure-reason";
 /// A line of a manifest.
 pub type ManifestLine = Map<String, Value>;
 
-/// Interprets a channel's manifest lines. Its string errors explain why a line is unusable.
+/// Extracts the item and label from each line of a channel's manifest.
 #[derive(Debug)]
 pub struct ManifestReader<'a> {
     channel: Channel<'a>,
     /// The item and label attributes named in the content type.
     attribute_names: Vec<&'a str>,
     file_index: Option<ManifestIndex>,
-    /// Detects conflicts, because two labeling jobs can number the same classes differently.
+    /// The class name first seen for each label. Used to detect conflicts, because two labeling
+    /// jobs can number the same classes differently.
     class_by_label: Mutex<HashMap<String, Value>>,
 }
 
@@ -130,8 +131,8 @@ impl<'a> ManifestReader<'a> {
         }
     }
 
-    /// Returns the line's label, if any. If the attribute was inferred from its metadata, this is
-    /// the class name; otherwise it is the raw value.
+    /// Returns the line's label, if any. If the label attribute was found through its `-metadata`
+    /// entry, returns the class name in that entry. Otherwise returns the attribute's own value.
     ///
     /// # Errors
     /// Fails if labeling failed, the configured attribute is missing, there are several labels, or

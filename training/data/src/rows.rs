@@ -79,7 +79,7 @@ pub(crate) struct RowCollector<'a> {
     expected_geometry: Option<&'a ImageGeometry>,
     columns: Option<ImageColumns>,
     pub(crate) store: Option<ImageStore>,
-    /// Used to detect classes that have no valid row.
+    /// The labels of invalid rows, used to detect classes that have no valid row.
     invalid_row_labels: BTreeSet<String>,
     /// The spellings of each label in the files.
     spellings: BTreeMap<String, BTreeSet<String>>,
@@ -113,9 +113,10 @@ impl<'a> RowCollector<'a> {
         declared_shape: Option<ImageShape>,
         findings: &mut ChannelFindings,
     ) -> Result<ImageColumns, ContentError> {
-        let first_table = self.columns.as_ref().and_then(|first_table| first_table.names.clone());
+        let first_table_names =
+            self.columns.as_ref().and_then(|first_table_names| first_table_names.names.clone());
         let training_names = self.expected_geometry.map(|geometry| geometry.columns.clone());
-        let names = first_table.or(training_names).filter(|names| !names.is_empty());
+        let names = first_table_names.or(training_names).filter(|names| !names.is_empty());
         if let (Some(names), Some(_)) = (names, &columns.names) {
             columns = columns.reorder_to_match(&names)?;
         }
@@ -160,7 +161,7 @@ impl<'a> RowCollector<'a> {
         batch: RowBatch,
         findings: &mut ChannelFindings,
     ) -> Result<(), DataError> {
-        let store = self.store.as_mut().expect("`begin` made it");
+        let store = self.store.as_mut().expect("`start_table` created it");
         let image_size = store.shape.value_count();
         let channels = store.shape.channels;
         let file_name = source.path.file_name().unwrap_or_default().to_string_lossy();

@@ -163,7 +163,8 @@ impl TextFile {
         let is_list = !layout.texts_only && text.trim_start().starts_with('[');
         let list = match is_list {
             true => serde_json::from_str::<Vec<&RawValue>>(&text).ok(),
-            // Jobs from earlier releases have no tuning options, and skipped such files.
+            // Accept concatenated JSON objects only with fine-tuning options. Jobs from earlier
+            // releases lack these options and skipped such files, so they must continue to do so.
             false => layout
                 .special_tokens
                 .and(layout.tuning)

@@ -27,7 +27,8 @@ impl AdamStep {
         }
     }
 
-    /// Updates the moments of one weight. Returns the mean gradient, and the factor that scales it to about 1.
+    /// Updates the moments of one weight. Returns the bias-corrected first moment, and
+    /// `1 / (sqrt(v) + epsilon)`, where `v` is the bias-corrected second moment.
     #[inline(always)]
     pub fn update_moments(
         self,
@@ -46,7 +47,8 @@ impl AdamStep {
         )
     }
 
-    /// Updates `weights` with `scale * gradient + decay * weights`. `moments` holds all first moments, then all second ones.
+    /// Applies one Adam step to `weights`, using `scale * gradient + decay * weights` as the
+    /// gradient. `moments` holds all first moments, followed by all second moments.
     ///
     /// # Panics
     /// Panics unless `gradient` is as long as `weights`, and `moments` twice as long.

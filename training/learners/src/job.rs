@@ -1,4 +1,4 @@
-//! A learner's view of its job: seed, channels and hyperparameters.
+//! Gives a built-in algorithm access to its job's seed, input channels and hyperparameters.
 
 use api_job::JobSpec;
 use api_job::schema::AUTO;

@@ -34,6 +34,7 @@ impl Lane {
 
 /// Runs a job's lanes across ranks and combines their results.
 pub struct LaneExecutor<'a> {
+    /// Fixes the order in which the lanes' results are added.
     tree: LaneTree,
     /// `None` if this is the only rank.
     group: Option<&'a mut dyn Communicator>,
@@ -100,6 +101,7 @@ impl<'a> LaneExecutor<'a> {
         let count = self.count() as usize;
         let Some(group) = &mut self.group else { return Ok(local_lists) };
 
+        // Exchange the lengths first, so that every rank can allocate the lists that it receives.
         let mut lists = vec![Vec::new(); count];
         let mut lengths = vec![0_i64; count];
         for (lane, list) in local_range.zip(local_lists) {

@@ -62,8 +62,9 @@ pub trait Learner: Send + Sync {
     /// done](Learner::is_done).
     fn total_steps(&self) -> u64;
 
-    /// Computes the zero-based step `step`. Every rank must make the same calls on `lanes`. The
-    /// state is only updated afterwards, so a step can be retried if a rank is lost.
+    /// Computes the zero-based step `step`. `lanes` splits the work across ranks, and every rank
+    /// must make the same calls on it. The state is only updated afterwards, so a step can be
+    /// retried if a rank is lost.
     fn step(
         &self,
         state: &[f32],

@@ -6,7 +6,8 @@
 //!
 //! All of a learner's mutable state is one flat buffer, so checkpointing and recovery work as they
 //! do for neural networks. Lane results are summed in a fixed tree or, for sparse rows, gathered in
-//! lane order. Validation also runs as a step, so early stopping survives a failure.
+//! lane order. Validation also runs as a step and stores its result in that buffer, so checkpoints
+//! include the progress toward early stopping.
 
 #![forbid(unsafe_code)]
 

@@ -34,8 +34,9 @@ impl<T: MetricAccumulator> MetricAccumulator for Vec<T> {
     }
 }
 
-/// Has each lane (parallel share of the rows) accumulate into a copy of the empty `initial`, at
-/// most `chunk_rows` rows per call. Returns the total.
+/// Accumulates a metric over the rows `0..rows` and returns the total. Each lane (parallel share of
+/// the rows) starts from a copy of `initial`, which must be empty. `accumulate` receives at most
+/// `chunk_rows` rows per call.
 pub(crate) fn accumulate_over_rows<T: MetricAccumulator>(
     lanes: &mut LaneExecutor<'_>,
     (rows, chunk_rows): (u64, u64),
@@ -162,7 +163,7 @@ impl ClassCounts {
 /// Counts of true against predicted classes.
 #[derive(Clone, Debug)]
 pub struct ConfusionMatrix {
-    /// For each class, the fields of its [`ClassCounts`].
+    /// For each class, `[labelled rows, predicted rows, true positives]`.
     classes: Vec<[f64; 3]>,
     /// The row-major matrix shown in the chart.
     cells: Vec<f64>,
@@ -238,10 +239,12 @@ impl MetricAccumulator for ConfusionMatrix {
 pub(crate) struct ScoreHistogram(Vec<[f64; 2]>);
 
 impl ScoreHistogram {
-    /// The bin count on each side of 0. A score's bin is the leading bits of its magnitude plus
-    /// [`Self::OFFSET`].
+    /// The bin count on each side of 0. A score's bin comes from the leading bits of the float
+    /// `|score| + OFFSET`. The bins span 16 powers of two, and an f32 has 23 mantissa bits.
     const BINS_PER_SIDE: usize = 16 << (23 - Self::SHIFT);
+    /// The number of low mantissa bits that binning ignores.
     const SHIFT: u32 = 14;
+    /// Keeps the bins near 0 from becoming arbitrarily narrow.
     const OFFSET: f32 = 0.0625;
 
     /// Creates an empty histogram.
@@ -293,14 +296,17 @@ impl ScoreHistogram {
             true_positives: positives,
         };
         let mut best = (0.0_f32, f64::NEG_INFINITY);
-        let mut low = None;
+        let mut previous_bin_end = None;
 
         let nonempty_bins = self.0.iter().enumerate().filter(|(_, bin)| **bin != [0.0; 2]);
         for next in nonempty_bins.map(Some).chain([None]) {
-            let threshold = match (low, next.map(|(bin, _)| Self::bin_start(bin))) {
-                (Some(low), Some(high)) => f32::midpoint(low, high),
-                (None, high) => high.map_or(0.0, |high| (high - Self::OFFSET).min(0.0)),
-                (Some(low), None) => f32::max(low, 0.0),
+            let threshold = match (previous_bin_end, next.map(|(bin, _)| Self::bin_start(bin))) {
+                (Some(previous_bin_end), Some(next_bin_start)) => {
+                    f32::midpoint(previous_bin_end, next_bin_start)
+                }
+                (None, next_bin_start) => next_bin_start
+                    .map_or(0.0, |next_bin_start| (next_bin_start - Self::OFFSET).min(0.0)),
+                (Some(previous_bin_end), None) => f32::max(previous_bin_end, 0.0),
             };
 
             let correct =
@@ -313,7 +319,7 @@ impl ScoreHistogram {
             if let Some((bin, [negative, positive])) = next {
                 class.predicted -= negative + positive;
                 class.true_positives -= positive;
-                low = Some(Self::bin_start(bin + 1));
+                previous_bin_end = Some(Self::bin_start(bin + 1));
             }
         }
         best

@@ -36,8 +36,8 @@ impl PlaneProjection {
         vectorized!({
             rows.chunks_exact(width).for_each(|row| add_scaled(&mut mean, row_weight, row));
             rows.chunks_exact_mut(width).for_each(|row| add_scaled(row, -1.0, &mean));
-            // Rescale, because fourth powers of very large or small values would leave the range of
-            // f32.
+            // Rescale, because an iteration squares the values and `normalize` squares them again.
+            // Very large or small values would leave the range of f32.
             let max_magnitude =
                 rows.iter().fold(f32::MIN_POSITIVE, |max, value| max.max(value.abs()));
             rows.iter_mut().for_each(|value| *value /= max_magnitude);

@@ -14,7 +14,8 @@ fn mix(word: u64) -> u64 {
 pub struct SeededRng(u64);
 
 impl SeededRng {
-    /// Creates the stream for a `purpose` and a `key`, such as the step and lane indices.
+    /// Creates an independent stream for each `purpose` and `key`. A key can be a step number, for
+    /// example.
     pub fn new(seed: u64, purpose: &str, key: &[u64]) -> Self {
         let words = purpose.bytes().map(u64::from).chain(key.iter().copied());
         Self(words.fold(mix(seed), |state, word| mix(state.wrapping_add(GOLDEN_GAMMA) ^ word)))

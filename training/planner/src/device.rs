@@ -19,11 +19,11 @@ pub struct DeviceProfile {
     tensor_cores: Option<TensorCores>,
     /// Memory per rank.
     pub memory: ByteSize,
-    /// Bytes read from or written to device memory.
+    /// Bytes per second read from or written to device memory.
     pub memory_bandwidth: f64,
-    /// Bytes that a rank sends to others on its host.
+    /// Bytes per second that a rank can send to other ranks on its host.
     pub host_bandwidth: f64,
-    /// Bytes that a rank sends to other hosts.
+    /// Bytes per second that a rank can send to other hosts.
     pub network_bandwidth: f64,
     /// Whether the switch that connects a host's GPUs can perform reductions.
     #[serde(default)]

@@ -34,8 +34,8 @@ pub struct ParallelLayout {
 }
 
 impl ParallelLayout {
-    /// Returns how many state shards a rank holds. If no two ranks share a shard, each also stores
-    /// a backup of another rank's.
+    /// Returns the number of training state shards that a rank holds: 1, or 2 if it also backs up
+    /// another rank's shard. A backup is needed only if no second rank holds the same shard.
     pub(super) fn state_copy_count(&self, workload: &Workload) -> f64 {
         let holds_unique_shard =
             self.data * self.pipeline * self.tensor > 1 && (self.data == 1 || self.zero > 0);
@@ -54,6 +54,8 @@ impl ParallelLayout {
 
     /// Returns the fraction of layers that are recomputed.
     pub(super) fn recomputed_fraction(&self) -> f64 {
+        // The policy selects no blocks, every second block or all blocks, so two blocks are
+        // representative.
         (0..2).filter(|block| self.recompute.includes(*block)).count() as f64 / 2.0
     }
 
@@ -94,7 +96,7 @@ pub struct Workload {
     pub replicates_state: bool,
     /// The precision of matrix multiplications. CPU estimates always assume f32.
     pub precision: Precision,
-    /// Whether GPUs must add in a fixed order.
+    /// Whether GPUs must sum gradients in a fixed order.
     pub determinism: Determinism,
 }
 
@@ -108,6 +110,8 @@ pub(super) struct ParameterCounts {
 impl ParameterCounts {
     pub(super) fn from_sizes(sizes: &TransformerSizes) -> Self {
         let [width, mlp] = [sizes.width, sizes.mlp_width].map(|n| n as f64);
+        // A model with a gated MLP is Llama-style: it has no biases and no position embeddings. The
+        // vector parameters are the norm weights and the biases.
         let vector_parameters = if sizes.has_gated_mlp { 2.0 * width } else { 9.0 * width + mlp };
         let vector_parameters =
             vector_parameters + amount_if(sizes.has_qk_norm, 2.0 * sizes.head_size as f64);

@@ -155,9 +155,11 @@ impl GpuCostModel<'_> {
 
         let rotary =
             self.memory_bound_kernel(2.0 * self.workload.operand_bytes() * rows * qkv_width);
+        // Models with a gated MLP are Llama-style: they have rotary embeddings and no biases.
         let rotary = rotary * amount_if(sizes.has_gated_mlp, 1.0);
         // The norm's backward pass also reads the gradient of the skip connection.
-        let branch = self.norm(rows, F32_BYTES) + self.residual_add(rows, no_activation.has_bias);
+        let norm_and_residual =
+            self.norm(rows, F32_BYTES) + self.residual_add(rows, no_activation.has_bias);
 
         let attention = self.linear(rows, [width, qkv_width], no_activation)
             + PassCosts::new(rotary, rotary)
@@ -168,7 +170,7 @@ impl GpuCostModel<'_> {
             up_projection,
             Epilogue { activation_width: Some(mlp_width), ..no_activation },
         ) + self.linear(rows, [mlp_width, width], Epilogue::NONE);
-        branch + attention + branch + mlp_cost
+        norm_and_residual + attention + norm_and_residual + mlp_cost
     }
 
     /// Returns one microbatch's forward and backward cost in the head, and in the embedding if this
@@ -188,7 +190,8 @@ impl GpuCostModel<'_> {
         let loss = self.memory_bound_kernel(logits)
             + self.memory_bound_kernel(0.0)
             + self.memory_bound_kernel(2.0 * logits);
-        // The padding of a transposed gradient is at its end, and needs no copy.
+        // Removing the padding from the head's weight gradient takes a copy. With tied embeddings,
+        // that gradient is transposed, so its padding is at the end and no copy is needed.
         let unpadding = amount_if(!sizes.has_tied_embeddings && self.is_padded(classes), 1.0);
         let unpadding = self.memory_bound_kernel(2.0 * F32_BYTES * width * classes) * unpadding;
         let chunk = (self.norm(rows, 0.0) + head).total() + loss + unpadding;
@@ -242,6 +245,7 @@ impl GpuCostModel<'_> {
     pub(super) fn optimizer_cost(&self) -> KernelCost {
         let bytes = F32_BYTES * self.mesh.updated_parameters_per_rank(&self.workload.sizes);
         let bf16_copy = amount_if(self.mesh.stores_bf16_weights(self.workload), 0.5);
+        // The optimizer reads the gradient, and both reads and writes the weight and each moment.
         let optimizer =
             self.memory_bound_kernel(bytes * (bf16_copy + (3 + 2 * self.workload.moments) as f64));
         // One extra kernel gathers the scalars that the host reads.
@@ -259,12 +263,13 @@ impl GpuCostModel<'_> {
         let columns = activation_width.unwrap_or(outputs);
 
         let casts_weights = is_reduced_precision && !self.mesh.stores_bf16_weights(self.workload);
-        let weight = self.memory_bound_kernel((F32_BYTES + operand_bytes) * inputs * outputs)
+        let weight_preparation = self
+            .memory_bound_kernel((F32_BYTES + operand_bytes) * inputs * outputs)
             * amount_if(casts_weights, 1.0)
             + self.memory_bound_kernel(2.0 * operand_bytes * inputs * outputs)
                 * amount_if(is_padded, 1.0);
         let epilogue_launches = amount_if(has_bias || activation_width.is_some() || is_padded, 1.0);
-        let forward = weight
+        let forward = weight_preparation
             + self.matmul([rows, inputs, outputs], operand_bytes)
             + self.memory_bound_kernel(operand_bytes * (output_values + rows * columns))
                 * epilogue_launches;
@@ -273,7 +278,7 @@ impl GpuCostModel<'_> {
         let values_read = rows * columns + amount_if(activation_width.is_some(), output_values);
         let backward = self.memory_bound_kernel(operand_bytes * (values_read + values_written))
             * epilogue_launches
-            + weight
+            + weight_preparation
             + self.matmul([rows, outputs, inputs], operand_bytes)
             + self.column_sums(rows / 32.0, outputs) * amount_if(has_bias, 1.0);
         PassCosts {
@@ -317,6 +322,8 @@ impl GpuCostModel<'_> {
         PassCosts::new(kernel(0.0), kernel(F32_BYTES + extra_bytes) + vectors)
     }
 
+    /// Returns the parameter vectors per norm: a scale, plus a bias unless the model is
+    /// Llama-style.
     fn vectors_per_norm(&self) -> f64 {
         if self.workload.sizes.has_gated_mlp { 1.0 } else { 2.0 }
     }
@@ -325,18 +332,20 @@ impl GpuCostModel<'_> {
     fn attention(&self, qkv_width: f64) -> PassCosts {
         let sizes = &self.workload.sizes;
         let ranks = self.mesh.attention_ranks(&self.workload.sizes);
-        let size = sizes.head_size;
-        let length = sizes.sequence_length;
-        let columns = if size <= 64 { 64 } else { 128 };
-        let uses_tensor_cores =
-            self.workload.precision == Precision::Bf16 && size.is_multiple_of(8) && size <= 128;
+        let head_size = sizes.head_size;
+        let sequence_length = sizes.sequence_length;
+        let columns = if head_size <= 64 { 64 } else { 128 };
+        let uses_tensor_cores = self.workload.precision == Precision::Bf16
+            && head_size.is_multiple_of(8)
+            && head_size <= 128;
 
         // FLOPs per head and sequence for three kernels: forward, query gradient, and key/value
         // gradient.
         let (operations, rate) = if uses_tensor_cores {
             // Each matmul covers half of the score matrix, plus the tiles on the diagonal.
-            let kernel_flops =
-                |matmuls: usize, tile: usize| matmuls * columns * length * (length + tile);
+            let kernel_flops = |matmuls: usize, tile: usize| {
+                matmuls * columns * sequence_length * (sequence_length + tile)
+            };
             let rate = TENSOR_CORE_ATTENTION_EFFICIENCY * self.device.matmul_flops(Precision::Bf16);
             (
                 [
@@ -347,12 +356,12 @@ impl GpuCostModel<'_> {
                 rate,
             )
         } else {
-            let tiles = length.div_ceil(64);
+            let tiles = sequence_length.div_ceil(64);
             // Each thread block writes `columns` columns of `results` outputs, and recomputes all
             // of its scores with `matmuls` multiplications.
             let kernel_flops = |matmuls: usize, results: usize, columns: usize| {
-                let flops_per_score = matmuls * size.next_multiple_of(4) + results * columns;
-                tiles * (tiles + 1) * 64 * 64 * size.div_ceil(columns) * flops_per_score
+                let flops_per_score = matmuls * head_size.next_multiple_of(4) + results * columns;
+                tiles * (tiles + 1) * 64 * 64 * head_size.div_ceil(columns) * flops_per_score
             };
             (
                 [kernel_flops(1, 1, columns), kernel_flops(2, 1, columns), kernel_flops(2, 2, 64)],
@@ -391,7 +400,8 @@ impl GpuCostModel<'_> {
         self.memory_bound_kernel(3.0 * F32_BYTES * values)
     }
 
-    /// Returns the cost of a kernel limited by memory bandwidth.
+    /// Returns the cost of a kernel limited by memory bandwidth. With 0 bytes, only the launch
+    /// counts.
     fn memory_bound_kernel(&self, bytes: f64) -> KernelCost {
         self.launch(bytes, 0.0)
     }

@@ -91,20 +91,22 @@ fn stage_memory(
     let tied_parameters = amount_if(sizes.has_tied_embeddings && !is_first, head);
     let largest_block = layer.max(embedding).max(head);
     let has_adapter = sizes.adapter_params_per_layer > 0;
-    let all = (owned_parameters, tied_parameters, largest_block);
+    let base_model_parameters = (owned_parameters, tied_parameters, largest_block);
 
-    // With an adapter, only the adapter has optimizer state, gradients and communication. About
-    // half of it is sharded over the tensor group.
+    // With a LoRA adapter, the base model is frozen. Only the adapter has optimizer state,
+    // gradients and communication. About half of the adapter is sharded over the tensor-parallel
+    // ranks.
     let (layer, (owned_parameters, tied_parameters, largest_block)) =
         match sizes.adapter_params_per_layer as f64 * (0.5 + 0.5 / tensor) {
             adapter if has_adapter => (adapter, (adapter * layers, 0.0, adapter)),
-            _ => (layer, all),
+            _ => (layer, base_model_parameters),
         };
     let shard_size = |zero_stage: u8| {
         if mesh.zero >= zero_stage { owned_parameters / data } else { owned_parameters }
     };
 
-    // With several stages, the backup holds another stage's state.
+    // A rank can back up another rank's training state. With several stages, that rank belongs to a
+    // different stage.
     let backup_parameters = match mesh.pipeline {
         _ if has_adapter => owned_parameters,
         1 => owned_parameters,
@@ -112,10 +114,11 @@ fn stage_memory(
             .max(layer * layers),
     };
     let is_cpu = device.is_cpu;
-    let copies =
+    let state_copies =
         1.0 + (mesh.state_copy_count(workload) - 1.0) * backup_parameters / owned_parameters;
 
-    // A rank's columns of the queries, keys and values, and of both halves of SwiGLU, are copied side by side.
+    // With tensor parallelism, each rank copies its columns of the query, key and value weights
+    // into one matrix. It does the same for the two halves of SwiGLU.
     let columns =
         amount_if(
             mesh.attention_ranks(sizes) > 1.0,
@@ -149,9 +152,9 @@ fn stage_memory(
     let logits = if is_cpu {
         F32_BYTES * tokens.min(CPU_TARGETS_PER_CHUNK as f64) * classes
     } else {
-        let copies =
+        let logit_copies =
             1.0 + amount_if(GpuCostModel { workload, mesh, device }.is_padded(classes), 1.0);
-        copies
+        logit_copies
             * operand_bytes
             * tokens.min(gpu_targets_per_chunk(classes as usize) as f64)
             * classes
@@ -165,24 +168,28 @@ fn stage_memory(
         _ => 4.0 * largest_block,
     };
 
-    // A GPU pads a frozen matrix in a copy.
-    let padding_bytes = amount_if(has_adapter && !is_cpu, operand_bytes * all.2);
+    // A GPU pads a frozen matrix by copying it. The largest block of the base model bounds that
+    // copy.
+    let padding_bytes = amount_if(has_adapter && !is_cpu, operand_bytes * base_model_parameters.2);
     let bf16_weight_bytes =
         amount_if(!is_cpu && mesh.stores_bf16_weights(workload), operand_bytes * owned_parameters);
-    let backup_gradients = amount_if(!is_cpu && copies > 1.0, shard_size(1));
+    let backup_gradients = amount_if(!is_cpu && state_copies > 1.0, shard_size(1));
     // The backward pass frees activations, and the gradients reuse their memory.
     let gradients = F32_BYTES
-        * (shard_size(2) + (copies - 1.0) * shard_size(1) + backup_gradients - pending_sums)
+        * (shard_size(2) + (state_copies - 1.0) * shard_size(1) + backup_gradients - pending_sums)
         - activations;
 
     let memory = MemoryEstimate {
-        weights: F32_BYTES * shard_size(1) * copies,
+        weights: F32_BYTES * shard_size(1) * state_copies,
         tensors: F32_BYTES * (gathered_parameters + tied_parameters + repacked_parameters)
             + bf16_weight_bytes
-            + amount_if(has_adapter, operand_bytes * (all.0 + all.1)),
+            + amount_if(
+                has_adapter,
+                operand_bytes * (base_model_parameters.0 + base_model_parameters.1),
+            ),
         gradients: gradients.max(0.0),
         lanes: F32_BYTES * pending_sums,
-        optimizer: F32_BYTES * shard_size(1) * workload.moments as f64 * copies,
+        optimizer: F32_BYTES * shard_size(1) * workload.moments as f64 * state_copies,
         checkpoint: amount_if(
             is_cpu,
             F32_BYTES * owned_parameters / data * (1 + workload.moments) as f64,
@@ -227,6 +234,7 @@ fn activation_bytes_per_token(
 
 /// Returns the peak number of microbatches whose activations a stage holds.
 pub fn max_microbatches_in_flight(mesh: &ParallelLayout, microbatches: usize, stage: usize) -> f64 {
+    // `runs` is the number of model chunks per stage.
     let PipelineLayout { stages, runs, .. } =
         PipelineLayout::new(mesh.schedule, mesh.pipeline, microbatches);
     let later_stages = stages - stage - 1;

@@ -63,8 +63,8 @@ fn framework_features(table: &str) -> (FrameworkFeatures, PipelineSchedule) {
             };
             (framework, PipelineSchedule::Interleaved)
         }
-        // The README says that all communication overlaps. Pipeline communication does so only when
-        // interleaved.
+        // Megatron's README says that all communication overlaps with computation. For pipeline
+        // communication, that requires the interleaved schedule.
         "megatron-2024" => (
             FrameworkFeatures { sequence_parallel: true, ..defaults },
             PipelineSchedule::Interleaved,
@@ -214,6 +214,7 @@ impl PublishedBenchmark {
                 + 3.0 * F32_BYTES / BF16_BYTES * classes / bandwidth,
             stage_transfer: stage_transfer_time(BF16_BYTES, workload, mesh, cluster),
             gradient_accumulation: 0.0,
+            // The arrays give the ring passes per step for ZeRO stages 0 to 3.
             gradient_sync: ring_seconds(F32_BYTES) * [2.0, 1.0, microbatches, microbatches][zero],
             weight_sync: ring_seconds(BF16_BYTES)
                 * [0.0, 1.0, microbatches, 2.0 * microbatches][zero],

@@ -33,7 +33,7 @@ pub struct StageAction {
     pub pass: PassKind,
     /// The microbatch index.
     pub microbatch: usize,
-    /// The index of the run on this rank. See [`PipelineSchedule::position`].
+    /// The index of the run on this rank. See [`PipelineLayout::position`].
     pub run: usize,
 }
 
@@ -124,7 +124,8 @@ impl PipelineLayout {
     }
 
     /// Splits the microbatches into groups that pass through the runs together. A group has one
-    /// microbatch per stage, or a few more, so that no stage idles until the first one comes back.
+    /// microbatch per stage, or a few more. This keeps a stage busy until the group's first
+    /// microbatch returns for the next run.
     fn microbatch_groups(&self) -> impl Iterator<Item = Range<usize>> {
         let microbatches = self.microbatches;
         let group_count = (microbatches / self.stages).max(1);

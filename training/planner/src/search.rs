@@ -257,7 +257,7 @@ fn candidate_layouts(
         let schedules = schedules.into_iter().filter(move |schedule| match schedule {
             OneForwardOneBackward => true,
             Gpipe | ZeroBubble => pipeline > 1,
-            // Each stage has two runs of blocks.
+            // Interleaving gives each stage two model chunks, each of which needs a layer.
             Interleaved => pipeline > 1 && 2 * pipeline <= layers,
         });
         zero_stages.flat_map(move |zero| {
@@ -327,8 +327,8 @@ fn check_memory_limit(spec: &JobSpec) -> Result<(), PlanError> {
         return Ok(());
     }
 
-    // Suggest disabling state backups only as a last resort, because losing a rank then costs more
-    // steps.
+    // Suggest disabling the ranks' backups of each other's state (`copies`) only as a last resort.
+    // Without them, more steps must be repeated when a rank is lost.
     let suggested_settings = [workload.replicates_state, false].into_iter().find_map(|copies| {
         let plans =
             RankedPlans::search(&Workload { replicates_state: copies, ..workload }, &cluster);

@@ -58,6 +58,7 @@ pub fn simulate(
     action_lists: &[Vec<StageAction>],
     durations: &PassDurations,
 ) -> Result<Timeline, Deadlock> {
+    // The key is (pass, microbatch, position of the run in the model).
     let mut finish_times: HashMap<(PassKind, usize, usize), f64> = HashMap::new();
     let mut stages: Vec<Vec<(StageAction, f64, f64)>> = vec![Vec::new(); action_lists.len()];
     loop {

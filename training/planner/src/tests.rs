@@ -118,6 +118,7 @@ fn cluster(hosts: usize, ranks_per_host: usize, device_name: &str) -> ClusterTop
 
 #[test]
 fn llama_3_8b_parameter_count_matches_published() {
+    // The planner does not count the final norm's 4096 weights.
     assert_eq!(total_parameters(&LLAMA_3_8B).round(), 8_030_261_248.0 - 4096.0);
 }
 

@@ -18,13 +18,14 @@ pub(super) const LINK_EFFICIENCY: f64 = 0.8;
 const ZERO_EXPOSED_FRACTION: f64 = 0.34;
 /// The fixed cost of an NCCL call.
 const NCCL_LATENCY_SECONDS: f64 = 15e-6;
-/// The speed of fused attention relative to other matmuls; its matrices are small. This constant
-/// and the next two do not apply to Cohort's GPU kernels, which [`super::kernels`] models.
+/// The speed of fused attention relative to other matmuls. Attention is slower because its matrices
+/// are small. This constant and the next two do not apply to Cohort's GPU kernels, which
+/// [`super::kernels`] models.
 pub(super) const ATTENTION_EFFICIENCY: f64 = 0.3;
 /// Values that a layer reads or writes per feature and token, besides matrix products.
 pub(super) const MEMORY_ACCESSES_PER_VALUE: f64 = 60.0;
-/// The fraction of that traffic caused by norms, additions and dropout between the matmuls
-/// (Korthikanti et al. 2022, table 2).
+/// The fraction of these memory accesses that every tensor-parallel rank repeats: those of the
+/// norms, additions and dropout between the matmuls (Korthikanti et al. 2022, table 2).
 pub(super) const REPLICATED_TRAFFIC_FRACTION: f64 = 10.0 / 34.0;
 
 /// The breakdown of a step's duration, in seconds.
@@ -116,18 +117,18 @@ impl StepComponents {
         let rate = device.matmul_flops(Precision::F32) / tokens;
         let seconds_per_value = F32_BYTES / device.memory_bandwidth;
 
-        let matmuls = 2.0 * mesh.matrix_parameters_per_rank(sizes) / rate;
+        let matmul_seconds = 2.0 * mesh.matrix_parameters_per_rank(sizes) / rate;
         // Every token attends to half of the others on average.
         let attention = 2.0 * query_width(sizes) * sequence
             / (ATTENTION_EFFICIENCY * rate * mesh.attention_ranks(sizes));
-        let traffic = MEMORY_ACCESSES_PER_VALUE
+        let memory_traffic_seconds = MEMORY_ACCESSES_PER_VALUE
             * width
             * tokens
             * (REPLICATED_TRAFFIC_FRACTION + (1.0 - REPLICATED_TRAFFIC_FRACTION) / tensor)
             * seconds_per_value;
-        // Each layer has two all-reduces.
+        // Each layer has two all-reduces, each made of a reduce-scatter and an all-gather.
         let tensor_sync = 4.0 * ring_time(F32_BYTES * width * tokens, mesh.tensor, 1, cluster);
-        let forward = matmuls + attention + traffic + tensor_sync;
+        let forward = matmul_seconds + attention + memory_traffic_seconds + tensor_sync;
         // Attention recomputes its weights.
         let recompute_time =
             0.5 * attention + mesh.recomputed_fraction() * (forward - 0.5 * attention);
@@ -138,8 +139,10 @@ impl StepComponents {
         let zero = usize::from(mesh.zero);
         Self {
             forward,
-            backward: 2.0 * (matmuls + attention + traffic) + tensor_sync + recompute_time,
-            weight_gradients: matmuls,
+            backward: 2.0 * (matmul_seconds + attention + memory_traffic_seconds)
+                + tensor_sync
+                + recompute_time,
+            weight_gradients: matmul_seconds,
             embedding_and_head: 6.0 * width * classes / rate
                 + 3.0 * classes * tokens * seconds_per_value,
             stage_transfer: stage_transfer_time(F32_BYTES, workload, mesh, cluster),
@@ -147,6 +150,7 @@ impl StepComponents {
                 * mesh.parameters_per_rank(sizes)
                 * seconds_per_value
                 * microbatches,
+            // The arrays give the ring passes per step for ZeRO stages 0 to 3.
             gradient_sync: model_ring_time * [2.0, 1.0, microbatches, microbatches][zero],
             weight_sync: model_ring_time * [0.0, 1.0, microbatches, 2.0 * microbatches][zero],
             overlap: 1.0,
@@ -163,6 +167,7 @@ impl StepComponents {
         let sizes = &workload.sizes;
         let cost_model = GpuCostModel { workload, mesh, device: &cluster.device };
         let layer = cost_model.layer_cost();
+        // A lane is a fixed slice of the global batch.
         let lanes = workload.lanes_per_rank(mesh);
 
         // With a fixed reduction order, each rank sends `partials` partial sums. Otherwise NCCL
@@ -199,6 +204,7 @@ impl StepComponents {
 
         let parameter_bytes = F32_BYTES * mesh.parameters_per_rank(sizes);
         let microbatches = workload.microbatches(mesh) as f64;
+        // The number of weight all-gathers per step, for ZeRO stages 0 to 3.
         let gathers = [0.0, 1.0, 1.0, 2.0 * microbatches][usize::from(mesh.zero)];
         Self {
             forward,
@@ -241,7 +247,8 @@ impl StepComponents {
         let idle_per_layer = match mesh.schedule {
             PipelineSchedule::Gpipe | PipelineSchedule::OneForwardOneBackward => forward + backward,
             PipelineSchedule::Interleaved => (forward + backward) / 2.0,
-            // Stages that share weights postpone no gradients.
+            // With tied embeddings, stages share weights and do not postpone their weight
+            // gradients. Nothing then fills the idle time.
             PipelineSchedule::ZeroBubble if workload.sizes.has_tied_embeddings => {
                 forward + backward
             }
@@ -256,7 +263,8 @@ impl StepComponents {
             (transfer_time - overlap * concurrent_compute).max(0.0)
         };
         let communication = match mesh.zero {
-            // Once per step: the gradients during the last backward pass, the changed weights during the next forward pass.
+            // Both transfers happen once per step. The gradients overlap with the last backward
+            // pass, and the updated weights overlap with the next forward pass.
             0 | 1 => {
                 exposed_time(gradient_sync, layers * backward)
                     + exposed_time(weight_sync, layers * forward)
@@ -267,7 +275,8 @@ impl StepComponents {
             }
         };
 
-        // The backup of another rank's shard needs that shard's gradients too.
+        // A rank that backs up another rank's optimizer shard repeats its update, so it must
+        // receive that shard's gradients.
         let bandwidth = LINK_EFFICIENCY * cluster.bandwidth(2, cluster.ranks().div_ceil(2));
         let backup_transfer = (mesh.state_copy_count(workload) - 1.0)
             * F32_BYTES

@@ -115,8 +115,8 @@ pub(crate) fn capture(timeout: Duration) -> Result<CapturedStacks, String> {
         let find_free_slot = || {
             SLOTS.iter().find(|slot| {
                 let taken = assigned_slots.iter().any(|(_, taken)| std::ptr::eq(*taken, *slot));
-                let is_late = || slot.count_plus_one.load(Ordering::Acquire) > 0;
-                !taken && (owner_of(slot) == 0 || is_late())
+                let was_filled_after_deadline = || slot.count_plus_one.load(Ordering::Acquire) > 0;
+                !taken && (owner_of(slot) == 0 || was_filled_after_deadline())
             })
         };
         let Some(slot) = previous_slot.or_else(find_free_slot) else { break };
@@ -180,6 +180,7 @@ fn strip_handler_frames(mut addresses: Vec<usize>) -> Vec<usize> {
     };
 
     let outermost = addresses.iter().take(MAX_HANDLER_FRAMES).rposition(is_handler);
+    // Remove everything up to and including the handler, plus the trampoline that follows it.
     addresses.drain(..outermost.map_or(0, |handler| (handler + 2).min(addresses.len())));
     addresses.truncate(MAX_FRAMES_PER_THREAD);
     addresses

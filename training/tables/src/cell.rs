@@ -30,6 +30,7 @@ impl NumericCell {
         let Ok(text) = str::from_utf8(text) else { return Self::Text };
         let boolean = ["false", "true"].iter().position(|word| text.eq_ignore_ascii_case(word));
         match text.parse::<f64>().map(|value| value as f32) {
+            // Adding 0 turns -0 into 0.
             Ok(value) if value.is_finite() => Self::Number(value + 0.0),
             Ok(value) if value.is_nan() => Self::Empty,
             Ok(_) => Self::Infinite,
@@ -39,9 +40,9 @@ impl NumericCell {
     }
 }
 
-/// Parses the first `length` bytes as a decimal with at most 15 digits and no exponent. The
-/// mantissa and the power of ten are both exact, so their quotient is the nearest `f64`. No branch
-/// depends on the sign or the position of the point.
+/// Parses the first `length` bytes as a decimal with at most 15 digits and no exponent. At that
+/// size, `f64` represents both the mantissa and the power of ten exactly, so the division rounds
+/// correctly. The code does not branch on the sign or on the position of the point.
 #[inline(always)]
 pub(crate) fn parse_decimal(text: &[u8], length: usize) -> Option<f32> {
     const POWERS_OF_TEN: [f64; 16] =

@@ -73,9 +73,9 @@ pub(crate) struct ParsedChunk {
     pub(crate) dictionaries: Vec<ChunkDictionary>,
     pub(crate) nonzeros: u64,
     pub(crate) labelled_rows: u64,
-    /// The length that the vectors declare. `required_features` is the length that their keys
-    /// imply.
+    /// The feature count that the vectors declare, if any.
     pub(crate) declared_features: Option<usize>,
+    /// The largest key (feature index) in any sparse vector, plus one.
     pub(crate) required_features: usize,
     /// Notes on how rows were handled, with their positions.
     pub(crate) notes: Vec<(&'static str, u64)>,
@@ -95,6 +95,7 @@ pub(crate) struct ChunkBuilder<'a> {
     pub(crate) values: Vec<f32>,
     pub(crate) keys: Vec<u32>,
     codes: Vec<u32>,
+    /// The current row's class code, or the bits of its `f32` label.
     label: Option<u32>,
     row_error: Option<String>,
     /// Whether there are no categorical columns.
@@ -276,7 +277,8 @@ impl<'a> ChunkBuilder<'a> {
     #[inline(always)]
     pub(crate) fn set_number(&mut self, role: CellRole, value: f32) {
         match role {
-            // Use one canonical NaN, because its bits go into the digest.
+            // Use one canonical NaN, because the value's bits go into the table's digest. Likewise,
+            // adding 0 turns -0 into 0.
             CellRole::Number(slot) if value.is_nan() => self.values[slot as usize] = f32::NAN,
             CellRole::Number(slot) => self.values[slot as usize] = value + 0.0,
             _ => self.label = (!value.is_nan()).then(|| (value + 0.0).to_bits()),

@@ -48,8 +48,8 @@ impl CategoryDictionary {
         self.row_counts.len() as u32 - 1
     }
 
-    /// Returns the values without their rare alternative spellings, which the reader may not have
-    /// seen in the first rows.
+    /// Returns the values, omitting those that are rare spellings of another value. The reader may
+    /// have missed such spellings, because it looks only at the first rows.
     pub(crate) fn canonical_values(
         &self,
         column: &str,
@@ -106,10 +106,11 @@ pub(crate) struct RowCollector {
     pub(crate) is_layout_tentative: bool,
     pub(crate) declared_features: Option<usize>,
     pub(crate) required_features: usize,
-    /// The current file, the unit of its positions (such as "line"), and the position of the next
-    /// chunk.
+    /// The file being read.
     pub(crate) file: String,
+    /// What positions count in this file, such as "line".
     pub(crate) position_unit: &'static str,
+    /// The position at which the next chunk starts.
     pub(crate) position: u64,
 }
 
@@ -189,6 +190,7 @@ impl RowCollector {
         let mut code_maps: Vec<_> =
             chunk.dictionaries.iter().map(|it| vec![None; it.entries.len()]).collect();
         let mut rest = &mut chunk.bytes[..];
+        // Dictionary 0 belongs to the label, so skip it unless the label is a class.
         let first_column = usize::from(!plan.has_classes());
 
         for position in &chunk.row_positions {
@@ -198,6 +200,7 @@ impl RowCollector {
             self.store.register_row(size);
             let row = rest.split_off_mut(..size).expect("a whole row");
 
+            // Skip the row's header word. The label and the category codes follow it.
             let words = &mut row.as_chunks_mut::<4>().0[1..];
             for column in first_column..chunk.dictionaries.len() {
                 let local_code = u32::from_le_bytes(words[column]) as usize;

@@ -47,7 +47,8 @@ impl ColumnSchema {
     /// ignored.
     pub(crate) fn from_table(table: &Table) -> Self {
         let header = table.parts.iter().find_map(|part| part.header.as_ref());
-        // Data frames without names number their columns.
+        // A data frame without column names is exported with the header `0,1,2,…`. These numbers do
+        // not count as names.
         let is_numbered = |names: &&Vec<String>| {
             let names = names.iter().filter(|name| !name.is_empty());
             names.clone().count() > 2
@@ -75,7 +76,7 @@ impl ColumnSchema {
     }
 
     /// Marks the label, and the columns that the job lists as categorical or ignored. `label_size`
-    /// comes from the content type.
+    /// is the number of leading label columns, as declared in the content type.
     pub(crate) fn apply_options(
         self,
         label_size: Option<usize>,
@@ -104,6 +105,7 @@ impl ColumnSchema {
             }
             (None, None) => label_size.map_or(needs_label, |size| size > 0).then_some(0),
         };
+        // Only the first of several label columns is used. It is marked as the label below.
         let label_columns = label_size.filter(|_| label == Some(0)).unwrap_or(0);
         columns
             .list
@@ -130,7 +132,8 @@ impl ColumnSchema {
     /// Returns the index of the column `name`, which was given in the hyperparameter `key`.
     pub(crate) fn find_column(&self, key: &str, name: &str) -> Result<usize, String> {
         let names = || self.list.iter().map(|column| &column.name);
-        // The reader's messages call the first column without a name `_c0`.
+        // `table_reader` calls unnamed columns `_c0`, `_c1`, … in its messages, so accept these
+        // names too.
         let placeholder_number =
             name.strip_prefix("_c").and_then(|index| index.parse::<u32>().ok());
         let placeholder_number =
@@ -179,7 +182,8 @@ impl ColumnSchema {
 
 /// Finds a column with a conventional label name.
 pub(crate) fn find_label_column(names: &[impl AsRef<str>], target: TargetKind) -> Option<usize> {
-    // In unsupervised data, `y` is more likely a coordinate.
+    // In unsupervised data, skip the last conventional name, `y`, which is more likely a
+    // coordinate.
     let label_names =
         &LABEL_COLUMN_NAMES[..LABEL_COLUMN_NAMES.len() - usize::from(target == TargetKind::None)];
     label_names

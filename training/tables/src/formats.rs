@@ -97,6 +97,7 @@ pub(crate) fn content_type_parameter<'a>(content_type: &'a str, name: &str) -> O
     matching_pair.map(|(_, value)| value.trim().trim_matches('"'))
 }
 
+/// Copies the content type's parameters, such as `label_size`, into the plan.
 pub(crate) fn apply_content_type(
     content_type: &str,
     plan: &mut ParsePlan<'_>,
@@ -144,7 +145,7 @@ pub(crate) fn read_sources(
 
         let rows_before = collector.rows_seen;
         collector.start_file(&source.name, "line", 1);
-        // Only row-level errors already include the file name.
+        // Errors in a row already start with the file name. Add the name to all other errors.
         read_vectors(source, *format, plan, collector).map_err(|message| {
             match message.starts_with(&source.name) {
                 true => message,

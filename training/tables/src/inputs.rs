@@ -12,7 +12,8 @@ use crate::options::TableOptions;
 use crate::plan::{ParsePlan, ReadPurpose};
 use crate::preprocessor::Preprocessor;
 
-/// The feature limit for reading column-based input with a model trained on vectors.
+/// A model trained on feature vectors also accepts tables such as CSV, if it has at most this many
+/// features.
 const MAX_CELL_FEATURES: usize = 1_000_000;
 
 /// The columns that a model was trained on, with their roles.
@@ -99,7 +100,8 @@ impl ParsePlan<'_> {
         }
 
         let mut all_columns: Vec<usize> = (0..roles.len()).collect();
-        // If training had no label column, the label comes first. Only held-out data may add one.
+        // The training data had no label column, but these rows may have a label: either the
+        // training vectors were labelled, or this is held-out data. Expect it in the first column.
         let may_have_label = self.had_labels || self.purpose == ReadPurpose::HeldOut;
         if !roles.contains(&CellRole::Label) && (may_have_label || self.needs_label()) {
             all_columns.insert(0, roles.len());
@@ -140,7 +142,8 @@ impl ParsePlan<'_> {
         label_size: Option<usize>,
     ) -> Result<Vec<CellRole>, String> {
         let numeric_count = self.numeric_count.unwrap_or(0);
-        // Cap the count: wider orders cannot match, and there may be millions of features.
+        // There may be millions of features, so list only `width + 1` of them. An order that is
+        // wider than the row cannot match anyway.
         let (roles, orders) = self.column_orders(numeric_count.min(width + 1), label_size);
         match orders.iter().find(|order| order.len() == width) {
             Some(order) => Ok(order.iter().map(|index| roles[*index]).collect()),

@@ -27,7 +27,7 @@ mod tests;
 
 pub use formats::{CONTENT_TYPES, Format, request_content_types};
 pub use message::{EncodedResponse, InferenceError, InferenceRequest, ParseNotes};
-pub use open::{check_channels, holds_records};
+pub use open::{check_channels, has_table_only_format};
 pub use options::{TableOptions, TargetKind, hyperparameters};
 pub use preprocessor::Preprocessor;
 pub use response::OutputField;

@@ -38,7 +38,7 @@ impl<'a> InferenceRequest<'a> {
             "application/octet-stream",
             "application/x-www-form-urlencoded",
             "text/plain",
-            // Workbooks are detected from their first bytes.
+            // Excel workbooks have no `Format`. The reader recognizes them from their first bytes.
             "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet",
         ];
 
@@ -64,6 +64,7 @@ impl<'a> InferenceRequest<'a> {
         let charset = content_type_parameter(self.content_type, "charset").map(str::as_bytes);
         if let Some(encoding) = charset.and_then(Encoding::for_label).filter(|it| *it != UTF_8) {
             return match encoding.decode(self.body) {
+                // The flag says whether decoding met invalid bytes.
                 (text, _, false) => Ok(text.into_owned().into_bytes().into()),
                 _ => {
                     Err(format!("the request is not {}: correct `charset`", encoding.name()).into())

@@ -42,7 +42,7 @@ impl Table {
         let preprocessor = Preprocessor::fit(&plan, &mut collector);
         let preprocessor = preprocessor.map_err(|message| channel.source().malformed(message))?;
 
-        describe_columns(&preprocessor, &mut collector.findings);
+        report_column_roles(&preprocessor, &mut collector.findings);
         if !preprocessor.columns.has_names && plan.implies_label(preprocessor.columns.list.len()) {
             collector.findings.warn(IMPLIED_LABEL_WARNING);
         }
@@ -73,6 +73,7 @@ impl Table {
             .class_indices(&collector)
             .map_err(|message| channel.source().malformed(message))?;
         let mut class_rows = vec![0; preprocessor.classes.len()];
+        // Dictionary 0 holds the classes. The others belong to the categorical columns.
         for (index, rows) in classes.iter().zip(&collector.dictionaries[0].row_counts) {
             class_rows[*index as usize] += *rows;
         }
@@ -80,7 +81,7 @@ impl Table {
         let rows = EncodedRows::new(&mut collector, &preprocessor, classes);
         let row_count = rows.store.rows;
         let features = preprocessor.features();
-        describe_cells(&preprocessor, &rows, &mut collector);
+        report_missing_and_unknown_values(&preprocessor, &rows, &mut collector);
 
         if is_training && class_rows.iter().filter(|rows| **rows > 0).count() == 1 {
             collector.findings.warn("all rows have the same label");
@@ -208,7 +209,7 @@ pub fn check_channels(
 
 /// Returns whether a channel's first file is RecordIO, libsvm or a workbook. These formats are
 /// always tabular.
-pub fn holds_records(channel: &Channel<'_>) -> bool {
+pub fn has_table_only_format(channel: &Channel<'_>) -> bool {
     let inspect_first_file = || {
         let path = list_table_files(channel).ok()?.0.into_iter().next()?;
         let mut prefix = Vec::new();
@@ -280,7 +281,7 @@ fn read_channel(
     }
 }
 
-fn describe_columns(preprocessor: &Preprocessor, findings: &mut ChannelFindings) {
+fn report_column_roles(preprocessor: &Preprocessor, findings: &mut ChannelFindings) {
     let Preprocessor { columns, categories, .. } = preprocessor;
     match (columns.of_kind(ColumnKind::Label).next().map(|it| excerpt(&it.name)), columns.has_names)
     {
@@ -324,7 +325,11 @@ fn count_unknown_categories(
     counts.filter(|(_, count)| *count > 0).collect()
 }
 
-fn describe_cells(preprocessor: &Preprocessor, rows: &EncodedRows, collector: &mut RowCollector) {
+fn report_missing_and_unknown_values(
+    preprocessor: &Preprocessor,
+    rows: &EncodedRows,
+    collector: &mut RowCollector,
+) {
     let text = match preprocessor.means.is_empty() {
         true => "empty cells are read as 0",
         false => "empty cells get the mean of their column in training",

@@ -1,8 +1,9 @@
 //! The storage encoding of a row. Equal rows have identical bytes, regardless of the input format.
 //!
-//! A row consists of a header, a label, one code per categorical column, the keys if it is sparse,
-//! and the numeric values. Values take one byte each if all are integers from 0 to 255. Dense rows
-//! omit trailing zeros. An empty cell is NaN.
+//! A row consists of a header, a label, one code per categorical column, the keys (feature indices)
+//! if it is sparse, and the numeric values. The header holds the value count above two flag bits.
+//! Values take one byte each if all are integers from 0 to 255. Dense rows omit trailing zeros. An
+//! empty cell is NaN.
 
 const SPARSE_FLAG: u32 = 1;
 const FLOATS_FLAG: u32 = 2;
@@ -63,7 +64,8 @@ impl<'a> PackedRow<'a> {
     }
 }
 
-/// Returns the low byte of an integral value. Adding 2^23 vectorizes much better than a cast.
+/// Returns the low byte of an integral value. Adding 2^23 moves the integer into the low mantissa
+/// bits, and vectorizes much better than a cast.
 #[inline(always)]
 fn low_byte(value: f32) -> u32 {
     (value + 8_388_608.0).to_bits() & 255

@@ -45,7 +45,9 @@ pub(crate) struct ParsePlan<'a> {
     pub(crate) is_declared_csv: bool,
     /// Options taken from the content type's parameters.
     pub(crate) reader_options: table_reader::ReadOptions,
+    /// The number of leading label columns, from the content type.
     pub(crate) label_size: Option<usize>,
+    /// The names of the feature field and the label field, from the content type.
     pub(crate) attributes: Vec<String>,
 }
 
@@ -87,8 +89,8 @@ impl<'a> ParsePlan<'a> {
         matches!(self.target, TargetKind::Classes(_))
     }
 
-    /// Returns the possible names of the label column. Excludes `y`, which is just as likely to be
-    /// a class value.
+    /// Returns the label column names by which a header row can be recognized. Excludes `y`, the
+    /// last conventional name, which is just as likely to be a class value in a data row.
     pub(crate) fn label_names(&self) -> Vec<String> {
         let default_names = LABEL_COLUMN_NAMES[..LABEL_COLUMN_NAMES.len() - 1]
             .iter()

@@ -26,13 +26,14 @@ pub struct Preprocessor {
     /// The hyperparameter `label`.
     pub(crate) label: Option<String>,
     pub(crate) had_labels: bool,
-    /// How the columns were formatted in the file. `None` for vector data and for models from
-    /// release a4043d3.
+    /// How the columns were formatted in the file. `None` for vector data, and for legacy models
+    /// (release a4043d3).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) layout: Option<TableLayout>,
-    /// Stored by that release instead of `layout`.
+    /// Only legacy models store this flag, in place of `layout`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) had_decimal_commas: bool,
+    /// The number of numeric features.
     pub(crate) numbers: usize,
     /// The column means, used to fill empty cells. Empty for very wide tables.
     pub(crate) means: Vec<f32>,
@@ -118,8 +119,8 @@ impl Preprocessor {
         }
     }
 
-    /// Fits a preprocessor to the training data. Drops string columns that do not look categorical,
-    /// and marks their dictionaries as full.
+    /// Fits a preprocessor to the training data. Drops string columns that do not look categorical.
+    /// It sets `is_full` on their dictionaries, which tells `EncodedRows` to skip them.
     pub(crate) fn fit(plan: &ParsePlan<'_>, collector: &mut RowCollector) -> Result<Self, String> {
         let mut columns = plan.columns.as_deref().cloned().unwrap_or_default();
         let numeric_count = plan

@@ -40,7 +40,7 @@ impl<'a> FieldValues<'a> {
             }
         };
 
-        // Larger numbers would lose digits in a client.
+        // A client that parses numbers as `f64` would lose digits above about 9e15 (2^53).
         let is_number = |class_name: &String| {
             serde_json::from_str::<f64>(class_name).is_ok_and(|it| it.abs() < 9e15)
         };
@@ -125,8 +125,8 @@ impl InferenceRequest<'_> {
 
         let body =
             encode_body(format, list_key, &fields).expect("memory takes all that is written");
-        let remarks = self.parse_notes.get().cloned().unwrap_or_default();
-        Ok(EncodedResponse { parse_notes: remarks, ..EncodedResponse::new(format, body) })
+        let parse_notes = self.parse_notes.get().cloned().unwrap_or_default();
+        Ok(EncodedResponse { parse_notes, ..EncodedResponse::new(format, body) })
     }
 }
 

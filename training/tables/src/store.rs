@@ -9,7 +9,8 @@ use crate::packed::PackedRow;
 
 /// The size above which rows spill to a file.
 const MAX_MEMORY_BYTES: usize = if cfg!(test) { 1 << 12 } else { 8 << 20 };
-/// The index is halved at this length, until its groups of rows fill a page.
+/// When the row index reaches this length, every second entry is dropped, which doubles the rows
+/// per entry. This stops once an entry covers about a page of data.
 const INDEX_COMPACTION_LENGTH: usize = if cfg!(test) { 1 << 6 } else { 1 << 17 };
 const PAGE_BYTES: u64 = 4096;
 /// The number of bytes read at a time, small enough to stay in the CPU cache.
@@ -74,6 +75,7 @@ impl RowStore {
     /// Indexes a row of `size` bytes. The caller appends its bytes to the spool afterwards.
     #[inline]
     pub(crate) fn register_row(&mut self, size: usize) {
+        // Only the first row of each group gets an index entry.
         if self.rows.trailing_zeros() >= self.group_shift {
             let length = self.index.len();
             if length >= INDEX_COMPACTION_LENGTH

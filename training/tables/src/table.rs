@@ -104,8 +104,8 @@ pub(crate) struct EncodedRows {
 }
 
 impl EncodedRows {
-    /// Takes the rows out of the collector. In training data, a full dictionary marks a dropped
-    /// column.
+    /// Takes the rows out of the collector. In training data, a column whose dictionary has
+    /// `is_full` set was dropped by the preprocessor, and gets no features.
     pub(crate) fn new(
         collector: &mut RowCollector,
         preprocessor: &Preprocessor,
@@ -121,7 +121,8 @@ impl EncodedRows {
                 return Vec::new();
             };
 
-            // Legacy models match even short strings case-insensitively.
+            // Legacy models, which have no stored layout, ignore case even for short categories.
+            // `vocabulary.find` does not, so this lookup is the fallback.
             let legacy_lookup = |text: &str| {
                 let is_legacy_model = preprocessor.layout.is_none()
                     && vocabulary.values().len() <= MAX_INFERRED_CATEGORIES;
@@ -157,7 +158,7 @@ impl EncodedRows {
     fn for_each_row(
         &self,
         selection: RowSelection<'_>,
-        mut for_each_row: impl FnMut(PackedRow<'_>),
+        mut visit_row: impl FnMut(PackedRow<'_>),
     ) -> Result<(), String> {
         let (range, list) = match selection {
             RowSelection::Range(range) => (Some(range), &[][..]),
@@ -168,7 +169,7 @@ impl EncodedRows {
         let runs = list.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len() as u64);
         let mut buffer = Vec::new();
         for rows in range.into_iter().chain(runs) {
-            let result = self.store.read(rows, &mut buffer, &mut for_each_row);
+            let result = self.store.read(rows, &mut buffer, &mut visit_row);
             result.map_err(|error| store::spool_error_message(&error))?;
         }
         Ok(())

@@ -59,6 +59,7 @@ fn seeded_rng(mut state: u64) -> impl FnMut(u64) -> u64 {
 fn strings_are_one_hot_encoded_and_empty_cells_use_the_mean() {
     let table = open_table(PEOPLE, CLASSES).expect("a table");
     let rows = all_rows(&table);
+    // Each row is age, weight, town=Bern, town=Köln. The mean weight is 65.875.
     assert_eq!(rows.values, [30., 61.5, 1., 0., 50., 65.875, 0., 1., 40., 70.25, 1., 0.]);
     assert_eq!((rows.labels, table.class_rows()), (vec![1., 0., 0.], &[2, 1][..]));
     assert_eq!(table.preprocessor().feature_name(3), "town=Köln");

@@ -1,6 +1,6 @@
-//! Resolves a job's data channels to local paths. Files, and buckets in the cluster's folder, are
-//! used in place. Encrypted buckets and other `s3://` channels are copied once per host, and then
-//! updated incrementally.
+//! Resolves a job's data channels to local paths. Local files are used in place, as are buckets
+//! that the cluster stores in a local folder. Encrypted buckets and other `s3://` channels are
+//! copied once per host, and then updated incrementally.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,8 +21,8 @@ use crate::error::TrainError;
 
 /// The minimum time between two progress lines.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The time between progress lines grows to the elapsed time divided by this: about thirty lines in
-/// an hour.
+/// Progress lines become rarer as a download goes on: their interval is the elapsed time divided by
+/// this number.
 const PROGRESS_BACKOFF_DIVISOR: u32 = 20;
 
 /// Returns each channel's local path, downloading data where needed. `selections` holds the
@@ -34,9 +34,9 @@ pub fn localize_channels(
 ) -> Result<LocalChannels, TrainError> {
     let mut local_paths = LocalChannels::new();
     for (name, uri) in uris {
-        let is_augmented =
+        let is_augmented_manifest =
             selections.get(name).is_some_and(|it| it.rule == SelectionRule::Augmented);
-        let selection = selections.get(name).filter(|_| !is_augmented);
+        let selection = selections.get(name).filter(|_| !is_augmented_manifest);
         let mut path = match uri.split_once("://") {
             Some(("file", path)) => PathBuf::from(path),
             _ if is_object_uri(uri) => fetch_channel(name, uri, selection, store_config)?,
@@ -52,7 +52,8 @@ pub fn localize_channels(
         let mut on_progress = progress_printer(name, |line| eprintln!("{line}"));
         path = plaintext_path(&path, store_config, &scratch_dir(), &mut on_progress)
             .map_err(|it| channel_error(name, uri, &it))?;
-        if is_augmented {
+        // An augmented manifest refers to further files, which must be fetched too.
+        if is_augmented_manifest {
             let result = run_download(name, |runtime, on_progress| {
                 runtime.block_on(gather_manifest_files(
                     uri,
@@ -106,8 +107,8 @@ fn fetch_channel(
 
 fn channel_error(channel: &str, uri: &str, error: &StoreError) -> TrainError {
     let message = match error {
-        StoreError::NotFound { location: place, .. } => {
-            format!("channels.{channel}: nothing is at `{uri}` ({place})")
+        StoreError::NotFound { location, .. } => {
+            format!("channels.{channel}: nothing is at `{uri}` ({location})")
         }
         _ => format!("channels.{channel}: {error}"),
     };
@@ -141,19 +142,14 @@ fn progress_printer(channel: &str, mut print: impl FnMut(String)) -> impl FnMut(
     let started_at = Instant::now();
     let mut last_printed_at = started_at;
     move |progress| {
-        let DownloadProgress::Fetching {
-            objects,
-            total_objects: of_objects,
-            bytes,
-            total_bytes: of_bytes,
-        } = progress
+        let DownloadProgress::Fetching { objects, total_objects, bytes, total_bytes } = progress
         else {
             print(format!(
                 "channel {channel}: waiting for another process on this host to fetch it"
             ));
             return;
         };
-        if objects < of_objects
+        if objects < total_objects
             && last_printed_at.elapsed()
                 < MIN_PROGRESS_INTERVAL.max(started_at.elapsed() / PROGRESS_BACKOFF_DIVISOR)
         {
@@ -162,9 +158,9 @@ fn progress_printer(channel: &str, mut print: impl FnMut(String)) -> impl FnMut(
 
         last_printed_at = Instant::now();
         let objects = format_thousands(objects);
-        let of_objects = format_thousands(of_objects);
-        let bytes = format_byte_progress(bytes, of_bytes);
-        print(format!("channel {channel}: {objects} of {of_objects} objects, {bytes}"));
+        let total_objects = format_thousands(total_objects);
+        let bytes = format_byte_progress(bytes, total_bytes);
+        print(format!("channel {channel}: {objects} of {total_objects} objects, {bytes}"));
     }
 }
 
@@ -211,13 +207,13 @@ mod tests {
         let mut report = progress_printer("train", |line| lines.push(line));
         report(DownloadProgress::Waiting);
         for objects in [1, 12_340, 59_999, 60_000] {
-            let of_objects = 60_000;
-            let of_bytes = 4 << 30;
+            let total_objects = 60_000;
+            let total_bytes = 4 << 30;
             report(DownloadProgress::Fetching {
                 objects,
-                total_objects: of_objects,
+                total_objects,
                 bytes: 1_288_490_189,
-                total_bytes: of_bytes,
+                total_bytes,
             });
         }
         drop(report);

@@ -27,7 +27,7 @@ pub(crate) const PRECISIONS: [(Precision, &str); 3] =
 
 type CheckResult<T = ()> = Result<T, Box<dyn Error>>;
 
-/// The check that one process runs. The last four use the first visible GPU.
+/// The check that one process runs. All except `Admit` and `Describe` use the first visible GPU.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum CheckStage {
     /// Fails if a job with these resources cannot run on this host.
@@ -276,16 +276,17 @@ fn check_operations(gpu: Gpu) -> CheckResult {
 
         for case in cases.iter().filter(|case| case.applies_to(precision)) {
             emit_event(&CheckEvent::Started(format!("{} in {name}", case.name)));
-            let difference = case.compare(gpu);
-            let ops::gpu::CheckResult {
-                max_error: found, tolerance: allowed, stayed_on_gpu, ..
-            } = difference;
-            let error_message = (!difference.is_acceptable()).then(|| match stayed_on_gpu {
-                true => format!("{} is off by {found:.1e} (allowed: {allowed:.0e})", case.name),
+            let comparison = case.compare(gpu);
+            let ops::gpu::CheckResult { max_error, tolerance, stayed_on_gpu, .. } = comparison;
+            let error_message = (!comparison.is_acceptable()).then(|| match stayed_on_gpu {
+                true => {
+                    format!("{} is off by {max_error:.1e} (allowed: {tolerance:.0e})", case.name)
+                }
                 false => format!("{} ran on the processor", case.name),
             });
             // JSON has no infinity.
-            let distance = if found == 0.0 { 0.0 } else { (found / allowed).min(f32::MAX) };
+            let distance =
+                if max_error == 0.0 { 0.0 } else { (max_error / tolerance).min(f32::MAX) };
             emit_event(&CheckEvent::Compared { precision: name.into(), distance, error_message });
         }
     }

@@ -1,9 +1,9 @@
 //! Decides when to save the training state, and lets the ranks agree that a checkpoint is complete.
 //!
-//! Each rank writes its shard of the tensors in the background. At every step boundary, the ranks
-//! count the finished shards in the same small all-reduce that carries stop votes. Once all are
-//! finished, the shard entries are gathered and rank 0 writes the manifest. No rank waits for
-//! another's upload, and the coordinator is not involved.
+//! Each rank writes its shard of the tensors in the background. After every step, the ranks already
+//! run a small all-reduce to decide whether to stop. That all-reduce also counts the finished
+//! shards. Once all shards are finished, their entries are gathered and rank 0 writes the manifest.
+//! No rank waits for another's upload, and the coordinator is not involved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -94,13 +94,14 @@ impl Checkpointer {
             info,
             when_behind: spec.checkpoint.when_behind,
             pending: None,
-            latest_step: membership.restore.as_ref().map(|fact| fact.step),
+            latest_step: membership.restore.as_ref().map(|checkpoint_info| checkpoint_info.step),
             committing_steps: BTreeSet::new(),
             control: control.clone(),
         })
     }
 
-    /// Allocates the memory for the first copy while the first steps are computed.
+    /// Allocates the memory for the first checkpoint's copy of the state, while the first steps are
+    /// computed.
     pub fn reserve(&mut self, table: &ParamTable, state: &TrainState) -> Result<(), TrainError> {
         let local_tensors = self.tensors_to_write(state.tensors(table));
         let elements: usize = local_tensors.iter().map(|tensor| tensor.range.len()).sum();
@@ -197,15 +198,16 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Finishes and reports the earlier checkpoints before rank 0 waits for the pending one. A spot deadline may
-    /// cut that upload off, and the leader would never learn of them.
+    /// Finishes the earlier checkpoints and reports them to the leader. Rank 0 does this before it
+    /// waits for the pending upload. If a spot host were reclaimed during that wait, the leader
+    /// would never learn of the earlier checkpoints.
     fn report_earlier_checkpoints(&mut self) -> Result<(), TrainError> {
         while self.pending.is_some()
             && let Some(step) = self.committing_steps.first().copied()
         {
-            let fact = self.saver()?.wait_committed(step)?;
+            let checkpoint_info = self.saver()?.wait_committed(step)?;
             self.committing_steps.remove(&step);
-            self.control.report(&RankReport::Checkpoint(fact))?;
+            self.control.report(&RankReport::Checkpoint(checkpoint_info))?;
         }
         Ok(())
     }
@@ -234,9 +236,11 @@ impl Checkpointer {
 
     /// Returns the checkpoints whose manifest was written since the last call. Only rank 0 has any.
     pub fn poll_committed(&mut self) -> Result<Vec<CheckpointInfo>, TrainError> {
-        let facts = self.saver()?.poll_committed()?;
-        self.committing_steps.retain(|step| facts.iter().all(|fact| fact.step != *step));
-        Ok(facts)
+        let committed_checkpoints = self.saver()?.poll_committed()?;
+        self.committing_steps.retain(|step| {
+            committed_checkpoints.iter().all(|checkpoint_info| checkpoint_info.step != *step)
+        });
+        Ok(committed_checkpoints)
     }
 
     /// Returns the step of the newest checkpoint not known to be complete. It is lost if this rank
@@ -255,12 +259,12 @@ impl Checkpointer {
         self.report_earlier_checkpoints()?;
         self.commit_pending(communicator)?;
 
-        let mut facts = self.poll_committed()?;
+        let mut committed_checkpoints = self.poll_committed()?;
         for step in std::mem::take(&mut self.committing_steps) {
-            facts.push(self.saver()?.wait_committed(step)?);
+            committed_checkpoints.push(self.saver()?.wait_committed(step)?);
         }
-        facts.sort_by_key(|fact| fact.step);
-        Ok(facts)
+        committed_checkpoints.sort_by_key(|checkpoint_info| checkpoint_info.step);
+        Ok(committed_checkpoints)
     }
 
     /// Takes the saver, to write the final model files. Nothing can be staged afterwards.
@@ -278,15 +282,16 @@ impl Checkpointer {
     }
 }
 
-/// Returns the callback that stops waiting for the store when the group is interrupted, so that
-/// this rank can join the next generation. It also reports long waits, which the leader would
-/// otherwise treat as a hang.
+/// Returns a callback that tells the saver to stop waiting for the store once the process group is
+/// interrupted. This frees the rank to join the next group. The callback also reports long waits,
+/// which the leader would otherwise treat as a hang.
 fn abandon_condition(control: ControlSocket) -> impl Fn(Duration) -> bool + Send + Sync {
     let last_second = AtomicU64::new(0);
     move |waited| {
         let second = waited.as_secs();
         if last_second.swap(second, Ordering::Relaxed) != second && waited >= MIN_REPORTED_WAIT {
-            // If the worker is gone, this process exits too.
+            // Ignore the error: reporting fails if the worker is gone, and then this process exits
+            // too.
             let _ = control.report(&RankReport::waiting_for_store());
         }
         control.is_interrupted()

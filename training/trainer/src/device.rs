@@ -62,7 +62,7 @@ pub(crate) fn cuda_precision(precision: Precision) -> cuda::Precision {
 ///
 /// [`api::fingerprint`] decides whether a job can resume under a given fingerprint.
 pub(crate) fn fingerprint(resources: &JobResources, device: &Device) -> String {
-    let rounding = match (resources.precision, device) {
+    let precision_suffix = match (resources.precision, device) {
         (Precision::F32, _) => String::new(),
         (Precision::Tf32, _) => "+tf32".into(),
         (Precision::Bf16, Device::Gpu(_)) => "+bf16".into(),
@@ -70,9 +70,9 @@ pub(crate) fn fingerprint(resources: &JobResources, device: &Device) -> String {
     };
     let host = match device {
         Device::Cpu => {
-            format!("cpu {} {}{rounding}", std::env::consts::ARCH, instruction_set())
+            format!("cpu {} {}{precision_suffix}", std::env::consts::ARCH, instruction_set())
         }
-        Device::Gpu(gpu) => gpu_fingerprint(*gpu, &rounding),
+        Device::Gpu(gpu) => gpu_fingerprint(*gpu, &precision_suffix),
     };
 
     format!(
@@ -84,7 +84,7 @@ pub(crate) fn fingerprint(resources: &JobResources, device: &Device) -> String {
 
 /// Describes a GPU. cuBLAS is bitwise reproducible only within one version, on GPUs with the same
 /// multiprocessor count.
-fn gpu_fingerprint(gpu: cuda::Gpu, rounding: &str) -> String {
+fn gpu_fingerprint(gpu: cuda::Gpu, precision_suffix: &str) -> String {
     let cuda::GpuProperties { name, architecture, multiprocessors, .. } = gpu.properties();
     let [_driver, nvrtc, cublas] =
         gpu.libraries().library_info().each_ref().map(|library| &library.version);
@@ -100,7 +100,7 @@ fn gpu_fingerprint(gpu: cuda::Gpu, rounding: &str) -> String {
     };
 
     format!(
-        "cuda {name} sm_{architecture}x{multiprocessors}{rounding} cublas={cublas}{variables} nvrtc={nvrtc} kernels={}{rejected_kernels}",
+        "cuda {name} sm_{architecture}x{multiprocessors}{precision_suffix} cublas={cublas}{variables} nvrtc={nvrtc} kernels={}{rejected_kernels}",
         &kernels[..12]
     )
 }

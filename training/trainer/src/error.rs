@@ -130,7 +130,8 @@ impl TrainError {
 impl From<checkpoint::SaveError> for TrainError {
     fn from(error: checkpoint::SaveError) -> Self {
         match error {
-            // The real error is the group abort that caused the wait to be abandoned.
+            // A wait for the store is abandoned only when the process group is aborted, so report
+            // the abort.
             checkpoint::SaveError::Abandoned => {
                 let reason = "the wait for the store was abandoned: its group is broken off".into();
                 Self::Collective(collective::CollectiveError::Aborted { reason })

@@ -35,8 +35,8 @@ pub use rank::run_rank;
 pub use self_test::run_self_test;
 pub use train::TrainOutcome;
 
-// Every operation allocates and frees tensors. The system allocator returns large ones to the
-// kernel, which must then zero the memory again. The allocator is set here because the binary's
-// crate is built without optimisation.
+// Use mimalloc, because every operation allocates and frees tensors. The system allocator returns
+// large allocations to the kernel, which must then zero the memory again. The allocator is declared
+// in this crate so that its calls are optimised; the binary's crate is built without optimisation.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

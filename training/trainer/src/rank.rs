@@ -53,8 +53,9 @@ pub fn run_rank() -> ExitCode {
         Err(error) => {
             eprintln!("error: {error}");
             if let Some(recorder) = &recorder {
-                // Send the flight log first, because the worker may kill this process once it has
-                // the error. The error is reported even if this fails.
+                // Send the flight log (this rank's recent collective operations) first, because the
+                // worker may kill this process once it has the error. The error is reported even if
+                // sending the log fails.
                 let _ = control.report(&final_flight_log(recorder, &error));
             }
 
@@ -77,7 +78,7 @@ fn run(
     orders: OrderReceiver,
     recorder: &mut Option<FlightRecorder>,
 ) -> Result<(), TrainError> {
-    let RankOrder::Assignment { assignment, store, data, access_scope: reach, .. } =
+    let RankOrder::Assignment { assignment, store, data, access_scope, .. } =
         orders.next(ASSIGNMENT_TIMEOUT)?
     else {
         return Err(protocol_error("the first order is not an assignment"));
@@ -85,8 +86,8 @@ fn run(
     let Assignment::Train(assignment) = *assignment else {
         return Err(protocol_error("this assignment is not for a rank"));
     };
-    if let Some(reach) = reach {
-        store::access_scope::restrict_process(*reach);
+    if let Some(access_scope) = access_scope {
+        store::access_scope::restrict_process(*access_scope);
     }
 
     let spec = &assignment.spec;
@@ -123,12 +124,13 @@ fn run(
         channels::localize_channels(&spec.channel_uris(), &spec.selections(), &store)?;
     let store = Store::open(&store, &store.uri).map_err(SaveError::from)?;
     let reporter = control.clone();
-    // If the worker is gone, this process exits too.
+    // Ignore report errors: they mean that the worker is gone, and then this process exits too.
     Store::wait_out_outages(move || drop(reporter.report(&RankReport::waiting_for_store())));
 
     let algorithm = algorithms::find_algorithm(&spec.algorithm)?;
     let training = algorithm.open(spec, &local_channels)?;
     let channel_reports = training.reports();
+    // A spare is a standby process that waits to replace a lost rank.
     if assignment.rank.0 == 0 && !assignment.spare {
         algorithm
             .schema()
@@ -146,6 +148,7 @@ fn run(
             Optimizer::from_hyperparameters(&spec.hyperparameters, total_steps),
             problem.train.digest().to_owned(),
         ),
+        // A classical algorithm updates its own state, which is treated as one block of parameters.
         TrainingTask::Learner(learner) => {
             let to_param_spec = |(name, shape): &(String, Vec<usize>)| ParamSpec {
                 shape: shape.clone(),

@@ -1,11 +1,13 @@
 //! Decides which state a new generation (set of ranks) resumes from, and which ranks transfer it to
 //! which.
 //!
-//! The decision is a pure function of all members' offers, so every member reaches the same result.
+//! Each member (rank) publishes an *offer*, which describes the state that it holds. The decision
+//! is a pure function of all offers, so every member reaches the same result.
+//!
 //! After a group breaks, only some members may have finished the current step. The job resumes from
-//! the newest step that any member finished, provided that together they hold its whole state. Each
-//! member receives an exact copy of whatever it lacks. The stored checkpoint is used only if part
-//! of the state is lost or the checkpoint is newer.
+//! the newest step that any member finished, provided that the members together hold that step's
+//! whole state. Each member receives an exact copy of whatever it lacks. The stored checkpoint is
+//! used only if part of the state is lost or the checkpoint is newer.
 
 pub(crate) mod agreement;
 pub(crate) mod member;
@@ -204,6 +206,8 @@ mod tests {
         text.split_whitespace().zip(layouts).map(offer).collect()
     }
 
+    /// Formats the decision. "7 0-2 1-2" means: resume at step 7, with transfers from ranks 0 and 1
+    /// to rank 2.
     fn describe_decision(
         text: &str,
         layouts: &[Vec<StateLayout>],

@@ -69,8 +69,9 @@ pub fn run_self_test(should_test_gpu: bool) -> ExitCode {
 
 /// Runs a short form of `cluster check gpu` on the first visible GPU.
 ///
-/// User programs bring their own libraries, and some need no GPU. The test therefore passes if
-/// Cohort's libraries are missing, fail to load or reject the GPU, or if other processes occupy it.
+/// The test also passes if the CUDA libraries that Cohort needs are missing, fail to load or reject
+/// the GPU, or if other processes occupy it. The host can still run user programs then: they bring
+/// their own libraries, and some need no GPU.
 fn test_gpu() -> Result<(), String> {
     let _ = api::protocol::control::die_with_parent();
     let Ok(libraries) = Libraries::from_environment() else { return Ok(()) };

@@ -133,10 +133,10 @@ impl TrainState {
     pub fn restore(
         &mut self,
         table: &ParamTable,
-        restore: &mut CheckpointReader,
+        reader: &mut CheckpointReader,
         rank: Rank,
     ) -> Result<(), TrainError> {
-        let step = restore.manifest().step;
+        let step = reader.manifest().step;
         let tensors = self.tensors(table);
         let is_whole = self.layout.len() == table.len && table.is_unsharded();
 
@@ -153,9 +153,9 @@ impl TrainState {
         }
 
         let result = if is_whole {
-            restore.read_all(&mut targets)
+            reader.read_all(&mut targets)
         } else {
-            restore.read(&mut targets, &ReadOptions::for_rank(rank)).map(drop)
+            reader.read(&mut targets, &ReadOptions::for_rank(rank)).map(drop)
         };
         result.map_err(|error| TrainError::restore(step, error))?;
         self.step = step;
@@ -188,6 +188,8 @@ fn full_shape(entry: &ParamEntry) -> Vec<u64> {
 fn checkpoint_slices(param: &ParamSlice<'_>, shape: &[u64], tensor_rank: u32) -> Vec<Slice> {
     let mut slices = Vec::new();
     let mut end = 0;
+    // With tensor parallelism, a rank stores one or more regions of the tensor back to back.
+    // Intersect the parameter range with each region.
     for (dimension, range) in param.entry.slices(tensor_rank as usize) {
         let region = Slice::along_dimension(shape, dimension, range.start as u64..range.end as u64);
         let start = end;

@@ -42,7 +42,8 @@ use crate::train::order::SampleOrder;
 use crate::train::samples::StepSamples;
 use crate::train::slowest::find_slowest_rank;
 
-/// How a rank's work in a generation ended without an error.
+/// How a rank's work ended, without an error, in one *generation* (the lifetime of a process
+/// group).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrainOutcome {
     /// The job ran to its last step and the model is written.
@@ -69,8 +70,8 @@ pub struct Trainer {
     /// When the last update was enqueued on the GPU. The host does not wait for it, so the next
     /// step's time counts from then.
     update_enqueued_at: Option<Instant>,
-    /// Time that each lane of this rank took in the last step, in microseconds.
-    microbatch_micros: i64,
+    /// This rank's mean compute time per lane in the last step, in microseconds.
+    lane_compute_micros: i64,
     /// Time that this rank waited for others in the last step, in microseconds.
     wait_micros: i64,
     /// The previous step's wait time, averaged over all ranks.
@@ -124,7 +125,7 @@ impl Trainer {
             recorder,
             started_at: Instant::now(),
             update_enqueued_at: None,
-            microbatch_micros: 0,
+            lane_compute_micros: 0,
             wait_micros: 0,
             mean_wait_seconds: None,
             slowest: None,
@@ -146,12 +147,12 @@ impl Trainer {
     }
 
     fn run_steps(&mut self, rank_state: &mut RankState) -> Result<TrainOutcome, TrainError> {
-        // Reset the last step, because a rank that just joined knows of no early finish and all
-        // ranks must agree.
+        // Forget any earlier decision to finish early. A rank that has just joined does not know of
+        // it, and all ranks must agree on the last step.
         rank_state.last_step = RankState::planned_last_step(&rank_state.spec, &rank_state.training);
 
-        // The previous generation may have been interrupted before the work due after its last
-        // step.
+        // The previous generation may have been interrupted between a step and its checkpoint or
+        // validation, so run those now.
         if rank_state.step().0 > 0 {
             rank_state.stop_if_learner_done();
             self.checkpoint_if_due(rank_state)?;
@@ -219,9 +220,10 @@ impl Trainer {
 
     /// Reports complete checkpoints before the group ends, so that they are not lost.
     fn report_committed(&mut self) {
-        for fact in self.checkpoints.poll_committed().unwrap_or_default() {
-            // If the worker is gone, this process exits too.
-            let _ = self.control.report(&RankReport::Checkpoint(fact));
+        for checkpoint_info in self.checkpoints.poll_committed().unwrap_or_default() {
+            // Ignore the error: reporting fails if the worker is gone, and then this process exits
+            // too.
+            let _ = self.control.report(&RankReport::Checkpoint(checkpoint_info));
         }
     }
 
@@ -274,7 +276,8 @@ impl Trainer {
         }
 
         let steps_per_line = (rank_state.last_step / 20).max(1);
-        // A learner does not report every step.
+        // A learner (classical algorithm) does not report every step, so check whether a multiple
+        // of `steps_per_line` has passed since the last report.
         let previous_step =
             self.last_reported_step.replace(metrics.step.0).unwrap_or(metrics.step.0 - 1);
         if metrics.step.0 / steps_per_line > previous_step / steps_per_line
@@ -289,8 +292,8 @@ impl Trainer {
         }
 
         self.control.report(&RankReport::Step(metrics))?;
-        for fact in self.checkpoints.poll_committed()? {
-            self.control.report(&RankReport::Checkpoint(fact))?;
+        for checkpoint_info in self.checkpoints.poll_committed()? {
+            self.control.report(&RankReport::Checkpoint(checkpoint_info))?;
         }
         Ok(())
     }
@@ -324,7 +327,8 @@ impl Trainer {
         // Each rank gets a slot for its lane time.
         let time_slots = votes.len()..votes.len() + self.membership.world_size as usize;
         votes.resize(time_slots.end, 0);
-        votes[time_slots.start + self.membership.rank.0 as usize] = self.microbatch_micros;
+        votes[time_slots.start + self.membership.rank.0 as usize] = self.lane_compute_micros;
+        // On GPUs, a final slot counts the operations that fell back to the CPU.
         votes.extend(rank_state.device.gpu().map(|_| ops::gpu::fallback_count() as i64));
         self.groups.world.lock().all_reduce(votes.as_mut_slice().into(), ReduceOp::Sum)?;
 
@@ -422,6 +426,7 @@ fn missing_state_error() -> TrainError {
 
 /// Computes the mean loss and accuracy per target from the sums over all microbatches.
 fn loss_and_accuracy(sums: &[f64]) -> [f64; 2] {
+    // The sums are: 0 loss, 1 targets, 2 samples, 3 tokens, 4 correct predictions.
     let targets = sums[1].max(1.0);
     [sums[0] / targets, sums[4] / targets]
 }

@@ -70,7 +70,8 @@ fn shell_script_index(argv: &[String]) -> Option<usize> {
     };
 
     let later_words = argv.iter().enumerate().skip(argv.iter().position(is_shell)? + 1);
-    // After the name of a script, `-c` is an argument of that script.
+    // Stop at the first word that looks like a script file. Any later `-c` is an argument of that
+    // script.
     let mut shell_options = later_words.take_while(|(_, word)| !word.contains(['.', '/']));
     shell_options.find(|(_, word)| is_command_option(word)).map(|(index, _)| index + 1)
 }

@@ -53,7 +53,8 @@ pub(super) enum Integrity {
 pub(super) struct EntryRecipe<'a> {
     /// A quick check before every use.
     pub(super) is_usable: &'a dyn Fn(&Path) -> bool,
-    /// A thorough check, for an entry that an earlier release has not flushed to the disk.
+    /// A thorough check for legacy entries. Earlier releases did not flush entries to disk, so
+    /// these may be damaged.
     pub(super) inspect: &'a dyn Fn(&Path) -> Integrity,
     /// Whether to measure the entry before its use, and replace it if it has lost data.
     pub(super) verifies_size: bool,
@@ -152,8 +153,8 @@ impl HostCache {
         write: impl Fn() -> Result<T, E>,
         undo: impl Fn(),
     ) -> Result<T, E> {
-        // The size is not known in advance. The second attempt gets three times the space, and the
-        // last gets all that can be freed.
+        // The size of the write is not known in advance. Before the second attempt, evict until
+        // three times as much space is free. Before the last attempt, evict everything possible.
         let mut space_factors = [3, u64::MAX].into_iter();
         loop {
             let error = match write() {

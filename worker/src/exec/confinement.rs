@@ -1,9 +1,9 @@
 //! Drops the worker's privileges before a user's program starts.
 //!
-//! With roles enabled, `cluster exec` runs in two stages. The first has the worker's permissions
-//! and variables, and fetches data and models. It then replaces itself with a second stage that has
-//! neither of those, nor the store keys. Only the second stage gets the user's variables, installs
-//! packages and unpacks images.
+//! When the cluster has user roles enabled, `cluster exec` runs in two stages. The first has the
+//! worker's permissions, environment variables and store keys, and fetches data and models. It then
+//! replaces itself with a second stage that has none of these. Only the second stage gets the
+//! user's variables, installs packages and unpacks images.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -64,7 +64,7 @@ pub(crate) struct ClientConfig {
     pub(crate) key: String,
     /// The cluster's certificate authority.
     pub(crate) ca: Option<String>,
-    /// The URI for files for which the project specifies no location.
+    /// The default storage URI for the SageMaker SDK's files.
     #[serde(rename = "files")]
     pub(crate) default_files_uri: String,
 }
@@ -174,8 +174,8 @@ impl Confinement {
     }
 }
 
-/// Returns whether a descriptor is an anonymous pipe. A confined replica chooses its programs'
-/// pipes, and could pass a named pipe from the host.
+/// Returns whether a descriptor is an anonymous pipe. A sandboxed model server chooses its
+/// programs' pipes. It could pass a named pipe from the host, whose owner must not be changed.
 fn is_anonymous_pipe(descriptor: &Path) -> bool {
     fs::read_link(descriptor).is_ok_and(|it| it.to_string_lossy().starts_with("pipe:"))
 }

@@ -80,8 +80,8 @@ impl Container {
 
         let mount_at_same_path = |path: &PathBuf| (path.clone(), path.clone());
         let host_paths = HOST_PATHS.map(PathBuf::from);
-        // In the other modes, the current folder is the worker's, and mounting it would hide the
-        // image's files there.
+        // Only these start modes run in the user's folder. Otherwise the current folder is the
+        // worker's, and mounting it would hide the image's files at that path.
         let mounts_current_dir =
             matches!(self.start_mode, StartMode::Command | StartMode::Implied | StartMode::Script);
         let folders: Vec<&PathBuf> = self.folders.iter().chain(data_paths).collect();

@@ -115,8 +115,8 @@ impl NvidiaDriver {
         // Compilers such as Triton link against this name. The link may already exist.
         let _ = symlink(CUDA_LIBRARY, Path::new(MOUNT_FOLDER).join("libcuda.so"));
 
-        // Also update the loader cache, for programs that override the variable or query
-        // `ldconfig`. Not every image has one.
+        // Also update the loader cache, for programs that override `LD_LIBRARY_PATH` or query
+        // `ldconfig`. Errors are ignored, because not every image has such a cache.
         if fs::write("/etc/ld.so.conf.d/00-cohort-driver.conf", format!("{MOUNT_FOLDER}\n")).is_ok()
         {
             let _ = Command::new("/sbin/ldconfig").arg("-X").output();

@@ -205,6 +205,7 @@ impl Image {
         Ok((registry, ImageContents { config, layers }))
     }
 
+    /// In offline mode, rejects a public registry that the user did not explicitly choose.
     fn check_external_access(&self) -> Result<(), String> {
         let remedy = "push the image to the cluster, put a registry of yours into the name, or name a file \
                       that `podman save` or `docker save` has written";
@@ -344,6 +345,7 @@ impl BlobSource {
         Ok(Self::Archive(path.to_owned(), blob_ranges))
     }
 
+    /// Opens a blob. `bytes` is its expected size, or 0 if unknown.
     fn open_blob(&self, name: &Path, bytes: u64) -> io::Result<Box<dyn Read>> {
         let missing_error =
             || io::Error::other(format!("not a container image: `{}` is missing", name.display()));
@@ -502,6 +504,7 @@ fn apply_layer(layer: &mut impl Read, root: &Path) -> io::Result<()> {
         }
 
         let folder = resolve_in_root(root, parent)?;
+        // An entry named `.wh.NAME` is a *whiteout*, which deletes `NAME` from the lower layers.
         match name.to_str().and_then(|name| name.strip_prefix(".wh.")) {
             // An opaque whiteout hides everything that lower layers have in this folder.
             Some(".wh..opq") => clear_lower_entries(&folder, &layer_paths)?,

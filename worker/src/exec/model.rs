@@ -23,8 +23,8 @@ pub(crate) struct StoredModel {
     pub(crate) key: String,
     /// A hash of the model's files.
     pub(crate) sha256: String,
-    /// Whether a built-in algorithm produced the model. Such a model has two files and no file
-    /// tree.
+    /// Whether a built-in algorithm produced the model. Such a model consists of just a descriptor
+    /// and a weights file, with no `FileTree` listing.
     #[serde(default)]
     pub(crate) is_built_in: bool,
 }
@@ -37,8 +37,9 @@ impl StoredModel {
         store: &StoreSection,
         jail: Option<&Jail>,
     ) -> Result<PathBuf, ExecError> {
-        // The name needs both parts. The hash omits symlinks, and most files of a multi-host model.
-        // The key alone is ambiguous, because clusters can share the cache.
+        // The entry's name needs both the key and the hash. The hash alone is ambiguous, because it
+        // covers neither symlinks nor most files of a multi-host model. The key alone is ambiguous,
+        // because several clusters can share the cache.
         let name = format!("{}-{}", self.key, self.sha256).replace('/', "-");
 
         let download = |folder: &Path| {

@@ -1,5 +1,6 @@
-//! Installs Cohort's own Python package on a host. A command can run one of its modules as the
-//! program, and every program can import the package.
+//! Installs Cohort's own Python package on a host. A *command* (a workload started with
+//! `cluster run`) can run one of the package's modules as its program, and every program can import
+//! the package.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -66,6 +67,7 @@ pub(super) fn write_site(folder: &Path, package: Option<&Path>) -> bool {
         fs::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, folder.join(name)))
     };
 
+    // `join_paths` fails if the path contains `:`, which `PYTHONPATH` cannot represent.
     let path_check = std::env::join_paths([folder]).map_err(std::io::Error::other);
     let result = path_check
         .and_then(|_| fs::create_dir_all(folder))

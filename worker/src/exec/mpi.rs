@@ -1,5 +1,6 @@
-//! Supports `mpirun` across several hosts without an ssh server. Rank 0 of a command runs `mpirun`.
-//! The other ranks start the programs that it requests on their hosts, until it exits.
+//! Supports `mpirun` across several hosts without an ssh server. A *command* is a workload that
+//! runs a user's program in several processes (ranks). Rank 0 runs `mpirun`. The other ranks start
+//! programs on their hosts at its request, until `mpirun` exits.
 //!
 //! Every MPI implementation accepts a replacement for `ssh` that takes the same arguments. Ours is
 //! the *agent*, a script that calls [`start_on_host`]. Sources: Open MPI's `plm_rsh_agent`, PRRTE's
@@ -122,6 +123,7 @@ impl MpiGroup {
         let hosts: BTreeSet<_> = self.peers.iter().map(SocketAddr::ip).collect();
         match unshare(CloneFlags::CLONE_NEWUTS).and_then(|()| sethostname(name)) {
             Ok(()) => Ok(true),
+            // With one instance per machine, IP addresses already distinguish the hosts.
             Err(_) if hosts.len() == self.peers.len() => Ok(false),
             Err(error) => Err(io::Error::other(format!(
                 "instances on one host need their own host names ({error}); allow user namespaces on this host"
@@ -130,7 +132,8 @@ impl MpiGroup {
     }
 
     /// On rank 0, waits until all other ranks are listening, and returns the variables for
-    /// `mpirun`. On other ranks, serves launch requests until `mpirun` exits.
+    /// `mpirun`. On other ranks, serves launch requests until `mpirun` exits; `None` means that
+    /// nothing is left to run.
     pub(super) fn join(
         &self,
         environment: &BTreeMap<String, OsString>,
@@ -155,6 +158,7 @@ impl MpiGroup {
                 }
             };
 
+            // A request without a command line tells the peer to exit when this connection closes.
             send_request(&connection, &self.secret, None)?;
             // Let `mpirun` inherit the connection, so that it stays open until `mpirun` exits.
             fcntl(&connection, FcntlArg::F_SETFD(FdFlag::empty()))?;

@@ -80,12 +80,12 @@ pub(crate) fn bind_mount(from: &Path, to: &Path) -> Result<(), Errno> {
 /// Mounts a writable view of `lower` at `to`, leaving `lower` unchanged. Writes go to
 /// `scratch_folder`, which [`crate::exec::container::force_remove_dir`] can delete.
 pub(super) fn overlay(lower: &Path, scratch_folder: &Path, to: &Path) -> Result<(), Errno> {
-    // Fall back to no option, because some file systems support neither.
+    // If the file system does not support the privilege option, mount without it.
     mount_overlay(&[lower], scratch_folder, to, [privilege_option(), ""])
 }
 
-/// Mounts an overlay whose `scratch_folder` is never mounted again, so unmounting does not wait for
-/// the disk.
+/// Mounts an overlay with the `volatile` option, so that unmounting does not wait for the disk. Its
+/// `scratch_folder` must never be mounted again.
 pub(super) fn volatile_overlay(
     lower: &Path,
     scratch_folder: &Path,
@@ -184,10 +184,11 @@ pub(crate) fn upper_dir(scratch_folder: &Path) -> PathBuf {
     scratch_folder.join(PRIVATE_WRITES_DIR)
 }
 
-/// Returns whether this process is outside any user namespace. Assumes that it has permission to
-/// mount.
+/// Returns whether this process is outside any user namespace. Callers already have permission to
+/// mount, which outside a user namespace implies root.
 pub(crate) fn is_real_root() -> bool {
     let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    // The initial namespace maps the whole id range to itself.
     uid_map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 

@@ -1,4 +1,5 @@
-//! Network isolation: a program gets a network namespace in which it reaches only the other processes of its command.
+//! Network isolation: a program gets a network namespace in which it reaches only the other
+//! processes of its *command* (a workload started with `cluster run`).
 //!
 //! Libraries such as Gloo and NCCL connect to arbitrary ports on their peers, so each process gets
 //! a private address on a TUN device. Its parent process tunnels the packets over UDP, between the
@@ -106,6 +107,7 @@ impl IsolatedNetwork {
         let folder = Path::new(TUN_DEVICE).with_file_name("");
         if self.has_peers() && Path::new(TUN_DEVICE).exists() {
             mount(Some("tmpfs"), &folder, Some("tmpfs"), MsFlags::MS_NOSUID, Some("mode=755"))?;
+            // 10:200 is the device number of `/dev/net/tun`.
             mknod(TUN_DEVICE, SFlag::S_IFCHR, Mode::empty(), makedev(10, 200))?;
             fs::set_permissions(TUN_DEVICE, Permissions::from_mode(0o666))?;
         }
@@ -137,7 +139,8 @@ impl IsolatedNetwork {
                 ))
             })?;
 
-        // Keep the program from taking sockets from the processes that remain alongside it.
+        // Helper processes, such as the packet forwarder, keep sockets on the host's network.
+        // Making them non-dumpable stops the program from taking those sockets.
         set_dumpable(false)?;
 
         let control_socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
@@ -177,8 +180,8 @@ impl IsolatedNetwork {
         configure_interface(&control_socket, libc::SIOCSIFFLAGS as _, INTERFACE, &up_flag)?;
         setsockopt(&host_socket, sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES)?;
 
-        // Block signals in the forwarding parent, because a program that is asked to stop still
-        // needs its peers.
+        // Block signals in the parent, so that it keeps forwarding after a stop signal. The program
+        // still needs to reach its peers while it shuts down.
         let signal_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
         // SAFETY: this process has one thread, so the child finds no lock held.
         if let ForkResult::Parent { child } = unsafe { fork() }? {

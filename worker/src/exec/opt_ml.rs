@@ -91,7 +91,7 @@ pub(super) struct PreparedOptMl<'a> {
     /// The contents of `hyperparameters.json`.
     hyperparameters: BTreeMap<String, String>,
     channels: &'a BTreeMap<String, PathBuf>,
-    /// The channels that were not copied.
+    /// The overlays to mount for the channels that were not copied.
     layers: Vec<OverlayMount>,
 }
 
@@ -123,11 +123,12 @@ impl OptMlSpec {
             .unwrap_or_else(|| api::spec::command::hyperparameters(argv));
         self.write_files(&hyperparameters, channels).map_err(file_error(&self.folder))?;
 
-        let mut layers = Vec::new();
+        let mut channel_overlays = Vec::new();
         for (name, source) in channels {
-            layers.extend(self.provide_channel(name, source).map_err(file_error(source))?);
+            channel_overlays
+                .extend(self.provide_channel(name, source).map_err(file_error(source))?);
         }
-        Ok(PreparedOptMl { spec: self, hyperparameters, channels, layers })
+        Ok(PreparedOptMl { spec: self, hyperparameters, channels, layers: channel_overlays })
     }
 
     fn write_files(
@@ -186,8 +187,9 @@ impl OptMlSpec {
             return Ok(Some(OverlayMount::new(source, channel.destination, channel.changes_dir)));
         }
 
-        // Nested processing paths must be copied: a mount would hide the other folder, or hide the
-        // data from the worker.
+        // Copy a processing input if its path is nested with another input or output. A mount would
+        // either cover the other folder, or hide files from the worker, which cannot see this
+        // process's mounts.
         let overlaps = self.processing.iter().any(|paths| {
             let inputs = paths.inputs.iter().filter(|(other, _)| *other != name);
             let mut other_paths = inputs.chain(&paths.outputs).map(|(_, path)| path);
@@ -202,8 +204,8 @@ impl PreparedOptMl<'_> {
     /// Mounts the folder at `/opt/ml` for this process and adds the SageMaker variables to
     /// `environment`.
     ///
-    /// A built-in module changes nothing in its packages except bytecode, which should persist, so
-    /// its Python environment gets no overlay.
+    /// With `is_builtin_module`, the Python environment gets no overlay. Cohort's own modules write
+    /// only bytecode there, and later runs should reuse it.
     pub(super) fn enter(
         self,
         argv: &[String],
@@ -230,10 +232,11 @@ impl PreparedOptMl<'_> {
         let host_mounts = namespace::mounts_in(Path::new("/"));
         self.mount_contents(python_env, namespace_result.is_ok(), is_in_container)?;
 
-        // A container already has a private filesystem.
-        let is_job = !spec.request.is_null() && !spec.is_replica && !is_in_container;
+        // Only jobs from the SageMaker API get a private view of the host's folders. A container
+        // needs none, because it already has a private filesystem.
+        let isolates_host_folders = !spec.request.is_null() && !spec.is_replica && !is_in_container;
         let mut starts_in_root = false;
-        if is_job {
+        if isolates_host_folders {
             // The mounts just created are already private to this process.
             let mut passthrough_paths = namespace::mounts_in(Path::new("/"));
             passthrough_paths.retain(|path| !host_mounts.contains(path));
@@ -277,9 +280,10 @@ impl PreparedOptMl<'_> {
         // may belong to the image.
         let working_subdir =
             working_subdir.filter(|folder| !is_in_container || *folder == MODEL_CHANNEL);
-        // A job without a script would run in the worker's folder.
-        let working_subdir =
-            working_subdir.or((is_job && spec.code_dir.is_none()).then_some(CODE_DIR));
+        // Start a job without a script in `/opt/ml/code`. It would otherwise run in the worker's
+        // folder.
+        let working_subdir = working_subdir
+            .or((isolates_host_folders && spec.code_dir.is_none()).then_some(CODE_DIR));
         let mut working_dir = working_subdir.map_or(working_dir, |folder| base_dir.join(folder));
         if starts_in_root {
             eprintln!("cluster: the script unpacks to `..`, so it starts in /, as on SageMaker");
@@ -322,7 +326,8 @@ impl PreparedOptMl<'_> {
                 Some(code_copy) if spec.is_code_copied && can_mount => {
                     bind_mount(code_copy, &code_dir).map_err(io::Error::from)
                 }
-                // An image that starts in its own folder does not see the user's.
+                // If a container starts in the image's own working folder, the user's folder is not
+                // visible and cannot be mounted.
                 Some(user_dir) if !is_in_container || is_current_dir(user_dir) => {
                     OverlayMount::new(user_dir, code_dir.clone(), spec.changes_dir.join(CODE_DIR))
                         .mount_or_fall_back(spec, can_mount)
@@ -332,13 +337,13 @@ impl PreparedOptMl<'_> {
             mount_result.map_err(file_error(&code_dir))?;
         }
 
-        for layer in &self.layers {
+        for overlay in &self.layers {
             // If the model has no data, the image's model stays visible.
-            if spec.is_replica && !has_entries(&layer.source) && is_in_image(MODEL_CHANNEL) {
-                fs::remove_dir(&layer.destination).map_err(file_error(&layer.destination))?;
+            if spec.is_replica && !has_entries(&overlay.source) && is_in_image(MODEL_CHANNEL) {
+                fs::remove_dir(&overlay.destination).map_err(file_error(&overlay.destination))?;
                 continue;
             }
-            layer.mount_or_fall_back(spec, can_mount).map_err(file_error(&layer.source))?;
+            overlay.mount_or_fall_back(spec, can_mount).map_err(file_error(&overlay.source))?;
         }
 
         // The data is still reachable at its original paths, so protect those too.

@@ -1,5 +1,5 @@
-//! Creates the Python environments of commands with uv. Commands with the same requirements share
-//! an environment.
+//! Creates the Python environments of *commands* (workloads that run a user's program) with uv.
+//! Commands with the same requirements share an environment.
 //!
 //! A *list* is a file in requirements.txt format. A *project* is described by pyproject.toml,
 //! uv.lock or setuptools files.
@@ -146,6 +146,8 @@ impl ResolvedEnvironment {
 
         let mut name = self.cache_key(&package_spec);
         let mut folder = self.spec.get_or_create(&name, install)?;
+        // The cached environment may hold a PyTorch build for other hardware. If so, use a separate
+        // entry for this kind of host.
         if torch::is_for_other_host(&folder) {
             name = format!("{name}-{}", torch::host_kind());
             folder = self.spec.get_or_create(&name, install)?;
@@ -240,7 +242,8 @@ impl ResolvedEnvironment {
             }
             [] | [_] => return None,
             _ => {
-                // No version is chosen, since some of the files may be leftovers.
+                // Do not pick one of several versions, since some of the pickle files may be unused
+                // leftovers.
                 eprintln!(
                     "cluster: warning: {pickle_note}, and runs with {installed_version}, so its answers may be wrong"
                 );
@@ -348,8 +351,8 @@ impl ResolvedEnvironment {
         for (path, text) in package_spec.files() {
             let name = path.file_name().unwrap_or_default().display();
             match package_spec.image.is_some() && path.ends_with(aws::LEGACY_IMPORTS_FILE) {
-                // Hash only the contents, so that the environments of stored models keep their
-                // names.
+                // Hash this file without its name. Changing how it is hashed would change the cache
+                // keys of already stored models.
                 true => hasher.update(text),
                 false => hasher.update(format!("{name}\n{}\0", list::expand_variables(text))),
             }
@@ -374,6 +377,7 @@ struct EnvironmentRequirements {
     list: RequirementsList,
     /// The paths and contents of the [`UV_CONFIG_FILES`] that exist.
     config_files: Vec<(PathBuf, String)>,
+    /// Set if this environment substitutes for an AWS image.
     image: Option<AwsImage>,
     /// The Python versions that the file allows.
     python_range: PythonVersionSet,
@@ -405,8 +409,8 @@ impl EnvironmentRequirements {
             .lines()
             .filter(may_declare_python)
             .find_map(|line| PythonVersionSet::from_setting(line, REQUIRES_PYTHON_KEY));
-        // Images stored by earlier releases declare no Python versions, and may have needed
-        // compiling.
+        // Require a declared Python range. Image descriptions from earlier releases have none, and
+        // must not count as pinned by Cohort, because their packages may need compiling.
         let is_pinned_by_cohort = python_range.is_some()
             && match &image {
                 Some(image) => image.user_packages.lines().next().is_none(),
@@ -494,8 +498,8 @@ impl EnvironmentRequirements {
     /// Returns a copy of `uv` configured for these requirements.
     fn configure_uv<'a>(&self, uv: &Uv<'a>) -> Uv<'a> {
         let mut uv = uv.clone();
-        // The variable would override the list's index. It cannot be removed, or an image's
-        // packages would come from PyPI.
+        // `UV_DEFAULT_INDEX` would override the list's `--index-url`, so set it to that URL.
+        // Unsetting it instead would make the AWS image's packages come from PyPI.
         if let Some((index, custom_url)) =
             uv.variables.get_mut(indexes::UV_INDEX_VARIABLE).zip(self.custom_index())
         {
@@ -570,8 +574,8 @@ impl EnvironmentRequirements {
             interpreter::create_compatible_venv(&uv, environment, &constraints, scratch_dir)?;
         let mut result = self.install_choice(&uv, environment, &constraints, &choice, scratch_dir);
         if result.is_err() && choice.is_last_resort {
-            // An older Python may have wheels. If there is none, the error says which version to
-            // install.
+            // Building from source failed, so look for an older Python that has wheels. If none is
+            // installed, the error says which version to install.
             constraints.compile_policy = CompilePolicy::AlreadyFailed;
             choice =
                 interpreter::create_compatible_venv(&uv, environment, &constraints, scratch_dir)?;
@@ -609,8 +613,8 @@ impl EnvironmentRequirements {
             uv.variables.extend(["CC", "CXX"].map(|name| (name, OsString::from("false"))));
         }
 
-        // Some packages build without their C extensions. For the rest, a one-line error is clearer
-        // than the build output.
+        // Try the build even without a compiler, since some packages build without their C
+        // extensions. Hide its output, because a one-line error is clearer if it fails.
         uv.is_quiet = choice.is_last_resort && !interpreter::has_compiler();
         let build_message = format!(
             "cluster: there is no wheel of {source_builds} here: building from source code"
@@ -681,6 +685,7 @@ impl EnvironmentRequirements {
             let mut uv_with_backend = uv.clone();
             eprintln!("cluster: asking download.pytorch.org for the build `{backend}` of PyTorch");
             uv_with_backend.variables.insert(torch::BACKEND_VARIABLE, backend.into());
+            // Skip the third alternative, which holds only the user's packages.
             let mut alternatives = constraints.alternatives.iter().take(2);
             if alternatives
                 .any(|arguments| uv_with_backend.resolve(environment, None, arguments).is_ok())

@@ -37,7 +37,7 @@ const LOGIN_HINT: &str =
 /// How a task reaches the cluster's registry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterRegistryAccess {
-    /// The URL of the worker's tunnel.
+    /// The URL of the tunnel through which the worker forwards requests to the registry.
     pub(crate) url: String,
     /// The credentials of the task.
     pub(crate) key: String,
@@ -45,8 +45,8 @@ pub(crate) struct ClusterRegistryAccess {
 
 /// A blocking client for one repository of a registry.
 pub(super) struct RegistryClient {
-    /// Owned here so that its threads exit on drop, which is required before entering a new
-    /// namespace.
+    /// The client owns its runtime so that dropping the client stops all its threads. A process
+    /// must be single-threaded to enter a new user namespace.
     runtime: Runtime,
     client: Client,
     /// The registry's name in messages.
@@ -109,8 +109,9 @@ impl RegistryClient {
             blocked_reason: None,
         };
 
-        // Like Docker, allow plain HTTP for a local registry. A TLS registry rejects the HTTP
-        // probe, so its TLS error is still reported.
+        // Like Docker, fall back to plain HTTP for a local registry. A registry that requires TLS
+        // rejects the HTTP probe. The URL then stays HTTPS, and the first download reports the TLS
+        // error.
         let is_registry_response = |it: Response| matches!(it.status().as_u16(), 200 | 401);
         if cluster_access.is_none()
             && is_loopback(&url)
@@ -123,12 +124,12 @@ impl RegistryClient {
     }
 
     /// Returns the manifest for a tag or digest. `refresh` bypasses the host's cache for tags.
-    pub(super) fn fetch_manifest(&self, version: &str, refresh: bool) -> io::Result<Vec<u8>> {
+    pub(super) fn fetch_manifest(&self, tag_or_digest: &str, refresh: bool) -> io::Result<Vec<u8>> {
         // The cluster retains the manifest as a blob while a workload runs, even if the image is
         // deleted.
         self.fetch_document(
             if self.is_cluster_registry { "blobs" } else { "manifests" },
-            version,
+            tag_or_digest,
             refresh,
         )
     }
@@ -138,13 +139,18 @@ impl RegistryClient {
         self.fetch_document("blobs", digest, false)
     }
 
-    fn fetch_document(&self, kind: &str, version: &str, refresh: bool) -> io::Result<Vec<u8>> {
-        let name = format!("{} {} {version}", self.host, self.repository);
+    fn fetch_document(
+        &self,
+        resource_type: &str,
+        tag_or_digest: &str,
+        refresh: bool,
+    ) -> io::Result<Vec<u8>> {
+        let cache_key = format!("{} {} {tag_or_digest}", self.host, self.repository);
         let folder = self.cache_dir.join("documents");
-        let path = folder.join(api::hex(Sha256::digest(name)));
+        let path = folder.join(api::hex(Sha256::digest(cache_key)));
 
-        let is_valid = |cached: &Vec<u8>| match version.contains(':') {
-            true => digest_of(cached) == version,
+        let is_valid = |cached: &Vec<u8>| match tag_or_digest.contains(':') {
+            true => digest_of(cached) == tag_or_digest,
             false => !refresh && serde_json::from_slice::<serde::de::IgnoredAny>(cached).is_ok(),
         };
         if let Some(cached) = fs::read(&path).ok().filter(is_valid) {
@@ -152,11 +158,11 @@ impl RegistryClient {
         }
 
         fs::create_dir_all(&folder)?;
-        let file = self.download(kind, version, MAX_DOCUMENT_BYTES)?;
+        let file = self.download(resource_type, tag_or_digest, MAX_DOCUMENT_BYTES)?;
         // A proxy may have responded with an HTML page.
         if read_json(&file).is_null() {
             return Err(io::Error::other(format!(
-                "{} has sent no JSON for `{version}`",
+                "{} has sent no JSON for `{tag_or_digest}`",
                 self.host
             )));
         }
@@ -169,15 +175,20 @@ impl RegistryClient {
         fs::read(path)
     }
 
-    /// Downloads a blob or manifest to an anonymous file. `version` is a digest or a manifest's
-    /// tag.
-    pub(super) fn download(&self, kind: &str, version: &str, max_bytes: u64) -> io::Result<File> {
-        let is_tag = kind == "manifests" && check_tag(version).is_ok();
+    /// Downloads a blob or manifest to an anonymous file. `resource_type` is `blobs` or
+    /// `manifests`. Only manifests can be requested by tag.
+    pub(super) fn download(
+        &self,
+        resource_type: &str,
+        tag_or_digest: &str,
+        max_bytes: u64,
+    ) -> io::Result<File> {
+        let is_tag = resource_type == "manifests" && check_tag(tag_or_digest).is_ok();
         if !is_tag {
-            check_digest(version).map_err(io::Error::other)?;
+            check_digest(tag_or_digest).map_err(io::Error::other)?;
         }
 
-        let url = format!("{}/v2/{}/{kind}/{version}", self.url, self.repository);
+        let url = format!("{}/v2/{}/{resource_type}/{tag_or_digest}", self.url, self.repository);
         let attempt = || {
             let mut response = self.send(&url)?;
             if response.status() == StatusCode::UNAUTHORIZED && !self.is_cluster_registry {
@@ -198,12 +209,11 @@ impl RegistryClient {
             }
         };
 
-        match is_tag || actual_digest == version {
+        match is_tag || actual_digest == tag_or_digest {
             true => Ok(file),
-            false => {
-                Err(self
-                    .corrupt_data_error(&format!("the digest {actual_digest}, expected {version}")))
-            }
+            false => Err(self.corrupt_data_error(&format!(
+                "the digest {actual_digest}, expected {tag_or_digest}"
+            ))),
         }
     }
 
@@ -341,8 +351,8 @@ fn find_credentials(files: &[PathBuf], host: &str, repository: &str) -> Option<S
     };
 
     files.iter().find_map(|file| {
-        let file = read_json(&File::open(file).ok()?);
-        let entries = file["auths"].as_object()?.iter();
+        let auth_config = read_json(&File::open(file).ok()?);
+        let entries = auth_config["auths"].as_object()?.iter();
         let entries = entries.filter_map(|(key, entry)| {
             Some((match_length(key)?, entry["auth"].as_str()?.to_owned()))
         });

@@ -1,10 +1,10 @@
 //! Launches the process behind a serving replica, and gives it private TCP ports if it is a server.
 //!
-//! SageMaker servers listen on port 8080 of all addresses, and often on other fixed ports. In a
-//! network namespace they would lose outgoing connections unless root or a helper routed them. So
-//! the server stays in the host's network, with this process as its parent. The parent intercepts
-//! `bind` to move the server's sockets to free loopback ports, and `connect` to send the server's
-//! connections to itself there.
+//! SageMaker servers listen on port 8080 of all addresses, and often on other fixed ports, so two
+//! servers on one host would collide. A network namespace would cut off outgoing connections unless
+//! root or a helper routed them. The server therefore stays in the host's network, as a child of
+//! this process. This process intercepts `bind` and moves the server's sockets to free loopback
+//! ports. It also intercepts `connect`, so that the server still reaches its own sockets.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -37,13 +37,14 @@ const PORT_VARIABLES: [&str; 2] = ["SAGEMAKER_BIND_TO_PORT", "PORT"];
 /// Starts a program for a replica.
 pub(super) trait ReplicaLauncher {
     /// Binds the host port through which the replica reaches a network-isolated server. Returns
-    /// `None` if this is not a server.
+    /// `None` if the program is not a server.
     fn bind_host_listener(&self) -> Option<io::Result<TcpListener>>;
 
     /// Runs `command` and exits with its status. Returns only if it cannot be started.
     fn run(&self, command: Command, host_listener: Option<TcpListener>) -> io::Error;
 
-    /// Notifies the replica that the process is starting, and of the port it will listen on.
+    /// Tells the replica that the program is starting, and which port it will listen on (0 for
+    /// none).
     fn report_started(&self, port: u16);
 }
 
@@ -59,6 +60,7 @@ impl ReplicaLauncher for ReplicaSettings {
         }
 
         let serve = || {
+            // The server binds `visible_port`, and is actually reachable on `port`.
             let (visible_port, port, _port_lock) = match start_port_redirection() {
                 Ok(port) => (SAGEMAKER_PORT, port, None),
                 Err(error) => {
@@ -95,8 +97,8 @@ impl ReplicaLauncher for ReplicaSettings {
     }
 
     fn report_started(&self, port: u16) {
-        // Errors are ignored: the replica may have exited, or taken the report from another of its
-        // processes.
+        // Errors are ignored: the replica may have exited, or another of its processes may have
+        // reported already.
         let _ = fs::write(format!("/proc/self/fd/{}", self.pipe), port.to_be_bytes());
         let _ = nix::unistd::close(self.pipe);
     }
@@ -176,7 +178,7 @@ struct PortRedirector {
 struct ReservedPort {
     number: u16,
     /// Whether the server listens on `::1`, too.
-    has_v6: bool,
+    listens_on_v6: bool,
     /// Keeps the kernel from assigning the port elsewhere. This socket does not listen, so the
     /// server can share the port.
     _reservation: OwnedFd,
@@ -189,7 +191,7 @@ impl ReservedPort {
         bind(reservation.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0))?;
         setsockopt(&reservation, ReuseAddr, &true)?;
         let number = getsockname::<SockaddrIn>(reservation.as_raw_fd())?.port();
-        Ok(Self { number, has_v6: false, _reservation: reservation })
+        Ok(Self { number, listens_on_v6: false, _reservation: reservation })
     }
 }
 
@@ -248,14 +250,14 @@ impl PortRedirector {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(ReservedPort::reserve()?),
         };
-        let is_v6 = ip.is_ipv6()
+        let uses_v6_loopback = ip.is_ipv6()
             && (getsockopt(&socket, Ipv6V6Only)?
-                || if call.is_bind() { !ip.is_unspecified() } else { port.has_v6 });
-        port.has_v6 |= is_v6 && call.is_bind();
+                || if call.is_bind() { !ip.is_unspecified() } else { port.listens_on_v6 });
+        port.listens_on_v6 |= uses_v6_loopback && call.is_bind();
 
         let target_ip: IpAddr = match requested {
             SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-            SocketAddr::V6(_) if is_v6 => Ipv6Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) if uses_v6_loopback => Ipv6Addr::LOCALHOST.into(),
             SocketAddr::V6(_) => Ipv4Addr::LOCALHOST.to_ipv6_mapped().into(),
         };
         Ok(Some((socket, SocketAddr::new(target_ip, port.number))))
@@ -282,6 +284,7 @@ fn parse_address(bytes: &[u8]) -> Option<SocketAddr> {
     let (port, rest) = rest.split_first_chunk()?;
     let ip = match i32::from(u16::from_ne_bytes(*family)) {
         libc::AF_INET => IpAddr::from(*rest.first_chunk::<4>()?),
+        // Four bytes of flow information precede an IPv6 address.
         libc::AF_INET6 => IpAddr::from(*rest.get(4..)?.first_chunk::<16>()?),
         _ => return None,
     };

@@ -1,5 +1,6 @@
-//! Lets this process handle system calls made by others: a server's `bind` and `connect`, or a
-//! run's calls that append to a file, rename it or create a symlink.
+//! Intercepts other processes' system calls with seccomp, so that this process can handle them. For
+//! model servers, these are `bind` and `connect`. For runs, they are the calls that append to a
+//! file, rename it or create a symlink.
 //!
 //! Source: the `seccomp_unotify(2)` manual page. Requires Linux 5.6.
 
@@ -27,7 +28,7 @@ const ARCHITECTURE: u32 = if cfg!(target_arch = "aarch64") { 0xc000_00b7 } else 
 /// The bit of `CAP_SYS_PTRACE`.
 const CAP_SYS_PTRACE_BIT: u64 = 1 << 19;
 /// The calls that change users and owners.
-const USER_CALLS: &[c_long] = &[
+const USER_CHANGE_CALLS: &[c_long] = &[
     #[cfg(target_arch = "x86_64")]
     libc::SYS_chown,
     #[cfg(target_arch = "x86_64")]
@@ -94,10 +95,12 @@ impl SyscallListener {
             u64::from_str_radix(&read_status_field(pid, "CapEff:")?, 16).unwrap_or(0);
         let ptrace_scope =
             fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
+        // Yama scope 3 disables ptrace for everyone.
         if capabilities & CAP_SYS_PTRACE_BIT == 0 || ptrace_scope.trim() == "3" {
             return Err(io::Error::other("it does not allow ptrace"));
         }
 
+        // Check that descriptors can be copied before installing a filter that depends on it.
         copy_descriptor(pid, libc::STDERR_FILENO)?;
         Self::install(build_filter(server_rules()))
     }
@@ -117,8 +120,8 @@ impl SyscallListener {
 
     /// Duplicates another process's listener. `descriptor` is its [`Self::descriptor`] in that
     /// process.
-    pub(crate) fn from_process(process: u32, descriptor: RawFd) -> io::Result<Self> {
-        copy_descriptor(process, descriptor).map(Self)
+    pub(crate) fn from_process(pid: u32, descriptor: RawFd) -> io::Result<Self> {
+        copy_descriptor(pid, descriptor).map(Self)
     }
 
     pub(crate) fn descriptor(&self) -> RawFd {
@@ -180,8 +183,8 @@ impl SyscallListener {
 
     /// Duplicates the socket that `call` operates on.
     pub(super) fn socket(&self, call: &PendingSyscall) -> io::Result<OwnedFd> {
-        let process = read_status_field(call.0.pid, "Tgid:")?.parse().map_err(io::Error::other)?;
-        let socket = copy_descriptor(process, call.0.data.args[0] as RawFd)?;
+        let pid = read_status_field(call.0.pid, "Tgid:")?.parse().map_err(io::Error::other)?;
+        let socket = copy_descriptor(pid, call.0.data.args[0] as RawFd)?;
 
         // Check that the caller is still alive, since its PID could have been reused.
         // SAFETY: this request reads one `u64`.
@@ -254,6 +257,7 @@ impl PendingSyscall {
                 Some(FileSyscall::Link { target: string_arg(0)?, link_path: path_arg(2, true)? })
             }
             RENAME_AT => rename(path_arg(1, true)?, path_arg(3, true)?, true),
+            // Argument 4 holds the flags. Only 0 and `RENAME_NOREPLACE` are supported.
             libc::SYS_renameat2 if data.args[4] as u32 <= libc::RENAME_NOREPLACE => {
                 rename(path_arg(1, true)?, path_arg(3, true)?, data.args[4] as u32 == 0)
             }
@@ -309,8 +313,8 @@ fn bpf_return(action: u32) -> sock_filter {
     bpf_instruction(libc::BPF_RET, action, 0, 0)
 }
 
-/// Builds the BPF program that the kernel runs for each system call. `rules` start with the syscall
-/// number loaded.
+/// Builds the BPF program that the kernel runs for each system call. When `rules` run, the
+/// accumulator holds the syscall number.
 fn build_filter(rules: Vec<sock_filter>) -> Vec<sock_filter> {
     let prologue = [
         bpf_load(mem::offset_of!(libc::seccomp_data, arch)),
@@ -321,13 +325,16 @@ fn build_filter(rules: Vec<sock_filter>) -> Vec<sock_filter> {
     prologue.into_iter().chain(rules).chain([bpf_return(libc::SECCOMP_RET_ALLOW)]).collect()
 }
 
+/// Returns rules that intercept renames, symlink creation, and opens with `O_APPEND` but without
+/// `O_TRUNC`.
 fn file_rules() -> Vec<sock_filter> {
     let append = libc::O_APPEND.cast_unsigned();
     let truncate = libc::O_TRUNC.cast_unsigned();
     let rules = OPEN_CALLS.iter().flat_map(|(call, flags_index)| {
         [
+            // For any other syscall, skip the next five instructions.
             bpf_jump_if_equal(*call as u32, 0, 5),
-            // The lower half of the argument.
+            // Load the low 32 bits of the 8-byte flags argument.
             bpf_load(mem::offset_of!(libc::seccomp_data, args) + flags_index * 8),
             bpf_instruction(libc::BPF_ALU | libc::BPF_AND | libc::BPF_K, append | truncate, 0, 0),
             bpf_jump_if_equal(append, 0, 1),
@@ -355,8 +362,10 @@ fn server_rules() -> Vec<sock_filter> {
 /// dpkg switch to users that an unprivileged namespace lacks.
 fn user_change_rules() -> Vec<sock_filter> {
     let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    let is_only_user = geteuid().is_root() && uid_map.split_whitespace().skip(2).eq(["1"]);
-    rules_for(if is_only_user { USER_CALLS } else { &[] }, libc::SECCOMP_RET_ERRNO).collect()
+    // The third column of `uid_map` is the number of mapped users.
+    let is_root_only_user = geteuid().is_root() && uid_map.split_whitespace().skip(2).eq(["1"]);
+    rules_for(if is_root_only_user { USER_CHANGE_CALLS } else { &[] }, libc::SECCOMP_RET_ERRNO)
+        .collect()
 }
 
 /// Turns user and owner changes into successful no-ops, if root is the only user in this namespace.
@@ -378,14 +387,14 @@ fn read_status_field(thread_id: u32, field: &str) -> io::Result<String> {
         .to_owned())
 }
 
-pub(crate) fn copy_descriptor(process: u32, descriptor: RawFd) -> io::Result<OwnedFd> {
-    let process = c_long::from(process);
+pub(crate) fn copy_descriptor(pid: u32, descriptor: RawFd) -> io::Result<OwnedFd> {
+    let pid = c_long::from(pid);
     let descriptor = c_long::from(descriptor);
     let flags = c_long::from(0);
     // SAFETY: both calls take only integers, and return a new descriptor.
     unsafe {
-        let process = into_owned_fd(libc::syscall(libc::SYS_pidfd_open, process, flags))?;
-        let pidfd = c_long::from(process.as_raw_fd());
+        let process_fd = into_owned_fd(libc::syscall(libc::SYS_pidfd_open, pid, flags))?;
+        let pidfd = c_long::from(process_fd.as_raw_fd());
         into_owned_fd(libc::syscall(libc::SYS_pidfd_getfd, pidfd, descriptor, flags))
     }
 }

@@ -1,5 +1,8 @@
 //! Determines the command line and working directory of a container.
 //!
+//! A *command* is a workload that runs the user's own program. Below, "the command's folder" is its
+//! working directory, and "the image's folder" is the image's `WORKDIR`.
+//!
 //! Source: "How Amazon SageMaker AI Runs Your Training Image" and "… Your Processing Container Image" in SageMaker's
 //! developer guide.
 
@@ -14,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::image::ImageConfig;
 
-/// Where SageMaker's toolkits look for the user's script.
+/// Where SageMaker's training toolkits (the launchers in its images) look for the user's script.
 pub(super) const CODE_DIR: &str = "/opt/ml/code";
 /// The toolkits' entry point.
 const TRAIN_EXECUTABLE: &str = "train";
@@ -43,6 +46,7 @@ pub(crate) enum StartMode {
 
 impl StartMode {
     pub(crate) fn from_spec(spec: &CommandSpec) -> Self {
+        // `request` is the original SageMaker API request, if there was one.
         let Some(request) = &spec.request else {
             return if spec.sagemaker && spec.argv.is_empty() {
                 Self::Implied
@@ -78,7 +82,7 @@ impl StartMode {
 
         // `ENTRYPOINT [""]` clears the base image's entrypoint.
         let entrypoint = image.entrypoint.as_deref().filter(|args| *args != [""]);
-        let after_entrypoint = |args: &[String]| {
+        let prepend_entrypoint = |args: &[String]| {
             let args =
                 if args.is_empty() { image.cmd.as_deref().unwrap_or_default() } else { args };
             [entrypoint.unwrap_or_default(), args].concat()
@@ -86,15 +90,16 @@ impl StartMode {
 
         match self {
             Self::Command => (
-                after_entrypoint(argv),
+                prepend_entrypoint(argv),
                 (argv.is_empty() && working_dir.is_some()).then_some(image_dir),
             ),
-            Self::Implied | Self::Arguments => (after_entrypoint(argv), Some(image_dir)),
+            Self::Implied | Self::Arguments => (prepend_entrypoint(argv), Some(image_dir)),
             Self::Entrypoint => (argv.to_vec(), Some(image_dir)),
             Self::Script
-                if find_executable(TRAIN_EXECUTABLE).is_some_and(|train| is_toolkit(&train)) =>
+                if find_executable(TRAIN_EXECUTABLE)
+                    .is_some_and(|train| is_toolkit_script(&train)) =>
             {
-                (after_entrypoint(&[TRAIN_EXECUTABLE.to_owned()]), Some(image_dir))
+                (prepend_entrypoint(&[TRAIN_EXECUTABLE.to_owned()]), Some(image_dir))
             }
             Self::Script => {
                 if entrypoint.is_some() {
@@ -126,7 +131,7 @@ pub(super) fn find_program(folders: &OsStr, name: &str) -> Option<PathBuf> {
     std::env::split_paths(folders).map(|folder| folder.join(name)).find(|path| path.is_file())
 }
 
-fn is_toolkit(program: &Path) -> bool {
+fn is_toolkit_script(program: &Path) -> bool {
     let mut header = Vec::new();
     // An unreadable file is treated as not being a toolkit.
     let _ = File::open(program).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut header));
@@ -170,16 +175,16 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         fs::write(folder.path().join("python3"), "").expect("written");
         let find_executable = |name: &str| find_program(folder.path().as_os_str(), name);
-        let describe_command = |start: StartMode, args: &str, image: &Value| {
+        let describe_command = |mode: StartMode, args: &str, image: &Value| {
             let args: Vec<String> = args.split_whitespace().map(String::from).collect();
             let image = ImageConfig::deserialize(image).expect("a description");
-            let (argv, folder) = start.command_line(&args, &image, &find_executable);
+            let (argv, folder) = mode.command_line(&args, &image, &find_executable);
             format!("{} in {}", argv.join(" "), folder.unwrap_or("here".into()).display())
         };
 
         let full_config = json!({ "Entrypoint": ["e", "-v"], "Cmd": ["c"], "WorkingDir": "/app" });
         let bare_config = json!({ "Entrypoint": [""], "Cmd": ["c"], "WorkingDir": "" });
-        for (start, args, image, expected) in [
+        for (mode, args, image, expected) in [
             (StartMode::Command, "", &full_config, "e -v c in /app"),
             (StartMode::Command, "a", &full_config, "e -v a in here"),
             (StartMode::Command, "", &bare_config, "c in here"),
@@ -194,7 +199,7 @@ mod tests {
                 "python3 t.py -n 1 in /opt/ml/code",
             ),
         ] {
-            assert_eq!(describe_command(start, args, image), expected, "{start:?}");
+            assert_eq!(describe_command(mode, args, image), expected, "{mode:?}");
         }
 
         let train = folder.path().join(TRAIN_EXECUTABLE);

@@ -17,10 +17,10 @@ const COPY_LIMIT: (u64, u64) = (4 << 30, 100_000);
 /// The copy limit for data that is read-only for the process anyway.
 const READ_ONLY_COPY_LIMIT: (u64, u64) = (64 << 20, 2_000);
 
-/// The stored data of one process.
+/// The shared data that one process reads from the cluster's store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StoredData {
-    /// The names of the channels that hold stored data.
+    /// The names of the input channels (named datasets) that hold shared data.
     pub(crate) channels: BTreeSet<String>,
     /// Step output folders that the process's arguments or variables refer to.
     #[serde(rename = "named")]
@@ -39,6 +39,7 @@ impl StoredData {
     ) -> Result<(), ExecError> {
         let stored_channels = channels.iter_mut().filter(|(name, _)| self.channels.contains(*name));
         let mut referenced_dirs = self.referenced_dirs.clone();
+        // Each target is (is a channel, path).
         let mut targets: Vec<(bool, &mut PathBuf)> =
             stored_channels.map(|(_, path)| (true, path)).collect();
         targets.extend(
@@ -51,15 +52,15 @@ impl StoredData {
         for (number, (is_channel, path)) in targets.into_iter().enumerate() {
             let folder = folder_of(path).to_owned();
             let changes_dir = self.changes_dir.join(number.to_string());
-            // A pipeline's outputs may sit next to the cluster's folder, which must not be
-            // overlaid.
+            // Skip folders that an overlay already covers. Also skip a folder that contains the
+            // changes folder, which happens when pipeline outputs sit next to the cluster's folder.
             if overlaid_dirs.iter().any(|ancestor| folder.starts_with(ancestor))
                 || changes_dir.starts_with(&*path)
             {
                 continue;
             }
 
-            // A project's processes see the folder read-only.
+            // For a process that runs in a project, the folder is already read-only.
             let is_writable = access(&folder, AccessFlags::W_OK).is_ok();
             let overlay = || namespace::overlay(&folder, &changes_dir, &folder);
             let can_overlay = is_writable && !changes_dir.starts_with(&folder);

@@ -1,4 +1,5 @@
-//! Checks that the worker and a replica agree on the JSON of a plan.
+//! Checks that the worker and a serving replica agree on the JSON form of an `ExecPlan`, which
+//! describes how to start a process.
 
 use api::config::StoreSection;
 use api::exec::ModelPlans;

@@ -28,6 +28,8 @@ impl ImageUser {
         };
         let user = if user.is_empty() { "0" } else { user };
 
+        // A passwd line is `name:password:UID:GID:comment:home:shell`, and a group line is
+        // `name:password:GID:members`.
         let passwd = read_etc_file("passwd");
         let passwd_fields = find_entry(&passwd, user);
         let parse_id = |text: Option<&&str>| text.and_then(|text| text.parse().ok());

@@ -33,11 +33,13 @@ pub(crate) use self::current::{available_memory, memory_limit};
 pub(crate) use self::project::{ProjectGroup, max_processes};
 use crate::tasks::strays::process_group_members;
 
-/// Period in which the kernel counts CPU time, in microseconds. This is its default.
+/// The period over which the kernel accounts CPU time, in microseconds. The value is the kernel's
+/// default.
 const PERIOD_US: f64 = 100_000.0;
 /// The kernel's smallest quota of CPU time per period.
 const MIN_QUOTA_US: f64 = 1_000.0;
-/// Time for killed processes to leave their group. It takes longer only if they hang in the kernel.
+/// How long to wait for killed processes to leave their group. Only a process that hangs in the
+/// kernel takes longer.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(2);
 const REMOVE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The maximum number of scans for processes that still have to be moved into a group.
@@ -88,9 +90,9 @@ impl ControlGroups {
         Self { prefix: String::new(), parents: ParentGroups { memory: None, cpu: None }.into() }
     }
 
-    /// Must be called before a process enters a project group. On a pure cgroup v2 host,
-    /// initialization moves all processes out of the worker's group, and could pull one out of the
-    /// project group that it has just entered.
+    /// Sets up the parent groups on a cgroup v2 host. Call this before a process enters a project's
+    /// group. The setup moves all processes out of the worker's group, so it could otherwise undo
+    /// that process's move.
     fn ensure_initialized(&self) {
         let delegated_group = |controller| {
             CurrentCgroup::find(Path::new("/"), controller).and_then(CurrentCgroup::into_delegated)
@@ -151,9 +153,9 @@ impl ControlGroups {
 
 /// Allows the groups below `folder` to have limits.
 fn enable_controller(folder: &Path, controller: Controller) -> io::Result<()> {
-    // Only the host's root group lacks this file, and only the root may both hold processes and
-    // enable controllers. Any other non-empty group rejects `+memory`. It accepts `+cpu` but
-    // becomes "threaded", so no process can enter its children.
+    // Only the host's root group, which lacks this file, may both hold processes and enable
+    // controllers. Any other group must be emptied first. Otherwise it rejects `+memory`, and
+    // `+cpu` turns it into a "threaded" group whose children accept no processes.
     if folder.join("cgroup.type").exists() {
         let leaf = folder.join(WORKER_LEAF_GROUP);
         // Repeat, because processes may fork during the move.
@@ -208,7 +210,7 @@ fn write_control_file(folder: &Path, file: &str, text: &str) -> io::Result<()> {
 pub(crate) struct TaskGroup {
     folders: Vec<PathBuf>,
     memory: Option<(Cgroup, ByteSize)>,
-    /// The memory limit that the worker must check, because there is no control group for it.
+    /// The memory limit that the worker enforces by polling, when no cgroup can enforce it.
     pub(crate) polled_memory_limit: Option<ByteSize>,
     /// The cgroup of the task's project.
     project_group: Option<Arc<ProjectGroup>>,
@@ -290,7 +292,7 @@ impl TaskGroup {
     }
 
     /// Returns the memory limit and the bytes in use, if a cgroup enforces the limit.
-    pub(crate) fn memory_used(&self) -> Option<(ByteSize, u64)> {
+    pub(crate) fn memory_limit_and_usage(&self) -> Option<(ByteSize, u64)> {
         self.memory.as_ref().map(|(group, limit)| (*limit, current::memory_usage(&group.folder)))
     }
 
@@ -311,7 +313,7 @@ impl TaskGroup {
                 (count(&events, "oom_kill"), count(&events, "oom"))
             }
             false => {
-                // If the kernel also counts swap, that limit is reached first.
+                // With swap accounting, the combined memory and swap limit (`memsw`) is hit first.
                 let limit_hits = ["memory.failcnt", "memory.memsw.failcnt"]
                     .map(|file| read(file).trim().parse::<u64>().unwrap_or(0));
                 (count(&read("memory.oom_control"), "oom_kill"), limit_hits.into_iter().sum())

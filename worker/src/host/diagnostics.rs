@@ -63,7 +63,8 @@ impl HostInspector {
         };
         let Ok(host_facts) = tokio::task::spawn_blocking(gather_facts).await else { return };
 
-        // The leader does not wait long, and the other facts matter more.
+        // Do not wait past the deadline for the Python check, or the leader would give up on the
+        // other, more important facts.
         let (pythons, python_problems) = match tokio::time::timeout_at(deadline, python_check).await
         {
             Ok(Ok(support)) => (support.interpreters, support.problems),

@@ -14,7 +14,8 @@ use crate::error::WorkerError;
 /// The worker's folder, locked.
 pub(crate) struct WorkerFolder {
     root: PathBuf,
-    /// The kernel releases the lock when this process exits. Ranks do not inherit it.
+    /// The kernel releases the lock when this process exits. Ranks (training processes) do not
+    /// inherit it.
     _lock: Flock<File>,
 }
 

@@ -9,11 +9,11 @@ use crate::host::procfs::descendants;
 
 /// How long a process may run without using its GPU before a warning is logged.
 const WARN_AFTER: Duration = Duration::from_secs(120);
-/// A process that exits sooner may have used its GPU between two polls.
+/// No warning is logged for a shorter run, because polling could have missed its GPU use.
 const MIN_RUNTIME_FOR_WARNING: Duration = Duration::from_secs(5);
 /// Path prefixes of the device files that CUDA opens. `/dev/dxg` is for WSL.
 const DEVICE_PREFIXES: [&str; 2] = ["/dev/nvidia", "/dev/dxg"];
-/// The first driver for CUDA 13.
+/// The oldest driver version that supports CUDA 13.
 const MIN_CUDA_13_DRIVER: u32 = 580;
 
 /// Returns whether this host has an NVIDIA driver.

@@ -93,8 +93,8 @@ impl HostCheck {
 pub(crate) struct HealthCheckRunner {
     check: Arc<HostCheck>,
     ledger: Arc<Ledger>,
-    /// The latest request, which the running check will respond to.
-    pending_request: Arc<Mutex<Option<u64>>>,
+    /// The ID of the latest request, which the running check will respond to.
+    pending_request_id: Arc<Mutex<Option<u64>>>,
     running_check: Option<AbortOnDropHandle<()>>,
 }
 
@@ -103,7 +103,7 @@ impl HealthCheckRunner {
         Self {
             check: Arc::new(check),
             ledger,
-            pending_request: Arc::default(),
+            pending_request_id: Arc::default(),
             running_check: None,
         }
     }
@@ -122,10 +122,10 @@ impl HealthCheckRunner {
         }
     }
 
-    /// Starts a check. If one is already running, it responds to this request instead of the
-    /// previous one.
-    pub(crate) fn start_check(&mut self, request: u64, reason: &str) {
-        if lock(&self.pending_request).replace(request).is_some() {
+    /// Starts a check. If a check is already running, its result answers the new request instead of
+    /// the earlier request.
+    pub(crate) fn start_check(&mut self, request_id: u64, reason: &str) {
+        if lock(&self.pending_request_id).replace(request_id).is_some() {
             return;
         }
 
@@ -134,7 +134,7 @@ impl HealthCheckRunner {
 
         let check = Arc::clone(&self.check);
         let ledger = Arc::clone(&self.ledger);
-        let pending_request = Arc::clone(&self.pending_request);
+        let pending_request_id = Arc::clone(&self.pending_request_id);
         self.running_check = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             let failures = check.run().await;
             let summary = (!failures.is_empty()).then(|| failures.join("; "));
@@ -148,8 +148,8 @@ impl HealthCheckRunner {
             ledger.set_unhealthy(
                 summary.map(|failures| format!("it failed its last check: {failures}")),
             );
-            if let Some(request) = lock(&pending_request).take() {
-                ledger.queue_response(&WorkerMessage::Checked { request, failures });
+            if let Some(request_id) = lock(&pending_request_id).take() {
+                ledger.queue_response(&WorkerMessage::Checked { request: request_id, failures });
             }
         })));
     }

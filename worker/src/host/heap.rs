@@ -12,8 +12,8 @@ unsafe extern "C" {
     fn mi_option_set(option: c_int, value: c_long);
 }
 
-/// `mi_option_purge_delay` of `mimalloc.h`, in milliseconds.
-const PURGE_DELAY: c_int = 15;
+/// The index of `mi_option_purge_delay` in `mimalloc.h`. The option's value is in milliseconds.
+const PURGE_DELAY_OPTION: c_int = 15;
 
 /// Makes the allocators return freed memory promptly. Child processes do not inherit this. Requires
 /// a Tokio runtime.
@@ -21,7 +21,7 @@ pub fn keep_heap_small() {
     // With the default delay of one second, small allocations land in a large freed block and keep
     // all of it resident.
     // SAFETY: this only stores a number, which other threads may read as the old or the new one.
-    unsafe { mi_option_set(PURGE_DELAY, 10) };
+    unsafe { mi_option_set(PURGE_DELAY_OPTION, 10) };
     avoid_huge_pages();
     #[cfg(target_env = "gnu")]
     trim_glibc_heap();
@@ -31,8 +31,8 @@ pub fn keep_heap_small() {
 /// per-thread arenas, and each stays at its peak size.
 #[cfg(target_env = "gnu")]
 fn trim_glibc_heap() {
-    // SAFETY: glibc takes its lock for these calls. Fixed thresholds also stop it from raising them
-    // after each large block.
+    // Setting the thresholds also stops glibc from raising them after each large block.
+    // SAFETY: glibc takes its lock for these calls.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 512 << 10);
@@ -51,6 +51,7 @@ fn trim_glibc_heap() {
 /// Disables transparent huge pages for the heap. A server's heap is sparse, and one used page makes
 /// 2 MiB resident, which triples memory use.
 fn avoid_huge_pages() {
+    // Find the heap's mapping through the address of a fresh allocation.
     let probe = std::hint::black_box(Box::new(0_u8));
     let address = ptr::from_ref(&*probe).addr();
     let parse_range = |line: &str| {

@@ -15,7 +15,7 @@ const MARGIN_DIVISOR: u32 = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LeaveReason {
     pub(crate) scope: LeaveScope,
-    /// Appears after "`w2` is leaving: ".
+    /// Completes a status message such as "`w2` is leaving: …", where `w2` is the worker's name.
     pub(crate) cause: String,
     /// When the host shuts down or the tasks must have exited.
     pub(crate) deadline: Option<Instant>,
@@ -39,6 +39,7 @@ impl LeaveReason {
 pub(crate) struct LeaveReasons {
     pub(crate) shutdown: Option<LeaveReason>,
     pub(crate) drain: Option<LeaveReason>,
+    /// The worker gets no new tasks, but its running tasks stay.
     pub(crate) avoid: Option<LeaveReason>,
 }
 
@@ -49,8 +50,9 @@ impl LeaveReasons {
     }
 }
 
-/// Returns how long tasks get for their last checkpoint if the host shuts down in `time_left`. Once
-/// that deadline has passed, the shutdown time is unknown, so they get the full `stop_timeout`.
+/// Returns how long tasks get for their last checkpoint if the host shuts down in `time_left`. If
+/// the announced deadline has already passed, the actual shutdown time is unknown, and tasks get
+/// the full `stop_timeout`.
 pub(crate) fn task_grace_period(stop_timeout: Duration, time_left: Option<Duration>) -> Duration {
     match time_left {
         Some(time_left) if !time_left.is_zero() => {
@@ -80,15 +82,15 @@ mod tests {
 
     #[test]
     fn most_severe_reason_is_reported() {
-        let leave = |scope| Some(LeaveReason { scope, cause: String::new(), deadline: None });
+        let reason = |scope| Some(LeaveReason { scope, cause: String::new(), deadline: None });
         let mut reasons =
-            LeaveReasons { avoid: leave(LeaveScope::Cordon), ..LeaveReasons::default() };
+            LeaveReasons { avoid: reason(LeaveScope::Cordon), ..LeaveReasons::default() };
         let reported_scope =
-            |reasons: &LeaveReasons| reasons.most_severe().map(|leave| leave.scope);
+            |reasons: &LeaveReasons| reasons.most_severe().map(|reason| reason.scope);
         assert_eq!(reported_scope(&reasons), Some(LeaveScope::Cordon));
-        reasons.drain = leave(LeaveScope::Drain);
+        reasons.drain = reason(LeaveScope::Drain);
         assert_eq!(reported_scope(&reasons), Some(LeaveScope::Drain));
-        reasons.shutdown = leave(LeaveScope::Exit);
+        reasons.shutdown = reason(LeaveScope::Exit);
         assert_eq!(reported_scope(&reasons), Some(LeaveScope::Exit));
         assert_eq!(reported_scope(&LeaveReasons::default()), None);
     }

@@ -20,9 +20,9 @@ pub struct LockedMemory {
 }
 
 impl LockedMemory {
-    /// Raises the limit for this process and its children as far as allowed. Slurm, for example,
-    /// lowers the soft limit to the login node's. The hard limit is raised only on a host with
-    /// InfiniBand.
+    /// Raises the limit for this process and its children as far as allowed. The soft limit may be
+    /// low because Slurm, for example, copies it from the login node. The hard limit is raised only
+    /// on a host with InfiniBand.
     pub fn raise_limit() -> Self {
         let devices = fs::read_dir("/sys/class/infiniband").into_iter().flatten().flatten();
         let mut infiniband: Vec<String> =
@@ -58,8 +58,8 @@ impl fmt::Display for LockedMemory {
     }
 }
 
-/// Returns whether this process has `CAP_IPC_LOCK` in the initial user namespace (which maps all
-/// IDs), the only place where it lifts the limit.
+/// Returns whether `CAP_IPC_LOCK` exempts this process from the limit. The capability counts only
+/// in the initial user namespace, whose `uid_map` covers all IDs.
 fn is_exempt() -> bool {
     let read = |file| fs::read_to_string(format!("/proc/self/{file}")).unwrap_or_default();
     let status = read("status");

@@ -1,4 +1,4 @@
-//! The network interfaces of this host, and the settings of NCCL for it.
+//! Finds this host's network interfaces and chooses its NCCL settings.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ pub(crate) fn interface_of(address: IpAddr) -> Option<String> {
 /// this host's driver. By default NCCL prefers any other interface to loopback. Variables that the
 /// user has set are omitted.
 pub fn nccl_environment(address: IpAddr) -> Vec<(&'static str, String)> {
-    nccl_network_defaults(address, set_by_user())
+    nccl_network_defaults(address, user_setting_checker())
         .into_iter()
         .chain(nccl_driver_workaround())
         .collect()
@@ -40,20 +40,22 @@ pub fn nccl_environment(address: IpAddr) -> Vec<(&'static str, String)> {
 /// (see "cuMem host allocations" in NCCL's guide). Later versions keep the default, which makes
 /// aborts more reliable.
 pub(crate) fn nccl_driver_workaround() -> Option<(&'static str, String)> {
-    let is_needed = driver_cuda_version() == Some(12) && !set_by_user()(NCCL_CUMEM_HOST_ENABLE);
+    let is_needed =
+        driver_cuda_version() == Some(12) && !user_setting_checker()(NCCL_CUMEM_HOST_ENABLE);
     is_needed.then(|| (NCCL_CUMEM_HOST_ENABLE, "0".to_owned()))
 }
 
 /// Returns a predicate for whether a variable is set in the environment or in an NCCL config file.
-fn set_by_user() -> impl Fn(&str) -> bool {
+fn user_setting_checker() -> impl Fn(&str) -> bool {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     let home_config = || Some(PathBuf::from(variable("HOME")?).join(".nccl.conf"));
     let user_config = variable("NCCL_CONF_FILE").map(PathBuf::from).or_else(home_config);
     let files = user_config.into_iter().chain(["/etc/nccl.conf".into()]);
-    let files: Vec<String> = files.filter_map(|path| std::fs::read_to_string(path).ok()).collect();
+    let config_texts: Vec<String> =
+        files.filter_map(|path| std::fs::read_to_string(path).ok()).collect();
 
     move |name: &str| {
-        let mut lines = files.iter().flat_map(|text| text.lines());
+        let mut lines = config_texts.iter().flat_map(|text| text.lines());
         variable(name).is_some() || lines.any(|line| line.split('=').next() == Some(name))
     }
 }
@@ -62,22 +64,24 @@ fn nccl_network_defaults(
     address: IpAddr,
     is_set: impl Fn(&str) -> bool,
 ) -> Vec<(&'static str, String)> {
-    // NCCL's RAS service is open to everyone on the host at a fixed port, and opens its own sockets
-    // between ranks.
+    // Disable NCCL's RAS diagnostics service. It accepts any user of the host on a fixed port, and
+    // opens extra sockets between ranks.
     let mut variables = vec![("NCCL_RAS_ENABLE", "0".to_owned())];
 
-    let (address, is_local) = (address.to_canonical(), address.to_canonical().is_loopback());
-    let interface = if is_local { Some("lo".to_owned()) } else { interface_of(address) };
-    // If the user chose the interface, it may have another address family and need not be local.
+    let (address, is_loopback) = (address.to_canonical(), address.to_canonical().is_loopback());
+    let interface = if is_loopback { Some("lo".to_owned()) } else { interface_of(address) };
+    // If the user chose an interface, set none of these variables: that interface may use another
+    // address family or reach other hosts.
     if let Some(interface) = interface.filter(|_| !is_set(NCCL_SOCKET_IFNAME)) {
         // NCCL ignores `::1`.
-        let family = if is_local || address.is_ipv4() { "AF_INET" } else { "AF_INET6" };
+        let family = if is_loopback || address.is_ipv4() { "AF_INET" } else { "AF_INET6" };
         variables.extend([
+            // A leading `=` makes NCCL match the exact name instead of a prefix.
             (NCCL_SOCKET_IFNAME, format!("={interface}")),
             (NCCL_SOCKET_FAMILY, family.to_owned()),
         ]);
         // InfiniBand and cloud plugins use their own addresses. A single host needs neither.
-        variables.extend(is_local.then(|| (NCCL_NET, "Socket".to_owned())));
+        variables.extend(is_loopback.then(|| (NCCL_NET, "Socket".to_owned())));
     }
 
     variables.retain(|(name, _)| !is_set(name));

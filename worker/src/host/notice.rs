@@ -36,9 +36,9 @@ const CHANGE_QUEUE_CAPACITY: usize = 16;
 /// An announcement that this host will or may be reclaimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReclaimNotice {
-    /// Displayed after "`w2` is leaving: ".
+    /// Completes a status message such as "`w2` is leaving: …", where `w2` is the worker's name.
     pub(crate) cause: String,
-    /// When it happens, if that is known.
+    /// When the host will be reclaimed, if known.
     pub(crate) deadline: Option<SystemTime>,
     pub(crate) urgency: Urgency,
     /// The Azure event to acknowledge once this worker has left.
@@ -48,7 +48,7 @@ pub(crate) struct ReclaimNotice {
 /// How the worker should react to a notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
-    /// The host will shut down, so leave it.
+    /// The host will shut down, so the worker must leave the cluster.
     Leave,
     /// The host may shut down, so start no more tasks on it.
     Avoid,
@@ -171,7 +171,7 @@ impl NoticeWatcher {
         most_urgent(self.latest_notices.iter().flatten().cloned())
     }
 
-    /// Acknowledges the notice, if its source wants to know that this worker has left.
+    /// Tells Azure that this worker has left. Other sources need no acknowledgement.
     pub(crate) async fn acknowledge_departure(&self) {
         let Some(event) = self.current().and_then(|notice| notice.azure_event_id) else { return };
         match azure::acknowledge(&self.endpoint, self.timing, &event).await {

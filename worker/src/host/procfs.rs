@@ -36,6 +36,8 @@ impl ProcessStat {
         // The name is in parentheses and may contain anything, so split at the last `)`.
         let (before, after) = text.rsplit_once(')')?;
         let fields: Vec<&str> = after.split_ascii_whitespace().collect();
+        // Index 0 is field 3 of proc_pid_stat(5). Indexes 11 to 14 are `utime`, `stime`, `cutime`
+        // and `cstime`.
         let numeric_field = |index: usize| fields.get(index)?.parse::<u64>().ok();
         Some(Self {
             name: before.split_once('(')?.1.to_owned(),

@@ -16,9 +16,9 @@ use tracing::warn;
 use crate::host::cgroup;
 use crate::host::gpu_use::has_driver;
 
-/// Time limit for `nvidia-smi`. If the driver is not loaded, it needs some seconds.
+/// The time limit for `nvidia-smi`, which takes several seconds if the driver is not loaded yet.
 const SMI_TIMEOUT: Duration = Duration::from_secs(30);
-/// The variable with the GPUs that programs with CUDA may use.
+/// Lists the GPUs that CUDA programs may use.
 const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 /// The variable with the number of CPUs that Slurm allocated to this process.
 pub(crate) const SLURM_CPUS: &str = "SLURM_CPUS_ON_NODE";
@@ -59,7 +59,7 @@ impl ResourceSources {
     }
 }
 
-/// Finds the resources. `gpus` are the configured GPUs, if there are any.
+/// Detects the host's resources. If `gpus` is set, it replaces GPU detection.
 pub(crate) async fn detect(sources: &ResourceSources, gpus: Option<&GpuList>) -> HostResources {
     // This respects the affinity of the process and the quota of its control group.
     let cpus = std::thread::available_parallelism().map_or(0, |cores| cores.get() as u32);
@@ -101,7 +101,7 @@ struct DetectedGpu {
 
 async fn find_gpus(sources: &ResourceSources) -> Vec<DetectedGpu> {
     let smi_gpus = gpus_from_nvidia_smi(&sources.nvidia_smi).await;
-    // The driver's files also name the GPUs, but not their memory.
+    // Fall back to the driver's files, which list the GPUs but not their memory.
     smi_gpus.unwrap_or_else(|| gpus_from_driver(&sources.root.join("proc/driver/nvidia/gpus")))
 }
 
@@ -169,8 +169,8 @@ fn filter_visible(detected: Vec<DetectedGpu>, device_list: Option<&str>) -> Vec<
     detected.into_iter().filter(is_visible).map(|detected| detected.gpu).collect()
 }
 
-/// Returns the names in `device_list` if any is a MIG instance. MIG instances have no index, so
-/// their IDs are their positions in the list.
+/// Returns all names in `device_list` if it contains a Multi-Instance GPU (MIG) partition, and
+/// otherwise none. MIG instances have no device index, so their list positions serve as IDs.
 fn mig_instances(device_list: &str) -> Vec<String> {
     let names = device_list.split(',').map(str::trim).filter(|name| !name.is_empty());
     let has_instance = names.clone().any(|name| name.starts_with("MIG-"));

@@ -86,8 +86,8 @@ impl StoreCheck {
         match store.size(marker).await {
             Ok(_) => store.check_encryption_key().await.map_err(|error| error.to_string()),
             Err(StoreError::NotFound { .. }) => Err(self.missing_marker_message()),
-            // The credentials work, but their policy was written for a release that did not read
-            // the marker.
+            // The credentials work but may not read the marker. Accept this, because access
+            // policies written for older Cohort releases do not cover it.
             Err(StoreError::Denied { .. })
                 if store.folder().is_none() && store.check_encryption_key().await.is_ok() =>
             {

@@ -55,8 +55,9 @@ impl UsageMeter {
         let bytes = processes.iter().map(|(pid, _)| resident_bytes(*pid, processes.len() > 1));
         let bytes = bytes.sum::<u64>() as f64;
 
-        // PSS is slow to compute for large processes, so scale the interval with the cost. The 500
-        // ms of slack allows for the caller polling once a second.
+        // Proportional set size (PSS) is slow to compute for large processes, so wait 100 times as
+        // long as this measurement took. The caller polls once a second, and the 500 ms of slack
+        // keeps it from just missing the due time.
         let min_interval = USAGE_INTERVAL - Duration::from_millis(500);
         self.next_sample_at = now + (now.elapsed() * 100).clamp(min_interval, MAX_USAGE_INTERVAL);
 
@@ -73,12 +74,12 @@ impl UsageMeter {
     }
 }
 
-/// Returns the resident memory. With `is_shared`, shared pages are split evenly among their
-/// processes (PSS).
-fn resident_bytes(pid: i32, is_shared: bool) -> u64 {
+/// Returns the resident memory. With `use_pss`, each shared page is split evenly among the
+/// processes that map it.
+fn resident_bytes(pid: i32, use_pss: bool) -> u64 {
     let read =
         |file, key| parse_kilobytes(&fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?, key);
-    let proportional_size = is_shared.then(|| read("smaps_rollup", "Pss:")).flatten();
+    let proportional_size = use_pss.then(|| read("smaps_rollup", "Pss:")).flatten();
     proportional_size.or_else(|| read("status", "VmRSS:")).map_or(0, |size| size.0)
 }
 

@@ -5,7 +5,9 @@
 //! chunk may be uploaded again, possibly longer, and readers skip the duplicates. Small objects are
 //! merged in the background, so an upload never waits for a listing.
 //!
-//! The points of an idle replica are uploaded only rarely, or when the leader wants to read them.
+//! The metric points of an idle serving replica are deferred: they are uploaded only rarely, or
+//! when the leader wants to read them. The *spool* is the on-disk buffer that holds a task's
+//! output.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -52,8 +54,9 @@ const MAX_UPLOADED_FOLDERS: usize = 64;
 /// How many folders of finished tasks can wait for the store. Beyond this, the oldest are deleted.
 const MAX_WAITING_FOLDERS: usize = 1_024;
 
-/// The chunks uploaded for one task before moving to the next, equal to a task's default disk
-/// quota. A task that prints faster than the store accepts must not starve the others.
+/// How many chunks are uploaded for one task (its *turn*) before moving to the next task. Together
+/// they match a task's default disk quota. The limit keeps a task that prints very fast from
+/// starving the others.
 const CHUNKS_PER_TURN: usize = 64;
 
 enum UploadCommand {
@@ -84,7 +87,7 @@ impl OutputArchiver {
             uploads: BTreeMap::new(),
             finished_tasks: VecDeque::new(),
             is_store_down: false,
-            has_more: false,
+            has_backlog: false,
             merges: MergeScheduler {
                 slots: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)),
                 final_merges: TaskTracker::new(),
@@ -97,6 +100,7 @@ impl OutputArchiver {
         Self { commands }
     }
 
+    /// Starts uploading a task's output.
     pub(crate) async fn follow(&self, task: &TaskId, recorder: MetricsRecorder) {
         // Sending fails only during shutdown.
         let _ = self.commands.send(UploadCommand::Follow(task.clone(), recorder)).await;
@@ -106,8 +110,8 @@ impl OutputArchiver {
         let _ = self.commands.send(UploadCommand::TaskFinished(task.clone())).await;
     }
 
-    /// Makes one attempt to upload everything on disk. While the store is down, only a forced flush
-    /// does so.
+    /// Makes one attempt to upload everything on disk. While the store is down, the attempt is
+    /// skipped unless `is_forced` is set.
     pub(crate) async fn flush(&self, is_forced: bool) {
         let (done, flush_ack) = oneshot::channel();
         if self.commands.send(UploadCommand::Flush { done, is_forced }).await.is_ok() {
@@ -133,7 +137,7 @@ enum UploadError {
 
 /// The upload state of a task's log lines or metric points.
 struct StreamUpload {
-    tail: Arc<std::sync::Mutex<SpoolReader>>,
+    reader: Arc<std::sync::Mutex<SpoolReader>>,
     /// Objects uploaded since the latest merge started.
     unmerged_objects: usize,
     /// The latest merge, unless it was the final one.
@@ -224,7 +228,7 @@ struct Uploader {
     finished_tasks: VecDeque<TaskId>,
     is_store_down: bool,
     /// Some tasks have more lines than were uploaded in their turn.
-    has_more: bool,
+    has_backlog: bool,
     merges: MergeScheduler,
 }
 
@@ -241,7 +245,7 @@ impl Uploader {
             let mut flush_ack = None;
             let mut idle_flush_ack = None;
             let mut has_finished = false;
-            let mut is_due = false;
+            let mut ignore_backoff = false;
             tokio::select! {
                 command = inbox.recv() => match command {
                     None => return,
@@ -255,13 +259,13 @@ impl Uploader {
                     }
                     Some(UploadCommand::Flush { done, is_forced }) => {
                         if is_forced {
-                            self.release_held_points(None);
+                            self.release_deferred_points(None);
                         }
-                        is_due = is_forced;
+                        ignore_backoff = is_forced;
                         flush_ack = Some(done);
                     }
                     Some(UploadCommand::FlushIdleMetrics { done, workload }) => {
-                        if !self.release_held_points(Some(&workload)) {
+                        if !self.release_deferred_points(Some(&workload)) {
                             let _ = done.send(());
                             continue;
                         }
@@ -273,12 +277,12 @@ impl Uploader {
             }
 
             // While the store is down, new lines do not cause an upload.
-            if !self.is_store_down || is_due || Instant::now() >= next_upload_at {
+            if !self.is_store_down || ignore_backoff || Instant::now() >= next_upload_at {
                 self.is_store_down = !self.upload().await;
                 delay =
                     if self.is_store_down { (delay * 2).min(MAX_BACKOFF) } else { UPLOAD_INTERVAL };
                 next_upload_at =
-                    Instant::now() + if self.has_more { Duration::ZERO } else { delay };
+                    Instant::now() + if self.has_backlog { Duration::ZERO } else { delay };
             }
 
             if has_finished {
@@ -300,9 +304,9 @@ impl Uploader {
 
     fn follow(&mut self, task: TaskId, recorder: Option<MetricsRecorder>) {
         let [lines, points] = [SpoolStream::Lines, SpoolStream::Points].map(|stream| {
-            let tail = SpoolReader::open(stream.folder(&self.logs_dir, &task), stream);
+            let reader = SpoolReader::open(stream.folder(&self.logs_dir, &task), stream);
             StreamUpload {
-                tail: Arc::new(std::sync::Mutex::new(tail)),
+                reader: Arc::new(std::sync::Mutex::new(reader)),
                 unmerged_objects: 0,
                 merge_task: None,
             }
@@ -321,29 +325,29 @@ impl Uploader {
 
     /// Makes the next upload include the points of one workload, or of all. Returns whether any
     /// were released.
-    fn release_held_points(&mut self, workload_filter: Option<&Name>) -> bool {
-        let mut has_waited = false;
+    fn release_deferred_points(&mut self, workload_filter: Option<&Name>) -> bool {
+        let mut released_any = false;
         for (task, uploads) in &mut self.uploads {
             if workload_filter.is_none_or(|workload| *workload == task.workload) {
-                // Go by upload age, because a replica that has just become busy may still have
-                // points held back.
+                // Check the time of the last upload rather than idleness, because a replica that
+                // has just become busy may still have deferred points.
                 let is_due = uploads
                     .points_uploaded_at
                     .is_none_or(|uploaded_at| uploaded_at.elapsed() > UPLOAD_INTERVAL);
                 if is_due || workload_filter.is_none() {
                     uploads.points_uploaded_at = None;
-                    has_waited = true;
+                    released_any = true;
                 }
             }
         }
-        has_waited
+        released_any
     }
 
     /// Uploads each task's new output. Returns false if the store failed.
     async fn upload(&mut self) -> bool {
-        self.has_more = false;
+        self.has_backlog = false;
         let mut drained_tasks = Vec::new();
-        let mut has_more = false;
+        let mut has_backlog = false;
         for (task, uploads) in &mut self.uploads {
             if uploads.denied_at.is_some_and(|denied_at| denied_at.elapsed() < MAX_BACKOFF) {
                 continue;
@@ -360,7 +364,7 @@ impl Uploader {
             .await
             {
                 Ok(true) => drained_tasks.push(task.clone()),
-                Ok(false) => has_more = true,
+                Ok(false) => has_backlog = true,
                 Err(UploadError::Disk(error)) => {
                     // The next upload tries it again.
                     warn!(%task, error, "cannot read the output of a task from disk");
@@ -380,7 +384,7 @@ impl Uploader {
             }
         }
 
-        self.has_more = has_more;
+        self.has_backlog = has_backlog;
         if self.is_store_down {
             info!("the output of tasks is uploaded again");
         }
@@ -422,20 +426,22 @@ async fn upload_task(
     let TaskId { workload, generation, rank } = task;
     let folder = keys::logs(workload, *generation, *rank);
     let count_object = |_| uploads.lines.unmerged_objects += 1;
-    let lines_drained = upload_stream(store, &folder, &uploads.lines.tail, count_object).await?;
+    let lines_drained = upload_stream(store, &folder, &uploads.lines.reader, count_object).await?;
 
     let is_final = has_finished && lines_drained;
-    // Never merge a previous worker's output: an earlier release may have left more objects than a
-    // listing allows.
+    // Never merge a previous worker's output, which has no recorder. An older Cohort release may
+    // have left more objects than the merge can list.
     if uploads.lines.needs_merge(is_final, MIN_CHUNKS_TO_MERGE, MIN_FINAL_MERGE_CHUNKS)
         && uploads.recorder.as_ref().is_some_and(MetricsRecorder::can_merge)
     {
         let (store, end, spool_dir) =
-            (store.clone(), lock(&uploads.lines.tail).next_sequence(), uploads.folder.clone());
+            (store.clone(), lock(&uploads.lines.reader).next_sequence(), uploads.folder.clone());
         merges.start(task, &mut uploads.lines, is_final, async move {
-            let allow_result =
+            let watermark_result =
                 tokio::task::spawn_blocking(move || persist_merge_watermark(&spool_dir, end)).await;
-            allow_result.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+            watermark_result
+                .map_err(|error| error.to_string())?
+                .map_err(|error| error.to_string())?;
             merge(&store, &folder, end, is_final).await.map_err(|error| error.to_string())
         });
     }
@@ -447,14 +453,16 @@ async fn upload_task(
     let started_at = Instant::now();
     let folder = keys::task_metrics(workload, *generation, *rank);
     // The first segment alone needs no merge.
-    let count_object = |first| uploads.points.unmerged_objects += usize::from(first > 0);
-    let points_drained = upload_stream(store, &folder, &uploads.points.tail, count_object).await?;
+    let count_object =
+        |first_sequence| uploads.points.unmerged_objects += usize::from(first_sequence > 0);
+    let points_drained =
+        upload_stream(store, &folder, &uploads.points.reader, count_object).await?;
     uploads.points_uploaded_at = points_drained.then_some(started_at);
 
     let is_final = has_finished && points_drained;
     if uploads.points.needs_merge(is_final, MIN_SEGMENTS_TO_MERGE, 1) {
         let (store, end, task_id) =
-            (store.clone(), lock(&uploads.points.tail).next_sequence(), task.clone());
+            (store.clone(), lock(&uploads.points.reader).next_sequence(), task.clone());
         merges.start(task, &mut uploads.points, is_final, async move {
             compact(&store, &task_id, end, is_final).await.map_err(|error| error.to_string())
         });
@@ -467,11 +475,11 @@ async fn upload_task(
 async fn upload_stream(
     store: &Store,
     folder: &str,
-    tail: &Arc<std::sync::Mutex<SpoolReader>>,
+    reader: &Arc<std::sync::Mutex<SpoolReader>>,
     mut on_uploaded: impl FnMut(u64),
 ) -> Result<bool, UploadError> {
     for _ in 0..CHUNKS_PER_TURN {
-        let chunk = with_tail(tail, |tail| tail.next_chunk()).await?;
+        let chunk = with_reader(reader, |reader| reader.next_chunk()).await?;
         let Some(mut chunk) = chunk else { return Ok(true) };
 
         let key = format!("{folder}/{}", chunk.name);
@@ -492,17 +500,17 @@ async fn upload_stream(
             }
         }
 
-        with_tail(tail, move |tail| tail.advance(&chunk)).await?;
+        with_reader(reader, move |reader| reader.advance(&chunk)).await?;
     }
     Ok(false)
 }
 
-async fn with_tail<T: Send + 'static>(
-    tail: &Arc<std::sync::Mutex<SpoolReader>>,
+async fn with_reader<T: Send + 'static>(
+    reader: &Arc<std::sync::Mutex<SpoolReader>>,
     operation: impl FnOnce(&mut SpoolReader) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, UploadError> {
-    let tail = tail.clone();
-    let blocking_task = tokio::task::spawn_blocking(move || operation(&mut lock(&tail)));
+    let reader = reader.clone();
+    let blocking_task = tokio::task::spawn_blocking(move || operation(&mut lock(&reader)));
     let result = blocking_task.await.map_err(|error| UploadError::Disk(error.to_string()))?;
     result.map_err(|error| UploadError::Disk(error.to_string()))
 }
@@ -579,7 +587,7 @@ mod tests {
 
     fn recorder(spooler: &Spooler, leader_is_current: bool) -> MetricsRecorder {
         let ledger = Ledger::new();
-        ledger.set_leader_is_current(leader_is_current);
+        ledger.set_leader_reads_merged_logs(leader_is_current);
         MetricsRecorder::new(task(1), spooler.clone(), Arc::new(ledger))
     }
 

@@ -1,6 +1,6 @@
 //! Reads a task's stdout and stderr, numbers the lines, and forwards them to the leader and to
-//! disk. Built-in training never blocks on its output. A user's process does, as with any slow pipe
-//! reader, so that none of its output is lost.
+//! disk. Built-in training never blocks on its output, so lines are dropped if the disk is too
+//! slow. A user's process blocks instead, so that none of its output is lost.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -31,9 +31,10 @@ const PIPE_BYTES: usize = 64 << 10;
 /// Bytes that a line has on disk besides its text.
 const LINE_OVERHEAD_BYTES: usize = 96;
 
-/// How often the worker's own lines are added.
+/// How often the worker adds its own messages (*notes*) to the task's log.
 const NOTES_INTERVAL: Duration = Duration::from_secs(1);
-/// If `cluster exec` cannot execute the prepared command, it reports that within this time.
+/// How long after its setup the launcher, `cluster exec`, may still report that it could not start
+/// the program.
 const EXEC_FAILURE_WINDOW: Duration = Duration::from_secs(1);
 /// A user's program waits when this much of its output is not in the object store yet.
 const MAX_UNSTORED_BYTES: u64 = 2 << 20;
@@ -60,7 +61,7 @@ pub(crate) struct OutputCapture {
     unstored_bytes: u64,
     /// Set if the process is expected to use a GPU.
     pub(crate) gpu_watch: Option<IdleGpuWatcher>,
-    /// Set if the process's files are saved.
+    /// Notes about saving the process's files. `None` if its files are not saved.
     pub(crate) notes: Option<LogNotes>,
 }
 
@@ -69,7 +70,7 @@ impl OutputCapture {
         task: TaskId,
         ledger: Arc<Ledger>,
         spooler: Spooler,
-        archive: Option<OutputArchiver>,
+        archiver: Option<OutputArchiver>,
         recorder: MetricsRecorder,
     ) -> Self {
         Self {
@@ -80,7 +81,7 @@ impl OutputCapture {
             last_error: LastError::default(),
             prepared_at: None,
             dropped_lines: None,
-            archive,
+            archive: archiver,
             recorder,
             patterns: None,
             time_ms: 0,
@@ -99,6 +100,7 @@ impl OutputCapture {
     ) -> io::Result<LastError> {
         let mut stdout = ChildStdout::from_std(stdout)?;
         let mut stderr = ChildStderr::from_std(stderr)?;
+        // Each pair is (stdout, stderr).
         let mut buffers = (vec![0; READ_BYTES], vec![0; READ_BYTES]);
         let mut splitters = (LineSplitter::default(), LineSplitter::default());
         let mut pipes_open = (true, true);
@@ -152,7 +154,7 @@ impl OutputCapture {
     /// Reports a successful setup if no failure has followed it within `wait`.
     fn confirm_setup(&mut self, wait: Duration) {
         if self.prepared_at.take_if(|time| time.elapsed() >= wait).is_some() {
-            self.ledger.setup_succeeded(&self.task);
+            self.ledger.record_setup_success(&self.task);
         }
     }
 
@@ -197,11 +199,11 @@ impl OutputCapture {
     /// Waits until there is room for more output. If much of it is not in the object store yet, waits for an
     /// upload, unless the last one failed.
     async fn wait_for_store(&mut self) {
-        let Some(archive) = &self.archive else { return };
+        let Some(archiver) = &self.archive else { return };
         self.spooler.wait_for_capacity().await;
         if self.unstored_bytes >= MAX_UNSTORED_BYTES.min(self.spooler.max_bytes / 4) {
             self.spooler.flush(&self.task, false).await;
-            archive.flush(false).await;
+            archiver.flush(false).await;
             self.unstored_bytes = 0;
         }
     }
@@ -217,7 +219,7 @@ impl OutputCapture {
             if let Some((marker, unfinished_line)) = SetupMarker::split(&text) {
                 self.prepared_at = (marker == SetupMarker::Prepared).then_some(now);
                 if marker == SetupMarker::Failed {
-                    self.ledger.setup_failed(&self.task);
+                    self.ledger.record_setup_failure(&self.task);
                 }
                 if unfinished_line.is_empty() {
                     return;

@@ -1,5 +1,7 @@
 //! Writes ranks' flight logs (records of their recent activity) and stack dumps to the object
-//! store, so that they can be read after the rank exits. They are lost if the store fails.
+//! store, so that they can be read after the rank exits. If a write fails, the data is lost.
+//!
+//! A job's *generation* increases each time its ranks form a new process group.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ const MAX_LINE_AGE: Duration = Duration::from_secs(3);
 /// Shells and launchers exit with this plus the number of the signal that ended their child.
 const SIGNAL_EXIT_BASE: i32 = 128;
 
-/// Follows the output of one task.
+/// The latest stderr line of a task that could be an error message.
 #[derive(Default)]
 pub(crate) struct LastError {
     line: Option<(String, Instant)>,
@@ -62,6 +62,7 @@ impl LastError {
             self.line.as_ref().is_some_and(|(line, _)| line.to_lowercase().contains("warn"));
 
         let explains_exit = match (status.signal().map(to_signal), child_signal) {
+            // The process crashed, or a shell reports that its child was killed.
             (Some(Some(SIGABRT | SIGBUS | SIGFPE | SIGILL | SIGSEGV | SIGTRAP)), _)
             | (None, Some(SIGKILL | SIGTERM)) => !self.is_old(exited_at) && !is_warning,
             // The signal came from outside, so the process could not have reported it.
@@ -162,7 +163,7 @@ mod tests {
 
         // Each case is (stderr line, time of the last stdout line, exit time, status, expected),
         // with times in seconds.
-        for (line, stdout_at, exit_at, status, is_quoted) in [
+        for (line, stdout_at, exit_at, status, is_reason) in [
             ("ValueError", 0, 0, code(1), true),
             ("ValueError", 1, 60, code(1), true),
             ("downloading", 59, 60, code(1), false),
@@ -179,7 +180,7 @@ mod tests {
             last_error.observe_line(LogStream::Stderr, "\x1b[0m", start);
             last_error.observe_line(LogStream::Stdout, "step", at(stdout_at));
             let reason = last_error.exit_reason(status, at(exit_at));
-            assert_eq!(reason.as_deref(), is_quoted.then_some(line), "{line} {exit_at} {status}");
+            assert_eq!(reason.as_deref(), is_reason.then_some(line), "{line} {exit_at} {status}");
         }
     }
 }

@@ -70,6 +70,10 @@ impl MetricsCollector {
     }
 
     /// Polls until `task_exited` fires, then reads the rest of the files.
+    ///
+    /// `gpus` holds the meter and the task's GPU IDs. `generation_and_rank` is a callback because
+    /// both values can change when the job's process group is re-formed. `view` gives access to the
+    /// process's view of the file system.
     pub(crate) async fn run(
         mut self,
         gpus: (GpuMeter, Vec<u32>),
@@ -109,10 +113,10 @@ impl MetricsCollector {
         view: Option<&ProcessView>,
         is_final: bool,
     ) {
-        let is_due = !is_final && self.usage.is_due();
-        let needs_processes = is_due || !is_final && self.files.is_some();
+        let is_usage_due = !is_final && self.usage.is_due();
+        let needs_processes = is_usage_due || !is_final && self.files.is_some();
         let processes = if needs_processes { descendants(self.pid) } else { Vec::new() };
-        if is_due {
+        if is_usage_due {
             self.recorder.record_builtin(generation_and_rank, None, self.usage.measure(&processes));
         }
 

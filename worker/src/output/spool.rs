@@ -18,7 +18,8 @@ use crate::host::folder::log_folder;
 
 /// Batches of lines that can wait for the disk. Each has at most 16 KiB of text.
 const QUEUE_BATCHES: usize = 1_024;
-/// Number of segments that a task may have. If the limit is reached, the oldest one is deleted.
+/// Each segment gets this fraction (1/N) of the size limit. The oldest segment is deleted when the
+/// limit is exceeded.
 const SEGMENTS_PER_SPOOL: u64 = 8;
 /// Largest size of a segment.
 const MAX_SEGMENT_BYTES: u64 = 4 << 20;
@@ -94,8 +95,8 @@ impl Spooler {
                         let spool =
                             spools.entry((task, SpoolStream::Points)).or_insert_with_key(open);
                         new_bytes += spool.append_points(&batch);
-                        // Upload the start of a stream promptly: readers need it to detect a
-                        // missing end.
+                        // Upload the first batch promptly. Readers can only notice that a stream's
+                        // end is missing if they have its start.
                         if batch.first == 0 && !batch.is_last {
                             notify.notify_one();
                         }
@@ -156,8 +157,8 @@ struct Spool {
     max_bytes: u64,
     segment_bytes: u64,
     current_file: Option<File>,
-    /// Number of the first line and size of each segment, the oldest first. The last one is being
-    /// written.
+    /// Each segment as (first sequence number, size in bytes), oldest first. The last segment is
+    /// being written.
     segments: VecDeque<(u64, u64)>,
     /// The gap note and the count for lines that could not be written. The note is written before
     /// the next line.
@@ -195,6 +196,7 @@ impl Spool {
     }
 
     fn append_line(&mut self, line: &LogLine) -> io::Result<u64> {
+        // 96 bytes cover the other JSON fields.
         let mut bytes = Vec::with_capacity(line.text.len() + 96);
         let mut first_sequence = line.sequence;
         if let Some((note, count)) = &self.lost_lines {
@@ -304,15 +306,15 @@ mod tests {
         LogLine { sequence, time_ms: 1, stream: LogStream::Stdout, text }
     }
 
-    fn read_all(tail: &mut SpoolReader) -> Vec<LogLine> {
+    fn read_all(reader: &mut SpoolReader) -> Vec<LogLine> {
         let mut lines = Vec::new();
-        while let Some(chunk) = tail.next_chunk().expect("reads") {
+        while let Some(chunk) = reader.next_chunk().expect("reads") {
             let bytes = zstd::decode_all(chunk.bytes.as_slice()).expect("decompresses");
             let text = String::from_utf8(bytes).expect("text");
             let chunk_start = lines.len();
             lines.extend(text.lines().map(|l| serde_json::from_str::<LogLine>(l).expect("a line")));
             assert_eq!(lines[chunk_start].sequence, chunk.first_sequence);
-            tail.advance(&chunk).expect("writes");
+            reader.advance(&chunk).expect("writes");
         }
         lines
     }
@@ -341,9 +343,9 @@ mod tests {
     fn deleted_lines_leave_a_gap_note() {
         let folder = tempfile::tempdir().expect("a folder");
         let mut spool = Spool::new(folder.path().to_owned(), SpoolStream::Lines, 4_000);
-        let mut tail = SpoolReader::open(folder.path().to_owned(), SpoolStream::Lines);
+        let mut reader = SpoolReader::open(folder.path().to_owned(), SpoolStream::Lines);
         spool.append((0..3).map(line).collect());
-        assert_eq!(read_all(&mut tail).len(), 3);
+        assert_eq!(read_all(&mut reader).len(), 3);
 
         spool.append((3..200).map(line).collect());
         let retained_segments = list_segments(folder.path(), SpoolStream::Lines).expect("lists");
@@ -359,7 +361,7 @@ mod tests {
         let note = fs::read_to_string(folder.path().join(DROPPED_NOTE_FILE)).expect("a note");
         assert!(note.contains(&format!("{} lines are missing", retained_segments[0])), "{note}");
 
-        let lines = read_all(&mut tail);
+        let lines = read_all(&mut reader);
         assert_eq!(
             (lines[0].stream, lines[0].sequence),
             (LogStream::Gap, retained_segments[0] - 1)
@@ -414,25 +416,25 @@ mod tests {
         };
 
         let mut uploaded_segments = Vec::new();
-        let mut send = || {
+        let mut upload_pending = || {
             // Reopen the reader, as after a worker restart.
-            let mut tail = SpoolReader::open(path.to_owned(), stream);
-            while let Some(chunk) = tail.next_chunk().expect("reads") {
+            let mut reader = SpoolReader::open(path.to_owned(), stream);
+            while let Some(chunk) = reader.next_chunk().expect("reads") {
                 uploaded_segments
                     .push(Segment::decode(&chunk.bytes, &|_| true).expect("a segment"));
-                tail.advance(&chunk).expect("writes");
+                reader.advance(&chunk).expect("writes");
             }
         };
 
         write(0..3);
-        send();
+        upload_pending();
 
         write(3..100);
         let retained_segments = list_segments(path, stream).expect("lists");
         let mut bytes = fs::read(segment_path(path, stream, retained_segments[2])).expect("reads");
         bytes[30] ^= 1;
         fs::write(segment_path(path, stream, retained_segments[2]), bytes).expect("writes");
-        send();
+        upload_pending();
 
         let joined = Segment::join(uploaded_segments);
         let expected =

@@ -1,4 +1,5 @@
-//! Reads a spool's files back in chunks, for upload to the object store.
+//! Reads a spool (a task's logs or metric points, buffered on disk in segment files) back in
+//! chunks, for upload to the object store.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -18,7 +19,7 @@ const POINTS_READ_BYTES: usize = 2 << 20;
 const CURSOR_FILE: &str = "cursor.json";
 /// Holds the sequence number below which all lines are in the store and may have been merged.
 const MERGED_FILE: &str = "merged.json";
-/// A larger file is not a cursor.
+/// A larger cursor file is ignored as invalid.
 const MAX_CURSOR_BYTES: u64 = 4 << 10;
 
 const _: () = assert!(MAX_ENCODED_LINE_BYTES < CHUNK_BYTES);
@@ -68,7 +69,8 @@ impl SpoolReader {
 
     /// Returns the next lines or points, or `None` if there is nothing new.
     pub(crate) fn next_chunk(&self) -> io::Result<Option<UploadChunk>> {
-        // Listed before reading, because a segment is complete if there is a later one.
+        // List before reading: a segment is known to be complete only if a later one existed before
+        // the read.
         let segment_starts = list_segments(&self.folder, self.stream)?;
         let mut cursor = self.cursor;
         while let Some(&segment) = segment_starts.iter().find(|first| **first >= cursor.segment) {
@@ -118,9 +120,9 @@ impl SpoolReader {
     }
 }
 
-/// Ensures that the lines before `end` are never uploaded again, because readers ignore a chunk
-/// that starts inside a merged file. Unlike the cursor, this survives a power failure. Does
-/// blocking I/O.
+/// Records that the lines before `end` must never be uploaded again. Readers ignore a chunk that
+/// starts inside a merged file, so any new lines in such a chunk would be lost. Unlike the cursor,
+/// the watermark survives a power failure. Does blocking I/O.
 pub(crate) fn persist_merge_watermark(folder: &Path, end: u64) -> io::Result<()> {
     let temp_path = folder.join("merged.tmp");
     let mut file = File::create(&temp_path)?;

@@ -1,5 +1,5 @@
-//! Selects the source files in a folder. A command that runs in place needs no copy of them, but a
-//! rerun does.
+//! Selects the source files in a folder for a code snapshot. A program that runs from its original
+//! folder needs no copy, but the snapshot lets it be rerun later.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -14,8 +14,8 @@ pub const IGNORE_FILE: &str = ".clusterignore";
 
 const CODE_EXTENSIONS: [&str; 6] = ["py", "sh", "r", "jl", "lua", "sql"];
 const CONFIG_EXTENSIONS: [&str; 7] = ["toml", "yaml", "yml", "cfg", "ini", "gin", "lock"];
-/// Data and results use these extensions too, so the path's first component must contain one of
-/// `CONFIG_WORDS`.
+/// Data and results use these extensions too. Such a file is included only if the first component
+/// of its path contains one of `CONFIG_WORDS`.
 const AMBIGUOUS_EXTENSIONS: [&str; 7] = ["conf", "j2", "json", "jsonnet", "md", "txt", "xml"];
 const CONFIG_WORDS: [&str; 10] = [
     "conf",
@@ -30,7 +30,7 @@ const CONFIG_WORDS: [&str; 10] = [
     "settings",
 ];
 /// A path that contains one of these substrings may hold secrets.
-const SECRET_NAMES: [&str; 3] = ["secret", "credential", "cluster.toml"];
+const SECRET_SUBSTRINGS: [&str; 3] = ["secret", "credential", "cluster.toml"];
 /// A file whose name has one of these words may hold secrets, unless it is code.
 const SECRET_WORDS: [&str; 9] =
     ["apikey", "key", "keys", "p12", "password", "passwords", "pem", "pfx", "token"];
@@ -123,25 +123,28 @@ fn is_config_file(folder: &Path, path: &Path) -> bool {
         .and_then(|relative_path| relative_path.iter().next()?.to_str());
     top_level.is_some_and(|top_level| has_any_word(top_level, &CONFIG_WORDS))
         && fs::read_to_string(path).is_ok_and(|text| {
-            !has_any_word(&text, &SECRET_WORDS) && !has_any_word(&text, &SECRET_NAMES)
+            !has_any_word(&text, &SECRET_WORDS) && !has_any_word(&text, &SECRET_SUBSTRINGS)
         })
 }
 
-/// Errs on the side of caution, because the user did not request the copy and others may be able to
-/// read the store.
+/// Returns whether a file may hold secrets. Errs on the side of caution, because the user did not
+/// request the snapshot and others may be able to read the store.
 fn may_be_secret(folder: &Path, path: &Path, metadata: &Metadata, is_code: bool) -> bool {
     let relative_path = path.strip_prefix(folder).unwrap_or(path).to_string_lossy().to_lowercase();
     let mut words =
         relative_path.rsplit('/').take(1).flat_map(|name| name.split(['.', '-', '_', ' ']));
     let has_secret_name =
         relative_path.ends_with(".env") || words.any(|word| SECRET_WORDS.contains(&word));
-    let is_private = |metadata: &Metadata| metadata.mode() & 0o044 == 0;
-    let has_key = |text: Vec<u8>| String::from_utf8_lossy(&text).contains("PRIVATE KEY-----");
+    let is_owner_only = |metadata: &Metadata| metadata.mode() & 0o044 == 0;
+    let has_private_key =
+        |text: Vec<u8>| String::from_utf8_lossy(&text).contains("PRIVATE KEY-----");
 
-    SECRET_NAMES.iter().any(|text| relative_path.contains(text))
+    SECRET_SUBSTRINGS.iter().any(|text| relative_path.contains(text))
         || has_secret_name && !is_code
-        || is_private(metadata) && !is_code && !folder.metadata().is_ok_and(|it| is_private(&it))
-        || fs::read(path).map_or(true, has_key)
+        || is_owner_only(metadata)
+            && !is_code
+            && !folder.metadata().is_ok_and(|it| is_owner_only(&it))
+        || fs::read(path).map_or(true, has_private_key)
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Evaluates a single rule, and defines each check's defaults.
+//! Evaluates a single rule (a check of a run's metrics, such as for overfitting), and defines each
+//! check's defaults.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,7 +18,7 @@ const EXPLOSION_FACTOR: f64 = 100.0;
 const BASELINE_GRADIENTS: usize = 5;
 /// A process is idle if this share of its measurements is low.
 const IDLE_SHARE: f64 = 0.95;
-/// After this time, a rule that still lacks values reports which ones.
+/// After this time, a rule that cannot be evaluated yet reports what it is waiting for.
 const REPORT_WAITING_AFTER_MS: u64 = 20_000;
 
 /// A rule's state for its selected metrics.
@@ -39,7 +40,7 @@ struct MetricHistory {
     /// validation).
     training_window: (f64, f64, Option<f64>),
     /// The running time of the latest progress. `None` while no progress is expected.
-    progress_ms: Option<u64>,
+    last_progress_ms: Option<u64>,
     /// For each usage metric, the time of its first sample and its recent (time, value) samples.
     usage: BTreeMap<String, (u64, VecDeque<(u64, f64)>)>,
 }
@@ -48,18 +49,22 @@ pub(super) struct RuleEvaluator {
     name: String,
     check: RuleCheck,
     rule: Rule,
-    /// The rule's `window` if set, and otherwise its `patience`.
+    /// How many bad values in a row trigger the rule, or the window size for the trend check. Taken
+    /// from the rule's `window`, or else its `patience`.
     patience: u64,
+    /// The threshold in percent: a relative change for losses, or a utilization for the idle
+    /// checks.
     percent: f64,
     time_window: TimeSpan,
-    /// The watched metric and, for paired checks, the training loss.
+    /// (watched metric, training loss). The second is used by *paired* checks, which compare
+    /// validation and training loss.
     metric_pair: (Option<String>, Option<String>),
     history: MetricHistory,
     state: RuleState,
     finding: String,
     /// The state last sent to the leader, if any.
     reported_state: Option<RuleState>,
-    has_waited: bool,
+    should_report_waiting: bool,
 }
 
 impl RuleEvaluator {
@@ -90,7 +95,7 @@ impl RuleEvaluator {
             state: RuleState::Waiting,
             finding: String::new(),
             reported_state: None,
-            has_waited: false,
+            should_report_waiting: false,
         })
     }
 
@@ -227,15 +232,21 @@ impl RuleEvaluator {
             }
             RuleCheck::Overtraining => {
                 let best = history.best;
-                let gain = threshold.unwrap_or(0.0);
-                if value.is_finite() && best.is_none_or(|best| value < best.0 - gain) {
+                let min_improvement = threshold.unwrap_or(0.0);
+                if value.is_finite() && best.is_none_or(|best| value < best.0 - min_improvement) {
                     history.best = Some((value, 0.0));
                 }
-                let gain_suffix = if gain > 0.0 { format!(" by {gain}") } else { String::new() };
+                let improvement_suffix = if min_improvement > 0.0 {
+                    format!(" by {min_improvement}")
+                } else {
+                    String::new()
+                };
+                // The value is bad if it did not improve on the best one, or is non-finite while
+                // there is no best yet.
                 (history.best == best && best.is_some() || best.is_none() && !value.is_finite())
                     .then(|| {
                         format!(
-                            ", not below its best of {}{gain_suffix}",
+                            ", not below its best of {}{improvement_suffix}",
                             shown(best.map_or(value, |best| best.0))
                         )
                     })
@@ -298,7 +309,7 @@ impl RuleEvaluator {
     pub(super) fn observe_progress(&mut self, metric: Option<&str>, running_ms: Option<u64>) {
         let primary = self.rule.metric.as_deref();
         if self.check == RuleCheck::Stall && primary.is_none_or(|primary| Some(primary) == metric) {
-            self.history.progress_ms = running_ms;
+            self.history.last_progress_ms = running_ms;
             self.history.count += u64::from(primary.is_some());
         }
     }
@@ -306,11 +317,11 @@ impl RuleEvaluator {
     /// Advances the clock. `running_ms` is `None` while no progress is expected.
     pub(super) fn tick(&mut self, running_ms: Option<u64>) {
         let Some(now) = running_ms else {
-            self.history.progress_ms = None;
+            self.history.last_progress_ms = None;
             return self.history.usage.clear();
         };
 
-        self.has_waited |= now >= REPORT_WAITING_AFTER_MS;
+        self.should_report_waiting |= now >= REPORT_WAITING_AFTER_MS;
         if self.check != RuleCheck::Stall || self.state == RuleState::Found {
             return;
         }
@@ -320,7 +331,7 @@ impl RuleEvaluator {
             self.state = RuleState::Watching;
         }
 
-        let quiet_ms = now.saturating_sub(*self.history.progress_ms.get_or_insert(now));
+        let quiet_ms = now.saturating_sub(*self.history.last_progress_ms.get_or_insert(now));
         if quiet_ms > self.time_window.as_millis() {
             let quiet_time = format_duration(Duration::from_millis(quiet_ms));
             self.record_finding(match &self.rule.metric {
@@ -352,7 +363,9 @@ impl RuleEvaluator {
             RuleState::Watching if report_all && (is_new || is_final) => {
                 self.describe_evidence(is_final)
             }
-            RuleState::Waiting if report_all && (is_new && self.has_waited || is_final) => {
+            RuleState::Waiting
+                if report_all && (is_new && self.should_report_waiting || is_final) =>
+            {
                 self.describe_missing_input(names)
             }
             _ => return None,
@@ -458,6 +471,7 @@ impl MetricHistory {
             return Some(self.values[BASELINE_GRADIENTS / 2] * EXPLOSION_FACTOR);
         }
         if value > 0.0 {
+            // Keep the values sorted, so that the middle one is the median.
             self.values.insert(self.values.partition_point(|existing| *existing < value), value);
         }
         None

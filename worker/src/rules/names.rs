@@ -27,7 +27,7 @@ struct ParsedName {
     role: MetricRole,
     /// The significant words, which are equal for `train/aux_loss` and `val_aux_loss`.
     stem: Vec<String>,
-    is_error: bool,
+    is_error_metric: bool,
 }
 
 impl ParsedName {
@@ -42,14 +42,14 @@ impl ParsedName {
             words.iter().filter(is_significant).map(|it| (*it).to_owned()).collect();
 
         let last_word = stem.last().filter(|_| !has_any(&BEST_SO_FAR_WORDS))?;
-        let is_error = ERROR_METRICS.contains(&last_word.as_str());
-        let role = match is_error || last_word.ends_with("loss") {
+        let is_error_metric = ERROR_METRICS.contains(&last_word.as_str());
+        let role = match is_error_metric || last_word.ends_with("loss") {
             true if has_any(&VALIDATION_WORDS) => MetricRole::Validation,
             true => MetricRole::Training,
             false if name.contains("grad") && name.contains("norm") => MetricRole::Gradient,
             false => return None,
         };
-        Some(Self { role, stem, is_error })
+        Some(Self { role, stem, is_error_metric })
     }
 }
 
@@ -85,7 +85,7 @@ impl MetricNames {
     ) -> Option<&str> {
         let recognized = self.0.iter().filter_map(|(name, it)| Some((name.as_str(), it.as_ref()?)));
         let candidates = recognized.filter(|(name, it)| it.role == role && predicate(name, it));
-        Some(candidates.min_by_key(|(_, it)| (it.is_error, it.stem.len()))?.0)
+        Some(candidates.min_by_key(|(_, it)| (it.is_error_metric, it.stem.len()))?.0)
     }
 
     /// Returns the simplest name with this role, such as `loss` rather than `aux_loss`.

@@ -35,7 +35,7 @@ impl SimulatedRun {
     }
 
     /// Advances the clock, calling `on_tick` after each second.
-    fn seconds(
+    fn run_for_seconds(
         mut self,
         seconds: u64,
         is_running: bool,
@@ -77,6 +77,7 @@ fn noise(seed: u64) -> impl FnMut() -> f64 {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (state >> 11) as f64 / (1_u64 << 53) as f64
         };
+        // A sum of four uniform values is roughly normal, with mean 2 and variance 1/3.
         (uniform() + uniform() + uniform() + uniform() - 2.0) * 3_f64.sqrt()
     }
 }
@@ -90,26 +91,28 @@ fn no_activity(_: &mut RuleWatcher, _: u64) {}
 
 #[test]
 fn each_check_reports_its_evidence() {
-    let command = |rule| SimulatedRun::new(rule, false);
+    let run_with_rule = |rule| SimulatedRun::new(rule, false);
     let overfitting_curve = |step: f64| (1.0 / step, 0.5 + (step - 6.0).powi(2) / 100.0);
     let idle = |name| move |watcher: &mut RuleWatcher, _| watcher.observe_point(name, None, 1.0);
     let runs = [
-        command("loss-not-decreasing").with_values("loss", [2.0; 30]),
-        command("loss-not-decreasing:window=2").with_values("loss", [1.0, f64::NAN, f64::NAN]),
-        command("overfitting").losses(20, overfitting_curve),
-        command("overtraining:patience=3").losses(20, overfitting_curve),
-        command("validation-gap:after=4").losses(20, overfitting_curve),
-        command("not-finite")
+        run_with_rule("loss-not-decreasing").with_values("loss", [2.0; 30]),
+        run_with_rule("loss-not-decreasing:window=2")
+            .with_values("loss", [1.0, f64::NAN, f64::NAN]),
+        run_with_rule("overfitting").losses(20, overfitting_curve),
+        run_with_rule("overtraining:patience=3").losses(20, overfitting_curve),
+        run_with_rule("validation-gap:after=4").losses(20, overfitting_curve),
+        run_with_rule("not-finite")
             .with_values("best_loss", [f64::INFINITY])
             .with_values("loss", [1.0, f64::NAN]),
-        command("vanishing-gradient")
+        run_with_rule("vanishing-gradient")
             .with_values("grad_norm", (0..30).map(|step| 0.1_f64.powi(step))),
-        command("exploding-gradient")
+        run_with_rule("exploding-gradient")
             .with_values("grad_norm", (0..30).map(|step| 2_f64.powi(step))),
-        command("stall:time=1m").seconds(100, true, no_activity),
-        command("stall:time=1m,metric=loss").seconds(100, true, |it, _| it.observe_progress(None)),
-        command("idle-cpu:time=9s").seconds(20, true, idle("system:cpu_percent")),
-        command("idle-gpu:time=9s").seconds(20, true, idle("system:gpu1_percent")),
+        run_with_rule("stall:time=1m").run_for_seconds(100, true, no_activity),
+        run_with_rule("stall:time=1m,metric=loss")
+            .run_for_seconds(100, true, |it, _| it.observe_progress(None)),
+        run_with_rule("idle-cpu:time=9s").run_for_seconds(20, true, idle("system:cpu_percent")),
+        run_with_rule("idle-gpu:time=9s").run_for_seconds(20, true, idle("system:gpu1_percent")),
     ];
 
     let expected = "\
@@ -224,22 +227,26 @@ fn time_counts_only_while_the_program_runs() {
     let idle =
         |watcher: &mut RuleWatcher, _| watcher.observe_point("system:cpu_percent", None, 0.0);
     for rule in ["stall:time=1m", "idle-cpu:time=1m"] {
-        let after_setup =
-            SimulatedRun::new(rule, false).seconds(600, false, idle).seconds(50, true, idle);
-        let mut after_regroup = after_setup.seconds(600, false, idle).seconds(50, true, idle);
+        let after_setup = SimulatedRun::new(rule, false)
+            .run_for_seconds(600, false, idle)
+            .run_for_seconds(50, true, idle);
+        let mut after_regroup =
+            after_setup.run_for_seconds(600, false, idle).run_for_seconds(50, true, idle);
 
         // The host was suspended.
         after_regroup.now_ms += 3_600_000;
-        let mut after_suspend = after_regroup.seconds(2, true, idle);
+        let mut after_suspend = after_regroup.run_for_seconds(2, true, idle);
         let is_finding = |report| matches!(report, Some(RankReport::RulesEvaluated { verdicts, .. }) if verdicts[0].state == RuleState::Found);
         assert!(!is_finding(after_suspend.watcher.take_report(0, false)), "{rule}");
-        assert!(after_suspend.seconds(10, true, idle).has_finding(), "{rule}");
+        assert!(after_suspend.run_for_seconds(10, true, idle).has_finding(), "{rule}");
     }
 
     let prints = |watcher: &mut RuleWatcher, second: u64| {
         second.is_multiple_of(59).then(|| watcher.observe_progress(None));
     };
-    assert!(!SimulatedRun::new("stall:time=1m", false).seconds(600, true, prints).has_finding());
+    assert!(
+        !SimulatedRun::new("stall:time=1m", false).run_for_seconds(600, true, prints).has_finding()
+    );
 
     let bursts = |watcher: &mut RuleWatcher, second: u64| {
         watcher.observe_point(
@@ -249,7 +256,11 @@ fn time_counts_only_while_the_program_runs() {
         );
         watcher.observe_point("system:gpu0_memory_percent", None, 0.0);
     };
-    assert!(!SimulatedRun::new("idle-gpu:time=1m", false).seconds(600, true, bursts).has_finding());
+    assert!(
+        !SimulatedRun::new("idle-gpu:time=1m", false)
+            .run_for_seconds(600, true, bursts)
+            .has_finding()
+    );
 }
 
 #[test]
@@ -260,10 +271,10 @@ fn promotion_to_rank_zero_is_not_a_stall() {
         run.now_ms = 600_000;
 
         // The group was re-formed between two ticks.
-        let mut promoted = run.seconds(50, true, |_, _| {});
+        let mut promoted = run.run_for_seconds(50, true, |_, _| {});
         let is_finding = |report| matches!(report, Some(RankReport::RulesEvaluated { verdicts, .. }) if verdicts[0].state == RuleState::Found);
         assert!(!is_finding(promoted.watcher.take_report(0, false)), "{rule}");
-        assert!(promoted.seconds(20, true, |_, _| {}).has_finding(), "{rule}");
+        assert!(promoted.run_for_seconds(20, true, |_, _| {}).has_finding(), "{rule}");
     }
 }
 

@@ -5,8 +5,8 @@
 
 /// At this many blocks, adjacent pairs are merged.
 const MAX_BLOCKS: usize = 512;
-/// The decrease must be below its limit by this many standard errors. The test is repeated often,
-/// so 2 would be too few.
+/// The series counts as flat only if its decrease is below the threshold by this many standard
+/// errors. The test is repeated often, so the usual 2 would cause false alarms.
 const MARGIN_STANDARD_ERRORS: f64 = 3.5;
 /// Divided by the sample size and added to the margin, because small samples estimate noise poorly.
 const SMALL_SAMPLE_PENALTY: f64 = 30.0;

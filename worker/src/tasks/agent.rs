@@ -23,7 +23,7 @@ use crate::tasks::context::WorkerContext;
 use crate::tasks::program::TaskProgram;
 use crate::tasks::task::{Task, TaskHandle};
 
-/// Explains why a task's flight log and stacks are unavailable.
+/// Explains why a task's flight log (its recent collective operations) and stacks are unavailable.
 const NOT_RUNNING_REASON: &str =
     "it is not on its worker: it waits to be started, or has just ended";
 
@@ -173,14 +173,15 @@ impl TaskManager {
             return;
         }
 
-        // This can be later than the generation in the task's ID, because a spare may join one
-        // before it starts.
+        // A spare may have joined a newer generation before starting, so this can differ from the
+        // generation in the task's ID.
         let generation = assignment.generation();
         if generation != task.generation {
             self.context.ledger.set_generation(task, generation);
         }
 
-        // Replicas of different generations of an endpoint run at the same time.
+        // Only gang members replace older generations. An endpoint's old and new replicas run side
+        // by side.
         let replaces_older = assignment.is_in_gang();
         let newest = self.workload_generations(task).max().filter(|_| replaces_older);
         if let Some(newer) = newest.filter(|newest| *newest > generation) {
@@ -201,10 +202,10 @@ impl TaskManager {
         }
 
         let is_older = |other: &mut StartRequest| {
-            let is_rank = replaces_older
+            let is_gang_member = replaces_older
                 && other.task.workload == task.workload
                 && !other.assignment.is_spare();
-            is_rank && other.assignment.generation() < generation
+            is_gang_member && other.assignment.generation() < generation
         };
         let superseded = self.pending_starts.extract_if(.., is_older).collect::<Vec<_>>();
         for other in superseded {
@@ -282,7 +283,8 @@ impl TaskManager {
     fn begin_setup(&self, start: &StartRequest) -> bool {
         let reason = reason_to_decline(&start.assignment, &self.context.folders.root());
         let mut setup = TaskSetup::new(&start.assignment);
-        // Another host would start without the results that this one has yet to upload.
+        // Never decline while this host has results to upload, because another host would start
+        // without them.
         let holds_results = self.context.folders.has_pending_upload(&start.task.workload);
         match reason {
             Some(reason) if start.may_decline && !holds_results => {
@@ -301,9 +303,9 @@ impl TaskManager {
 
     fn deliver(&mut self, task: TaskId, order: RankOrder) {
         if let RankOrder::Flight { request, .. } = order
-            && let Some(why) = self.flight_log_obstacle(&task)
+            && let Some(missing_reason) = self.flight_log_unavailable_reason(&task)
         {
-            let response = WorkerMessage::Flight { request, task, log: None, missing_reason: why };
+            let response = WorkerMessage::Flight { request, task, log: None, missing_reason };
             return self.context.ledger.queue_response(&response);
         }
 
@@ -338,28 +340,29 @@ impl TaskManager {
     fn report_stacks(&self, request: u64, task: TaskId, should_store: bool) {
         let context = Arc::clone(&self.context);
         let Some(handle) = self.running_tasks.get(&task).filter(|it| !it.is_exit_reported()) else {
-            let why = NOT_RUNNING_REASON.into();
-            let response = WorkerMessage::Stacks { request, task, dump: None, missing_reason: why };
+            let missing_reason = NOT_RUNNING_REASON.into();
+            let response = WorkerMessage::Stacks { request, task, dump: None, missing_reason };
             return context.ledger.queue_response(&response);
         };
 
-        let storage = should_store.then(|| (context.flight_logs.clone(), task.workload.clone()));
+        let storage =
+            should_store.then(|| (context.diagnostics_writer.clone(), task.workload.clone()));
         handle.request_stacks(storage, move |result| {
-            let (dump, why) = match result {
+            let (dump, missing_reason) = match result {
                 Ok(dump) => (Some(Box::new(dump)), String::new()),
-                Err(why) => (None, why),
+                Err(missing_reason) => (None, missing_reason),
             };
             context.ledger.queue_response(&WorkerMessage::Stacks {
                 request,
                 task,
                 dump,
-                missing_reason: why,
+                missing_reason,
             });
         });
     }
 
     /// Returns why a task cannot send its flight log, or `None` if it probably can.
-    fn flight_log_obstacle(&self, task: &TaskId) -> Option<String> {
+    fn flight_log_unavailable_reason(&self, task: &TaskId) -> Option<String> {
         let Some(handle) = self.running_tasks.get(task).filter(|it| !it.is_exit_reported()) else {
             return Some(NOT_RUNNING_REASON.into());
         };

@@ -1,6 +1,6 @@
-//! Proxies requests to an *app*, a command that serves HTTP. The app listens on loopback without
-//! TLS. The worker accepts the coordinators' connections, as a replica does, and forwards their
-//! requests.
+//! Proxies requests to an *app*, a user's program that serves HTTP, such as a notebook. The app
+//! listens on loopback without TLS. The worker accepts the coordinators' connections and forwards
+//! their requests to it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -49,7 +49,7 @@ pub(crate) struct ClusterAccess {
     token_file: PathBuf,
     /// The files and folders that the programs of a project must not see.
     pub(crate) secret_paths: Vec<PathBuf>,
-    /// The tunnel through which those processes reach the coordinators.
+    /// The tunnel through which users' programs reach the coordinators.
     pub(crate) tunnel: Option<CoordinatorTunnel>,
 }
 
@@ -111,8 +111,8 @@ impl ClusterAccess {
     }
 }
 
-/// Returns whether the worker uses short-lived S3 keys: it has an identity but no static keys, and
-/// the store has a role.
+/// Returns whether the worker uses short-lived S3 keys. That requires an IAM role for the store, no
+/// static keys, and a per-worker key instead of the cluster token.
 pub fn has_issued_keys(worker_secret: &Secret, s3: &S3Section) -> bool {
     !s3.role.is_empty()
         && s3.access_key_id.is_empty()
@@ -164,13 +164,13 @@ impl AppFolder {
         let mut limits = ConnectionLimits::new(MAX_CONNECTIONS, Duration::ZERO);
         let ip = context.data_plane.address;
         if !ip.is_loopback() {
-            let tls = gateway::replica_tls(&context.app_access.tls).map_err(|error| {
+            let tls = gateway::replica_tls(&context.cluster_access.tls).map_err(|error| {
                 io::Error::other(format!("an app on {ip} needs [tls] in cluster.toml: {error}"))
             })?;
             limits.tls = Some(tls);
         }
 
-        let relay = Arc::new(ReverseProxy::new(&TlsSection::default()).map_err(io::Error::other)?);
+        let proxy = Arc::new(ReverseProxy::new(&TlsSection::default()).map_err(io::Error::other)?);
         let listener = TcpListener::bind((ip, 0)).await?;
         let address = listener.local_addr()?;
 
@@ -178,7 +178,7 @@ impl AppFolder {
             let port = tenant.unwrap_or_default().run(self.wait_for_port()).await;
             let app_address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             let forward = move |request: Request| async move {
-                relay.forward(app_address, request).await.unwrap_or_else(|failure| {
+                proxy.forward(app_address, request).await.unwrap_or_else(|failure| {
                     (StatusCode::BAD_GATEWAY, format!("the program {failure}")).into_response()
                 })
             };
@@ -204,8 +204,8 @@ impl AppFolder {
         let config = ClusterConfig { store: context.store.clone(), ..ClusterConfig::default() };
         fs::write(&store_config, config.to_toml().map_err(io::Error::other)?)?;
 
-        let ClusterAccess { tls, token_file, .. } = &context.app_access;
-        let coordinators = context.app_access.coordinators();
+        let ClusterAccess { tls, token_file, .. } = &context.cluster_access;
+        let coordinators = context.cluster_access.coordinators();
         let client = json!({
             "coordinators": coordinators, "tls": tls, "token_file": token_file.to_string_lossy(),
             "store_uri": context.store.uri, "config": store_config.to_string_lossy(), "pid": 0,

@@ -29,8 +29,9 @@ pub(crate) struct WorkerContext {
     pub(crate) version: String,
     /// The resources that this host offers.
     pub(crate) resources: HostResources,
-    pub(crate) first_use_check: LazyGpuTest,
+    pub(crate) lazy_gpu_test: LazyGpuTest,
     pub(crate) control_groups: ControlGroups,
+    /// The restrictions that isolate each project's processes.
     pub(crate) fences: ProjectFences,
     /// Time between asking a task to stop and killing it.
     pub(crate) stop_timeout: Duration,
@@ -42,13 +43,13 @@ pub(crate) struct WorkerContext {
     pub(crate) data_plane: DataPlane,
     pub(crate) store: StoreSection,
     pub(crate) serve: ServeSection,
-    /// How apps reach the cluster.
-    pub(crate) app_access: ClusterAccess,
+    /// How users' programs reach the cluster.
+    pub(crate) cluster_access: ClusterAccess,
     /// The URL of the MLflow API for user programs.
     pub(crate) tracking_url: String,
     /// Signs the programs' credentials for the MLflow API.
     pub(crate) tracking_secret: Secret,
-    /// The tasks whose MLflow metrics are checked against rules.
+    /// The tasks whose MLflow metrics are checked against rules, such as for overfitting.
     pub(crate) watched_tasks: WatchedTasks,
     pub(crate) spawner: Spawner,
     /// The processes from which Python programs are forked.
@@ -57,7 +58,7 @@ pub(crate) struct WorkerContext {
     pub(crate) spooler: Spooler,
     pub(crate) archive: OutputArchiver,
     pub(crate) gpu_meter: GpuMeter,
-    pub(crate) flight_logs: DiagnosticsWriter,
+    pub(crate) diagnostics_writer: DiagnosticsWriter,
     /// The folders to which commands write their results.
     pub(crate) folders: Arc<RunFolders>,
 }

@@ -1,8 +1,9 @@
 //! Finds and kills all processes that descend from a task, without root and without control groups.
 //!
-//! A descendant can leave its process group, lose its parent and clear its environment, but it keeps its resource limits.
-//! So each task gets a random *tag* as its `RLIMIT_LOCKS`, a limit that Linux does not enforce and that everybody can read in
-//! `/proc`. The tag needs no supervising process, so the next worker finds the descendants whatever was killed.
+//! A descendant can leave its process group, lose its parent and clear its environment, but it
+//! keeps its resource limits. Each task therefore gets a random *tag* as its `RLIMIT_LOCKS`. Linux
+//! does not enforce this limit, and anyone can read it in `/proc`. The tag needs no supervising
+//! process, so a restarted worker can still find the descendants.
 //!
 //! If a task runs a worker itself, the hard limit stays the tag of the outer task, and the soft limit is that of the inner one.
 
@@ -27,16 +28,16 @@ use crate::tasks::run_folder::view::METRICS_FILE_VARIABLE;
 const MIN_TAG: u64 = 1 << 48;
 const MAX_TAG: u64 = 1 << 62;
 /// The maximum number of scans for remaining processes, and the longest delay between them.
-const KILL_ROUNDS: u64 = 100;
-const KILL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_KILL_ROUNDS: u64 = 100;
+const MAX_KILL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Identifies the processes of one task. The default value matches none.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DescendantTracker {
     /// `None` if the worker's own limit leaves no room for a tag.
     tag: Option<u64>,
-    /// The task's metrics file. Its environment variable identifies a process whose limits were
-    /// reset.
+    /// The path of the task's metrics file. A process whose limits were reset is still recognized
+    /// by having this path in its environment.
     metrics_file: Option<String>,
     /// Processes that started earlier cannot be descendants.
     start_ticks: u64,
@@ -69,7 +70,8 @@ impl DescendantTracker {
     }
 
     pub(crate) fn contains(&self, pid: i32, stat: &ProcessStat) -> bool {
-        // A task may have started this worker, for example from a notebook's terminal.
+        // Never match this worker itself. It carries a tag if a task started it, for example from a
+        // notebook's terminal.
         if stat.start_ticks < self.start_ticks || pid.cast_unsigned() == std::process::id() {
             return false;
         }
@@ -85,7 +87,7 @@ impl DescendantTracker {
         let mut killed_processes = BTreeMap::new();
 
         // Repeat, because processes may fork in the meantime.
-        for round in 1..=KILL_ROUNDS {
+        for round in 1..=MAX_KILL_ROUNDS {
             let mut found_any = false;
             for (pid, stat) in processes() {
                 if killed_processes.get(&pid) == Some(&stat.start_ticks)
@@ -100,7 +102,7 @@ impl DescendantTracker {
             if !found_any {
                 return;
             }
-            std::thread::sleep(KILL_INTERVAL.min(Duration::from_millis(round)));
+            std::thread::sleep(MAX_KILL_INTERVAL.min(Duration::from_millis(round)));
         }
     }
 }

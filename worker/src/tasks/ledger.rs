@@ -77,8 +77,8 @@ struct QueuedSample {
 /// Lines that were dropped from the queue.
 #[derive(Clone, Debug)]
 struct LogGap {
-    /// Sequence number of the last dropped line, so that there is no gap in the numbers after the
-    /// note.
+    /// The sequence number of the last dropped line. The note takes this number, so the next line
+    /// follows it directly.
     sequence: u64,
     time_ms: u64,
     lines: u64,
@@ -107,7 +107,7 @@ struct LedgerState {
     /// Responses, encoded as JSON.
     responses: VecDeque<Vec<u8>>,
     response_bytes: usize,
-    /// Facts and samples at the front that this session has sent.
+    /// How many facts and samples at the front of their queues this session has sent.
     facts_sent: usize,
     samples_sent: usize,
     /// Dropped lines of tasks that have no later line in the queue yet.
@@ -123,10 +123,10 @@ struct LedgerState {
     /// Why this host must pass a check before it gets tasks.
     unhealthy_reason: Option<String>,
     is_connected: bool,
-    /// The hello has no response yet, but a leader may already list this worker.
+    /// Whether the hello is still unanswered. The leader may already have registered this worker.
     awaits_welcome: bool,
-    /// See [`Ledger::leader_is_current`].
-    leader_is_current: bool,
+    /// Whether the latest leader's release is recent enough to read merged logs.
+    leader_reads_merged_logs: bool,
 }
 
 /// Whether the leader knows that this worker is leaving or staying.
@@ -328,12 +328,12 @@ impl Ledger {
 
     /// Returns whether the latest leader is recent enough to read merged logs and request the
     /// points of idle replicas.
-    pub(crate) fn leader_is_current(&self) -> bool {
-        lock(&self.inner).leader_is_current
+    pub(crate) fn leader_reads_merged_logs(&self) -> bool {
+        lock(&self.inner).leader_reads_merged_logs
     }
 
-    pub(crate) fn set_leader_is_current(&self, is_current: bool) {
-        lock(&self.inner).leader_is_current = is_current;
+    pub(crate) fn set_leader_reads_merged_logs(&self, reads_merged_logs: bool) {
+        lock(&self.inner).leader_reads_merged_logs = reads_merged_logs;
     }
 
     fn lock(&self) -> MutexGuard<'_, LedgerState> {
@@ -385,12 +385,13 @@ impl Ledger {
     }
 
     /// Adds a report of a task.
-    pub(crate) fn report(&self, task: &TaskId, line: RankMessage) {
-        let RankMessage { generation, report } = line;
+    pub(crate) fn report(&self, task: &TaskId, message: RankMessage) {
+        let RankMessage { generation, report } = message;
         let mut inner = self.lock();
         inner.advance_setup(task, &report);
 
-        // A process keeps its state even if it now belongs to another generation.
+        // A running process holds training state, even if it has since moved to another generation
+        // (a newly formed process group).
         if let Some(entry) = inner.tasks.get_mut(task)
             && let RankReport::Running { .. } = &report
         {
@@ -476,18 +477,19 @@ impl Ledger {
             entry.has_exited = true;
         }
 
-        let setup = inner.setup_mut(task).and_then(|setup| setup.classify(&cause));
+        let setup_failure =
+            inner.setup_mut(task).and_then(|setup_failure| setup_failure.classify(&cause));
         inner.push_fact(
             task.clone(),
-            TaskEvent::Exited { cause, is_uploading: is_saving, setup_failure: setup },
+            TaskEvent::Exited { cause, is_uploading: is_saving, setup_failure },
         );
         drop(inner);
         self.notify_changed();
     }
 
     /// Records that an exited task's results were saved to the store, as far as possible.
-    pub(crate) fn record_saved(&self, task: &TaskId, fact: Option<CheckpointInfo>) {
-        self.lock().push_fact(task.clone(), TaskEvent::Saved { checkpoint: fact });
+    pub(crate) fn record_saved(&self, task: &TaskId, checkpoint: Option<CheckpointInfo>) {
+        self.lock().push_fact(task.clone(), TaskEvent::Saved { checkpoint });
         self.notify_changed();
     }
 
@@ -704,7 +706,7 @@ pub(crate) fn encode_frame(sequence: u64, message: &WorkerMessage) -> WorkerFram
     WorkerFrame { sequence, json: encode(message) }
 }
 
-/// Cannot fail, because all maps in a message have string keys.
+/// Encodes a message as JSON. This cannot fail, because all maps in a message have string keys.
 fn encode(message: &WorkerMessage) -> Vec<u8> {
     serde_json::to_vec(message).expect("messages have no map with non-text keys")
 }

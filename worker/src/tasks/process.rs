@@ -156,8 +156,8 @@ fn spawn_process(launch: &LaunchSpec) -> io::Result<SpawnedProcess> {
             waiter_group.descendants.kill();
             let _ = report_killed.send(());
 
-            // As PID 1 in a container, the worker inherits the task's orphans, such as its broker,
-            // and must reap them.
+            // As PID 1 in a container, the worker inherits the task's orphaned processes and must
+            // reap them.
             let reap_orphan =
                 || waitid(Id::PGid(Pid::from_raw(pid.cast_signed())), WaitPidFlag::WEXITED);
             while std::process::id() == 1 && reap_orphan().is_ok() {}
@@ -240,12 +240,12 @@ impl ProcessGroup {
         };
 
         // The followed group's leader is not the worker's child, so its PID may have been reused.
-        let is_same = match ProcessStat::read(group.as_raw()) {
+        let is_same_group = match ProcessStat::read(group.as_raw()) {
             Some(leader) => leader.start_ticks == start_ticks,
             None => ProcessStat::read(main_pid.as_raw())
                 .is_some_and(|stat| stat.group == group.as_raw()),
         };
-        if is_same {
+        if is_same_group {
             signal_group(group, signal);
         }
 
@@ -298,6 +298,8 @@ mod tests {
     #[test]
     fn followed_group_is_not_signalled_after_pid_reuse() {
         let sleeper = || Command::new("sleep").arg("600").process_group(0).spawn().expect("starts");
+        // An offset of 1 simulates PID reuse. `other` then survives the kill, and dies from the
+        // later SIGTERM.
         for (ticks_offset, expected) in [(0, Signal::SIGKILL), (1, Signal::SIGTERM)] {
             let main_child = sleeper();
             let mut other = sleeper();

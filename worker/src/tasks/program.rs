@@ -1,6 +1,9 @@
 //! Converts an assignment from the leader into the program to run. Everything that differs between
 //! workload kinds is here, while spawning, supervision, output capture and stopping are shared.
 //!
+//! A *command* is a workload that runs the user's own program. *Orders* are the control messages
+//! that a task receives. The *generation* increases each time a workload's processes regroup.
+//!
 //! To add a kind, add an [`Assignment`] variant, a submodule that builds its [`TaskProgram`], and a
 //! match arm below.
 
@@ -59,13 +62,13 @@ pub(crate) struct TaskProgram {
     pub(crate) failure_file: Option<PathBuf>,
     /// How to serve the model that the process produces.
     pub(crate) serving: Option<ServingSetup>,
-    /// The private folder, if this is an app.
+    /// The private folder of an app (a command that serves HTTP).
     pub(crate) app: Option<AppFolder>,
     /// The task's project, if roles are enabled.
     pub(crate) tenancy: Option<Arc<TaskTenancy>>,
     /// Where to collect metrics. If `None`, the process reports them itself.
     pub(crate) metrics: Option<MetricSources>,
-    /// The rules and marks to evaluate on the metrics.
+    /// The rules and milestones to evaluate on the metrics.
     pub(crate) watch: MetricWatch,
     /// Set for the first process of a job or command.
     pub(crate) provenance: Option<ProvenanceCollector>,
@@ -113,7 +116,8 @@ pub(crate) struct ServingSetup {
     pub(crate) program: CommandSpec,
     /// The requirements file, which is stored with the model.
     pub(crate) requirements: Option<PathBuf>,
-    /// Whether `cluster exec` copies these packages, because the worker must not build them.
+    /// Whether `cluster exec` bundles the requirements with the model. Set if the worker must not
+    /// build them itself.
     pub(crate) is_bundled_by_exec: bool,
 }
 
@@ -268,16 +272,16 @@ impl TaskProgram {
         store.mark = context.folders.stores.marker();
 
         // `worker.plaintext_data` exempts only the traffic between ranks. A replica always encrypts.
-        let mut data = context.data_plane.clone();
-        if role == "replica" && context.app_access.tls.is_enabled() {
-            data.tls.get_or_insert_with(|| context.app_access.tls.clone());
+        let mut data_plane = context.data_plane.clone();
+        if role == "replica" && context.cluster_access.tls.is_enabled() {
+            data_plane.tls.get_or_insert_with(|| context.cluster_access.tls.clone());
         }
 
         let mut program = Self {
             provenance,
             watch,
             path: context.binary_path.clone(),
-            // Nothing else is ever in argv.
+            // The subcommand is the only argument. Everything else arrives over the control socket.
             arguments: vec![role.into()],
             note,
             environment,
@@ -289,7 +293,7 @@ impl TaskProgram {
                 first_order: Box::new(RankOrder::Assignment {
                     assignment,
                     store,
-                    data,
+                    data: data_plane,
                     serve: context.serve.clone(),
                     exec,
                     secret,

@@ -1,6 +1,6 @@
-//! Manages the folders of the commands on this host. A *generation* numbers each (re)start of a
-//! command, a *spare* is a standby process, and a *view* gives access to files as a process sees
-//! them through its mounts.
+//! Manages the folders of the commands (workloads that run users' programs) on this host. A
+//! *generation* numbers each (re)start of a command, and a *spare* is a standby process. A *view*
+//! gives access to files as a process sees them through its mounts.
 //!
 //! ```text
 //! runs/ID/saved          copied to the store, and restored on every host (`saved_files.rs`)
@@ -51,7 +51,7 @@ pub(crate) use self::layout::{FolderLayout, LayoutOwner};
 pub(crate) use self::listing::{FileLocations, FolderListing};
 pub(crate) use self::notes::LogNotes;
 use self::pending::PendingUploads;
-pub(crate) use self::uploader::{queue_inherited, upload_queued};
+pub(crate) use self::uploader::{queue_leftover_uploads, upload_queued};
 pub(crate) use self::view::{METRICS_FILE_VARIABLE, ProcessView};
 use crate::exec::HostCache;
 use crate::exec::container::force_remove_dir;
@@ -112,8 +112,8 @@ struct HostRun {
     /// Dropping this stops the task that periodically saves the files.
     periodic_save: Mutex<Option<DropGuard>>,
     exits: Mutex<ProcessExits>,
-    /// The views of the processes that used the folders since the last full save. Symlinks are
-    /// resolved in the first.
+    /// The views of the processes that used the folders since the last full save. The first
+    /// available view is used to resolve symlinks.
     views: Mutex<BTreeMap<TaskId, Option<Arc<ProcessView>>>>,
     notes: LogNotes,
 }
@@ -156,8 +156,8 @@ pub(crate) struct RunFolderLease {
     key: RunKey,
     run: Arc<HostRun>,
     is_joining: bool,
-    /// An app's final save also waits out a full store, because a notebook's files cannot be
-    /// recomputed.
+    /// Whether this is an interactive app such as a notebook. Its files cannot be recomputed, so
+    /// its final save keeps retrying even if the store is full.
     pub(crate) is_app: bool,
     /// Whether `cluster exec` has already bundled the model's serving requirements.
     pub(crate) is_bundled_by_exec: bool,
@@ -282,7 +282,7 @@ impl RunFolders {
 
     /// Records which files a process has open. Must be called before signalling it, because it may
     /// exit immediately, after which incomplete files cannot be identified.
-    pub(crate) fn before_signal(
+    pub(crate) fn record_open_files(
         &self,
         task: &TaskId,
         descendants: &DescendantTracker,
@@ -295,7 +295,7 @@ impl RunFolders {
 
     /// Records a process failure. `was_sigkill` is `None` unless a signal ended the process.
     /// `lost_generation` is its generation if it was killed externally.
-    pub(crate) fn after_failure(
+    pub(crate) fn record_failure(
         &self,
         task: &TaskId,
         was_sigkill: Option<bool>,
@@ -346,7 +346,7 @@ impl RunFolders {
 
     /// Deletes the folder of a command, unless it is used.
     fn remove(&self, command: &Name) {
-        // This cannot collide with a command's name.
+        // Command names contain no dot, so this cannot be another command's folder.
         let trash_dir = self.folder(command).with_extension("old");
         let clear_result = force_remove_dir(&trash_dir);
 
@@ -378,7 +378,8 @@ impl RunFolders {
 
     /// Removes the folder and logs of a deleted command.
     fn purge_deleted(&self, command: &Name) {
-        // The uploader decides first: the command may belong to a cluster that was lost.
+        // Leave folders with a queued upload to the uploader. The command may only seem deleted
+        // because its cluster's state was lost.
         if self.pending.is_queued(command) {
             return;
         }

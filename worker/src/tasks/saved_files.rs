@@ -5,12 +5,12 @@
 //! Each host or SageMaker instance writes its own *tree*, a manifest of its files, and only after
 //! uploading their contents.
 //!
-//! The folders persist while ranks are replaced in place, so their files stay under the generation
-//! in which the processes last started together.
+//! Replacing a single rank starts a new generation but keeps the folders. Files are therefore
+//! stored under the last generation in which all processes started together.
 //!
-//! A possibly incomplete file keeps its version from the previous tree, and files deleted along
-//! with it are retained. A program that is killed while replacing a checkpoint therefore finds the
-//! previous one.
+//! If a file may be incomplete, the tree keeps its previous version, as well as any files deleted
+//! at the same time. A program that is killed while replacing a checkpoint therefore finds the
+//! previous checkpoint.
 
 mod copies;
 mod snapshot;
@@ -38,16 +38,16 @@ use crate::tasks::run_folder::{
 const SUSPECT_WRITE_WINDOW: Duration = Duration::from_secs(2);
 /// How long a signalled process may keep writing before the kernel stops it.
 const KILL_LATENCY: Duration = Duration::from_millis(200);
-/// A more recently written file waits for the next save, because another write could get the same
-/// timestamp.
+/// A file written more recently than this waits for the next save. A further write could get the
+/// same timestamp and go unnoticed.
 const SETTLE_TIME: Duration = Duration::from_millis(10);
 /// How long to retain objects that only an earlier tree references. The next generation may be
 /// reading that tree.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The folder of `--recover`, exempt from the checks for incomplete files after an exit. Surviving
-/// ranks write there right when a process is killed, and its reader verifies completeness itself
-/// (`python/cohort/recover/folder.py`).
+/// The folder used by `--recover`, which is exempt from the checks for incomplete files. Surviving
+/// ranks write there just when another process is killed, so their files would always look suspect.
+/// `python/cohort/recover/folder.py` verifies completeness when reading them.
 const RECOVER_DIR: &str = "cohort-recover";
 
 /// The store rejects larger trees on read, so such a tree must never replace a readable one.
@@ -114,9 +114,9 @@ impl ProcessExits {
     /// Records an unsuccessful exit. `was_sigkill` is `None` for a nonzero exit code, and `Some`
     /// for a signal.
     pub(crate) fn record_failure(&mut self, rank: Rank, was_sigkill: Option<bool>) {
-        let is_cause =
+        let caused_exit =
             |sent_signal: &SentSignal| sent_signal.is_kill == was_sigkill.unwrap_or(false);
-        match self.sent_signals.remove(&rank).filter(is_cause) {
+        match self.sent_signals.remove(&rank).filter(caused_exit) {
             Some(sent_signal) => self.fatal_signals.push(sent_signal),
             None => self.external_kills.extend(was_sigkill.map(|_| SystemTime::now())),
         }
@@ -171,7 +171,7 @@ impl SavedFiles {
         }
 
         let mut visible = stored.clone();
-        finished::remove_entries(&mut visible);
+        finished::remove_markers(&mut visible);
         for part in layout.parts.iter().filter(|part| part.is_folder()) {
             let tree =
                 if part.name.is_empty() { visible.clone() } else { visible.subtree(&part.name) };
@@ -258,7 +258,8 @@ impl SavedFiles {
         let mut changed = Vec::new();
         for (path, entry) in &mut current.entries {
             let TreeEntry::File(file) = entry else { continue };
-            // A link may lead to another file of the same size and age.
+            // A retargeted symlink may lead to a different file with the same size and modification
+            // time.
             let is_moved = self
                 .locations
                 .get(path)
@@ -267,7 +268,8 @@ impl SavedFiles {
                 Some(TreeEntry::File(stored_file))
                     if stored_file.has_same_size_and_mtime(file) && !is_moved =>
                 {
-                    // Initial checkpoints are uploaded again, because source uploads expire.
+                    // Initial checkpoints are stored with the uploaded source code, which expires.
+                    // Leave their key empty, so that they are uploaded again.
                     if keys::parse_source_week(&stored_file.key).is_none() {
                         file.key.clone_from(&stored_file.key);
                     }
@@ -320,8 +322,8 @@ impl SavedFiles {
         let mut changed_during_upload =
             current.upload(&self.store, &locations, is_stored, &mut |_| ()).await?;
 
-        // A file truncated during hashing gets the key of an empty file, so it is not uploaded and
-        // its recorded size is wrong.
+        // Recheck the files that were skipped as duplicates. A file truncated during hashing gets
+        // the key of an empty file, which may already be stored, but keeps its old recorded size.
         let deduplicated = current
             .files()
             .filter(|(path, file)| newly_hashed.contains(*path) && is_stored(&file.key));
@@ -355,11 +357,12 @@ impl SavedFiles {
         }
 
         incomplete.extend(changed_during_upload);
-        let links = self.links_to(&current, &incomplete);
+        let links = self.links_to_incomplete(&current, &incomplete);
         self.revert_paths(&mut current, &links);
 
         // Retain files that were only just deleted, since their replacement may be incomplete.
-        // While the program runs, the replacement may be on another host.
+        // While the program runs, always retain them for one save, because another host may be
+        // writing the replacement.
         let top_dir = |path: &str| path.split_once('/').map(|(dir, _)| dir.to_owned());
         let incomplete_dirs: BTreeSet<_> = incomplete.iter().map(|path| top_dir(path)).collect();
         let newly_deleted = deleted_paths.difference(&self.deleted_paths);
@@ -382,15 +385,15 @@ impl SavedFiles {
             self.notes.add_conflicts(store, &trees, &tree_key, writer, base, stored).await;
         }
 
-        // The view must not outlive the processes.
+        // Drop the locations after the final save, because they keep the processes' mounts alive.
         self.locations = if exits.is_some() { FileLocations::default() } else { locations };
         self.open_files = open_files;
         self.deleted_paths = deleted_paths;
         Ok(())
     }
 
-    /// Returns the checkpoint file if the checkpoint is a single file, so that no other file can
-    /// belong to a different step.
+    /// Returns the checkpoint's path if it consists of a single file. Saving that file alone cannot
+    /// mix files from different steps.
     fn only_checkpoint(&self, current: &FileTree, incomplete: &[String]) -> Option<&String> {
         let is_checkpoint = |path: &&String| Path::new(path).starts_with(SAVED_CHECKPOINTS);
         let mut previous = self.stored.files().map(|(path, _)| path).filter(is_checkpoint);
@@ -403,14 +406,15 @@ impl SavedFiles {
 
     /// Returns the symlinks, such as `last.ckpt`, that now point to incomplete files and must be
     /// held back with them.
-    fn links_to(&self, current: &FileTree, incomplete: &[String]) -> Vec<String> {
+    fn links_to_incomplete(&self, current: &FileTree, incomplete: &[String]) -> Vec<String> {
         let links =
             current.entries.iter().filter(|(_, entry)| matches!(entry, TreeEntry::Link { .. }));
         let must_wait = |link: &&String| {
-            let is_moved = self.stored.entries.contains_key(*link);
+            let was_stored = self.stored.entries.contains_key(*link);
             current.resolve(link).is_some_and(|target| {
-                let is_in = |path: &String| is_moved && Path::new(path).starts_with(&target);
-                incomplete.iter().any(|path| *path == target || is_in(path))
+                let is_under_target =
+                    |path: &String| was_stored && Path::new(path).starts_with(&target);
+                incomplete.iter().any(|path| *path == target || is_under_target(path))
             })
         };
         links.map(|(link, _)| link).filter(must_wait).cloned().collect()
@@ -507,7 +511,7 @@ impl SavedFiles {
                     objects.into_iter().map(|it| it.key.clone()).filter(|key| is_previous(key))
                 })
                 .map(Vec::from_iter);
-            // No tree may outlive its content.
+            // Delete the trees first, so that no tree refers to deleted objects.
             self.store.delete_all(previous_trees).await?;
             self.store.delete_all(previous_contents).await?;
         }
@@ -520,6 +524,7 @@ impl SavedFiles {
 fn is_complete_torch_file(path: &Path) -> bool {
     let read = || {
         let file = fs::File::open(path).ok()?;
+        // The first entry's name, which ends in `/data.pkl`, is within these bytes.
         let mut head = [0; 320];
         let mut tail = [0; 22];
         file.read_exact_at(&mut head, 0).ok()?;

@@ -16,7 +16,7 @@ use crate::tasks::threads::read_threads;
 /// A response normally takes less than half a second.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Each thread's stack, and an explanation of anything missing.
+/// The (thread ID, stack) pairs, and an explanation of anything missing.
 pub(crate) type StacksResponse = (Vec<(u32, Vec<StackFrame>)>, String);
 
 /// Passes a rank's response to the most recent requester.

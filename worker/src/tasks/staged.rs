@@ -76,7 +76,7 @@ impl StagedCheckpoints {
     pub(crate) fn new(
         id: TaskId,
         generation: Generation,
-        restore: Option<CheckpointInfo>,
+        restore_checkpoint: Option<CheckpointInfo>,
         pid: u32,
         cgroup: &TaskGroup,
         context: &WorkerContext,
@@ -87,7 +87,11 @@ impl StagedCheckpoints {
             store: context.folders.stores.for_task(&id),
             ledger: context.ledger.clone(),
             notes: context.folders.notes(&id).unwrap_or_default(),
-            state: Mutex::new(StagingState { generation, restore, ..StagingState::default() }),
+            state: Mutex::new(StagingState {
+                generation,
+                restore: restore_checkpoint,
+                ..StagingState::default()
+            }),
             pending_uploads: watch::Sender::new(0),
             connection_permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             byte_budget: Arc::new(Semaphore::new(MAX_REQUEST_BYTES)),
@@ -113,10 +117,14 @@ impl StagedCheckpoints {
     }
 
     /// Records that the process has joined another generation.
-    pub(crate) fn join_generation(&self, generation: Generation, restore: Option<CheckpointInfo>) {
+    pub(crate) fn join_generation(
+        &self,
+        generation: Generation,
+        restore_checkpoint: Option<CheckpointInfo>,
+    ) {
         let mut state = lock(&self.0.state);
         state.generation = generation;
-        state.restore = restore;
+        state.restore = restore_checkpoint;
     }
 
     /// Records that the process has exited. Returns whether an upload is still pending or
@@ -219,13 +227,15 @@ impl StagingContext {
         // Dropping the shard is slow if the program has exited, because it frees all pages.
         drop(tokio::task::spawn_blocking(move || drop(shard)).await);
         match outcome {
-            Ok(fact) => {
+            Ok(checkpoint_info) => {
                 if first_failure_at.is_some() {
                     self.log_warning(format!(
                         "the store has taken the checkpoint of step {step} now"
                     ));
                 }
-                fact.into_iter().for_each(|fact| self.record_checkpoint(fact));
+                checkpoint_info
+                    .into_iter()
+                    .for_each(|checkpoint_info| self.record_checkpoint(checkpoint_info));
                 Ok(())
             }
             // The program saved a step twice, or a launcher restarted the program.
@@ -241,31 +251,31 @@ impl StagingContext {
         }
     }
 
-    fn record_checkpoint(&self, fact: CheckpointInfo) {
+    fn record_checkpoint(&self, checkpoint_info: CheckpointInfo) {
         let mut state = lock(&self.state);
         if !state.has_exited {
             // Report while holding the lock, so that the checkpoint precedes the exit event.
             let generation = state.generation;
-            let report = RankReport::Checkpoint(fact);
+            let report = RankReport::Checkpoint(checkpoint_info);
             self.ledger.report(&self.id, RankMessage { generation, report });
         } else if state
             .unreported_checkpoint
             .as_ref()
-            .is_none_or(|previous| previous.step < fact.step)
+            .is_none_or(|previous| previous.step < checkpoint_info.step)
         {
-            state.unreported_checkpoint = Some(fact);
+            state.unreported_checkpoint = Some(checkpoint_info);
         }
     }
 
-    /// Returns the manifest of the checkpoint to resume from: the one chosen by the leader, or a
-    /// newer one from this generation. The latter can exist because a launcher may restart the
-    /// program within a generation.
+    /// Returns the manifest of the checkpoint to resume from. That is the leader's choice, unless
+    /// this generation has saved a newer checkpoint, as happens when a launcher restarts the
+    /// program.
     async fn open_latest_manifest(&self) -> Result<Option<Arc<Manifest>>, RequestError> {
         // Wait for pending uploads, or the task's processes could find different steps and repeat
         // saved work.
         let _ = timeout(self.store.retry_window, self.wait_for_uploads()).await;
         let mut cached_manifest = self.cached_manifest.lock().await;
-        let (generation, restore) = {
+        let (generation, restore_checkpoint) = {
             let state = lock(&self.state);
             (state.generation, state.restore.clone())
         };
@@ -279,17 +289,22 @@ impl StagingContext {
         let generation_checkpoint = generation_checkpoint
             .await
             .map_err(|error| self.handle_restore_error(None, &error.into()))?;
-        let Some(fact) =
-            generation_checkpoint.into_iter().chain(restore).max_by_key(|fact| fact.step)
+        let Some(checkpoint_info) = generation_checkpoint
+            .into_iter()
+            .chain(restore_checkpoint)
+            .max_by_key(|checkpoint_info| checkpoint_info.step)
         else {
             return Ok(None);
         };
 
-        if cached_manifest.as_ref().is_none_or(|previous| previous.key() != fact.manifest_key) {
+        if cached_manifest
+            .as_ref()
+            .is_none_or(|previous| previous.key() != checkpoint_info.manifest_key)
+        {
             let store = self.store.clone();
-            let step = fact.step;
+            let step = checkpoint_info.step;
             let read = run_off_runtime(move || async move {
-                checkpoint::read_committed_manifest(&store, &fact).await
+                checkpoint::read_committed_manifest(&store, &checkpoint_info).await
             });
             *cached_manifest = Some(Arc::new(
                 read.await.map_err(|error| self.handle_restore_error(Some(step), &error))?,

@@ -69,6 +69,8 @@ impl SuspensionWatcher {
             // The process was suspended at some point since the last poll.
             (Some(_), None) => elapsed.min(self.poll_interval.period()),
             (Some(cpu_ticks), Some(previous_ticks)) if cpu_ticks == previous_ticks => {
+                // Cap the elapsed time, because a late poll means that the worker itself was
+                // suspended.
                 self.suspended_for + elapsed.min(2 * self.poll_interval.period())
             }
             (Some(_), Some(_)) | (None, _) => Duration::ZERO,

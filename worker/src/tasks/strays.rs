@@ -1,11 +1,11 @@
 //! Kills stray processes: those left behind by a previous run of this worker.
 //!
-//! Every running rank has a record on disk: its task, its process id, the start time of the
-//! process, and the boot in which it was started. A rank gets its assignment only after its record
-//! is written, so no rank computes without one. A process is killed only if it certainly belongs to
-//! this worker: if both its id and its start time match, or, when the rank has ended and only its
-//! children remain, if they are in its process group and have its environment. Descendants outside
-//! the group are recognised as `descendants.rs` describes.
+//! Every running rank has a record on disk with its task, PID, start time and boot ID. A rank gets
+//! its assignment only after the record is written, so no rank computes unrecorded.
+//!
+//! A process is killed only if it certainly belongs to this worker. The rank itself must match both
+//! the PID and the start time. If the rank has exited, its children must be in its process group
+//! and have its environment. `descendants.rs` recognizes descendants outside the group.
 
 use std::fs;
 use std::path::Path;
@@ -86,19 +86,20 @@ impl RankRecord {
             return Vec::new();
         }
 
-        let leader = ProcessStat::read(self.pid);
-        let leader_matches = leader.as_ref().is_some_and(|p| p.start_ticks == self.start_ticks);
-        let is_pid_reused = leader.is_some() && !leader_matches;
+        let group_leader = ProcessStat::read(self.pid);
+        let leader_matches =
+            group_leader.as_ref().is_some_and(|p| p.start_ticks == self.start_ticks);
+        let is_pid_reused = group_leader.is_some() && !leader_matches;
         let belongs_to_rank = |(pid, stat): &(i32, ProcessStat)| {
             let is_in_group = stat.group == self.pid
-                && (leader_matches || (!is_pid_reused && self.has_environment(*pid)));
+                && (leader_matches || (!is_pid_reused && self.has_rank_environment(*pid)));
             is_in_group || self.descendants.contains(*pid, stat)
         };
         processes().filter(belongs_to_rank).map(|(pid, _)| pid).collect()
     }
 
     /// Returns whether a process inherited the rank's environment.
-    fn has_environment(&self, pid: i32) -> bool {
+    fn has_rank_environment(&self, pid: i32) -> bool {
         let task = &self.task;
         [
             ("COHORT_JOB", task.workload.to_string()),

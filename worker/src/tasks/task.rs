@@ -3,7 +3,8 @@
 //!
 //! A task is either built in (Cohort's own rank or replica process) or a user's program. It
 //! receives *orders* and sends *reports*; the *ledger* queues its events for the leader. A *flight
-//! log* lists a rank's most recent operations, for diagnosis.
+//! log* lists a rank's most recent operations, for diagnosis. A *jail* is a project's sandbox, and
+//! its *fence* holds the limits that `--strict` applies.
 
 mod command;
 mod connect;
@@ -86,9 +87,9 @@ const MAX_MESSAGE_CHARS: usize = 1_024;
 const SECRET_VARIABLES: [&str; 2] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
 /// Removed for apps, so that the `cluster` CLI inside an app does not find the worker's settings.
 const WORKER_CONFIG_VARIABLE: &str = "COHORT_CONFIG";
-/// With roles enabled, only these variables are passed to a process that has the worker's
-/// permissions. The user controls the others, and one such as `LD_PRELOAD` would run user code in
-/// that process.
+/// With user roles enabled, a process that runs with the worker's permissions gets only these
+/// variables. The user controls the other variables, and could use `LD_PRELOAD`, for example, to
+/// run code with those permissions.
 const SAFE_VARIABLES: [&str; 5] =
     [METRICS_FILE_VARIABLE, "COHORT_JOB", "COHORT_GENERATION", "RANK", "RAYON_NUM_THREADS"];
 
@@ -123,7 +124,7 @@ pub(crate) struct Task {
     /// Set for a user program that has a socket.
     link: Option<Arc<ProgramLink>>,
     /// The project's resource limits, set with `--strict`.
-    fence: Option<Arc<ProjectGroup>>,
+    project_group: Option<Arc<ProjectGroup>>,
     /// With `--strict`, receives the reason when the task must be killed because of disk usage.
     disk_violation: watch::Receiver<Option<String>>,
     /// The task's process group, shared with the thread that monitors the disk.
@@ -194,7 +195,7 @@ impl Task {
             live_state,
             file_identity,
             link,
-            fence: None,
+            project_group: None,
             disk_violation: watch::channel(None).1,
             process_group: Arc::default(),
         };
@@ -215,9 +216,11 @@ impl Task {
         let live_state = self.live_state.clone();
         let link = self.link.clone();
 
-        let mut admission = None;
-        let cause =
-            self.admit_and_run(&mut log, &mut admission).await.unwrap_or_else(start_failure_cause);
+        let mut fence_lease = None;
+        let cause = self
+            .admit_and_run(&mut log, &mut fence_lease)
+            .await
+            .unwrap_or_else(start_failure_cause);
         if let Some(task_temp_dir) = task_temp_dir {
             // Most tasks have no such directory.
             let _ = tokio::fs::remove_dir_all(task_temp_dir).await;
@@ -231,18 +234,20 @@ impl Task {
             log.write_notes();
             context.spooler.flush(&id, true).await;
             context.archive.mark_finished(&id).await;
-            // A replacement task must not wait for the store. The upload starts now either way.
-            let is_replaced = match is_built_in {
+            // If the task will be replaced, do not delay that by waiting for the upload, which runs
+            // either way.
+            let will_be_replaced = match is_built_in {
                 true => cause != ExitCause::Completed && cause.is_retryable(),
                 false => context.folders.has_lost_process(&id.workload, live_state.generation()),
             };
-            if !is_replaced {
+            if !will_be_replaced {
                 let _ = timeout(UPLOAD_TIMEOUT, context.archive.flush(false)).await;
             }
         }
 
-        if let Some(FenceLease { fence, disk }) = admission {
-            // The last task of a project frees its shared memory.
+        if let Some(FenceLease { fence, disk }) = fence_lease {
+            // Drop on a blocking thread: if this was the project's last task, dropping frees the
+            // project's shared memory.
             let _ = tokio::task::spawn_blocking(move || drop(fence)).await;
             disk.release().await;
         }
@@ -262,7 +267,7 @@ impl Task {
     async fn admit_and_run(
         mut self,
         log: &mut Option<OutputCapture>,
-        admission: &mut Option<FenceLease>,
+        fence_lease: &mut Option<FenceLease>,
     ) -> io::Result<ExitCause> {
         if let Some(tenancy) = self.program.tenancy.clone() {
             let mut kill_request = self.kill_request.clone();
@@ -271,9 +276,9 @@ impl Task {
             let enter = async {
                 let jail = tenancy.jail.clone().or_else(|| tenancy.built_in_jail.clone());
                 let tenant = tenancy.tenant.clone();
-                let only_cleans = tenancy.is_cleanup_only;
-                *admission =
-                    ProjectFences::admit(context, tenant, jail, workload, only_cleans).await?;
+                let is_cleanup_only = tenancy.is_cleanup_only;
+                *fence_lease =
+                    ProjectFences::admit(context, tenant, jail, workload, is_cleanup_only).await?;
                 tenancy.enter().await
             };
             self.file_identity = tokio::select! {
@@ -290,8 +295,8 @@ impl Task {
             };
         }
 
-        if let Some(FenceLease { fence, disk }) = &*admission {
-            self.fence = Some(Arc::clone(fence));
+        if let Some(FenceLease { fence, disk }) = &*fence_lease {
+            self.project_group = Some(Arc::clone(fence));
             self.disk_violation = disk.kill_reason();
             self.process_group = disk.process_group();
         }
@@ -323,7 +328,7 @@ impl Task {
         let mut kill_request = self.kill_request.clone();
         tokio::select! {
             biased;
-            gpu_rejection = self.context.first_use_check.find_problem(&self.granted_resources.gpus) => if let Some(reason) = gpu_rejection {
+            gpu_rejection = self.context.lazy_gpu_test.find_problem(&self.granted_resources.gpus) => if let Some(reason) = gpu_rejection {
                 return Ok(ExitCause::Code { code: 1, message: truncate_message(&reason), retryable: false, damaged_checkpoint: None });
             },
             Ok(()) = kill_request.changed() => {
@@ -332,8 +337,8 @@ impl Task {
         }
 
         let mut cgroup = self.context.control_groups.create(&self.id, &self.granted_resources)?;
-        if let Some(fence) = self.fence.clone() {
-            cgroup.set_project_group(fence).inspect_err(|_| cgroup.remove())?;
+        if let Some(project_group) = self.project_group.clone() {
+            cgroup.set_project_group(project_group).inspect_err(|_| cgroup.remove())?;
         }
 
         let exit_result = self.run_in_cgroup(&cgroup, log).await;
@@ -351,7 +356,7 @@ impl Task {
         let context = self.context.clone();
         let started_ms = api::now_ms();
         let launch = self.build_launch(cgroup.clone());
-        let _port = match self.program.app.take() {
+        let _app_proxy = match self.program.app.take() {
             Some(app) => {
                 let tenant = self.program.tenancy.as_ref().map(|_| self.file_identity.clone());
                 Some(app.start_proxy(id.clone(), context.clone(), tenant).await?)
@@ -392,7 +397,7 @@ impl Task {
         }
         context.ledger.record_start(&id, pid);
 
-        let running_inquiry = self.program.provenance.take().map(|inquiry| {
+        let provenance_task = self.program.provenance.take().map(|collector| {
             let data_store =
                 TaskTenancy::store_config_for(self.program.tenancy.as_deref(), &context);
             let stores = (context.folders.stores.for_task(&id), data_store);
@@ -402,7 +407,7 @@ impl Task {
             let report = move |report| {
                 ledger.report(&id, RankMessage { generation: live_state.generation(), report })
             };
-            inquiry.start(context.clone(), stores, self.file_identity.clone(), report)
+            collector.start(context.clone(), stores, self.file_identity.clone(), report)
         });
 
         let cancel_capture = CancellationToken::new();
@@ -425,7 +430,7 @@ impl Task {
         let mut capture =
             OutputCapture::new(id.clone(), ledger, spooler, archive, recorder.clone());
         let exit_token = CancellationToken::new();
-        let meter = self.start_metrics(pid, started_ms, &mut capture, exit_token.clone());
+        let metrics_task = self.start_metrics(pid, started_ms, &mut capture, exit_token.clone());
         capture.gpu_watch = IdleGpuWatcher::for_process(pid).filter(|_| self.program.needs_gpu);
         if let Some(note) = self.program.note.take() {
             capture.add_note(note);
@@ -443,7 +448,7 @@ impl Task {
             id: id.clone(),
             ledger: context.ledger.clone(),
             recorder: recorder.clone(),
-            flight_logs: context.flight_logs.clone(),
+            diagnostics_writer: context.diagnostics_writer.clone(),
             kill_request: self.kill_request.clone(),
             reported_failure: reported_failure.clone(),
             final_flight_log: final_flight_log.clone(),
@@ -470,14 +475,14 @@ impl Task {
         let was_sigkill = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
         let exceeded_memory_limit =
             exceeded_memory_limit.or_else(|| cgroup.oom_kill_limit()).filter(|_| !status.success());
-        let is_lost = was_sigkill == Some(true)
+        let was_killed_externally = was_sigkill == Some(true)
             && effective_kill_reason.is_none()
             && exceeded_memory_limit.is_none();
         if !is_built_in && !status.success() {
-            context.folders.after_failure(
+            context.folders.record_failure(
                 &id,
                 was_sigkill,
-                is_lost.then(|| self.live_state.generation()),
+                was_killed_externally.then(|| self.live_state.generation()),
             );
         }
 
@@ -485,14 +490,14 @@ impl Task {
             reports.abort();
         }
         writer.abort();
-        let last_error = match timeout(DRAIN_TIMEOUT, &mut capture).await {
+        let capture_result = match timeout(DRAIN_TIMEOUT, &mut capture).await {
             Ok(result) => result,
             Err(_) => {
                 cancel_capture.cancel();
                 capture.await
             }
         };
-        let (last_error, capture) = last_error.map_err(io::Error::other)?;
+        let (last_error, capture) = capture_result.map_err(io::Error::other)?;
 
         let failure_path = self.program.failure_file.take();
         let failure_message =
@@ -521,15 +526,16 @@ impl Task {
         let _ = descendants_killed.await;
         exit_token.cancel();
         // This fails only if the worker is shutting down.
-        let _ = meter.await;
+        let _ = metrics_task.await;
         // Flush the metrics now, because saving files can take so long that the points would appear
         // late.
         capture.recorder.finish().await;
         *log = Some(capture);
 
-        if let Some(running_inquiry) = running_inquiry {
-            let is_killed = self.kill_request.borrow().is_some() || is_lost && !is_built_in;
-            running_inquiry.finish(is_killed, !status.success()).await;
+        if let Some(provenance_task) = provenance_task {
+            let is_killed =
+                self.kill_request.borrow().is_some() || was_killed_externally && !is_built_in;
+            provenance_task.finish(is_killed, !status.success()).await;
         }
 
         let record_path = self.record_path.clone();
@@ -588,7 +594,7 @@ impl Task {
                     // A suspended process cannot report its stacks, but the kernel has some
                     // information about them.
                     if let Ok(dump) = stacks::dump_from_kernel(self.live_state.process_identity(), &reason) {
-                        context.flight_logs.save_stacks(&id.workload, &dump);
+                        context.diagnostics_writer.save_stacks(&id.workload, &dump);
                     }
                     suspension_reason = Some(reason);
                     group.kill();
@@ -633,9 +639,9 @@ impl Task {
     ) -> AbortOnDropHandle<()> {
         let usage =
             UsageMeter::new(self.granted_resources.memory.unwrap_or(self.context.resources.memory));
-        let mut meter = MetricsCollector::new(pid, capture.recorder.clone(), usage);
+        let mut collector = MetricsCollector::new(pid, capture.recorder.clone(), usage);
         capture.patterns =
-            self.program.metrics.take().map(|sources| meter.watch_files(sources, started_ms));
+            self.program.metrics.take().map(|sources| collector.watch_files(sources, started_ms));
 
         let id = self.id.clone();
         let live_state = self.live_state.clone();
@@ -643,20 +649,20 @@ impl Task {
         let gpus = (self.context.gpu_meter.clone(), measurable_gpus(&self.granted_resources.gpus));
         let generation_and_rank =
             move || (live_state.generation(), live_state.process_identity().rank);
-        // A replica is the worker's own process.
+        // A built-in process runs as the worker's user, so its files need no other identity.
         let file_identity = if self.program.control.is_socket() {
             FileIdentity::default()
         } else {
             self.file_identity.clone()
         };
-        let meter_future = meter.run(
+        let collector_future = collector.run(
             gpus,
             generation_and_rank,
             move || folders.view(&id),
             file_identity,
             exit_token,
         );
-        AbortOnDropHandle::new(tokio::spawn(meter_future))
+        AbortOnDropHandle::new(tokio::spawn(collector_future))
     }
 
     /// Writes the process record before the rank gets its assignment, so that no rank computes

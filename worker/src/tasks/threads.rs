@@ -48,7 +48,7 @@ const BLOCKING_SYSCALLS: [(i64, &str); 27] = [
 const LEGACY_SYSCALLS: [(i64, &str); 3] =
     [(libc::SYS_poll, "poll"), (libc::SYS_select, "select"), (libc::SYS_epoll_wait, "epoll_wait")];
 #[cfg(not(target_arch = "x86_64"))]
-const OLDER_CALLS: [(i64, &str); 0] = [];
+const LEGACY_SYSCALLS: [(i64, &str); 0] = [];
 
 /// Returns a process's threads, main thread first.
 ///

@@ -39,7 +39,7 @@ use crate::tasks::strays::RankRecord;
 
 /// Selects the mode of `sitecustomize`: `ask ADDRESS`, `serve ADDRESS` or `cold REASON`.
 const WARM_VARIABLE: &str = "COHORT_WARM";
-/// Lines can be long, because a record includes the environment.
+/// Lines can be long, because a `record` message includes the process's environment.
 const MAX_LINE_BYTES: u64 = 1 << 20;
 /// How long a process may take to fetch its data and be forked. Its output is not read during this
 /// time.
@@ -87,7 +87,7 @@ pub(crate) async fn spawn(
             _ = async { kill_request.wait_for(Option::is_some).await.is_ok() } => None,
         };
 
-        // If the worker does not respond, the process starts cold.
+        // Unless it receives `go`, the process starts cold.
         if let Some((mut peer, pid, start_ticks)) = fork_result
             && let Ok(record) =
                 RankRecord::for_child(&task, pid, process.guard.0.descendants.clone())
@@ -114,6 +114,7 @@ fn offer_warm_start(launch: &mut LaunchSpec) -> Option<(UnixListener, ExecPlan)>
     }
 
     if let Some(reason) = cold_start_reason(&plan) {
+        // Generation 1 is the first start, which is always cold and needs no explanation.
         if launch.task.generation.0 > 1 {
             set_warm_variable(launch, &mut plan, format!("cold {reason}"));
         }
@@ -156,6 +157,7 @@ fn runs_python(argv: &[String]) -> bool {
 
     while let Some(arg) = args.next() {
         let Some(options) = arg.strip_prefix('-') else { return true };
+        // Skip Python's harmless flags without a value. `-W` and `-X` take a value.
         match options.trim_start_matches(|it| "bBOPqsu".contains(it)).split_at_checked(1) {
             None if !options.is_empty() => {}
             Some(("W" | "X", "")) => _ = args.next(),

@@ -3,8 +3,8 @@
 //!
 //! The worker restores, saves, reads and deletes files in folders where a program can create
 //! symlinks at any time. As root, the worker could be tricked into touching any host file, so this
-//! work runs on a runtime whose threads belong to the user. These threads must not spawn processes,
-//! because their real user ID is still root.
+//! work runs on a runtime whose threads belong to the user. Only their effective user ID changes.
+//! These threads must not spawn processes, which would inherit root as their real user ID.
 
 #![allow(
     unsafe_code,
@@ -73,7 +73,8 @@ impl FileIdentity {
         self.0.as_ref().map(|user_runtime| user_runtime.jail.user.id)
     }
 
-    /// Returns the jail that [`Self::start`] needs to act as the same user again.
+    /// Returns the jail (the project's sandbox) that [`Self::start`] needs to act as the same user
+    /// again.
     pub(crate) fn jail(&self) -> Option<Jail> {
         self.0.as_ref().map(|user_runtime| user_runtime.jail.clone())
     }

@@ -174,7 +174,8 @@ fn start_program(
         |plan: &&ExecPlan| plan.label == requested_plan.label && plan.model == requested_plan.model;
     let mut plan = plans.iter().find(matches_request).ok_or_else(unplanned_error)?.clone();
 
-    // A replica may change only these fields, which take effect only under the project's user.
+    // A replica may change only these fields. That is safe because they take effect after
+    // `cluster exec` has switched to the project's user.
     plan.argv.clone_from(&requested_plan.argv);
     plan.opt_ml.clone_from(&requested_plan.opt_ml);
     plan.replica.clone_from(&requested_plan.replica);
@@ -200,6 +201,7 @@ fn start_program(
             .position(|allowed_name| *allowed_name == name)
             .ok_or_else(unplanned_error)?
         {
+            // Index 0 is `COHORT_SOCKET`.
             0 => inherit_next_file()?,
             _ => value.parse().map_err(|_| unplanned_error())?,
         };

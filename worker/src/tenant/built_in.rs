@@ -6,8 +6,9 @@
 //! system, and drops root before reading its assignment.
 //!
 //! The process holds keys that must stay hidden from the project's programs, which run as the same
-//! user. A replica is protected by being non-dumpable. Ranks open each other's memory through
-//! `/proc`, so they use a separate group instead.
+//! user. A replica makes itself non-dumpable, which blocks access to its memory. Ranks cannot do
+//! that, because they open each other's memory through `/proc`. They run under a separate Unix
+//! group instead.
 
 #![allow(unsafe_code, reason = "changing the environment is only safe without other threads")]
 
@@ -42,7 +43,8 @@ use super::private::{hide_processes, open_folder};
 use crate::exec::namespace::allow_writes;
 use crate::paths::fd_path;
 
-/// Signals to a process that a plan precedes the orders on its control socket.
+/// Tells a process that its control socket starts with a confinement plan, before the usual orders
+/// (control messages).
 pub(crate) const CONFINED_VARIABLE: &str = "COHORT_CONFINED";
 /// Built-in processes retain the worker's variables with these prefixes, in addition to those that
 /// programs inherit.
@@ -60,8 +62,8 @@ const RETAINED_PREFIXES: [&str; 10] = [
 ];
 /// Variables with these suffixes are removed despite a retained prefix.
 const SECRET_SUFFIXES: [&str; 5] = ["KEY", "TOKEN", "SECRET", "HEADER", "CONNECTION_STRING"];
-/// The initial mode of an output folder. Marks it, for a batch transform's other processes, as
-/// newly created rather than the host's.
+/// The initial mode of an output folder. It tells a batch transform's other processes that the
+/// folder was just created, and still has to be handed over to the user.
 const NEW_FOLDER_MODE: u32 = 0o1700;
 
 /// Describes how a process confines itself.
@@ -78,7 +80,8 @@ pub(crate) struct ConfinementPlan {
     reads_buckets: bool,
     /// The project folder to which a batch transform writes.
     output: Option<PathBuf>,
-    /// The store key of the job's checkpoints, and the generation that now writes them.
+    /// The store key of the job's checkpoints, and the generation (restart number) that now writes
+    /// them.
     checkpoints: Option<(String, Generation)>,
     /// The worker's environment variables that the process erases.
     #[serde(rename = "withheld")]
@@ -90,12 +93,11 @@ impl ConfinementPlan {
     /// returns whether the worker explicitly sets a variable for the process.
     pub(crate) fn encode_for_order(
         jail: &Jail,
-        (task, program): (&TaskId, &Path),
+        (task, binary_path): (&TaskId, &Path),
         order: &mut RankOrder,
         is_set: impl Fn(&str) -> bool,
     ) -> Vec<u8> {
-        let RankOrder::Assignment { assignment, store, data, exec, access_scope: reach, .. } =
-            order
+        let RankOrder::Assignment { assignment, store, data, exec, access_scope, .. } = order
         else {
             return Vec::new();
         };
@@ -130,7 +132,7 @@ impl ConfinementPlan {
         };
         let permissions = TaskPermissions {
             keys,
-            reach: reach.as_deref().cloned().unwrap_or_default(),
+            reach: access_scope.as_deref().cloned().unwrap_or_default(),
             can_write_buckets: writes_buckets,
             config_files: tls.chain([&store.s3.ca_bundle]).cloned().collect(),
         };
@@ -149,7 +151,7 @@ impl ConfinementPlan {
             broker_config: BrokerConfig {
                 store: store.clone(),
                 permissions,
-                binary_path: program.to_owned(),
+                binary_path: binary_path.to_owned(),
                 plans,
             },
             is_rank: checkpoints.is_some(),
@@ -247,6 +249,7 @@ impl ConfinementPlan {
         if let Some((key, generation)) = &self.checkpoints {
             store::local::remove_superseded_staging_files(&store.join(key), *generation);
         }
+        // Each entry is (key prefix, is writable).
         for (key, _) in broker_config
             .permissions
             .keys
@@ -354,7 +357,8 @@ fn create_output_folder(jail: &Jail, access_scope: &AccessScope, path: &Path) ->
         let child_path = fd_path(&folder).join(part);
         let is_new = DirBuilder::new().mode(NEW_FOLDER_MODE).create(&child_path).is_ok();
         folder = open_folder(&child_path)?;
-        // The user may have swapped in another folder.
+        // The user may have swapped in an existing root-owned folder, so a root-owned folder is
+        // handed over only if it has `NEW_FOLDER_MODE`.
         transfer_to_user(&folder, is_new && folder.metadata()?.uid() != 0)?;
     }
     Ok(())

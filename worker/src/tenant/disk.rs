@@ -39,7 +39,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// interval.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 /// A disk is nearly full when its free space is below both this and 5% of its size.
-const MAX_RESERVE_BYTES: u64 = 1 << 30;
+const MIN_FREE_BYTES_CAP: u64 = 1 << 30;
 
 /// Tracks and limits the projects' disk usage on one worker.
 pub(super) struct DiskQuotas {
@@ -113,6 +113,8 @@ impl DiskQuotas {
         DiskSpace::for_folder(&self.folders.root().with_file_name(""))
     }
 
+    /// Returns the folder of placeholder files that are deleted to let a cleanup task start on a
+    /// full disk.
     fn reserve_folder(&self) -> PathBuf {
         self.folders.root().with_file_name("spare")
     }
@@ -130,7 +132,7 @@ impl DiskQuotas {
         if is_rejected || is_cleanup_only {
             let quotas = Arc::clone(self);
             let prepare = move || match is_cleanup_only {
-                true if quotas.space().is_ok_and(|it| it.free >= reserve_bytes(&it)) => {}
+                true if quotas.space().is_ok_and(|it| it.free >= min_free_bytes(&it)) => {}
                 true => drop(force_remove_dir(&quotas.reserve_folder())),
                 // A user may have deleted files since the last count.
                 false => quotas.enforce(),
@@ -226,7 +228,7 @@ impl DiskQuotas {
         let headroom = self.limit_on(&space).saturating_sub(usage + state.consumed_bytes);
         // Return at least 1 if nothing was written, because a recount would find nothing new.
         headroom
-            .min(space.free.saturating_sub(reserve_bytes(&space)))
+            .min(space.free.saturating_sub(min_free_bytes(&space)))
             .max(u64::from(state.consumed_bytes == 0))
     }
 
@@ -277,7 +279,7 @@ impl DiskQuotas {
             }
         }
 
-        if space.free > 2 * reserve_bytes(&space) {
+        if space.free > 2 * min_free_bytes(&space) {
             create_reserve_files(&self.reserve_folder(), space.size);
         }
 
@@ -321,7 +323,8 @@ impl DiskQuotas {
         kill(choose_kill_target(usage, violation.limit, is_running));
         usage.run_bytes.retain(|name, _| has_tasks(name) || !self.folders.remove_if_saved(name));
         if !tasks.is_empty() {
-            // Folders with files that are not in the store yet were not deleted.
+            // Finished commands with unsaved files still take space, so check again with a lower
+            // limit.
             let retained_runs = usage.run_bytes.iter().filter(|(name, _)| !has_tasks(name));
             let retained_bytes: u64 = retained_runs.map(|(_, bytes)| bytes).sum();
             kill(choose_kill_target(
@@ -329,7 +332,8 @@ impl DiskQuotas {
                 violation.limit.saturating_sub(retained_bytes),
                 is_running,
             ));
-            // Killed tasks save their files before they finish.
+            // Killed tasks save their files before they finish, so their folders must wait for a
+            // later round.
             return !tasks.iter().any(is_killed);
         }
         if !active_workloads.is_empty() {
@@ -391,12 +395,12 @@ impl Drop for DiskLease {
     }
 }
 
-fn reserve_bytes(space: &DiskSpace) -> u64 {
-    MAX_RESERVE_BYTES.min(space.size / 20)
+fn min_free_bytes(space: &DiskSpace) -> u64 {
+    MIN_FREE_BYTES_CAP.min(space.size / 20)
 }
 
-/// Returns the projects over `limit`. If the disk is nearly full and none of them can free space,
-/// adds the next largest project, unless it is small.
+/// Returns the projects over `limit`. If the disk is nearly full and those projects cannot free any
+/// more space, also returns the largest remaining project. Small projects are never added.
 fn find_violations(
     usage_by_project: &BTreeMap<PathBuf, ProjectUsage>,
     limit: u64,
@@ -414,11 +418,11 @@ fn find_violations(
     });
 
     let mut over_limit = Vec::from_iter(over_limit);
-    let reserve = reserve_bytes(space);
+    let min_free = min_free_bytes(space);
     let mut large_projects =
-        Vec::from_iter(totals.filter(|it| it.1 > 4 * reserve && it.1 <= limit));
+        Vec::from_iter(totals.filter(|it| it.1 > 4 * min_free && it.1 <= limit));
     large_projects.sort_by_key(|(_, usage)| *usage);
-    while space.free < reserve
+    while space.free < min_free
         && over_limit.iter().all(|(project, _)| is_rejected(project))
         && let Some((project, usage)) = large_projects.pop()
     {
@@ -427,7 +431,7 @@ fn find_violations(
              larger disk",
             format_bytes(usage)
         );
-        over_limit.push((project, QuotaViolation { limit: usage - reserve, reason }));
+        over_limit.push((project, QuotaViolation { limit: usage - min_free, reason }));
     }
     over_limit
 }
@@ -470,7 +474,8 @@ impl KillTarget {
 }
 
 /// Chooses the fewest tasks whose removal brings a project within its limit, ignoring finished
-/// commands' folders. Writes to the home cannot be attributed to a task.
+/// commands' folders. Writes to the project's home cannot be attributed to a task, so an oversized
+/// home selects all tasks.
 fn choose_kill_target(
     usage: &ProjectUsage,
     limit: u64,
@@ -533,7 +538,8 @@ mod tests {
                 )
             };
 
-        // A rejected project with an oversized home must not exempt the next largest one.
+        // Each result is "project limit". A rejected project frees no space, so the next largest
+        // project is limited too.
         assert_eq!(violations_with_rejected("a", [550, 440], 10), ["a 500", "b 390"]);
         assert_eq!(violations_with_rejected("b", [480, 490], 30), ["b 440", "a 430"]);
 

@@ -1,6 +1,7 @@
-//! A *fence* is the isolation that `--strict` adds to a task's jail: a private loopback for the
-//! project, no access to the cloud metadata service, and limits on processes, shared memory and
-//! disk. A worker that cannot enforce all of these serves at most one project.
+//! A *fence* is the isolation that `--strict` adds to a task's jail (its Unix user and file system
+//! view). It gives the project a private loopback, blocks the cloud metadata service, and limits
+//! processes, shared memory and disk. A worker that cannot enforce all of these serves at most one
+//! project.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -53,10 +54,10 @@ impl ProjectFences {
         // A killed worker may have left shared memory mounts behind. Most hosts have none.
         let _ = remove_unused();
 
-        let obstacle = check_can_confine(settings.project.is_some()).err();
+        let unsupported_reason = check_can_confine(settings.project.is_some()).err();
         let isolation = IsolationSupport {
-            can_confine: obstacle.is_none(),
-            unsupported_reason: obstacle.unwrap_or_default(),
+            can_confine: unsupported_reason.is_none(),
+            unsupported_reason: unsupported_reason.unwrap_or_default(),
             project: settings.project.as_ref().map(Name::to_string),
         };
         let disk_quotas = Some(Arc::new(DiskQuotas::new(folders, settings.project_disk)));
@@ -157,7 +158,7 @@ impl ProjectFences {
     /// Returns the addresses that tasks may reach: those the worker gives them, and those the
     /// administrator allowed.
     fn allowed_addresses(&self, tenant: &Tenant, context: &WorkerContext) -> Vec<SocketAddr> {
-        // `NO_PROXY` often names the metadata service.
+        // Skip `NO_PROXY`, which often names the metadata service and would make it reachable.
         let is_forwarded = |name: &str| {
             !name.eq_ignore_ascii_case("NO_PROXY")
                 && (is_inherited(name) || name.starts_with("AWS_ENDPOINT_URL"))
@@ -170,11 +171,12 @@ impl ProjectFences {
         store::resolve_s3_config(&mut store);
         let service_urls =
             [&context.tracking_url, &tenant.url, &store.s3.endpoint, &store.gcs.endpoint];
-        let tunnel = context.app_access.tunnel.as_ref().map(|tunnel| &tunnel.url);
+        let tunnel = context.cluster_access.tunnel.as_ref().map(|tunnel| &tunnel.url);
         let urls =
             service_urls.into_iter().chain([&store.azure.endpoint]).chain(tunnel).chain(&variables);
         let names = urls.flat_map(|text| text.split_whitespace()).filter_map(host_and_port);
-        let coordinators = context.app_access.coordinators().into_iter().map(|it| it.to_string());
+        let coordinators =
+            context.cluster_access.coordinators().into_iter().map(|it| it.to_string());
 
         let resolve = |name: String| {
             let mut dns_cache = lock(&self.dns_cache);
@@ -206,8 +208,8 @@ fn check_can_confine(is_dedicated: bool) -> Result<(), String> {
         return Err("it is root only in a user namespace".into());
     }
 
-    // Some hosts audit the `bpf` system call or kill services that use it, and most clusters never
-    // need it.
+    // Probe BPF only on a dedicated worker. Some hosts audit the `bpf` system call or kill services
+    // that use it, and most clusters never need it.
     if is_dedicated { ProjectGroup::check_bpf_support() } else { Ok(()) }
 }
 

@@ -161,12 +161,14 @@ impl Jail {
         let foreign_folders = tenant.other_folders.iter().filter(is_foreign).cloned();
         let denied_paths = tenant.denied_uris.iter().filter_map(|it| it.strip_prefix("file://"));
 
-        let folder = match tenant.removed_ms {
+        // `removed_ms` is when an earlier project with this name was removed, or 0 if there was
+        // none.
+        let folder_name = match tenant.removed_ms {
             0 => tenant.project.clone(),
             ms => format!("{}.{ms}", tenant.project),
         };
-        let user = ProjectUser::for_project(&tenant.project, &folder);
-        let project_dir = worker_dir.join("projects").join(&folder);
+        let user = ProjectUser::for_project(&tenant.project, &folder_name);
+        let project_dir = worker_dir.join("projects").join(&folder_name);
         let shm_dir = memory::mount_point(&shm_name(&project_dir, &user)).join("programs");
 
         Self {
@@ -254,7 +256,8 @@ impl Jail {
             DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
             // The folder may predate enabling roles.
             if !is_owned_by_user(folder.clone()) {
-                // `changes` can contain hard links to data, whose owner must not change.
+                // Delete `changes` first. It can contain hard links to shared data, whose owner
+                // `chown` would also change.
                 force_remove_dir(&folder.join("changes"))?;
                 chown_recursive(&folder, &self.user)
                     .map_err(|error| self.user_error(&error.to_string()))?;
@@ -285,8 +288,8 @@ impl Jail {
         Ok(())
     }
 
-    /// Denies the user access to the store. Masking is not enough, because the worker's threads
-    /// reach masked paths through `/proc`.
+    /// Denies the user access to the store through file permissions. Masking is not enough, because
+    /// the worker threads that act as this user can reach masked paths through `/proc`.
     fn restrict_store(&self, store_dir: &Path) -> io::Result<()> {
         let is_accessible =
             |folder: &Path| folder.metadata().is_ok_and(|metadata| self.user.may_enter(&metadata));
@@ -346,14 +349,15 @@ impl Jail {
             .collect();
 
         let mut temp_dirs = self.temp_dirs.as_ref().map_or(Ok(Vec::new()), TempDirs::open)?;
-        // An administrator can grant a project one of the host's own temporary folders.
+        // Keep the host's own temporary folder if an administrator has granted it to the project.
         temp_dirs.retain(|(_, mount_point)| {
             !sources
                 .iter()
                 .any(|it| it.real_path.parent().is_some() && mount_point.starts_with(&it.real_path))
         });
 
-        // Any user could have created a symlink at this path.
+        // Expose the MPS folder only if it is not a symlink, which any user could have planted in
+        // `/tmp`.
         let mps_dir = BindSource::open(Path::new(MPS_SOCKET_DIR), true).ok();
         sources.extend(mps_dir.filter(|it| self.is_private() && it.real_path == it.requested_path));
         let writable_paths = self.writable_folders.iter().map(|path| (path.clone(), true));
@@ -430,9 +434,11 @@ impl Jail {
         )
     }
 
-    /// Bind-mounts `source` at `target`, masking any ancestors that the user cannot enter. In
-    /// `temp_dirs`, the job's other processes create the same mount points, and its programs could
-    /// plant symlinks.
+    /// Bind-mounts `source` at `target`, masking any ancestors that the user cannot enter.
+    ///
+    /// Mount points directly inside `temp_dirs` may already exist, because the job's other
+    /// processes create them too. Their owner is checked, because a program could have planted a
+    /// symlink there.
     fn bind_source(
         &self,
         source: &BindSource,

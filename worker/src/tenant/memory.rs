@@ -46,6 +46,7 @@ impl SharedMemoryLease {
         let lock = File::open(&project_dir)?;
         lock.lock_shared()?;
 
+        // The same device as the parent folder means that nothing is mounted yet.
         if mount_dir.metadata()?.dev() == lock.metadata()?.dev() {
             let options =
                 format!("mode=700,size={size_bytes},nr_inodes={}", size_bytes / BYTES_PER_FILE);

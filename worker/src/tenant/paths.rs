@@ -41,7 +41,8 @@ pub(super) fn assignment_paths(assignment: &Assignment, store: Option<&Path>) ->
         Assignment::Command(_) => Vec::new(),
     };
 
-    // A batch transform also writes, and must not write to a model.
+    // A batch transform also writes to its paths, so model paths are not exempt from the check for
+    // it.
     let is_checked_by_leader = match assignment {
         Assignment::Train(_) => is_stored_data,
         _ => is_stored_output,
@@ -130,13 +131,13 @@ mod tests {
             let other_buckets = vec!["theirs".into()];
             let tenant =
                 Tenant { project: project.into(), buckets, other_buckets, ..Tenant::default() };
-            let reach = reach(&tenant, store, &[]);
+            let scope = reach(&tenant, store, &[]);
             allowed_uris
                 .split(' ')
-                .for_each(|uri| assert!(reach.contains(uri), "{project}: {uri}"));
+                .for_each(|uri| assert!(scope.contains(uri), "{project}: {uri}"));
             denied_uris
                 .split(' ')
-                .for_each(|uri| assert!(!reach.contains(uri), "{project}: {uri}"));
+                .for_each(|uri| assert!(!scope.contains(uri), "{project}: {uri}"));
         }
     }
 
@@ -153,13 +154,13 @@ mod tests {
                 is_strict,
                 ..Tenant::default()
             };
-            let reach = reach(&tenant, "file:///store", &[]);
+            let scope = reach(&tenant, "file:///store", &[]);
 
-            assert_eq!(reach.contains("s3://free/x"), !is_strict);
-            assert!(reach.contains("s3://cohort/x") && !reach.contains("az://free/x"));
+            assert_eq!(scope.contains("s3://free/x"), !is_strict);
+            assert!(scope.contains("s3://cohort/x") && !scope.contains("az://free/x"));
             for prefix in ["s3://mine", "gs://far", "file:///data"] {
-                assert!(reach.contains(&format!("{prefix}/b2/x")), "{prefix}");
-                assert!(!reach.contains(&format!("{prefix}/b/x")), "{prefix}");
+                assert!(scope.contains(&format!("{prefix}/b2/x")), "{prefix}");
+                assert!(!scope.contains(&format!("{prefix}/b/x")), "{prefix}");
             }
         }
     }
@@ -176,7 +177,7 @@ mod tests {
         let path_of = |path: &str| root.path().join(path);
         let tenant =
             Tenant { project: "a".into(), folders: vec![path_of("a")], ..Tenant::default() };
-        let reach = reach(&tenant, "s3://s", &[path_of("a/.cohort")]);
+        let scope = reach(&tenant, "s3://s", &[path_of("a/.cohort")]);
 
         for (path, expected_error) in [
             ("a/good", ""),
@@ -187,7 +188,7 @@ mod tests {
             ("a/.cohort/token", "is not in a folder"),
             ("a/new/../../b", "is not in a folder"),
         ] {
-            let actual_error = check_tree(&reach, &path_of(path))
+            let actual_error = check_tree(&scope, &path_of(path))
                 .err()
                 .map(|it| it.to_string())
                 .unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Gives a task private temporary folders and hides other projects' processes, when roles are
-//! strict.
+//! Gives a task private temporary folders and hides other projects' processes, under strict project
+//! isolation (`--strict`).
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -105,8 +105,8 @@ pub(crate) fn hide_processes() -> io::Result<()> {
     let submounts = Vec::from_iter(submounts.filter_map(|path| Some((open(&path).ok()?, path))));
 
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    // Before Linux 5.8, a numeric `hidepid` would change the host's `/proc`. Those kernels reject
-    // `invisible` instead.
+    // Use `invisible` rather than its number. Before Linux 5.8, a numeric `hidepid` would also
+    // change the host's `/proc`, whereas `invisible` safely fails.
     mount(Some("proc"), "/proc", Some("proc"), flags, Some("hidepid=invisible")).map_err(
         |error| io::Error::other(format!("cannot hide the processes of other projects: {error}")),
     )?;

@@ -15,7 +15,7 @@ use store::access_scope::{kubernetes_volume, resolve_symlinks};
 use crate::exec::namespace::bind_mount;
 use crate::paths::fd_path;
 
-/// A folder with more entries is not treated as a settings folder.
+/// Folders with more entries than this are not masked.
 const MAX_ENTRIES: usize = 64;
 /// These folders are never masked, because tasks must see changes to them.
 const SYSTEM_FOLDERS: [&str; 9] =
@@ -48,7 +48,8 @@ pub(super) fn hide(
     for volume in &volumes {
         let original_dir = File::open(volume)?;
         mask_folder(volume)?;
-        // Variables such as SSL_CERT_FILE can name a certificate there.
+        // Restore public certificates, because variables such as `SSL_CERT_FILE` may point into the
+        // volume.
         for entry in fs::read_dir(fd_path(&original_dir))?.flatten() {
             let target = volume.join(entry.file_name());
             if let Some(text) =
@@ -77,19 +78,20 @@ pub(super) fn hide(
     Ok(())
 }
 
-/// Returns whether tasks can list a folder but need not see later changes to it. Excludes `/etc`,
-/// `/tmp` and the project's folders.
+/// Returns whether a folder looks like a small configuration folder that can be masked: tasks can
+/// list it but need not see later changes. Excludes `/etc`, `/tmp` and the project's folders.
 fn is_settings_folder(folder: &Path, visible_paths: &[&Path]) -> bool {
     let mode = |path: &Path| path.metadata().map_or(0, |metadata| metadata.mode());
     let is_system = SYSTEM_FOLDERS.iter().any(|system| folder == Path::new(system));
+    // Others may read and enter the folder, but not write to it.
     let is_public = mode(folder) & 0o007 == 0o005;
-    let is_shown =
+    let overlaps_visible_path =
         visible_paths.iter().any(|path| path.starts_with(folder) || folder.starts_with(path));
 
     !is_system
         && !folder.starts_with("/proc")
         && is_public
-        && !is_shown
+        && !overlaps_visible_path
         && fs::read_dir(folder).is_ok_and(|mut entries| entries.nth(MAX_ENTRIES).is_none())
 }
 

@@ -1,5 +1,5 @@
-//! Passes the metrics that a program logs to its own MLflow run to the job's rules. The leader
-//! stores these points, not the worker.
+//! Passes the metrics that a program logs to MLflow on to the job's rules (checks such as for
+//! overfitting). The worker only evaluates these points, and the leader stores them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use crate::output::metrics::MetricsRecorder;
 /// Exceeds the largest batch that MLflow clients send.
 const MAX_BODY_BYTES: usize = 4 << 20;
 
-/// The tasks whose metrics the worker evaluates, because they have rules or marks.
+/// The tasks whose metrics the worker evaluates, because they have rules or milestones.
 #[derive(Clone, Default)]
 pub(crate) struct WatchedTasks(Arc<Mutex<BTreeMap<TaskId, MetricsRecorder>>>);
 

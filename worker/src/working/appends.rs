@@ -1,8 +1,8 @@
 //! Records which files a run opens for appending.
 //!
-//! A run that creates `results.csv` leaves the same result whether it means to add a line or to
-//! write the whole file. The kernel therefore reports these `open` calls to the worker (through
-//! seccomp), along with the calls handled in `moves.rs`.
+//! The final contents of a new `results.csv` do not show whether the run meant to add a line or to
+//! replace the file. The worker therefore intercepts appending `open` calls with seccomp, along
+//! with the calls handled in `moves.rs`.
 //!
 //! `cluster exec` and the worker shake hands over a socket. The process enables interception only
 //! after the worker has shown that it can handle the calls, because they would otherwise fail.
@@ -32,8 +32,8 @@ use crate::exec::seccomp::{FileSyscall, SyscallListener, copy_descriptor};
 use crate::paths::normalize;
 use crate::tasks::run_folder::notes::LogNotes;
 
-/// Holds a NUL-terminated `LENGTH/PATH` per file. `LENGTH` is the size of the run's own version
-/// before it appended, or empty.
+/// Holds a NUL-terminated `LENGTH/PATH` entry per file. `LENGTH` is the size of the run's own
+/// version before the append, and is empty if the run had no version of its own.
 const APPEND_LOG_FILE: &str = "appended";
 
 /// Held by the worker while it watches one process.
@@ -61,14 +61,15 @@ impl WorkingFolder {
         let Ok(mut worker) = handshake else { return Ok(()) };
 
         let is_overlay = StartSnapshot::read(&self.run_dir).is_some_and(|start| start.is_overlay);
-        let control = is_overlay.then(|| open_overlay_control(&self.user_folder).ok()).flatten();
-        worker.write_all(&control.as_ref().map_or(-1, AsRawFd::as_raw_fd).to_ne_bytes())?;
+        let overlay_control =
+            is_overlay.then(|| open_overlay_control(&self.user_folder).ok()).flatten();
+        worker.write_all(&overlay_control.as_ref().map_or(-1, AsRawFd::as_raw_fd).to_ne_bytes())?;
         if worker.read_exact(&mut [0]).is_err() {
             return Ok(());
         }
 
-        let Ok(calls) = SyscallListener::intercept_files() else { return Ok(()) };
-        worker.write_all(&calls.descriptor().to_ne_bytes())?;
+        let Ok(syscalls) = SyscallListener::intercept_files() else { return Ok(()) };
+        worker.write_all(&syscalls.descriptor().to_ne_bytes())?;
         worker.read_exact(&mut [0])
     }
 
@@ -103,34 +104,37 @@ impl WorkingFolder {
 
         let pid = peer.pid().cast_unsigned();
         let mut fd_bytes = [0; 4];
+        // Each byte written to the stream tells the process to continue with the handshake.
         stream.write_all(&[1])?;
         stream.read_exact(&mut fd_bytes)?;
-        let control = copy_descriptor(pid, i32::from_ne_bytes(fd_bytes)).ok();
+        let overlay_control = copy_descriptor(pid, i32::from_ne_bytes(fd_bytes)).ok();
         if let Some(start) = StartSnapshot::read(&self.run_dir) {
-            let view = RunView::open(self, &start, pid, control).ok();
-            let first_uses =
+            let view = RunView::open(self, &start, pid, overlay_control).ok();
+            let first_accesses =
                 view.as_ref().and_then(|view| FirstAccessWatcher::watch(self, view).ok());
-            let _ = events.send(WatcherEvent::Started { start, view, first_accesses: first_uses });
+            let _ = events.send(WatcherEvent::Started { start, view, first_accesses });
         }
 
+        // Check that descriptors can be copied before the process enables interception.
         copy_descriptor(pid, libc::STDERR_FILENO)?;
         stream.write_all(&[1])?;
         stream.read_exact(&mut fd_bytes)?;
-        let calls = SyscallListener::from_process(pid, i32::from_ne_bytes(fd_bytes))?;
+        let syscalls = SyscallListener::from_process(pid, i32::from_ne_bytes(fd_bytes))?;
         let mut append_log =
             File::options().create(true).append(true).open(self.run_dir.join(APPEND_LOG_FILE))?;
         stream.write_all(&[1])?;
 
         let roots = [self.copy_dir(), self.user_folder.clone()];
         let mut logged_paths = BTreeSet::new();
-        while let Some(call) = calls.receive_until_exit() {
+        while let Some(call) = syscalls.receive_until_exit() {
             let path = match call.decode_file_syscall() {
-                Some(FileSyscall::Link { target, link_path: at }) => {
-                    calls.respond(&call, self.handle_symlink(call.thread_id(), &target, &at));
+                Some(FileSyscall::Link { target, link_path }) => {
+                    syscalls
+                        .respond(&call, self.handle_symlink(call.thread_id(), &target, &link_path));
                     continue;
                 }
                 Some(FileSyscall::Rename { from, to, may_replace }) => {
-                    calls.respond(
+                    syscalls.respond(
                         &call,
                         self.handle_rename(call.thread_id(), &from, &to, may_replace, notes),
                     );
@@ -154,7 +158,7 @@ impl WorkingFolder {
                 // Let the program continue even if the disk is full.
                 let _ = append_log.write_all(&entry);
             }
-            calls.respond(&call, None);
+            syscalls.respond(&call, None);
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
-//! When several trials write the same file, the user's folder gets the best trial's version. The
-//! others are backed up in the ledger, the workers' bookkeeping directory for that folder.
+//! When several trials of a hyperparameter search write the same file, the user's folder gets the
+//! best trial's version. The other versions are backed up in the ledger, the workers' bookkeeping
+//! directory for that folder.
 //!
 //! A merge backs up the previous version and records which trial wrote the new one. The trial
 //! ranking then decides whether to swap the two.
@@ -61,7 +62,7 @@ pub struct ContestedFile {
     /// The trial whose version is in the folder, if that version comes from a single trial.
     owner: Option<String>,
     /// Whether a trial has read another one's version and rewritten it.
-    is_updated: bool,
+    was_read_before_rewrite: bool,
     /// The paths of the backed-up versions.
     other_versions: Vec<PathBuf>,
 }
@@ -74,7 +75,7 @@ impl fmt::Display for ContestedFile {
             None => write!(formatter, " or begun it anew, so it need not be that of the best one")?,
         }
 
-        if self.is_updated && self.owner.is_some() {
+        if self.was_read_before_rewrite && self.owner.is_some() {
             write!(
                 formatter,
                 ", which need not be the best trial, because trials have read the file before rewriting it"
@@ -100,19 +101,19 @@ pub fn keep_best_files(
     search: &str,
     ranking: &[String],
 ) -> io::Result<Vec<ContestedFile>> {
-    let ledger = &ledger_path(cluster_dir, folder);
-    if Journal::read(ledger).contested_files(search).is_empty() {
+    let ledger_dir = &ledger_path(cluster_dir, folder);
+    if Journal::read(ledger_dir).contested_files(search).is_empty() {
         return Ok(Vec::new());
     }
 
-    let _ledger_lock = lock_ledger(ledger)?;
-    let files = SearchFiles { ledger, folder, search };
-    let mut journal = Journal::read(ledger);
+    let _ledger_lock = lock_ledger(ledger_dir)?;
+    let files = SearchFiles { ledger: ledger_dir, folder, search };
+    let mut journal = Journal::read(ledger_dir);
     let promoted_files = files.promote(&mut journal, ranking);
     let contested_files = journal.contested_files(search);
     let contested_files =
         contested_files.into_iter().map(|path| files.describe(&journal, path)).collect();
-    promoted_files.and(journal.write(ledger))?;
+    promoted_files.and(journal.write(ledger_dir))?;
     Ok(contested_files)
 }
 
@@ -208,18 +209,19 @@ impl SearchFiles<'_> {
             versions.iter().flat_map(|it| &it.backups).map(|it| self.ledger.join(&it.file));
         ContestedFile {
             owner: current.and_then(|it| it.owners.first().cloned()),
-            is_updated: versions
+            was_read_before_rewrite: versions
                 .is_some_and(|it| it.backups.iter().any(|backup| backup.is_superseded)),
             other_versions: backup_paths.filter(|file| file.symlink_metadata().is_ok()).collect(),
             path,
         }
     }
 
-    /// Deletes large versions while the disk is nearly full. A search that overwrites one checkpoint must not fill it.
+    /// Deletes large backups while the disk is nearly full. Otherwise a search whose trials all
+    /// overwrite one checkpoint could fill the disk.
     fn free_disk_space(&self, journal: &Journal, running_trials: &[String], notes: &LogNotes) {
         let search_versions = journal.versions.values().filter(|it| it.search == self.search);
-        // While a running trial's version is in the folder, the best version may be among the
-        // backups.
+        // Keep a file's backups while a running trial's version is in the folder, because the best
+        // version may be among them.
         let search_versions = search_versions
             .filter(|it| !it.owners.iter().any(|owner| running_trials.contains(owner)));
         // A trial without a final score may still turn out best, or restart.
@@ -284,7 +286,8 @@ impl WorkingFolder {
         };
 
         versions.owners = owners;
-        // The version that the trial read had already beaten these backups.
+        // If the trial built on the current version, the older backups are superseded too, since
+        // they had already lost to that version.
         versions.backups.iter_mut().for_each(|backup| backup.is_superseded |= is_superseded);
         self.search_files(run).back_up_current(path, versions, is_superseded).map(Some)
     }

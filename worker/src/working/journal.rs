@@ -56,7 +56,8 @@ pub(super) struct BackupVersion {
     pub(super) is_superseded: bool,
 }
 
-/// A trial's result. Lower is better.
+/// A trial's result. Lower is better. Fields compare in order, so any completed trial beats an
+/// incomplete one.
 #[derive(Clone, Copy, PartialEq, PartialOrd, Serialize, Deserialize)]
 pub(super) struct Score {
     pub(super) is_incomplete: bool,
@@ -69,8 +70,9 @@ pub(super) struct WriteRecord {
     pub(super) run: String,
     pub(super) parent: String,
     pub(super) time: UnixNanos,
-    /// The topmost folder that this parent's runs created for the file, or the file itself. `None`
-    /// if the file existed before them, or if they share it.
+    /// The topmost folder that this parent's runs created for the file, or the file itself if they
+    /// created no folder. Other trials do not see this path. `None` if the file predates the runs
+    /// or is a shared database.
     #[serde(rename = "top")]
     pub(super) created_root: Option<String>,
     /// Whether another run had written different content.
@@ -78,13 +80,13 @@ pub(super) struct WriteRecord {
 }
 
 impl Journal {
-    pub(super) fn read(ledger: &Path) -> Self {
+    pub(super) fn read(ledger_dir: &Path) -> Self {
         // The journal does not exist before the first run.
-        serde_json::from_slice(&fs::read(ledger.join(JOURNAL_FILE)).unwrap_or_default())
+        serde_json::from_slice(&fs::read(ledger_dir.join(JOURNAL_FILE)).unwrap_or_default())
             .unwrap_or_default()
     }
 
-    pub(super) fn write(mut self, ledger: &Path) -> io::Result<()> {
+    pub(super) fn write(mut self, ledger_dir: &Path) -> io::Result<()> {
         let append_times = self.appends.values().filter_map(|entries| Some(entries.last()?.0));
         let mut times: Vec<UnixNanos> =
             self.writes.values().map(|it| it.time).chain(append_times).collect();
@@ -103,9 +105,9 @@ impl Journal {
             self.scores.retain(|trial, _| owners.contains(trial));
         }
 
-        let temp_path = ledger.join("journal.new");
+        let temp_path = ledger_dir.join("journal.new");
         fs::write(&temp_path, serde_json::to_vec(&self)?)?;
-        fs::rename(temp_path, ledger.join(JOURNAL_FILE))
+        fs::rename(temp_path, ledger_dir.join(JOURNAL_FILE))
     }
 
     pub(super) fn last_write(&self, path: &Path) -> Option<&WriteRecord> {

@@ -3,7 +3,8 @@
 //! Data that the run appended is appended to the file's current version, so a log retains the lines
 //! of all runs. Other files are replaced. If the run never saw the version that it replaces, that
 //! version is backed up in the ledger, the workers' bookkeeping directory. A run's *mask* is the
-//! overlay layer that hides other runs' files from it.
+//! overlay layer that hides other runs' files from it. A *whiteout* is an overlay's marker for a
+//! deleted file, and an *opaque* folder hides the folder beneath it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
@@ -234,8 +235,9 @@ impl<'a> Merger<'a> {
             .ok();
         for (path, run_metadata) in entries.iter().filter(|_| start.is_overlay) {
             if is_whiteout(run_metadata) {
-                // All whiteouts share one inode, which each deletion modifies. Its creation time is
-                // that of the first deletion.
+                // All whiteouts are hard links to one inode, so their timestamps do not tell when
+                // each file was deleted. Use the inode's creation time, which is that of the run's
+                // first deletion.
                 let first_deletion_at = run_metadata.created().map_or(start.time, to_unix_nanos);
                 self.delete(
                     path,
@@ -244,13 +246,15 @@ impl<'a> Merger<'a> {
                     }),
                 );
             } else if run_metadata.is_dir() && is_opaque(&self.changes_dir.join(path)) {
-                // The kernel marks every new folder as opaque, not only one that replaces another.
+                // An opaque folder may have replaced another, but the kernel also marks brand-new
+                // folders as opaque. Delete only what predates the run.
                 self.delete(path, start.time);
             }
         }
 
         for path in start.files.keys().map(Path::new).filter(|_| !start.is_overlay) {
-            // A name that is not UTF-8 is not found in either folder.
+            // Non-UTF-8 names were recorded lossily, so they match nothing in either folder and are
+            // never deleted.
             if self.changes_dir.join(path).symlink_metadata().is_err() {
                 self.delete(path, start.time);
             }
@@ -281,7 +285,8 @@ impl<'a> Merger<'a> {
 
         let is_shared = self.snapshot_at_start(path).is_some_and(|snapshot| snapshot.is_shared);
         let is_linked = self.is_only_linked(path);
-        // If the run moved the file, `moves.rs` has created a copy.
+        // A linked file may be deleted only if the run's system calls were intercepted. If the run
+        // moved it, `moves.rs` has then made a real copy.
         let may_delete =
             self.start.is_overlay && self.appended_files.is_some() && user_metadata.is_file();
         let result = if is_linked && may_delete && !self.is_last_run {
@@ -330,14 +335,14 @@ impl<'a> Merger<'a> {
             && !run_entry.is_ok_and(|run_entry| run_entry.is_file() || run_entry.is_dir())
     }
 
-    /// Moves a deleted database to the backups, because an archive created by the run would contain
-    /// only a link to it.
+    /// Moves a deleted database to the backups. The run may have archived it before deleting it,
+    /// but such an archive would contain only a link.
     fn back_up_database(&self, path: &Path) -> io::Result<()> {
         let backup = self.move_to_backup(&self.user_folder.join(path), path)?;
-        for journal in SQLITE_SUFFIXES.map(|suffix| PathBuf::from(path_key(path) + suffix)) {
-            let user_path = self.user_folder.join(&journal);
+        for auxiliary_path in SQLITE_SUFFIXES.map(|suffix| PathBuf::from(path_key(path) + suffix)) {
+            let user_path = self.user_folder.join(&auxiliary_path);
             if user_path.exists() {
-                self.move_to_backup(&user_path, &journal)?;
+                self.move_to_backup(&user_path, &auxiliary_path)?;
             }
         }
 
@@ -390,10 +395,11 @@ impl<'a> Merger<'a> {
             };
         }
 
-        // Python writes the same files for all runs.
-        let is_cache = path.iter().any(|part| part == "__pycache__");
-        if user_metadata.is_none() && !is_cache {
-            // This fails if a parent folder is already hidden.
+        // Bytecode is identical for all runs, so it is neither hidden nor tracked.
+        let is_pycache = path.iter().any(|part| part == "__pycache__");
+        if user_metadata.is_none() && !is_pycache {
+            // Hide the new entry from the other runs. This fails harmlessly if a parent folder is
+            // already hidden.
             self.other_masks.iter().for_each(|mask| drop(create_whiteout(&mask.join(path))));
         }
 
@@ -403,7 +409,7 @@ impl<'a> Merger<'a> {
                 self.created_folders.insert(path.to_owned());
                 create_dir_like(&to, run_metadata)
             }
-            _ if is_cache => self.install_file(&from, &to, run_metadata),
+            _ if is_pycache => self.install_file(&from, &to, run_metadata),
             None => {
                 self.record_write(path, run_metadata, false);
                 self.install_file(&from, &to, run_metadata)?;
@@ -527,11 +533,12 @@ impl<'a> Merger<'a> {
                 return self.append(path, append_offset, run_metadata);
             }
 
-            let common = CommonPrefix::of_files(&from, &to, u64::MAX)?;
+            let common_prefix = CommonPrefix::of_files(&from, &to, u64::MAX)?;
             let append_offset = match is_hidden_from_run {
-                // Runs that share a log write at most its header before appending.
+                // A run that shares a log writes at most a header before appending. With more
+                // lines, treat the file as rewritten.
                 true if has_multiple_lines(&from, length_before_append.unwrap_or(0))? => None,
-                true if is_log => Some(repeated_header_len(&from, run_metadata, &common)?),
+                true if is_log => Some(repeated_header_len(&from, run_metadata, &common_prefix)?),
                 true => None,
                 // An empty file is a prefix of every file, so that is no evidence of an append.
                 false
@@ -540,9 +547,13 @@ impl<'a> Merger<'a> {
                 {
                     None
                 }
-                false => {
-                    self.find_append_offset(path, run_metadata, user_metadata, &common, is_log)?
-                }
+                false => self.find_append_offset(
+                    path,
+                    run_metadata,
+                    user_metadata,
+                    &common_prefix,
+                    is_log,
+                )?,
             };
 
             if let Some(append_offset) =
@@ -569,7 +580,9 @@ impl<'a> Merger<'a> {
                 return self.append(path, append_offset, run_metadata);
             }
 
-            if common.bytes == run_metadata.len() && common.bytes == user_metadata.len() {
+            if common_prefix.bytes == run_metadata.len()
+                && common_prefix.bytes == user_metadata.len()
+            {
                 let run = &self.start.run;
                 let owners = self.working_folder.version_owners(&self.journal, run, path);
                 if is_hidden_from_run
@@ -656,7 +669,7 @@ impl<'a> Merger<'a> {
         path: &Path,
         run_metadata: &Metadata,
         user_metadata: &Metadata,
-        common: &CommonPrefix,
+        common_prefix: &CommonPrefix,
         is_log: bool,
     ) -> io::Result<Option<u64>> {
         let from = self.changes_dir.join(path);
@@ -667,13 +680,14 @@ impl<'a> Merger<'a> {
             return Ok(None);
         }
 
-        // The overlay copied the file up at the first write.
+        // The overlay created the run's copy at its first write, so the creation time tells which
+        // version it started from.
         let copied_at = run_metadata.created().map_or(self.start.time, to_unix_nanos);
         if change_time(user_metadata) < copied_at
             || self.is_unchanged_since_start(path, user_metadata)
         {
-            let is_longer =
-                common.bytes == user_metadata.len() && run_metadata.len() > user_metadata.len();
+            let is_longer = common_prefix.bytes == user_metadata.len()
+                && run_metadata.len() > user_metadata.len();
             let is_append = is_longer
                 && (is_log || user_metadata.len() > 0 || ends_with_newline(&from, run_metadata));
             return Ok((is_append && !is_sqlite_database(&to, user_metadata))
@@ -689,17 +703,19 @@ impl<'a> Merger<'a> {
         let known_length = length_at_start
             .or(length_at_copy)
             .or((is_log && self.snapshot_at_start(path).is_none()).then_some(0));
-        let Some(min_offset) = known_length.filter(|min_offset| *min_offset <= common.bytes) else {
+        let Some(min_offset) = known_length.filter(|min_offset| *min_offset <= common_prefix.bytes)
+        else {
             return Ok(None);
         };
 
-        // Two runs may have added the same line.
+        // Compare only up to the length at copy time, because two runs may have added the same line
+        // after that.
         let append_offset = CommonPrefix::of_files(&from, &to, length_at_copy.unwrap_or(u64::MAX))?
             .whole_line_bytes
             .max(min_offset);
-        // Appends need not be whole lines.
+        // Prefer the exact length if it is known, because appends need not be whole lines.
         let append_offset =
-            length_at_copy.filter(|length| *length <= common.bytes).unwrap_or(append_offset);
+            length_at_copy.filter(|length| *length <= common_prefix.bytes).unwrap_or(append_offset);
         // Require a log or text file, because other files may merely share a prefix.
         let is_text = ends_with_newline(&from, run_metadata)
             || append_offset > 0

@@ -2,8 +2,8 @@
 //! of it.
 //!
 //! An overlay cannot rename a folder that it did not create, or move anything across its boundary.
-//! In addition, copying a link to a shared file would yield another link to the same file instead
-//! of a copy.
+//! In addition, a run sees *shared* files, such as SQLite databases, as symlinks. Copying such a
+//! link would yield another link instead of a copy.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -104,17 +104,17 @@ impl WorkingFolder {
         let is_in_working_folder = process_paths
             .iter()
             .any(|it| it.starts_with(&self.user_folder) || it.starts_with(self.copy_dir()));
-        let is_link = fs::read_link(&path).is_ok_and(|it| self.shared_file(&it).is_some());
+        let is_shared_link = fs::read_link(&path).is_ok_and(|it| self.shared_file(&it).is_some());
         let crosses_devices = from.device() != to.device();
         if !is_in_working_folder
             || process_paths[1].starts_with(&process_paths[0])
-            || !(is_link || crosses_devices || path.symlink_metadata().ok()?.is_dir())
+            || !(is_shared_link || crosses_devices || path.symlink_metadata().ok()?.is_dir())
             || !may_replace && to.worker_path().symlink_metadata().is_ok()
         {
             return None;
         }
 
-        match (!is_link).then(|| fs::rename(&path, to.worker_path())) {
+        match (!is_shared_link).then(|| fs::rename(&path, to.worker_path())) {
             Some(Ok(())) => return Some(Ok(())),
             Some(Err(error)) if error.kind() != ErrorKind::CrossesDevices => return None,
             _ => {}
@@ -124,7 +124,7 @@ impl WorkingFolder {
         let move_result = match find_move_obstacle(pid, &process_paths[0], crosses_devices) {
             Some(reason) => Err(io::Error::new(ErrorKind::CrossesDevices, reason)),
             None => {
-                to.create_atomically(|temp_path| self.duplicate(&path, temp_path, from.device()))
+                to.create_atomically(|temp_path| self.copy_tree(&path, temp_path, from.device()))
             }
         };
         Some(move_result.and_then(|()| remove(&path)).map_err(|error| {
@@ -140,8 +140,8 @@ impl WorkingFolder {
         }))
     }
 
-    /// Returns the file in the user's folder, if `target` is the target of one of the run's links
-    /// to shared files.
+    /// If `target` is where one of the run's shared-file links points, returns that file's path in
+    /// the user's folder.
     fn shared_file(&self, target: &Path) -> Option<PathBuf> {
         let link_prefix = shared_link_target(&self.run_dir, Path::new(""));
         let has_prefix =
@@ -153,7 +153,7 @@ impl WorkingFolder {
     }
 
     /// Recreates the tree at `from` under `to`. `device` is the device of `from`'s parent folder.
-    fn duplicate(&self, from: &Path, to: &Path, device: Option<u64>) -> io::Result<()> {
+    fn copy_tree(&self, from: &Path, to: &Path, device: Option<u64>) -> io::Result<()> {
         let metadata = from.symlink_metadata()?;
         let reject = |reason: &str| Err(io::Error::new(ErrorKind::CrossesDevices, reason));
         if let Ok(target) = fs::read_link(from) {
@@ -173,7 +173,7 @@ impl WorkingFolder {
         fs::create_dir(to)?;
         for entry in fs::read_dir(from)? {
             let name = entry?.file_name();
-            self.duplicate(&from.join(&name), &to.join(&name), device)?;
+            self.copy_tree(&from.join(&name), &to.join(&name), device)?;
         }
         File::open(to)?.set_modified(metadata.modified()?)?;
         fs::set_permissions(to, metadata.permissions())
@@ -184,12 +184,12 @@ fn remove(path: &Path) -> io::Result<()> {
     if path.symlink_metadata()?.is_dir() { force_remove_dir(path) } else { fs::remove_file(path) }
 }
 
-/// Returns why a process in `pid`'s mount namespace would notice a copy and delete of `path`
-/// instead of a rename.
+/// Returns why renaming `path` cannot be emulated by a copy and a delete, which is the case if a
+/// process in `pid`'s mount namespace would notice.
 fn find_move_obstacle(pid: u32, path: &Path, crosses_devices: bool) -> Option<&'static str> {
     let list_folder = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
     let mount_namespace = |proc_dir: &Path| fs::read_link(proc_dir.join("ns/mnt")).ok();
-    let own_namespace = mount_namespace(Path::new(&format!("/proc/{pid}")));
+    let process_namespace = mount_namespace(Path::new(&format!("/proc/{pid}")));
     let points_into_path = |link: PathBuf| fs::read_link(link).is_ok_and(|it| it.starts_with(path));
     // The mode of a link in `/proc/PID/fd` shows how the file was opened.
     let is_open_for_writing = |file: fs::DirEntry| {
@@ -198,7 +198,7 @@ fn find_move_obstacle(pid: u32, path: &Path, crosses_devices: bool) -> Option<&'
 
     let mut processes = list_folder("/proc".into())
         .map(|it| it.path())
-        .filter(|it| mount_namespace(it) == own_namespace);
+        .filter(|it| mount_namespace(it) == process_namespace);
     processes.find_map(|proc_dir| {
         if points_into_path(proc_dir.join("cwd")) {
             return Some("it is the current folder of a process");

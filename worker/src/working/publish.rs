@@ -1,6 +1,6 @@
-//! Shares a run's working folder with the jobs that it starts. Such a job runs in the user's
-//! folder, so the run's changes are published there first. Whenever one of the run's `cluster`
-//! clients exits, the run receives the job's output.
+//! Shares a run's private working folder with the jobs that the run submits. Such a job runs in the
+//! user's folder, so the run's changes are published there first. Whenever a `cluster` CLI process
+//! (a *client*) inside the run exits, the run receives the job's output.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -25,7 +25,7 @@ impl WorkingFolder {
         entries.map(|entry| entry.path()).collect()
     }
 
-    /// Handles a publish or refresh request. The ledger must be locked.
+    /// Handles a publish or refresh request. The caller must hold the working folder's lock.
     pub(super) fn handle_request(
         &self,
         request: &Path,

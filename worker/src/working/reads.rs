@@ -1,8 +1,9 @@
 //! Detects whether a trial reads another trial's version of a file before writing its own.
 //!
-//! A trial sees updates to files that existed before its search. If it reads and rewrites one, such
-//! as a counter or a summary, the new version builds on the old one and must stay. If it only
-//! overwrites the file, the better trial's version wins.
+//! If a file existed before a hyperparameter search, each trial sees the other trials' updates to
+//! it. A trial may read and rewrite such a file, for example a counter or a summary. Its version
+//! then builds on the old one and must stay. If the trial only overwrites the file, the better
+//! trial's version wins.
 
 use std::collections::BTreeMap;
 use std::io;

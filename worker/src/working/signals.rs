@@ -1,9 +1,11 @@
 //! Lets isolated runs signal to each other through files.
 //!
-//! A run that repeatedly looks up another run's file is waiting for it (`view.rs`). It receives a
-//! copy, along with the files that the writer had finished earlier, because a *marker* (an empty
-//! file such as `ready`) announces those files. A run that checks only once, as a script does
-//! before resuming, receives at most a marker that announces nothing.
+//! A run that repeatedly looks up another run's file is waiting for it (`view.rs`), and receives a
+//! copy. That file is often a *marker*, an empty file such as `ready`. A file *announces*
+//! everything that its writer finished before it, so those files are delivered too.
+//!
+//! A run that checks only once, as a script does before resuming, is not waiting. It receives only
+//! markers that announce no files with content.
 //!
 //! Files named like checkpoints are never passed between trials.
 
@@ -32,7 +34,7 @@ const MIN_CONTENT_POLL_TIME: Duration = Duration::from_secs(10);
 /// A run that created more empty files than this is using them as data.
 const MAX_UNREQUESTED_MARKERS: usize = 100;
 /// The log mentions new files up to this size that the run cannot see.
-const MAX_HINTED_BYTES: u64 = 256;
+const MAX_MENTIONED_FILE_BYTES: u64 = 256;
 
 const CHECKPOINT_WORDS: &str = "best checkpoint checkpoints chkpt ckpt ckpts epoch last latest model models optimizer \
     snapshot state step weights";
@@ -80,7 +82,7 @@ pub(super) struct SignalReceiver<'a> {
     polls: BTreeMap<PathBuf, (Instant, u32)>,
     /// The markers delivered to the run so far.
     received_markers: BTreeSet<PathBuf>,
-    has_hinted: bool,
+    has_logged_hidden_files: bool,
 }
 
 impl<'a> SignalReceiver<'a> {
@@ -97,7 +99,7 @@ impl<'a> SignalReceiver<'a> {
             peers: BTreeMap::new(),
             polls: BTreeMap::new(),
             received_markers: BTreeSet::new(),
-            has_hinted: false,
+            has_logged_hidden_files: false,
         }
     }
 
@@ -266,8 +268,8 @@ impl<'a> SignalReceiver<'a> {
             return true;
         }
 
-        // Listing a folder leaves no trace in the lookup cache. A marker that announces nothing is
-        // safe to deliver unrequested.
+        // A run may wait by listing a folder, which cannot be detected. Deliver a marker
+        // unrequested if that is harmless, meaning that it announces only other markers.
         let folder = candidate.path.parent().filter(|it| it.file_name().is_some());
         self.working_folder.run.isolation == FolderIsolation::Trial
             && folder.is_none_or(|it| {
@@ -373,7 +375,7 @@ impl<'a> SignalReceiver<'a> {
     /// Logs, once, the small files that the run cannot see, because it may be waiting for them in
     /// an undetectable way.
     fn log_hidden_files(&mut self, candidates: &[ForeignFile], tracks_lookups: bool) {
-        if self.has_hinted
+        if self.has_logged_hidden_files
             || self.started_at.elapsed() < 2 * MIN_CONTENT_POLL_TIME && tracks_lookups
         {
             return;
@@ -382,14 +384,14 @@ impl<'a> SignalReceiver<'a> {
         let hidden_files = candidates.iter().filter(|candidate| {
             (candidate.is_concurrent || candidate.is_marker())
                 && (candidate.writer.is_some() || !tracks_lookups)
-                && candidate.metadata.len() <= MAX_HINTED_BYTES
+                && candidate.metadata.len() <= MAX_MENTIONED_FILE_BYTES
                 && !self.start.files.contains_key(&path_key(&candidate.path))
                 && self.run_file_metadata(&candidate.path).is_none()
         });
         if let Some(names) =
             summarize_paths(BTreeSet::from_iter(hidden_files.map(|candidate| &candidate.path)))
         {
-            self.has_hinted = true;
+            self.has_logged_hidden_files = true;
             self.notes.add(format!(
                 "others have created {names}, which this run does not see; if it waits for such a file in vain, it \
                  needs --shared-folder"

@@ -14,7 +14,7 @@ use super::{FileSnapshot, StartSnapshot, path_key};
 
 const SYNCED_FILE: &str = "synced.json";
 
-/// A run's synced files. The ledger lock must be held from reading this state until writing it
+/// A run's synced files. Hold the working folder's lock from reading this state until writing it
 /// back.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct SyncState {
@@ -36,7 +36,7 @@ struct SyncedFile {
 }
 
 impl SyncState {
-    /// Reads the state from a run's directory in the ledger.
+    /// Reads the state from a run's bookkeeping directory.
     pub(super) fn read(run_dir: &Path) -> Self {
         serde_json::from_slice(&fs::read(run_dir.join(SYNCED_FILE)).unwrap_or_default())
             .unwrap_or_default()
@@ -95,8 +95,8 @@ impl SyncState {
         self.files.get(&path_key(path))?.user_snapshot.as_ref()
     }
 
-    /// Returns the state of the user's file at the time of the sync, unless it also held other
-    /// runs' lines.
+    /// Returns the state of the user's file at the time of the sync, if it had the same size as the
+    /// run's version. Another size means that it also held other runs' lines.
     pub(super) fn mirrored_snapshot(&self, path: &Path) -> Option<&FileSnapshot> {
         let synced = self.files.get(&path_key(path))?;
         synced

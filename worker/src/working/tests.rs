@@ -10,6 +10,7 @@ use super::*;
 
 struct Fixture(TempDir);
 
+/// Runs a script in `folder`, and returns its output with whitespace collapsed to single spaces.
 fn shell(folder: &Path, script: &str) -> String {
     let output =
         Command::new("sh").args(["-ec", script]).current_dir(folder).output().expect("runs");
@@ -39,9 +40,10 @@ impl Fixture {
         let task = TaskId { workload, generation: Generation(1), rank: api::Rank(0) };
         let folder = self.folder();
         let run = (&task, Some("parent"), isolation);
-        let working = WorkingFolder::new(&folder, &folder.join(".cohort"), run, false, Vec::new());
+        let working_folder =
+            WorkingFolder::new(&folder, &folder.join(".cohort"), run, false, Vec::new());
 
-        let lease = working.acquire(&LogNotes::default()).expect("begins");
+        let lease = working_folder.acquire(&LogNotes::default()).expect("begins");
         lease.working_folder.prepare().expect("prepared");
         shell(&lease.working_folder.copy_dir(), script);
         lease
@@ -132,13 +134,13 @@ fn a_trial_finds_its_own_files_and_none_of_other_trials() {
 
 #[test]
 fn a_database_is_shared_and_never_lost() {
-    let create = "printf 'SQLite format 3' > x.db; truncate -s 512 x.db";
+    let create_database = "printf 'SQLite format 3' > x.db; truncate -s 512 x.db";
     let fixture = Fixture::new("true");
     let [first_run, second_run] = ["a", "b"].map(|id| {
         fixture.start_run(
             id,
             FolderIsolation::Trial,
-            &format!("{create}; printf %512s {id} >> x.db"),
+            &format!("{create_database}; printf %512s {id} >> x.db"),
         )
     });
     finish_run(first_run);

@@ -4,8 +4,10 @@
 //! An extra layer, the *mask*, hides other runs' files. Without an overlay, the view is a separate
 //! folder with copies of small files and links to large ones.
 //!
-//! Runs that share a SQLite database must also share its journal. Databases are therefore symlinks,
-//! which SQLite resolves before naming the journal.
+//! Runs that share a SQLite database must also share its journal file. Databases therefore appear
+//! as symlinks: SQLite resolves the link and puts the journal next to the real file.
+//!
+//! The *ledger* is the workers' bookkeeping directory for a user's folder.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
@@ -37,7 +39,7 @@ pub(super) const SKIPPED_FOLDERS: [&str; 3] = [".git", "site-packages", "node_mo
 const MAX_COPIED_FILE_BYTES: u64 = 64 << 20;
 /// Without an overlay, the total size of the files that are copied.
 const MAX_COPIED_TOTAL_BYTES: u64 = 256 << 20;
-/// A larger replaced version is backed up only while 20% of the disk is free.
+/// Replaced versions larger than this are backed up only while more than 20% of the disk is free.
 const ALWAYS_BACKED_UP_BYTES: u64 = 16 << 20;
 
 /// An entry of the user's folder.
@@ -47,6 +49,7 @@ struct FolderEntry {
     metadata: Metadata,
     /// Whether this is a folder whose children were scanned.
     is_expanded: bool,
+    /// Whether the run gets a link to the original instead of a private version.
     is_shared: bool,
 }
 
@@ -213,8 +216,8 @@ impl WorkingFolder {
             if *is_shared {
                 symlink(shared_link_target(&self.run_dir, path), mask.join(path))?;
             } else if metadata.is_dir() {
-                // Create the folder before mounting, because the kernel caches which layers contain
-                // it, and other runs hide their files here.
+                // Other runs later add whiteouts to this folder to hide their files. Create it
+                // before mounting, because the kernel caches which layers contain a folder.
                 create_dir_like(&mask.join(path), metadata)?;
             }
         }

@@ -15,9 +15,10 @@ use super::view::RunView;
 use super::{StartSnapshot, WorkingFolder};
 use crate::tasks::run_folder::notes::LogNotes;
 
-/// How often to check for requests from the run's clients.
+/// How often to check for requests from `cluster` CLI processes inside the run.
 const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The pause between scans for signal files, as a multiple of the scan's duration.
+/// The pause between scans for files that the run is waiting for, as a multiple of the scan's
+/// duration.
 const SCAN_PAUSE_FACTOR: u32 = 20;
 const MIN_SCAN_PAUSE: Duration = Duration::from_millis(400);
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(30);
@@ -83,7 +84,7 @@ fn watch(working_folder: &WorkingFolder, events: &Receiver<WatcherEvent>, notes:
         }
 
         if !working_folder.pending_requests().is_empty() {
-            log_error(record_unread(working_folder, access_watcher.as_mut()));
+            log_error(record_unread_files(working_folder, access_watcher.as_mut()));
             // List the requests again, because another watcher of the run may have handled them
             // while this one waited for the lock.
             log_error(working_folder.lock().and_then(|_ledger_lock| {
@@ -101,10 +102,10 @@ fn watch(working_folder: &WorkingFolder, events: &Receiver<WatcherEvent>, notes:
             next_scan = Instant::now() + pause;
         }
     }
-    log_error(record_unread(working_folder, access_watcher.as_mut()));
+    log_error(record_unread_files(working_folder, access_watcher.as_mut()));
 }
 
-fn record_unread(
+fn record_unread_files(
     working_folder: &WorkingFolder,
     access_watcher: Option<&mut FirstAccessWatcher>,
 ) -> io::Result<()> {

@@ -69,12 +69,12 @@ async fn flight_requests_are_forwarded_and_final_logs_are_stored() {
     let wait_flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOWAIT;
     waitid(Id::Pid(process), wait_flags).expect("it is a child of this process");
     session.deliver(&unresponsive_rank, flight_request(8)).await;
-    let WorkerMessage::Flight { request: 8, log: None, missing_reason: why, .. } =
+    let WorkerMessage::Flight { request: 8, log: None, missing_reason, .. } =
         session.next_message().await
     else {
         panic!("expected the answer to 8")
     };
-    assert!(why.contains(&format!("`kill -CONT {pid}`")), "{why}");
+    assert!(missing_reason.contains(&format!("`kill -CONT {pid}`")), "{missing_reason}");
 
     // Both ranks are killed, but only the responsive one sends its final log first.
     for rank in [&responsive_rank, &unresponsive_rank] {
@@ -92,8 +92,8 @@ async fn flight_requests_are_forwarded_and_final_logs_are_stored() {
         let path = host.store().join(format!("jobs/digits/flight/g1/r{rank}.json"));
         Some(serde_json::from_slice(&fs::read(path).ok()?).expect("a log"))
     };
-    let ending = |rank| stored_log(rank).and_then(|log| log.exit_reason);
-    assert_eq!(ending(0).as_deref(), Some("killed: enough"));
+    let exit_reason = |rank| stored_log(rank).and_then(|log| log.exit_reason);
+    assert_eq!(exit_reason(0).as_deref(), Some("killed: enough"));
     assert_eq!(stored_log(1), None);
-    assert_eq!(ending(2).as_deref(), Some("lost r1"));
+    assert_eq!(exit_reason(2).as_deref(), Some("lost r1"));
 }

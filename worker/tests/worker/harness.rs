@@ -217,8 +217,7 @@ impl MockSession {
         self.orders.send(Ok(frame)).await.expect("the session is open");
     }
 
-    /// Returns the next message, skipping the worker's findings about a task, which can arrive at
-    /// any time.
+    /// Returns the next message, skipping provenance reports, which can arrive at any time.
     pub async fn next_message(&mut self) -> WorkerMessage {
         loop {
             match self.next_raw_message().await {
@@ -300,6 +299,8 @@ impl MockSession {
     }
 }
 
+/// Returns a task ID of the job `digits`. The generation counts how often the job's ranks have
+/// formed a group.
 pub fn task(generation: u64, rank: u32) -> TaskId {
     TaskId {
         workload: "digits".parse().expect("a name"),
@@ -331,7 +332,8 @@ pub struct TestHost {
     pub folder: TempDir,
 }
 
-/// Prepended to each script: waits for the assignment and defines helper functions.
+/// Prepended to each script. Waits for the assignment, then defines `say`, which sends a report,
+/// and `listen`, which reports a port.
 const PRELUDE: &str = r#"#!/bin/sh
 read -r assignment || exit 90
 case "$assignment" in '{"order":"assignment"'*) ;; *) exit 91 ;; esac

@@ -19,9 +19,9 @@ async fn run_health_check(session: &mut MockSession, request_id: u64) -> Vec<Str
     let reason = "it was lost".to_owned();
     session.send_order(CoordinatorMessage::Check { request: request_id, reason }).await;
     match session.next_non_heartbeat().await {
-        WorkerMessage::Checked { request, failures: failed } => {
+        WorkerMessage::Checked { request, failures } => {
             assert_eq!(request, request_id);
-            failed
+            failures
         }
         other => panic!("expected the answer to a check, found {other:?}"),
     }

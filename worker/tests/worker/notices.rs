@@ -81,13 +81,13 @@ async fn interruption_is_reported_with_its_cause_and_stops_the_worker() {
 async fn rank_that_ignores_stop_is_killed_before_the_deadline() {
     // The rank reads no orders and does not exit when its socket is closed.
     let host = TestHost::new("exec sleep 100000\n");
-    let notice = host.folder.path().join("notice");
+    let notice_file = host.folder.path().join("notice");
     let configure = |options: &mut WorkerOptions| {
         let worker = &mut options.config.worker;
         // This is much longer than the time until the deadline.
         worker.stop_timeout = TimeSpan::seconds(3_600);
         worker.notices.sources = vec![NoticeSource::File];
-        worker.notices.file.clone_from(&notice);
+        worker.notices.file.clone_from(&notice_file);
         worker.notices.interval = TimeSpan::millis(10);
     };
     let (_coordinator, worker, mut session) = host.start_connected_with(configure).await;
@@ -95,7 +95,8 @@ async fn rank_that_ignores_stop_is_killed_before_the_deadline() {
     let pid = session.run_task(&rank).await;
 
     let started_at = SystemTime::now();
-    fs::write(&notice, r#"{"deadline_seconds": 2, "reason": "the rack moves"}"#).expect("writes");
+    fs::write(&notice_file, r#"{"deadline_seconds": 2, "reason": "the rack moves"}"#)
+        .expect("writes");
     let (scope, cause, remaining_ms) = expect_leaving(&mut session).await;
     assert_eq!((scope, cause.as_str()), (LeaveScope::Exit, "the rack moves"));
     assert!(remaining_ms.is_some_and(|remaining_ms| remaining_ms <= 2_000), "{remaining_ms:?}");
@@ -188,7 +189,7 @@ async fn drained_worker_rejects_tasks_until_undrained() {
     assert_eq!(session.expect_exited(&rejected_task).await, ExitCause::NotStarted { reason });
     session.acknowledge(session.last_sequence).await;
 
-    // The next leader gets this message first.
+    // After a reconnect, the worker first tells the new leader that it is draining.
     drop(session);
     let mut session = coordinator.accept_and_welcome().await;
     assert_eq!(expect_leaving(&mut session).await.0, LeaveScope::Drain);

@@ -75,6 +75,7 @@ while read -r order; do :; done
     let mut previous_worker = ChildGuard::spawn_worker(&host, coordinator.address);
     let mut session = coordinator.accept_and_welcome().await;
 
+    // Each entry is (the rank's PID, its child's PID).
     let mut processes = Vec::new();
     for rank in [task(1, 0), task(1, 1)] {
         let pid = session.run_task(&rank).await;
@@ -82,8 +83,8 @@ while read -r order; do :; done
         processes.push((pid, lines[0].text.parse::<i32>().expect("a process id")));
     }
     let incarnation = session.hello.incarnation;
-    let records = host.dir().join("ranks");
-    assert_eq!(fs::read_dir(&records).expect("a folder").count(), 2);
+    let records_dir = host.dir().join("ranks");
+    assert_eq!(fs::read_dir(&records_dir).expect("a folder").count(), 2);
 
     // Only one worker can use a folder.
     let second_result = TestWorker::start(host.options(&[coordinator.address])).join().await;
@@ -98,14 +99,14 @@ while read -r order; do :; done
     // Add a record whose PID now belongs to another process, and an incomplete record.
     let bystander = Command::new("sleep").arg("100000").process_group(0).spawn();
     let mut bystander = ChildGuard(bystander.expect("starts"));
-    let record = fs::read_to_string(records.join("digits.g1.r0.json")).expect("a record");
+    let record = fs::read_to_string(records_dir.join("digits.g1.r0.json")).expect("a record");
     let rank_pid = processes[0].0;
     let bystander_pid = bystander.0.id();
     let reused_record =
         record.replace(&format!("\"pid\":{rank_pid}"), &format!("\"pid\":{bystander_pid}"));
     assert_ne!(reused_record, record);
-    fs::write(records.join("digits.g0.r0.json"), reused_record).expect("writes");
-    fs::write(records.join("digits.g0.r1.tmp"), "{\"task\":").expect("writes");
+    fs::write(records_dir.join("digits.g0.r0.json"), reused_record).expect("writes");
+    fs::write(records_dir.join("digits.g0.r1.tmp"), "{\"task\":").expect("writes");
 
     let _next_worker = host.start_worker(&[coordinator.address]);
     let session = coordinator.accept_and_welcome().await;
@@ -116,7 +117,7 @@ while read -r order; do :; done
         assert!(!is_alive(pid), "process {pid} outlived the restart");
     }
     assert_eq!(bystander.0.try_wait().expect("waits"), None, "a stranger's process was killed");
-    assert_eq!(fs::read_dir(&records).expect("a folder").count(), 0);
+    assert_eq!(fs::read_dir(&records_dir).expect("a folder").count(), 0);
 }
 
 #[tokio::test]
@@ -129,12 +130,13 @@ async fn output_that_a_killed_worker_did_not_upload_is_uploaded_by_the_next() {
     let pid = session.run_task(&rank).await;
     session.lines_until(|line| line.text == "before").await;
 
-    // The leader may get the line before it is on disk. The exit comes after both.
+    // The leader may get the line before it is on disk, so wait for the exit event, which comes
+    // after both.
     send_sigkill(pid);
     session.expect_exited(&rank).await;
     previous_worker.kill();
 
-    let key = host.store().join("jobs/digits/logs/g1/r0/000000000000.jsonl.zst");
+    let log_path = host.store().join("jobs/digits/logs/g1/r0/000000000000.jsonl.zst");
     // Undo the upload, in case the previous worker completed it.
     fs::remove_dir_all(host.store()).expect("removes");
     let _ = fs::remove_file(host.dir().join("logs/digits/g1/r0/cursor.json"));
@@ -143,6 +145,6 @@ async fn output_that_a_killed_worker_did_not_upload_is_uploaded_by_the_next() {
     let _session = coordinator.accept_and_welcome().await;
     next_worker.shut_down();
     next_worker.join().await.expect("a clean end");
-    let stored_log = zstd::decode_all(fs::File::open(key).expect("an object")).expect("zstd");
+    let stored_log = zstd::decode_all(fs::File::open(log_path).expect("an object")).expect("zstd");
     assert!(String::from_utf8_lossy(&stored_log).contains("before"));
 }

@@ -8,7 +8,8 @@ use crate::harness::{MockCoordinator, TOKEN, TestHost, TestWorker, is_alive, sen
 
 #[tokio::test]
 async fn resumed_session_resends_exactly_the_unacknowledged_messages() {
-    // The rank runs until it is killed.
+    // Rank N reports port 700N at startup and port 800N after each order. It runs until it is
+    // killed.
     let host = TestHost::new("listen 700$RANK\nwhile read -r order; do listen 800$RANK; done\n");
     let (mut coordinator, _worker, mut session) = host.start_connected().await;
     let first = task(1, 0);

@@ -30,13 +30,13 @@ async fn request_stacks(
         save_to_store: should_store,
     };
     session.send_order(order).await;
-    let WorkerMessage::Stacks { request: 3, task, dump, missing_reason: why } =
+    let WorkerMessage::Stacks { request: 3, task, dump, missing_reason } =
         session.next_message().await
     else {
         panic!("expected the answer to 3")
     };
     assert_eq!(task, *task_id);
-    dump.map(|dump| *dump).ok_or(why)
+    dump.map(|dump| *dump).ok_or(missing_reason)
 }
 
 #[tokio::test]

@@ -1,4 +1,7 @@
 //! Tests tasks from start to exit: reports, output, exit causes, and which tasks may start.
+//!
+//! `task(generation, rank)` builds a task ID. The *generation* increases each time a job's ranks
+//! regroup, and a *spare* is a standby process.
 
 use std::fs;
 
@@ -96,8 +99,9 @@ read -r order
     worker.stop_cleanly(&session).await;
 
     // The same lines are in the object store, and there is no record of a running rank.
-    let key = host.store().join("jobs/digits/logs/g4/r1/000000000000.jsonl.zst");
-    let stored_lines = zstd::decode_all(fs::File::open(key).expect("an object")).expect("zstd");
+    let log_path = host.store().join("jobs/digits/logs/g4/r1/000000000000.jsonl.zst");
+    let stored_lines =
+        zstd::decode_all(fs::File::open(log_path).expect("an object")).expect("zstd");
     let stored_lines: Vec<LogLine> = String::from_utf8(stored_lines)
         .expect("text")
         .lines()
@@ -115,6 +119,7 @@ fn check_continuity(lines: &[LogLine]) -> usize {
     for line in lines {
         let missing_count = line.sequence - next_sequence;
         if line.stream == LogStream::Gap {
+            // A gap note takes the sequence number of the last missing line, hence the 1.
             let text = format!("{} lines are missing", missing_count + 1);
             assert!(line.text.starts_with(&text), "expected {text}, found {}", line.text);
             gap_count += 1;
@@ -161,13 +166,13 @@ async fn a_flood_of_output_is_bounded_and_stalls_nothing() {
     assert_eq!(lines.last().map(|line| line.sequence), Some(LINES - 1));
     worker.stop_cleanly(&session).await;
 
-    let on_disk: u64 = fs::read_dir(host.dir().join("logs/digits/g1/r0"))
+    let bytes_on_disk: u64 = fs::read_dir(host.dir().join("logs/digits/g1/r0"))
         .expect("a folder")
         .map(|file| file.and_then(|f| f.metadata()).expect("a file"))
         .filter(fs::Metadata::is_file)
         .map(|file| file.len())
         .sum();
-    assert!(on_disk <= (256 << 10) + 1_024, "{on_disk} bytes are kept");
+    assert!(bytes_on_disk <= (256 << 10) + 1_024, "{bytes_on_disk} bytes are kept");
 
     let mut objects: Vec<_> = fs::read_dir(host.store().join("jobs/digits/logs/g1/r0"))
         .expect("a folder")
@@ -262,7 +267,8 @@ async fn a_process_that_left_the_group_ends_with_the_task() {
 
 #[tokio::test]
 async fn a_process_that_the_worker_cannot_find_does_not_hold_up_the_exit() {
-    // The worker recognises a task's descendants by this limit.
+    // The worker recognizes a task's descendants by their file lock limit, so `ulimit -x` hides
+    // this process.
     let host = TestHost::new(
         "setsid bash -c 'ulimit -x 1000; echo $$; exec sleep 100000' &\nread -r order\n",
     );
@@ -416,7 +422,8 @@ async fn shutdown_requests_a_stop_before_killing() {
     worker.expect_clean_exit(&session).await;
 }
 
-/// A rank that ignores its orders, but reports each one encoded as a port number.
+/// A rank that does not obey orders but echoes them as ports: 7002 for a stop and 7003 for a
+/// regroup.
 const ECHO_ORDERS_RANK: &str = r#"
 listen 7001
 while read -r order; do
@@ -510,13 +517,13 @@ async fn task_belongs_to_its_assigned_generation() {
     let (mut coordinator, _worker, mut session) =
         host.start_connected_with(|options| options.slots = 3).await;
     let survivor = task(1, 0);
-    let doomed_ranks = [task(1, 1), task(1, 2)];
-    for rank in std::iter::once(&survivor).chain(&doomed_ranks) {
+    let ranks_to_kill = [task(1, 1), task(1, 2)];
+    for rank in std::iter::once(&survivor).chain(&ranks_to_kill) {
         session.run_until_listening(rank).await;
     }
 
     // A spare has to wait for a slot, and gets its rank in the meantime.
-    for rank in &doomed_ranks {
+    for rank in &ranks_to_kill {
         session.kill(rank, "the gang broke").await;
     }
     let spare = task(1, 3);
@@ -532,7 +539,7 @@ async fn task_belongs_to_its_assigned_generation() {
     let mut started_tasks = Vec::new();
     while killed_count < 2 || started_tasks.len() < 2 {
         match session.next_task_event().await {
-            (sender, TaskEvent::Exited { .. }) if doomed_ranks.contains(&sender) => {
+            (sender, TaskEvent::Exited { .. }) if ranks_to_kill.contains(&sender) => {
                 killed_count += 1
             }
             (sender, TaskEvent::Started { .. }) => started_tasks.push(sender),

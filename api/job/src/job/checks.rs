@@ -16,6 +16,7 @@ impl JobSpec {
     pub fn validate(&self) -> Result<(), JobError> {
         let fail = |message: String| Err(JobError::InvalidValue(message));
         let ranks = self.resources.ranks.max();
+        // Lanes are the equal parts into which each batch is split.
         let lanes = self.batch.lanes.get();
 
         if let RankCount::Elastic(ElasticRange { min, max }) = self.resources.ranks
@@ -53,11 +54,11 @@ impl JobSpec {
             ));
         }
 
-        let per_lane = global_batch / lanes;
+        let samples_per_lane = global_batch / lanes;
         let microbatch = self.batch.microbatch_size();
-        if !per_lane.is_multiple_of(microbatch) {
+        if !samples_per_lane.is_multiple_of(microbatch) {
             return fail(format!(
-                "batch.microbatch = {microbatch} does not divide {per_lane}, the number of samples per \
+                "batch.microbatch = {microbatch} does not divide {samples_per_lane}, the number of samples per \
                  lane (batch.global = {global_batch} / batch.lanes = {lanes})"
             ));
         }
@@ -131,8 +132,10 @@ impl JobSpec {
             };
         }
 
+        // A learner is a built-in algorithm with its own loss and update rule. It runs only on the
+        // CPU.
         let is_learner = *engine == Engine::Learner;
-        let settings = [
+        let network_only_settings = [
             ("batch.global", batch.global != BatchConfig::default().global),
             ("batch.microbatch", batch.microbatch.is_some()),
             ("stop.max_epochs", stop.max_epochs.is_some()),
@@ -142,6 +145,7 @@ impl JobSpec {
             ("resources.precision", resources.precision != Precision::F32),
             ("resources.device", is_learner && resources.device != DeviceKind::Cpu),
             (
+                // Set if anything other than `determinism` differs from its default.
                 "[parallel]",
                 ParallelConfig {
                     determinism: self.parallel.determinism,
@@ -150,7 +154,7 @@ impl JobSpec {
             ),
         ];
 
-        match settings.into_iter().find(|(_, is_set)| *is_set) {
+        match network_only_settings.into_iter().find(|(_, is_set)| *is_set) {
             Some((key, _)) => Err(format!(
                 "`{name}` does not use {key}: remove it. `cluster algorithms {name}` lists its hyperparameters, \
                  which also set the batch and the epochs"

@@ -3,8 +3,8 @@
 use super::{JobError, JobSpec};
 use crate::document;
 
-/// Maximum number of components in a dotted key, as in a TOML file. Much deeper tables overflow the
-/// stack.
+/// Maximum number of components in a dotted key. TOML files have the same limit. Without a limit,
+/// very deeply nested tables would overflow the stack.
 const MAX_KEY_DEPTH: usize = 80;
 
 /// The sections that may change when a job is resumed. Any other change would invalidate its
@@ -40,12 +40,13 @@ impl JobSpec {
         // Leave out the SageMaker request, which TOML cannot always represent.
         let mut job = Self { requested: None, ..self.clone() };
 
-        // Setting one limit clears the other, or the job would still end at its previous limit.
-        let overrides_key = |key: &str| overrides.iter().any(|text| text.trim().starts_with(key));
-        if overrides_key("stop.max_epochs") && !overrides_key("stop.max_steps") {
+        // Overriding `max_epochs` clears `max_steps`, and vice versa. Otherwise the old limit would
+        // still end the job.
+        let is_overridden = |key: &str| overrides.iter().any(|text| text.trim().starts_with(key));
+        if is_overridden("stop.max_epochs") && !is_overridden("stop.max_steps") {
             job.stop.max_steps = None;
         }
-        if overrides_key("stop.max_steps") && !overrides_key("stop.max_epochs") {
+        if is_overridden("stop.max_steps") && !is_overridden("stop.max_epochs") {
             job.stop.max_epochs = None;
         }
 
@@ -70,6 +71,7 @@ pub fn apply_overrides(table: &mut toml::Table, overrides: &[String]) -> Result<
 fn apply_override(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
     let syntax_error = || JobError::Override { text: text.to_owned() };
     let (path, value) = text.split_once('=').ok_or_else(syntax_error)?;
+    // Parse the value as TOML by assigning it to a dummy key.
     let value = format!("v = {value}")
         .parse::<toml::Table>()
         .ok()

@@ -31,8 +31,9 @@ pub enum PipelineSchedule {
     OneForwardOneBackward,
     /// 1F1B with several chunks of blocks per rank (Narayanan et al. 2021).
     Interleaved,
-    /// 1F1B that computes weight gradients in otherwise idle time (Qi et al. 2023). Input and
-    /// weight gradients are currently computed together, so it takes as long as 1F1B.
+    /// 1F1B that computes weight gradients in otherwise idle time (Qi et al. 2023). Cohort
+    /// currently computes input and weight gradients together, so this schedule is no faster than
+    /// 1F1B.
     ZeroBubble,
 }
 
@@ -63,7 +64,8 @@ pub enum PlanningMode {
     /// The job file.
     #[default]
     Manual,
-    /// `cluster submit`, which estimates memory and time. It replaces the settings below.
+    /// `cluster submit` chooses, based on estimates of memory and time. Its choice replaces the job
+    /// file's settings.
     Auto,
 }
 
@@ -90,8 +92,8 @@ pub struct ParallelConfig {
     pub tensor: NonZeroU32,
     /// Which activations are recomputed in the backward pass.
     pub recompute: Recompute,
-    /// Whether another rank keeps a copy of the state that only one rank has. Without copies, ranks need
-    /// less memory, but the loss of one costs all steps since the last checkpoint.
+    /// Whether each rank's unreplicated state is backed up on another rank. Without these copies,
+    /// ranks need less memory, but losing a rank loses all steps since the last checkpoint.
     pub copies: bool,
     /// Whether the job may continue on hosts that could compute slightly different numbers.
     pub determinism: Determinism,
@@ -124,9 +126,13 @@ impl ParallelConfig {
     }
 
     /// Returns a rank's index in its data-parallel group, and its pipeline stage.
-    pub fn mesh_position(rank: u32, data: u32, tensor: u32) -> (u32, u32) {
-        let group = rank / tensor;
-        (group % data, group / data)
+    pub fn mesh_position(
+        rank: u32,
+        data_parallel_size: u32,
+        tensor_parallel_size: u32,
+    ) -> (u32, u32) {
+        let tensor_group_index = rank / tensor_parallel_size;
+        (tensor_group_index % data_parallel_size, tensor_group_index / data_parallel_size)
     }
 
     /// Checks that this number of ranks can form the mesh.

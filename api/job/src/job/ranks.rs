@@ -1,4 +1,5 @@
-//! The number of ranks of a job or a command.
+//! The number of ranks (processes) of a training job, or of a command, which runs a user's own
+//! program.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -12,7 +13,8 @@ use serde::{Deserialize, Serialize};
 pub enum RankCount {
     /// Always this number.
     Fixed(NonZeroU32),
-    /// As many as there are free slots for, within limits. The result does not depend on the number.
+    /// As many ranks as the workers have free slots for, within a range. The training result does
+    /// not depend on the number of ranks.
     Elastic(ElasticRange),
 }
 

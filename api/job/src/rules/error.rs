@@ -29,7 +29,7 @@ pub enum RuleError {
     /// A rule or metric name is empty, too long or unprintable.
     #[error("expected names of 1 to {MAX_NAME_BYTES} bytes without control characters")]
     InvalidName,
-    /// The rule is not built in and names no check.
+    /// The rule's name is not that of a built-in check, and its `check` setting is missing.
     #[error(
         "{}; a rule with a name of your own needs `check`",
         unknown_name_message("rule", name, &RuleCheck::ALL.map(|(_, check_name, _)| check_name))
@@ -71,7 +71,8 @@ pub enum RuleError {
         /// The number of rules.
         count: usize,
     },
-    /// The marks are too many or not ascending.
+    /// The milestones (`marks`: positions at which a metric's value is recorded) are too many, or
+    /// not in ascending order.
     #[error("expected at most {MAX_MILESTONES} ascending marks")]
     InvalidMarks,
 }

@@ -11,7 +11,7 @@ pub const MAX_MILESTONES: usize = 256;
 /// Selects which values of a metric are recorded as milestones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MilestoneSchedule {
-    /// A metric of process 0.
+    /// The metric's name. Only the values from the workload's process 0 count.
     pub metric: String,
     /// The 1-based positions of the selected values in the process's series, in ascending order.
     #[serde(rename = "at")]
@@ -19,7 +19,8 @@ pub struct MilestoneSchedule {
 }
 
 impl MilestoneSchedule {
-    /// Selects the first 32 values, and then one each time the count has grown by a tenth.
+    /// Selects 200 positions: 1 to 32, and from there each position 10 % larger than the previous
+    /// one.
     pub fn dense(metric: impl Into<String>) -> Self {
         let next = |count: &u64| Some(count + if *count < 32 { 1 } else { count / 10 });
         let positions = std::iter::successors(Some(1), next).take(200).collect();

@@ -31,7 +31,8 @@ pub struct RuleVerdict {
     pub rule: String,
     /// The evaluation state.
     pub state: RuleState,
-    /// The evidence, or a description of the missing values.
+    /// The evidence for the verdict, or a description of the metric values that the rule still
+    /// needs.
     pub text: String,
     /// When the leader recorded this.
     pub time_ms: u64,

@@ -37,18 +37,18 @@ pub fn integer(
     )
 }
 
-/// Declares a float hyperparameter with an inclusive range. With `log`, tuning searches it on a
+/// Declares a float hyperparameter with an inclusive range. With `log_scale`, tuning searches it on a
 /// logarithmic scale.
 pub fn float(
     name: &str,
     default: f64,
     (min, max): (f64, f64),
-    log: bool,
+    log_scale: bool,
     description: &str,
 ) -> Hyperparameter {
     hyperparameter(
         name,
-        HyperparameterKind::Float { min, max, log },
+        HyperparameterKind::Float { min, max, log: log_scale },
         HyperparameterValue::Float(default),
         description,
     )
@@ -100,7 +100,7 @@ pub fn channel(name: &str, content_types: &[&str], description: &str) -> Channel
     ChannelSchema {
         name: name.into(),
         required: name == "train",
-        content_types: content_types.iter().map(|&kind| kind.to_owned()).collect(),
+        content_types: content_types.iter().map(|&content_type| content_type.to_owned()).collect(),
         description: description.into(),
     }
 }

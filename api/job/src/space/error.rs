@@ -92,7 +92,8 @@ pub enum SpaceError {
         /// The error in its name or range.
         problem: Box<SpaceError>,
     },
-    /// A SageMaker request asks for a guessed range without enabling Autotune.
+    /// A SageMaker request has `AutoParameters`, whose ranges are chosen automatically, but does
+    /// not enable Autotune.
     #[error("AutoParameters need Autotune")]
     AutotuneRequired,
 }

@@ -33,7 +33,8 @@ pub enum TrialOutcome {
 pub struct SampledTrial {
     /// The index of the trial's search space.
     pub space: usize,
-    /// After a warm start, values may be missing or outside the ranges.
+    /// The trial's parameter values. A trial inherited from an earlier search (a warm start) may
+    /// lack values, or have values outside the ranges.
     pub values: ParameterValues,
     /// The trial's result.
     pub outcome: TrialOutcome,

@@ -1,5 +1,8 @@
-//! Assignments: the leader's description of the work that a task does. A *gang* is a group of
-//! processes that start together, and a *spare* is a standby process that can replace a lost rank.
+//! Assignments: the leader's description of the work that a task does.
+//!
+//! A *gang* is a group of processes that start together. Its *generation* increases each time the
+//! ranks form a new process group. A *spare* is a standby process that can replace a lost rank. A
+//! *command* is a workload that runs a user's own program.
 
 use std::net::SocketAddr;
 
@@ -75,8 +78,8 @@ impl CommandAssignment {
         self.spare = false;
     }
 
-    /// Returns the process's position as a rank. Returns `None` for a spare, or if the leader does
-    /// not support commands as ranks.
+    /// Returns the process's position as a rank. Returns `None` for a spare. Also returns `None` if
+    /// the leader sent no secret, which means that it cannot treat a command's processes as ranks.
     pub fn rank_placement(&self) -> Option<Regroup> {
         Some(Regroup {
             generation: self.generation,
@@ -164,7 +167,7 @@ pub struct ServeAssignment {
     pub model: ModelArtifact,
     /// The address to listen on. Port 0 picks any free port.
     pub listen: SocketAddr,
-    /// The replicas of the previous model. The new replica must be able to serve a request that
+    /// The replicas that serve the previous model. The new replica is tested with a request that
     /// they have served.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "former")]

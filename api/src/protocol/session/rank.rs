@@ -1,5 +1,9 @@
 //! The messages between a worker and its ranks.
 //!
+//! A job's *generation* increases each time its ranks form a new process group. A *command* is a
+//! workload that runs a user's own program. A *flight log* lists a rank's most recent collective
+//! operations.
+//!
 //! The standard input of a rank is one end of a socket pair. The worker writes [`RankOrder`]s to it
 //! and the rank writes [`RankReport`]s back, one JSON document per line. The first order is always
 //! [`RankOrder::Assignment`]. Secrets reach a rank only through this socket, never as arguments or in
@@ -48,7 +52,7 @@ pub enum RankOrder {
         exec: Option<ModelPlans>,
         /// A secret shared only by the replicas of one endpoint.
         secret: Secret,
-        /// The URIs that the task's manifests may reference. `None` allows any.
+        /// The URIs that manifest files in the task's input data may reference. `None` allows any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[serde(rename = "reach")]
         access_scope: Option<Box<AccessScope>>,
@@ -113,7 +117,8 @@ pub enum RankReport {
     Listening {
         /// The address.
         address: SocketAddr,
-        /// Numeric fingerprint of this process; empty for replicas.
+        /// Describes everything about this process that can affect bit-exact results, such as the
+        /// CPU type. Empty for replicas.
         fingerprint: String,
     },
     /// A summary of the data channels, sent before `Listening` (rank 0 only).
@@ -129,7 +134,8 @@ pub enum RankReport {
         /// The data channels.
         datasets: Vec<Dataset>,
     },
-    /// A spare has read the data and built the model.
+    /// A spare (a standby process that can replace a lost rank) has read the data and built the
+    /// model.
     Ready {
         /// Numeric fingerprint of this process.
         fingerprint: String,
@@ -166,14 +172,16 @@ pub enum RankReport {
     },
     /// A validation finished (rank 0 only).
     Evaluation(Evaluation),
-    /// Values that are only stored, such as those of a skipped step. The worker does not pass them on.
+    /// Metric values that the worker stores but does not forward to the leader, such as those of a
+    /// skipped step.
     Points(Evaluation),
     /// A warning for the workload's status, such as an exceeded limit.
     Warning {
         /// The warning, as a single sentence.
         text: String,
     },
-    /// The last metrics of a command (rank 0 only), or those of a replica since its last such report.
+    /// For a command, its latest metrics (rank 0 only). For a replica, its metrics since the
+    /// previous `Measured` report.
     Measured {
         /// The values by name.
         #[serde(flatten, with = "crate::metrics")]
@@ -196,8 +204,8 @@ pub enum RankReport {
     /// A command's program has saved a checkpoint file in this generation, as detected by its
     /// worker.
     Progressed,
-    /// A program's training loop has ended on all ranks, and its process is an ordinary command
-    /// process again.
+    /// The training loop in a command's program has ended on all ranks. The process keeps running,
+    /// but is no longer managed as a rank.
     Released {
         /// Completed steps.
         step: Step,
@@ -246,12 +254,12 @@ pub enum RankReport {
 }
 
 impl RankReport {
-    /// The `activity` of [`Self::Busy`] that is reserved for waiting on the store. Leaders of all
-    /// releases can read and show it.
+    /// The `activity` of [`Self::Busy`] that means "waiting for the object store". Reusing that
+    /// variant lets leaders of all releases read and show the report.
     pub const BUSY_WITH_STORE: &str = "the store";
 
-    /// Creates the report that a task repeats every second while it waits for the store. No
-    /// deadline ends the task meanwhile.
+    /// Creates the report that a task repeats every second while it waits for the store. The task
+    /// does not time out while these reports arrive.
     pub fn waiting_for_store() -> Self {
         Self::Busy { activity: Self::BUSY_WITH_STORE.to_owned() }
     }

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Secret;
 
-/// The length of the tag at the end of an encrypted value, which identifies that value uniquely.
+/// The number of digits in the authentication tag that ends each ciphertext. The tag identifies the
+/// ciphertext uniquely.
 const TAG_DIGITS: usize = 32;
 
 /// The secrets that a task needs. Unneeded ones are empty.
@@ -24,7 +25,7 @@ pub struct TaskSecrets {
     pub replicas: Secret,
     /// Authenticates the processes of `mpirun` to each other.
     pub mpi: Secret,
-    /// Authenticates the frontends to an app.
+    /// Authenticates frontends, such as the web console, to an app, such as a notebook.
     pub app: Secret,
     /// The task's credentials for the MLflow API.
     pub tracking: Secret,

@@ -94,7 +94,7 @@ impl FailurePlan {
             .then_some(self.failure)
     }
 
-    /// Runs `inner_call`, or fails as planned. `partial_write` runs if the failure happens halfway.
+    /// Runs `operation`, or fails as planned. `partial_write` runs if the failure happens halfway.
     async fn intercept<T>(
         &self,
         operation: impl Future<Output = Result<T>>,
@@ -177,7 +177,7 @@ impl ObjectStore for FailingStore {
             permits.acquire().await.expect("never closed").forget();
         }
 
-        let replaces = match self.plan.failure {
+        let should_overwrite = match self.plan.failure {
             _ if options.mode != PutMode::Create => false,
             InjectedFailure::CreateReplaces => true,
             InjectedFailure::CreateIsNotAtomic => {
@@ -192,7 +192,7 @@ impl ObjectStore for FailingStore {
             }
             _ => false,
         };
-        if replaces {
+        if should_overwrite {
             options.mode = PutMode::Overwrite;
         }
 

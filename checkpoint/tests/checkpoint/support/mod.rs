@@ -15,7 +15,7 @@ use checkpoint::{
 };
 use store::Store;
 
-/// A training state: names, shapes, values.
+/// A training state, as a list of `(name, shape, values)` tensors.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TrainingState(pub Vec<(String, Vec<usize>, Vec<f32>)>);
 
@@ -24,11 +24,12 @@ impl TrainingState {
     pub fn new(seed: u64, elements: usize) -> Self {
         let mut rng = XorShiftRng(seed);
         let mut tensors = Vec::new();
-        for (group, parts) in [("model", 2), ("optimizer.m", 4), ("optimizer.v", 4)] {
+        // The model gets half of the elements, and each optimizer moment a quarter.
+        for (group, divisor) in [("model", 2), ("optimizer.m", 4), ("optimizer.v", 4)] {
             for (layer, shape) in [
-                ("embed.weight", vec![elements / parts / 8, 4]),
+                ("embed.weight", vec![elements / divisor / 8, 4]),
                 ("head.bias", vec![7]),
-                ("head.weight", vec![elements / parts / 4, 2]),
+                ("head.weight", vec![elements / divisor / 4, 2]),
                 ("scale", vec![]),
             ] {
                 let count = shape.iter().product();
@@ -40,7 +41,7 @@ impl TrainingState {
         Self(tensors)
     }
 
-    pub fn slices(&self) -> Vec<TensorRef<'_>> {
+    pub fn tensor_refs(&self) -> Vec<TensorRef<'_>> {
         self.0.iter().map(|(name, shape, data)| TensorRef { name, shape, data }).collect()
     }
 
@@ -90,6 +91,8 @@ pub fn manifest_info() -> ManifestInfo {
         spec_digest: "spec".into(),
         lanes: 8,
         samples: None,
+        // These values are awkward for JSON: the first needs full precision, and the second cannot
+        // be represented.
         metrics: BTreeMap::from([
             ("validation:loss".into(), 0.1 + 0.2),
             ("validation:perplexity".into(), f64::INFINITY),
@@ -105,15 +108,15 @@ pub fn save(
     world_size: u32,
     compression: Compression,
 ) -> Result<CheckpointInfo, SaveError> {
-    let slices = state.slices();
-    let lengths: Vec<usize> = slices.iter().map(|slice| slice.data.len()).collect();
+    let tensors = state.tensor_refs();
+    let lengths: Vec<usize> = tensors.iter().map(|tensor| tensor.data.len()).collect();
     let shares = partition_tensors(&lengths, world_size);
 
     let mut savers = Vec::new();
     for (rank, share) in shares.into_iter().enumerate() {
         let options = saver_options(rank as u32, world_size, compression);
         let mut saver = CheckpointSaver::with_store(store.clone(), options)?;
-        saver.stage(Step(step), &slices[share])?;
+        saver.stage(Step(step), &tensors[share])?;
         savers.push(saver);
     }
 

@@ -168,9 +168,9 @@ async fn serve(mut stream: TcpStream, shared: Arc<ServerState>) -> Option<()> {
 
     let scripted = shared.script.lock().expect("not poisoned").pop_front();
     let behaviour = scripted.unwrap_or(*shared.default_behaviour.lock().expect("not poisoned"));
-    let start = range.trim_start_matches("bytes=").split('-').next()?.parse().unwrap_or(0);
+    let range_start = range.trim_start_matches("bytes=").split('-').next()?.parse().unwrap_or(0);
     let behaviour = match behaviour {
-        Behaviour::DenyRangesFrom(first) if start >= first => {
+        Behaviour::DenyRangesFrom(first_denied_offset) if range_start >= first_denied_offset => {
             Behaviour::ReturnError(403, "AccessDenied")
         }
         behaviour => behaviour,
@@ -207,6 +207,7 @@ async fn serve(mut stream: TcpStream, shared: Arc<ServerState>) -> Option<()> {
     stream.shutdown().await.ok()
 }
 
+/// Applies a request to the objects, and returns the response's status, extra headers and body.
 fn execute_request(
     objects: &mut BTreeMap<String, Vec<u8>>,
     method: &str,
@@ -262,12 +263,14 @@ fn list_page(objects: &BTreeMap<String, Vec<u8>>, query: &str) -> String {
 
     let prefix = format!("/bucket/{}", parameter("prefix"));
     let continuation_token = parameter("continuation-token");
-    let first = if continuation_token.is_empty() {
+    let start_path = if continuation_token.is_empty() {
         prefix.clone()
     } else {
+        // Appending NUL gives the smallest key after the last one listed.
         format!("/bucket/{continuation_token}\0")
     };
-    let mut matching = objects.range(first..).take_while(|(path, _)| path.starts_with(&prefix));
+    let mut matching =
+        objects.range(start_path..).take_while(|(path, _)| path.starts_with(&prefix));
 
     let mut page = String::from("<ListBucketResult><EncodingType>url</EncodingType>");
     let mut last_key = "";

@@ -1,4 +1,7 @@
 //! Checks that the mock driver detects misuse of contexts, handles and pointers.
+//!
+//! `assert_passes` takes environment variables, the diagnostic that the mock must print, and the
+//! case to run.
 
 use std::ffi::c_void;
 use std::os::unix::process::ExitStatusExt;
@@ -14,12 +17,14 @@ const INVALID_HANDLE: i32 = 400;
 #[test]
 fn calls_require_the_context_that_owns_their_handles() {
     assert_passes(&[], "cuInit was not called", || {
+        // 3 is CUDA_ERROR_NOT_INITIALIZED.
         assert_eq!(raw!(cuStreamSynchronize(0usize)), 3);
     });
 
     assert_passes(&[], "this thread has no context", || {
         let stream = open_gpu(0).compute_stream();
         let other_thread = std::thread::spawn(move || raw!(cuStreamSynchronize(stream.as_raw())));
+        // 201 is CUDA_ERROR_INVALID_CONTEXT.
         assert_eq!(other_thread.join().expect("it ends"), 201);
     });
 
@@ -99,6 +104,7 @@ fn host_and_device_pointers_are_not_interchangeable() {
     if let Some(child_output) = child_output.filter(|_| has_protection_keys) {
         let stderr = String::from_utf8_lossy(&child_output.stderr);
         assert!(stderr.contains("the host reads or writes memory of a GPU"), "{stderr}");
+        // Signal 11 is SIGSEGV.
         assert_eq!(child_output.status.signal(), Some(11));
     }
 }
@@ -140,6 +146,8 @@ fn rejects_corrupt_images_and_wrong_architectures() {
             open_gpu(0);
             let mut corrupt_image = compile_for(90);
             corrupt_image[100] ^= 1;
+            // The mock GPU is sm_90. 209 is CUDA_ERROR_NO_BINARY_FOR_GPU, and 200 is
+            // CUDA_ERROR_INVALID_IMAGE.
             assert_eq!(
                 [compile_for(90), compile_for(80), corrupt_image].map(|code| load(&code)),
                 [0, 209, 200]

@@ -11,6 +11,7 @@ const SINGLE_THREAD: Grid = Grid { blocks: [1; 3], threads: 1 };
 #[test]
 fn shuffles_move_values_as_in_cuda() {
     let gpu = open_gpu(0);
+    // Each of the 64 threads writes six results. See `shuffles` in `mistakes.cu`.
     let out = gpu.alloc_uninit::<i32>(6 * 64);
     let expected = (0..64).flat_map(|thread: i32| {
         let down = if thread % 16 < 14 { thread + 2 } else { thread };
@@ -31,6 +32,7 @@ fn a_missing_barrier_gives_nan_in_every_block() {
     let gpu = open_gpu(0);
     let out = gpu.alloc_uninit::<f32>(4 * 64);
     for distance in [1, 32, 63] {
+        // The last argument says whether the kernel runs its barrier.
         gpu.launch(&KERNELS, "rotate", Grid::new(4, 64), &[&out, &distance, &true]);
         let expected = (0..4 * 64).map(|thread| ((thread + distance) % 64) as f32);
         assert_eq!(out.read(), expected.collect::<Vec<_>>());

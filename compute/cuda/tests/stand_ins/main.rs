@@ -32,8 +32,11 @@ fn open_gpu(ordinal: u32) -> Gpu {
     Gpu::open(mock_libraries(), ordinal).expect("there is such a GPU")
 }
 
-/// Runs a case in its own process, because GPU errors are sticky and the mock reads its settings
-/// once. The child reruns the same test, and there this returns `None` for all other cases.
+/// Runs a case in its own process, because a GPU error persists for the rest of the process and the
+/// mock reads its settings only once.
+///
+/// The child process reruns the whole test, but executes only the case at this call site. In the
+/// child, all other calls to this function return `None`.
 #[track_caller]
 fn run_in_subprocess(env_vars: &[(&str, &str)], case: impl FnOnce()) -> Option<Output> {
     let call_location = Location::caller().to_string();
@@ -55,7 +58,8 @@ fn run_in_subprocess(env_vars: &[(&str, &str)], case: impl FnOnce()) -> Option<O
     Some(child.output().expect("the test starts"))
 }
 
-/// Asserts that the case passes and that the mock prints `diagnostic`, or nothing if that is empty.
+/// Asserts that the case passes and that the mock prints `diagnostic`. An empty `diagnostic` means
+/// that the mock must print nothing.
 #[track_caller]
 fn assert_passes(env_vars: &[(&str, &str)], diagnostic: &str, case: impl FnOnce()) {
     let Some(output) = run_in_subprocess(env_vars, case) else { return };
@@ -93,6 +97,7 @@ macro_rules! raw {
     }};
 }
 
+// Expands to the type `_`, so that `raw!` can declare one inferred parameter per argument.
 macro_rules! inferred {
     ($argument:expr) => {
         _

@@ -12,6 +12,7 @@ use crate::{assert_passes, assert_rejected, open_gpu, raw};
 struct GemmCall {
     handle: *mut c_void,
     a_address: u64,
+    /// A `cudaDataType`: 0 is f32, and 14 is bf16.
     a_type: i32,
     a_leading_dim: i32,
     b: Buffer,
@@ -41,6 +42,9 @@ impl GemmCall {
     fn run(&self) -> i32 {
         let alpha = 1f32;
         let beta = 0f32;
+        // The arguments are: no transposes and the sizes m, n, k; for each matrix, its address,
+        // type, leading dimension and batch stride; one batch, CUBLAS_COMPUTE_32F (68) and the
+        // default algorithm (-1).
         raw!(cublasGemmStridedBatchedEx(
             self.handle, 0, 0, 2, 2, 2, &raw const alpha,
             self.a_address, self.a_type, self.a_leading_dim, 0i64,
@@ -97,6 +101,7 @@ fn matmul_handles_odd_sizes_and_transposed_operands() {
         ];
 
         let out = gpu.alloc_uninit::<f32>(rows * columns);
+        // The first call overwrites `out` and the second adds to it, which doubles the result.
         gpu.matmul(operands.each_ref(), &out, false);
         gpu.matmul(operands.each_ref(), &out, true);
         assert_eq!(out.read(), (0..rows * columns).map(|cell| 2.0 * sum(cell)).collect::<Vec<_>>());
@@ -125,6 +130,7 @@ fn rejects_invalid_arguments() {
         gemm.run()
     };
 
+    // The cuBLAS statuses are INVALID_VALUE (7), EXECUTION_FAILED (13) and NOT_SUPPORTED (15).
     assert_passes(&[], "the leading dimension of A is 1", || {
         assert_eq!(status_with(|it| it.a_leading_dim = 1), 7)
     });

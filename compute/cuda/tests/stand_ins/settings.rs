@@ -9,6 +9,7 @@ use crate::{KERNELS, assert_passes, mock_libraries, open_gpu, run_in_subprocess}
 
 #[test]
 fn environment_variables_configure_the_mock_gpus() {
+    // This selects GPU 3, and GPU 1 by its UUID. There is no GPU 4, so the rest is ignored.
     let visible_devices = "3,GPU-5a5a5a5a-5a5a-5a5a-5a5a-5a5a5a5a5a01,4,0";
     assert_passes(&[("STANDIN_GPUS", "4"), ("CUDA_VISIBLE_DEVICES", visible_devices)], "", || {
         assert_eq!(mock_libraries().gpu_count(), Ok(2));
@@ -26,6 +27,7 @@ fn environment_variables_configure_the_mock_gpus() {
         gpu.wait();
     });
 
+    // This setting makes GPU 1 compute wrong results.
     assert_passes(&[("STANDIN_WRONG_GPU", "1")], "", || {
         let square = |gpu: Gpu| {
             let out = gpu.alloc_uninit::<f32>(1);
@@ -73,6 +75,7 @@ fn the_trace_has_a_line_for_each_call() {
         return;
     };
 
+    // The columns are: action, name, GPU, stream, bytes, FLOPs, total bytes allocated.
     let expected = [
         "allocate - 2 0 24 0 24",
         "upload - 2 0 24 0 24",
@@ -109,6 +112,7 @@ fn dry_run_measures_a_multi_gigabyte_launch() {
 
     let launch = lines.iter().find(|line| line.starts_with("launch")).expect("it is traced");
     let numbers: Vec<usize> = launch.split(' ').filter_map(|word| word.parse().ok()).collect();
+    // The numbers start with the GPU, the stream, the bytes accessed and the FLOPs.
     assert!(numbers[2].abs_diff(8 * rows * width) < rows * width / 10, "{launch}");
     assert_eq!(numbers[3], 2 * rows * width);
 }
@@ -123,6 +127,7 @@ fn a_dry_run_counts_tensor_cores_and_asynchronous_copies() {
         return;
     };
 
+    // The bytes of two bf16 inputs and an f32 output, then the FLOPs of a 16x8x16 product.
     let launch = format!("launch product 0 0 {} {} ", 2 * 256 + 2 * 128 + 4 * 128, 2 * 16 * 8 * 16);
     assert!(lines.iter().any(|line| line.starts_with(&launch)), "{lines:?}");
 }
@@ -135,6 +140,7 @@ fn kernels_compute_until_the_dry_run_threshold_is_exceeded() {
         gpu.launch(&KERNELS, "copy", Grid::elementwise(1), &[&out, &gpu.upload(&[2f32]), &1]);
         assert_eq!(out.read(), [2.0]);
         gpu.alloc_uninit::<u8>(1 << 20);
+        // In a dry run, reads return the filler byte 0x3f.
         assert_eq!(out.read()[0].to_bits(), 0x3f3f_3f3f);
     });
 }

@@ -90,6 +90,7 @@ fn detects_missing_host_waits_and_invalid_events() {
 
     assert_passes(&[], "the event was not created", || {
         open_gpu(0);
+        // 8 is a made-up event handle, and 400 is CUDA_ERROR_INVALID_HANDLE.
         assert_eq!(raw!(cuEventQuery(8usize)), 400);
     });
 }

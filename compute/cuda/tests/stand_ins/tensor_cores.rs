@@ -14,6 +14,7 @@ const SINGLE_THREAD: Grid = Grid { blocks: [1; 3], threads: 1 };
 /// Runs a tensor core matmul on `lanes` threads, with the first operand's rows offset by
 /// `shift_bytes`. Returns whether the result is correct.
 pub fn matmul_is_correct(gpu: Gpu, lanes: i32, shift_bytes: i32) -> bool {
+    // `a` is 16x16 and `b` is 16x8.
     let a: Vec<f32> = (0..256).map(|index| (index * index % 23 - 11) as f32).collect();
     let b: Vec<f32> = (0..128).map(|index| (index * 7 % 19 - 9) as f32).collect();
     let upload = |values: &[f32]| {
@@ -32,6 +33,7 @@ pub fn matmul_is_correct(gpu: Gpu, lanes: i32, shift_bytes: i32) -> bool {
 
 #[test]
 fn tensor_cores_are_correct_unless_configured_as_faulty() {
+    // The setting makes the tensor cores of GPU 1 faulty.
     assert_passes(&[("STANDIN_WRONG_TENSOR_CORES", "1")], "", || {
         // The mock schedules threads in a different order on each launch.
         let actual = [0, 0, 0, 0, 1].map(|ordinal| matmul_is_correct(open_gpu(ordinal), 32, 0));
@@ -60,6 +62,8 @@ fn mma_requires_a_full_warp_and_aligned_shared_memory() {
     );
 }
 
+/// Runs the `groups` kernel of `tensor_cores.cu`, which makes asynchronous copies in separate
+/// groups, and returns its output.
 fn copy_in_groups(gpu: Gpu, bytes: u32, second_offset: i32) -> Vec<f32> {
     let out = gpu.alloc_uninit::<f32>(5);
     let input = gpu.upload(&[1f32, 2.0, 3.0, 4.0]);
@@ -114,12 +118,15 @@ fn conversions_round_to_the_nearest_even_number() {
 
     let out = out.read();
     for (actual, (number, bf16, f16)) in out.chunks(4).zip(cases) {
+        // The first word packs two bf16 values: the number, and 1.0 (0x3f80).
         assert_eq!(actual[..2], [(bf16 << 16) | 0x3f80, f16], "{number}");
     }
 
     let column = |index: usize| {
         format!("{:?}", out.chunks(4).map(|row| f32::from_bits(row[index])).collect::<Vec<_>>())
     };
+    // Column 2 is the number after a round trip through f16. Column 3 is 2 to the power of the
+    // number.
     assert_eq!(column(2), "[3.0, -130.5, -131.5, 2048.0, 2052.0, inf, 1.1920929e-7, NaN]");
     assert_eq!(column(3), "[8.0, 0.0, 0.0, inf, inf, inf, 1.0, NaN]");
 }
@@ -133,6 +140,7 @@ fn target_architecture_is_defined_and_launch_bounds_are_enforced() {
             let out = gpu.alloc_uninit::<i32>(1);
             cuda::catch(|| gpu.launch(&KERNELS, "target", Grid::new(1, 64), &[&out]))
                 .expect("it fits");
+            // 900 is `__CUDA_ARCH__` for sm_90.
             assert_eq!(out.read(), [900]);
             gpu.launch(&KERNELS, "target", Grid::new(1, 65), &[&out]);
         },

@@ -15,25 +15,28 @@ pub const CHECKED_FORMATS: [WeightFormat; 5] = [
     WeightFormat::Q4_K,
 ];
 
-/// Runs three sequences with weights in `format`: separately on the GPU, chunked in a shared batch,
-/// and on the CPU. Returns the largest difference from the CPU's logits, relative to their RMS.
+/// Runs three sequences through a model with weights in `format`, in three ways: one at a time on
+/// the GPU, in chunks within a shared GPU batch, and on the CPU. Returns the largest difference
+/// from the CPU's logits, relative to their RMS.
 ///
 /// # Errors
 /// If batched logits are not bit-identical, or the difference from the CPU exceeds the tolerance.
 pub fn check_format(gpu: Gpu, format: WeightFormat) -> Result<f32, String> {
     let heads = HeadLayout { query_heads: 4, kv_heads: 2, head_dim: 16 };
-    let sample = RandomModelSpec {
+    let model_spec = RandomModelSpec {
         width: format.block_layout().0.max(64),
         ..RandomModelSpec::new(format, heads)
     };
-    compare_with_cpu(gpu, sample, if format.is_quantised() { 40 } else { 140 })
+    // The last argument is the token count of the longest sequence.
+    compare_with_cpu(gpu, model_spec, if format.is_quantised() { 40 } else { 140 })
 }
 
 /// Runs the check. `length` is the token count of the longest sequence, and must be at least 35.
-fn compare_with_cpu(gpu: Gpu, sample: RandomModelSpec, length: usize) -> Result<f32, String> {
+fn compare_with_cpu(gpu: Gpu, model_spec: RandomModelSpec, length: usize) -> Result<f32, String> {
     let pages_per_sequence = length.div_ceil(PAGE_TOKENS);
-    let sample = RandomModelSpec { context_length: length, ..sample };
+    let model_spec = RandomModelSpec { context_length: length, ..model_spec };
     let generate_tokens = |seed: usize, length: usize| -> Vec<u32> {
+        // The first page of tokens is the same in every sequence, so that it can be shared.
         let offset_at = |position: usize| if position < PAGE_TOKENS { 0 } else { seed };
         (0..length)
             .map(|position| {
@@ -65,15 +68,15 @@ fn compare_with_cpu(gpu: Gpu, sample: RandomModelSpec, length: usize) -> Result<
         })
     };
 
-    let mut backend = sample.build().into_gpu_backend(gpu);
+    let mut backend = model_spec.build().into_gpu_backend(gpu);
     let gpu_logits = run_unbatched(&mut *backend);
     // Widen the weights to f32, because with quantised weights the CPU rounds activations to 8
     // bits.
     let cpu_logits = run_unbatched(
-        &mut *RandomModelSpec { convert_to_f32: true, ..sample }.build().into_cpu_backend(),
+        &mut *RandomModelSpec { convert_to_f32: true, ..model_spec }.build().into_cpu_backend(),
     );
     let error = max_relative_error(&gpu_logits.concat(), &cpu_logits.concat());
-    let tolerance = if sample.format == WeightFormat::F32 { 1e-4 } else { 0.1 };
+    let tolerance = if model_spec.format == WeightFormat::F32 { 1e-4 } else { 0.1 };
     if error > tolerance {
         return Err(format!(
             "the logits differ from the processor's by {error:.1e}, expected at most {tolerance:.0e}"
@@ -81,12 +84,14 @@ fn compare_with_cpu(gpu: Gpu, sample: RandomModelSpec, length: usize) -> Result<
     }
 
     backend.reserve_cache(3 * pages_per_sequence * backend.page_bytes(), 1);
+    // The third sequence skips its first page, which the first sequence fills.
     let mut positions = [0, 0, PAGE_TOKENS];
     let mut step = 0;
     while positions.iter().zip(&sequences).any(|(position, sequence)| *position < sequence.len()) {
         let mut chunks = Vec::new();
         let mut expected_logits = Vec::<f32>::new();
         for (sequence, position) in positions.iter_mut().enumerate() {
+            // Cycle through a variety of chunk sizes.
             let count = [21, 1, 5, 2, length / 2][(step + sequence) % 5]
                 .min(sequences[sequence].len() - *position);
             let logit_rows = count.min(3);
@@ -142,18 +147,25 @@ mod tests {
             (WeightFormat::Bf16, [2, 2, 16], 32, true),
         ] {
             let heads = HeadLayout { query_heads, kv_heads, head_dim };
-            let sample = RandomModelSpec { width, is_gpt, ..RandomModelSpec::new(format, heads) };
-            assert_eq!(compare_with_cpu(gpu, sample, 37).err(), None, "{sample:?}");
+            let model_spec =
+                RandomModelSpec { width, is_gpt, ..RandomModelSpec::new(format, heads) };
+            assert_eq!(compare_with_cpu(gpu, model_spec, 37).err(), None, "{model_spec:?}");
         }
     }
 
     #[test]
     fn sequence_with_more_key_spans_than_splits_matches_the_cpu() {
-        let sample = RandomModelSpec::new(
+        let model_spec = RandomModelSpec::new(
             WeightFormat::F32,
             HeadLayout { query_heads: 1, kv_heads: 1, head_dim: 8 },
         );
-        compare_with_cpu(cuda::testing::mock_gpu(), RandomModelSpec { width: 16, ..sample }, 2200)
-            .unwrap();
+        // Attention splits the keys over at most 16 thread blocks, which read spans of 128 keys.
+        // 2200 tokens need more than 16 spans.
+        compare_with_cpu(
+            cuda::testing::mock_gpu(),
+            RandomModelSpec { width: 16, ..model_spec },
+            2200,
+        )
+        .unwrap();
     }
 }

@@ -30,14 +30,14 @@ impl Model {
         let (free_bytes, _) = gpu.memory_info();
         let layers = self.layers.drain(..).map(|layer| GpuLayer::upload(gpu, &layer)).collect();
         let lm_head = GpuWeights::upload(gpu, &std::mem::take(&mut self.lm_head));
-        let norm = GpuNorm::upload(gpu, &self.final_norm);
+        let final_norm = GpuNorm::upload(gpu, &self.final_norm);
 
         Box::new(GpuBackend {
             gpu,
             source,
             model: self,
             layers,
-            norm,
+            norm: final_norm,
             lm_head,
             kv_element_bytes,
             weight_bytes: free_bytes.saturating_sub(gpu.memory_info().0),
@@ -71,6 +71,7 @@ struct GpuBackend {
 struct GpuLayer {
     attention_norm: GpuNorm,
     qkv: GpuDense,
+    /// The query norm and the key norm.
     head_norms: [GpuNorm; 2],
     output: GpuDense,
     mlp_norm: GpuNorm,
@@ -89,6 +90,7 @@ struct GpuNorm {
 struct GpuDense {
     weights: GpuWeights,
     bias: Option<Buffer>,
+    /// The LoRA matrices of each adapter.
     adapters: Vec<Vec<GpuLoraPair>>,
 }
 
@@ -183,7 +185,8 @@ struct StepScratch {
     inputs: ActivationRows,
     outputs: Buffer,
     queries: Buffer,
-    /// The attention results of each KV split, before they are merged.
+    /// A sequence's keys are split across thread blocks. This holds the attention result of each
+    /// split, before the results are merged.
     partial_attention: Buffer,
 }
 
@@ -233,11 +236,14 @@ impl GpuBackend {
         let threads = head_dim.next_multiple_of(32).min(128);
         let grid_per_head = |heads| Grid { blocks: [*rows, heads, 1], threads };
 
+        // Apply the head norms and the rotary embedding, and store the keys and values in the
+        // cache.
         gpu.launch(source, "serve_remember", grid_per_head(heads.query_heads + 2 * kv_heads), &[
             queries, outputs, pages, row_positions, angles, &query_norm.weight, &query_norm.bias, &query_norm.epsilon,
             &key_norm.weight, &key_norm.bias, &key_norm.epsilon, &layer, &kv_heads, &group_size, &head_dim,
         ]);
 
+        // `tiles` holds two numbers per tile (a group of queries handled by one thread block).
         let blocks = [tiles.len() / 2, kv_heads, kv_splits * head_dim.div_ceil(KEYS_PER_SPAN)];
         gpu.launch(source, "serve_attend", Grid { blocks, threads: KEYS_PER_SPAN }, &[
             partial_attention, queries, pages, row_positions, tiles, &layer, rows, &group_size, &head_dim, kv_splits,
@@ -261,6 +267,7 @@ impl GpuBackend {
         let hidden_state = &plan.hidden_state;
         let StepScratch { inputs, outputs, .. } = &scratch;
 
+        // `true` makes a dense layer add to the residual stream instead of overwriting its output.
         for (index, layer) in self.layers.iter().enumerate() {
             self.normalise(&layer.attention_norm, hidden_state, None, inputs);
             layer.qkv.apply(plan, inputs, outputs, false);
@@ -273,8 +280,8 @@ impl GpuBackend {
         }
 
         if plan.logit_rows.is_empty() {
-            // Synchronize, or the host would queue a whole prompt ahead of the GPU and delay new
-            // requests.
+            // There are no logits to read, so wait explicitly. Otherwise the host would queue a
+            // whole prompt ahead of the GPU and delay new requests.
             self.gpu.wait();
             return Vec::new();
         }
@@ -325,8 +332,8 @@ impl Backend for GpuBackend {
     fn step(&mut self, chunks: &[SequenceChunk<'_>]) -> &mut [f32] {
         chunks.iter().for_each(|chunk| chunk.assert_valid(self));
 
-        // Take the cache so that an out-of-memory unwind frees it. The scheduler then discards its
-        // cached prefixes.
+        // Move the cache into a local, so that it is freed if running out of GPU memory unwinds
+        // this function. The scheduler then discards its cached prefixes.
         let mut cache = std::mem::take(&mut self.cache);
         let highest_page = chunks.iter().flat_map(|chunk| chunk.pages).max();
         let count = cache.len().max(highest_page.map_or(0, |&page| page as usize + 1));

@@ -7,7 +7,8 @@ use cuda::{Buffer, Gpu};
 use crate::model::{Model, find_adapter_ranges};
 use crate::{PAGE_TOKENS, SequenceChunk};
 
-/// Queries per attention thread block. These three constants must match `layer.cu`.
+/// Queries per tile, the work of one attention thread block. This constant and the next two must
+/// match `layer.cu`.
 const TILE_SIZE: usize = 8;
 /// Keys that a thread block reads at a time.
 pub(super) const KEYS_PER_SPAN: usize = 128;
@@ -15,6 +16,7 @@ pub(super) const KEYS_PER_SPAN: usize = 128;
 const MAX_KV_SPLITS: usize = 16;
 
 pub(super) struct StepPlan {
+    /// Number of tokens in the step.
     pub(super) rows: usize,
     /// Ranges of consecutive rows that use the same adapter, with the adapter's index.
     pub(super) adapter_ranges: Vec<(Range<usize>, usize)>,
@@ -28,6 +30,7 @@ pub(super) struct StepPlan {
     pub(super) tiles: Buffer<u32>,
     /// The rows that need logits.
     pub(super) logit_rows: Buffer<u32>,
+    /// The rotary position embedding of each row, if the model uses one.
     pub(super) angles: Option<Buffer>,
     /// The residual stream, initialized with the embeddings.
     pub(super) hidden_state: Buffer,

@@ -78,6 +78,7 @@ pub(super) struct GpuWeights {
 struct WeightSegment {
     format: WeightFormat,
     columns: Range<usize>,
+    /// The weights, packed in panels of `Matrix::PANEL_WIDTH` outputs each.
     panels: Buffer<u8>,
     uses_tensor_cores: bool,
 }
@@ -86,6 +87,7 @@ impl GpuWeights {
     pub(super) fn upload(gpu: Gpu, matrices: &[Matrix]) -> Self {
         let mut weights = Self::upload_without_tensor_cores(gpu, matrices);
         for WeightSegment { format, uses_tensor_cores, .. } in &mut weights.segments {
+            // bf16 tensor cores need sm_80 (Ampere).
             *uses_tensor_cores = gpu.properties().architecture >= 80
                 && *format != WeightFormat::F32
                 && weights.inputs.is_multiple_of(32)
@@ -131,6 +133,7 @@ impl GpuWeights {
         for segment in &self.segments {
             let kernel = match rows.count {
                 _ if !segment.uses_tensor_cores || rows.bf16_values.is_none() => GENERIC_KERNEL,
+                // Field 2 is the number of rows per thread block.
                 count if count <= SMALL_BATCH_KERNEL.2 => SMALL_BATCH_KERNEL,
                 _ => LARGE_BATCH_KERNEL,
             };
@@ -140,10 +143,10 @@ impl GpuWeights {
 
     #[rustfmt::skip]
     fn launch(&self, kernel: MatmulKernel, segment: &WeightSegment, rows: &ActivationRows, target: &MatmulOutput<'_>) {
-        let (name, width, height) = kernel;
+        let (name, outputs_per_block, rows_per_block) = kernel;
         let WeightSegment { format, columns, panels, .. } = segment;
         let MatmulOutput { out, stride, bias, factor, accumulate } = target;
-        let grid = Grid::new(columns.len().div_ceil(width) * rows.count.div_ceil(height), 256);
+        let grid = Grid::new(columns.len().div_ceil(outputs_per_block) * rows.count.div_ceil(rows_per_block), 256);
         let out = out.view(columns.start..out.len());
         let bias = bias.map(|buffer| buffer.view(columns.clone()));
         out.gpu().launch(&SOURCES[*format as usize], name, grid, &[
@@ -185,7 +188,7 @@ fn verify_tensor_core_kernels(gpu: Gpu, format: WeightFormat) -> Result<(), Stri
             },
         );
 
-    // Only quantised weights are rounded.
+    // The tensor core kernels round only quantised weights, so those need a wider tolerance.
     let error = max_relative_error(&large_batch, &reference);
     let tolerance = if format.is_quantised() { 2e-2 } else { 1e-3 };
     if error > tolerance {

@@ -1,5 +1,6 @@
 //! The matmul kernel for f32, f16 and bf16 weights: one fused multiply-add per input, in order.
-//! Weights come in *panels* of 16 outputs, one per SIMD lane.
+//! Weights come in *panels* of 16 outputs, one per SIMD lane. A *tile* is a group of activation
+//! rows whose sums are held in registers together.
 
 #![expect(clippy::needless_range_loop, reason = "loops of constant length become registers")]
 
@@ -26,6 +27,7 @@ pub(super) fn accumulate<L: SimdLanes>(
     segments: &[RowSegment],
     sums: &mut [PanelSums],
 ) {
+    // The constants are `BYTES_PER_INPUT` and `BF16`.
     match format {
         WeightFormat::F32 => accumulate_format::<L, 64, false>(lanes, weights, segments, sums),
         WeightFormat::F16 => accumulate_format::<L, 32, false>(lanes, weights, segments, sums),
@@ -33,7 +35,8 @@ pub(super) fn accumulate<L: SimdLanes>(
     }
 }
 
-/// Implements `accumulate` for one weight format.
+/// Implements `accumulate` for one weight format. `BYTES_PER_INPUT` is the size of one input's 16
+/// weights: 64 for f32, and 32 for f16 and bf16.
 fn accumulate_format<L: SimdLanes, const BYTES_PER_INPUT: usize, const BF16: bool>(
     lanes: L,
     weights: &[u8],
@@ -150,7 +153,8 @@ fn load_weights<L: SimdLanes, const BYTES_PER_INPUT: usize, const BF16: bool>(
 }
 
 /// Returns how many panels to read concurrently for `rows` rows: as many as the registers allow.
-/// Small batches are memory-bound, and a core reads four streams 1.5 times as fast as one.
+/// Each panel is one sequential memory stream. Small batches are memory-bound, and a core reads
+/// four streams 1.5 times as fast as one.
 pub(super) const fn stream_count(rows: usize) -> usize {
     if rows <= MAX_STREAMED_ROWS { MAX_STREAMS + 1 - rows } else { 1 }
 }
@@ -163,6 +167,7 @@ pub(super) fn multiply_streamed<L: SimdLanes>(
     segments: &[RowSegment],
     rows: usize,
 ) -> [[PanelSums; MAX_STREAMED_ROWS]; MAX_STREAMS] {
+    // The constants are `BYTES_PER_INPUT`, `BF16` and `ROWS`.
     match (format, rows) {
         (WeightFormat::F32, 1) => {
             multiply_streamed_format::<L, 64, false, 1>(lanes, panels, segments)

@@ -14,7 +14,7 @@ use crate::WeightFormat;
 pub(super) const BLOCK_LEN: usize = 32;
 /// How many bytes ahead the weights are prefetched.
 const PREFETCH_DISTANCE: usize = 2048;
-/// The lowest bit of each byte of a word.
+/// The lowest bit of each byte of a word. Multiplying by this repeats a mask in all four bytes.
 const BYTE_LOW_BITS: u32 = 0x0101_0101;
 
 /// Consecutive activations of one row, as multiples of a scale.
@@ -137,13 +137,15 @@ fn accumulate_group<L: SimdLanes>(
 /// `4·N` weights for each lane.
 struct WeightGroup<L: SimdLanes, const N: usize> {
     words: [L::Words; N],
+    /// Bits per weight.
     bits: usize,
     scale: L::Floats,
     min: L::Floats,
 }
 
 impl<L: SimdLanes, const N: usize> WeightGroup<L, N> {
-    /// Multiplies with a block of each row, or with one `half` of it if the group has only 16 weights.
+    /// Multiplies the group with one activation block of each row. A group of only 16 weights uses
+    /// the first or second `half` (0 or 1) of each block. A group of 32 passes 0.
     #[inline(always)]
     fn accumulate(
         &self,
@@ -175,6 +177,8 @@ impl<L: SimdLanes, const N: usize> WeightGroup<L, N> {
         sums: &mut PanelSums,
     ) {
         let WeightBlock { lanes, part, .. } = weights;
+        // Every weight includes `min`, which therefore contributes `min` times the sum of the
+        // activations. `N == 8` is a whole block.
         let offset = lanes.mul(self.min, lanes.splat(row.sums[if N == 8 { 0 } else { 1 + half }]));
         let product = lanes.mul_add(lanes.to_floats(dot), self.scale, offset);
         let sum = lanes.mul_add(product, lanes.splat(row.scale), lanes.load(&sums.0, part));
@@ -187,6 +191,7 @@ impl<L: SimdLanes, const N: usize> WeightGroup<L, N> {
 struct WeightBlock<'a, L> {
     lanes: L,
     bytes: &'a [u8],
+    /// Which register-sized part of the panel's 16 lanes to read.
     part: usize,
 }
 
@@ -238,6 +243,7 @@ impl<L: SimdLanes> WeightBlock<'_, L> {
     fn unpack_q8(self) -> WeightGroup<L, 8> {
         let mut words = [self.load_word(2); 8];
         let scale = self.load_f16(0);
+        // Flipping the sign bit adds 128 to make each weight unsigned. `min` subtracts it again.
         for step in 0..8 {
             words[step] = self.lanes.xor(self.load_word(2 + 4 * step), 128 * BYTE_LOW_BITS);
         }
@@ -288,6 +294,8 @@ impl<L: SimdLanes> WeightBlock<'_, L> {
             }
         }
 
+        // Bytes 4..16 pack a 6-bit scale and a 6-bit minimum per group. The last four groups keep
+        // their top two bits in the bytes of the first four.
         let (scale, min) = if group < 4 {
             (
                 self.extract_byte_bits(4 + group, 0, 63, 0),
@@ -310,6 +318,8 @@ impl<L: SimdLanes> WeightBlock<'_, L> {
         WeightGroup { words, bits, scale, min }
     }
 
+    /// Unpacks half a group of `Q6_K`. A block holds the low 4 bits from byte 0, the high 2 bits
+    /// from byte 128, signed 8-bit scales from byte 192, and an f16 scale at byte 208.
     #[inline(always)]
     fn unpack_q6_k(self, group: usize, half: usize) -> WeightGroup<L, 4> {
         let lanes = self.lanes;
@@ -331,6 +341,7 @@ impl<L: SimdLanes> WeightBlock<'_, L> {
             words[step] = lanes.or(low, high);
         }
 
+        // Shifting left and back by 24 bits sign-extends the scale.
         let scale =
             lanes.shift_right(self.extract_byte_bits(192 + 2 * group + half, 0, 255, 24), 24);
         let scale = lanes.mul(self.load_f16(208), lanes.to_floats(scale));

@@ -19,8 +19,8 @@ pub(super) struct PanelSums(pub(super) [f32; PANEL_WIDTH]);
 
 /// The SIMD operations of an instruction set. Holding a value proves that the CPU supports it.
 ///
-/// Code that uses these operations must be inlined into [`Self::with_target_features`], so it must
-/// not contain further closures.
+/// Code that uses these operations must be inlined into [`Self::with_target_features`] to be
+/// compiled for the instruction set. Avoid nested closures, which may not be inlined.
 pub(crate) trait SimdLanes: Copy {
     /// Number of vectors needed for a panel's outputs. Loads and stores select one with `part`.
     const PARTS: usize;

@@ -34,8 +34,9 @@ fn is_high_bits_word(format: WeightFormat, offset: usize) -> bool {
     matches!((format, offset), (WeightFormat::Q5_0, 2) | (WeightFormat::Q5_1, 4))
 }
 
-/// Transposes a bit matrix with rows of `width` bits. With a width of 4, the bit of weight `4j + i`
-/// becomes bit `j` of byte `i`, where a single shift aligns it with the weight's other bits.
+/// Treats the 32 bits of a word as a matrix with rows of `width` bits, and transposes it. With a
+/// width of 4, the bit of weight `4j + i` becomes bit `j` of byte `i`. A single shift then aligns
+/// it with the weight's other bits. A width of 8 undoes this.
 fn transpose_bits(word: [u8; 4], width: u32) -> [u8; 4] {
     let bits = u32::from_le_bytes(word);
     let move_bit = |bit: u32| (bits >> bit & 1) << (bit % width * (32 / width) + bit / width);

@@ -25,6 +25,8 @@ const PASS_ALIGNMENT: usize = 256;
 const MIN_TASK_WORK: usize = 16 << 10;
 
 /// Buffers reused across multiplications.
+/// `segments` holds the activations packed for float weights, and `blocks` those for quantised
+/// weights.
 #[derive(Default)]
 struct MatmulScratch {
     segments: Vec<RowSegment>,
@@ -71,6 +73,8 @@ pub(super) fn multiply_with(
         return;
     }
 
+    // Make the bands about equal, and a multiple of 12 rows, the most that a kernel handles at
+    // once.
     let band_rows =
         row_count.div_ceil(row_count.div_ceil(MAX_BAND_ROWS)).next_multiple_of(12).min(row_count);
     let mut scratch = SCRATCH.take();
@@ -124,21 +128,22 @@ fn pack_activations<T: Copy + Send>(
     segments.resize(segments.len().max(row_count * segments_per_row), empty);
     let segments = DisjointSlice::new(segments);
 
+    // At least 4096 values per task, and at most two tasks per thread.
     let task_count = (rows.len() / 4096).clamp(1, 2 * pool.thread_count());
     pool.run(task_count, |task_index| {
         with_best_simd(
             #[inline(always)]
             || {
                 for first_row in (0..row_count).step_by(band_rows) {
-                    let height = band_rows.min(row_count - first_row);
+                    let rows_in_band = band_rows.min(row_count - first_row);
                     for segment_index in segments_per_row * task_index / task_count
                         ..segments_per_row * (task_index + 1) / task_count
                     {
                         // SAFETY: no other task accesses this segment of this band.
                         let destination = unsafe {
                             segments.slice_mut(
-                                first_row * segments_per_row + segment_index * height,
-                                height,
+                                first_row * segments_per_row + segment_index * rows_in_band,
+                                rows_in_band,
                             )
                         };
                         let columns = segment_index * segment_len
@@ -209,6 +214,7 @@ struct MatmulContext<'a> {
     segments: &'a [RowSegment],
     blocks: &'a [ActivationBlock],
     out: DisjointSlice<'a, f32>,
+    /// The length of a row of `out`.
     width: usize,
 }
 
@@ -216,8 +222,8 @@ impl MatmulContext<'_> {
     fn compute(&self, task: &MatmulTask, matrix: &Matrix) {
         let format = matrix.format;
         let inputs = matrix.inputs;
-        let height = task.rows.len();
-        if concurrent_panels(matrix, height) > 1 {
+        let rows_in_band = task.rows.len();
+        if concurrent_panels(matrix, rows_in_band) > 1 {
             return self.compute_streamed(task, matrix);
         }
 
@@ -226,27 +232,29 @@ impl MatmulContext<'_> {
         } else {
             (SEGMENT_LEN, size_of::<RowSegment>())
         };
-        let inputs_per_pass = (ACTIVATION_BYTES_PER_PASS / (height * segment_bytes) * segment_len
+        let inputs_per_pass = (ACTIVATION_BYTES_PER_PASS / (rows_in_band * segment_bytes)
+            * segment_len
             / PASS_ALIGNMENT)
             .max(1)
             * PASS_ALIGNMENT;
         let panels = &*matrix.panels;
-        let stride = matrix.input_offset(inputs);
+        let panel_bytes = matrix.input_offset(inputs);
         let mut sums = [PanelSums::default(); MAX_BAND_ROWS];
-        let sums = &mut sums[..height];
+        let sums = &mut sums[..rows_in_band];
 
         for start in (0..inputs).step_by(inputs_per_pass) {
             let byte_range = matrix.input_offset(start)
                 ..matrix.input_offset(inputs.min(start + inputs_per_pass));
             let first_segment =
-                task.rows.start * inputs.div_ceil(segment_len) + start / segment_len * height;
+                task.rows.start * inputs.div_ceil(segment_len) + start / segment_len * rows_in_band;
             for panel in task.panels.clone() {
                 sums.fill(PanelSums::default());
+                // A later pass continues from the sums that the previous pass wrote to the output.
                 if start > 0 {
                     self.for_each_row(task, matrix, panel, sums, |sums, out| copy_panel(out, sums));
                 }
 
-                let weights = &panels[panel * stride..][byte_range.clone()];
+                let weights = &panels[panel * panel_bytes..][byte_range.clone()];
                 if format.is_quantised() {
                     let blocks = &self.blocks[first_segment..];
                     with_lanes!(self.instruction_set, vnni, |lanes| integers::accumulate(
@@ -267,9 +275,9 @@ impl MatmulContext<'_> {
     fn compute_streamed(&self, task: &MatmulTask, matrix: &Matrix) {
         let format = matrix.format;
         let inputs = matrix.inputs;
-        let height = task.rows.len();
-        let stream_count = floats::stream_count(height);
-        let stride = matrix.input_offset(inputs);
+        let rows_in_band = task.rows.len();
+        let stream_count = floats::stream_count(rows_in_band);
+        let panel_bytes = matrix.input_offset(inputs);
         let segments = &self.segments[task.rows.start * inputs.div_ceil(SEGMENT_LEN)..];
         let panels_per_stream = task.panels.len().div_ceil(stream_count);
 
@@ -278,9 +286,13 @@ impl MatmulContext<'_> {
             let panels = from_fn(|stream| {
                 (first_panel + stream * panels_per_stream).min(task.panels.end - 1)
             });
-            let weights = panels.map(|panel| &matrix.panels[panel * stride..][..stride]);
+            let weights = panels.map(|panel| &matrix.panels[panel * panel_bytes..][..panel_bytes]);
             let sums = with_lanes!(self.instruction_set, |lanes| floats::multiply_streamed(
-                lanes, format, weights, segments, height
+                lanes,
+                format,
+                weights,
+                segments,
+                rows_in_band
             ));
             for (panel, mut sums) in panels.into_iter().zip(sums).take(stream_count) {
                 self.for_each_row(task, matrix, panel, &mut sums, |sums, out| {

@@ -90,7 +90,9 @@ fn matmul_is_correct_and_bit_identical_across_batches_threads_and_instruction_se
     let rng = &mut TestRng(1);
     let pools = [1, 2, 5].map(ThreadPool::new);
     for (index, format) in WeightFormat::ALL.into_iter().enumerate() {
-        // Cover every tile height, multiple bands and multiple passes.
+        // The pairs are (rows, maximum inputs). They cover every number of rows that a kernel
+        // handles at once, more rows than one task takes, and more inputs than fit in one
+        // cache-sized pass.
         let multi_pass_inputs = if format.is_quantised() { 2304 } else { 1000 };
         let sizes = (1..15).map(|count| (count, 600)).chain([(200, 70), (96, multi_pass_inputs)]);
         for (row_count, max_inputs) in sizes {
@@ -161,7 +163,8 @@ fn extreme_integers_do_not_overflow_and_nan_propagates() {
                 );
             }
 
-            // Model import detects corrupt scales by multiplying with a row of zeros.
+            // Model import detects corrupt scales by multiplying with a row of zeros. Set the scale
+            // to f16 infinity (0x7c00), which must then give NaN.
             block[if format == WeightFormat::Q6_K { 208 } else { 0 }..][..2]
                 .copy_from_slice(&[0, 0x7c]);
             let corrupt_matrix = [Matrix::from_rows(format, [1, block_len], &block).unwrap()];
@@ -187,6 +190,7 @@ fn panel_layout_is_stable_and_preserves_values() {
         matrix.read_row(17, &mut row);
         assert_eq!(row, values[17 * 512..][..512]);
 
+        // An FNV-style hash.
         let digest = |sum: u32, &byte| (sum ^ u32::from(byte)).wrapping_mul(16_777_619);
         matrix.panels().iter().fold(0, digest)
     });
@@ -206,6 +210,7 @@ fn from_columns_and_convert_match_from_rows() {
         (0..21 * 64).map(|position| values[position % 21 * 64 + position / 21]).collect();
     let matrix = Matrix::from_columns(shape, &WeightFormat::F32.encode(&columns).unwrap()).unwrap();
 
+    // For the formats that can be encoded: f32, f16, bf16, q8_0 and q4_0.
     let tolerances = [0.0, 0.0005, 0.004, 0.009, 0.251];
     for (format, tolerance) in WeightFormat::ALL.into_iter().zip(tolerances) {
         let expected = Matrix::from_rows(format, shape, &format.encode(&values).unwrap()).unwrap();

@@ -29,6 +29,9 @@ macro_rules! methods {
     )*};
 }
 
+// Defines an instruction set from its name, its CPU features, the number of registers per 16 lanes,
+// its float and integer vector types, its float intrinsics, its integer intrinsics, and the
+// intrinsics for `dot!`.
 macro_rules! instruction_set {
     (
         $name:ident, [$($feature:tt),*], $parts:literal, $floats:ty, $words:ty,
@@ -122,6 +125,8 @@ macro_rules! dot {
         methods! {
             fn dot<const N>(self, weights: &[$words; N], bits: usize, values: &[[i8; 4]]) -> $words {
                 let widen_interval = if bits == 8 { N } else { N.min(128 >> bits) };
+                // `$widen` multiplies 16-bit pairs by a factor and adds them: 1 for low nibbles, 16
+                // for high.
                 let [mut sum, mut low, mut high] = [$word(0); 3];
                 for step in 0..N {
                     let (mut weights, values) = (weights[step], $word(cast(values[step])));

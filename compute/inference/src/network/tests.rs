@@ -73,7 +73,8 @@ fn assert_batch_invariant<T: CacheElement>(format: WeightFormat, heads: HeadLayo
     {
         let mut backend =
             backend_with_cache::<T>(model.clone(), instruction_set, 5 * PAGES, threads);
-        // Fill every page with NaN, as if earlier sequences had overflowed.
+        // Fill every page with NaN, as if the activations of earlier sequences had overflowed.
+        // These stale values must not affect later results.
         let bias = backend.model.layers[0].qkv.bias.replace(vec![f32::NAN; heads.qkv_width()]);
         let nan_chunks = page_tables.each_ref().map(|pages| full_chunk(&sequences[0], pages, None));
         assert!(backend.step(&nan_chunks).iter().all(|logit| logit.is_nan()));
@@ -128,6 +129,7 @@ fn logits_are_bit_identical_across_batches_threads_and_instruction_sets() {
 
 #[test]
 fn chunk_can_read_a_page_filled_in_the_same_step() {
+    // 4 cache pages and 2 threads.
     let mut backend = tiny_backend(4, 2);
     let tokens: Vec<u32> = (0..20).collect();
     let expected_bits = finite_bits(

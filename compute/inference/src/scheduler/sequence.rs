@@ -18,10 +18,11 @@ pub(super) struct Sequence {
     pages: Vec<u32>,
     /// Number of leading pages that are in the prefix cache.
     published_pages: usize,
+    /// Number of prompt tokens that were served from the prefix cache.
     cached_tokens: usize,
-    /// Whether the sequence has ever released its pages. Later cache hits are mostly its own work,
-    /// so they do not count towards `cached_tokens`.
-    was_unloaded: bool,
+    /// Once the sequence has released its pages, its cache hits are mostly pages that it computed
+    /// itself. Such hits do not count towards `cached_tokens`.
+    has_released_pages: bool,
     truncated_tokens: usize,
 }
 
@@ -40,7 +41,7 @@ impl Sequence {
             pages: Vec::new(),
             published_pages: 0,
             cached_tokens: 0,
-            was_unloaded: false,
+            has_released_pages: false,
             truncated_tokens: 0,
         }
     }
@@ -132,7 +133,7 @@ impl Sequence {
             self.use_shared_page(page, allocator);
             let computed_tokens = self.published_pages * PAGE_TOKENS;
             self.cached_tokens +=
-                if self.was_unloaded { 0 } else { computed_tokens - self.computed_tokens };
+                if self.has_released_pages { 0 } else { computed_tokens - self.computed_tokens };
             self.computed_tokens = computed_tokens;
         }
     }
@@ -142,10 +143,10 @@ impl Sequence {
         &mut self,
         count: usize,
         allocator: &mut PageAllocator,
-        budget: usize,
+        max_pages: usize,
     ) {
         for _ in 0..self.missing_pages(self.computed_tokens + count) {
-            self.pages.push(allocator.allocate(budget));
+            self.pages.push(allocator.allocate(max_pages));
         }
     }
 
@@ -206,9 +207,9 @@ impl Sequence {
         continues
     }
 
-    /// Truncates an overlong sequence to half the context, and returns whether it did and so needs
-    /// recomputing. Positions are absolute, so dropping one token at a time would recompute the
-    /// whole context for every token.
+    /// Truncates an overlong sequence to its last half context of tokens. Returns `true` if tokens
+    /// were dropped, in which case the sequence must be recomputed, because every position has
+    /// changed. Dropping half at once avoids that recomputation for every new token.
     pub(super) fn truncate_to_context(&mut self, context_length: usize) -> bool {
         if self.tokens.len() <= context_length {
             return false;
@@ -226,6 +227,6 @@ impl Sequence {
         self.pages.drain(..).rev().for_each(|page| allocator.release(page));
         self.computed_tokens = 0;
         self.published_pages = 0;
-        self.was_unloaded = true;
+        self.has_released_pages = true;
     }
 }

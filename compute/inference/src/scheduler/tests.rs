@@ -136,7 +136,7 @@ fn reference_logits(
 struct TestHarness {
     scheduler: Scheduler,
     backend: HashBackend,
-    epoch: Instant,
+    start_time: Instant,
     /// The logits that each unfinished sequence has yet to receive.
     expected_logits: BTreeMap<SequenceId, VecDeque<f32>>,
     cached_tokens: BTreeMap<SequenceId, usize>,
@@ -144,12 +144,11 @@ struct TestHarness {
 }
 
 impl TestHarness {
-    fn new(sequences: usize, pages: usize, backend: HashBackend) -> Self {
-        let scheduler =
-            Scheduler::new(SchedulerLimits { max_sequences: sequences, max_pages: pages });
-        let epoch = Instant::now();
+    fn new(max_sequences: usize, max_pages: usize, backend: HashBackend) -> Self {
+        let scheduler = Scheduler::new(SchedulerLimits { max_sequences, max_pages });
+        let start_time = Instant::now();
         let (expected_logits, cached_tokens, finished_ids) = Default::default();
-        Self { scheduler, backend, epoch, expected_logits, cached_tokens, finished_ids }
+        Self { scheduler, backend, start_time, expected_logits, cached_tokens, finished_ids }
     }
 
     /// Queues a job. Job `n` arrives at second `n`.
@@ -160,7 +159,7 @@ impl TestHarness {
                 reference_logits(request, completion_len, self.backend.context_length).into(),
             );
         }
-        self.scheduler.enqueue(job, requests, self.epoch + Duration::from_secs(job));
+        self.scheduler.enqueue(job, requests, self.start_time + Duration::from_secs(job));
     }
 
     fn cancel(&mut self, job: u64) {
@@ -209,20 +208,21 @@ fn request_for(tokens: impl IntoIterator<Item = u32>) -> SequenceRequest {
 
 #[test]
 fn random_requests_match_unbatched_results_and_leak_no_pages() {
-    // (context length, sequences, pages). With 5 pages, some sequences must run alone.
+    // (context length, sequence limit, page limit). With 5 pages, some sequences must run alone.
     let cases = [(96, 8, 14), (96, 32, 200), (96, 4, 5), (40, 6, 9)];
     let extreme_cases = [(1300, 8, 170), (7, 3, 2)];
-    for (seed, (context_length, sequences, pages)) in
+    for (seed, (context_length, max_sequences, max_pages)) in
         cases.into_iter().chain(extreme_cases).enumerate()
     {
         let mut rng = TestRng(seed as u64);
-        let mut harness = TestHarness::new(sequences, pages, HashBackend::new(context_length));
+        let mut harness =
+            TestHarness::new(max_sequences, max_pages, HashBackend::new(context_length));
         for job in 0..if context_length < 100 { 1000 } else { 60 } {
-            // Prompts of the same kind share a prefix of random length.
-            let kind = rng.next_below(3);
+            // Prompts of the same family share a prefix of random length.
+            let prompt_family = rng.next_below(3);
             let divergence_point = rng.next_below(2 * context_length);
             let tokens = (0..=rng.next_below(context_length))
-                .map(|index| (index * kind + index / (divergence_point + 1)) as u32);
+                .map(|index| (index * prompt_family + index / (divergence_point + 1)) as u32);
             let adapter = rng.next_below(3).checked_sub(1);
             let needs_prompt_logits = rng.next_below(8) == 0;
             let request = SequenceRequest { adapter, needs_prompt_logits, ..request_for(tokens) };
@@ -231,7 +231,7 @@ fn random_requests_match_unbatched_results_and_leak_no_pages() {
             for _ in 0..rng.next_below(30) {
                 harness.step();
                 let load = harness.scheduler.load();
-                assert!(load.pages_used <= pages || load.running == 1, "{load:?}");
+                assert!(load.pages_used <= max_pages || load.running == 1, "{load:?}");
                 assert_eq!(load.running + load.waiting, harness.expected_logits.len());
             }
 
@@ -242,10 +242,12 @@ fn random_requests_match_unbatched_results_and_leak_no_pages() {
 
         harness.run_until_idle();
         let pages_written = harness.backend.cache.len();
-        assert!(pages_written <= pages.max(context_length.div_ceil(PAGE_TOKENS)));
+        assert!(pages_written <= max_pages.max(context_length.div_ceil(PAGE_TOKENS)));
         let load = harness.scheduler.load();
+        // Every case with few pages must have caused preemptions, unless a sequence fits in one
+        // page.
         assert!(
-            load.preemptions > 0 || pages > 14 || context_length < PAGE_TOKENS,
+            load.preemptions > 0 || max_pages > 14 || context_length < PAGE_TOKENS,
             "{seed}: {load:?}"
         );
     }
@@ -262,6 +264,8 @@ fn a_prefix_is_computed_once_for_each_adapter() {
         harness.add_job(2, vec![prompt.clone(), SequenceRequest { adapter: Some(0), ..prompt }], 1);
         harness.run_until_idle();
 
+        // The prompt is computed in full twice: with and without the adapter. The other four
+        // sequences compute only the 4 tokens after the last full page.
         assert_eq!(
             harness.backend.computed_rows,
             2 * length + 4 * 4,
@@ -275,6 +279,7 @@ fn a_prefix_is_computed_once_for_each_adapter() {
 #[test]
 fn eviction_starts_at_the_end_of_the_least_recently_used_prefix() {
     let mut harness = TestHarness::new(1, 7, HashBackend::new(64));
+    // Each prompt has 33 tokens, so two full pages (32 tokens) can be cached.
     for (job, first_token) in [0, 100, 0, 200, 0, 100].into_iter().enumerate() {
         harness.add_job(job as u64, vec![request_for(first_token..first_token + 33)], 1);
         harness.run_until_idle();
@@ -315,7 +320,7 @@ fn jobs_run_round_robin_and_only_unstarted_jobs_expire() {
 
     (1..4).for_each(|job| harness.add_job(job, vec![request_for(0..3)], 1));
     assert_eq!(harness.scheduler.load().waiting_jobs, 3);
-    assert_eq!(harness.scheduler.expire(harness.epoch + Duration::from_secs(1)), [1]);
+    assert_eq!(harness.scheduler.expire(harness.start_time + Duration::from_secs(1)), [1]);
 
     harness.cancel(1);
     harness.run_until_idle();

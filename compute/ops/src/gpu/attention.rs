@@ -45,6 +45,7 @@ impl AttentionKernels {
         };
 
         Self {
+            // `SOURCE` is [f32, bf16].
             source: &SOURCE[usize::from(computes_in_bf16(gpu))],
             forward: TileKernel(forward, TILE_SIZE, columns),
             d_queries: TileKernel(d_queries, TILE_SIZE, columns),
@@ -145,6 +146,7 @@ impl GpuAttention {
         let d_out = self.ensure_aligned(d_out);
         let Self { kernels, heads, .. } = self;
         let d_qkv = qkv.uninit_like(qkv.len());
+        // One value per row and head, which the first kernel writes and the second reads.
         let means: Buffer = self.gpu.alloc_uninit(log_sum_exp.len());
 
         self.launch(
@@ -188,8 +190,8 @@ impl FusedOp<1> for GpuAttention {
 }
 
 pub(super) fn check_cases() -> Vec<CheckCase> {
-    // Inputs are misaligned views. Adding one to itself gives an aligned allocation, and sharper
-    // attention weights.
+    // The check supplies its inputs as misaligned views. Adding an input to itself gives an aligned
+    // allocation, and the doubled values make the attention weights sharper.
     let matrix = |input: &Tensor<1>, heads: HeadLayout, is_aligned: bool| {
         let qkv = input.clone().reshape([input.dims()[0] / heads.qkv_width(), heads.qkv_width()]);
         if is_aligned { crate::add(qkv.clone(), qkv) } else { qkv }
@@ -223,7 +225,8 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         .with_bf16()
     };
 
-    // In bf16, tensor cores are used for head sizes that are multiples of 8, up to 128.
+    // (batch, sequence length, [query heads, KV heads, head size], is aligned). In bf16, tensor
+    // cores are used for head sizes that are multiples of 8, up to 128.
     let sizes = [
         (3, 1, [2, 2, 8], true),
         (2, 19, [6, 2, 7], true),

@@ -121,7 +121,7 @@ impl CheckCase {
         let fallbacks_before = super::fallback_count();
         let gpu_results = self.run_on(Device::Gpu(gpu), round_input);
 
-        // An input may have no gradient.
+        // An input without a gradient gives an empty buffer, which is on no device.
         let is_on_gpu = |values: &FlatBuffer| values.is_on_device() || values.is_empty();
         let stayed_on_gpu =
             super::fallback_count() == fallbacks_before && gpu_results.iter().all(is_on_gpu);
@@ -184,6 +184,7 @@ pub(super) fn max_relative_error(actual: &[f32], expected: &[f32]) -> f32 {
         return f32::INFINITY;
     }
 
+    // The floor of 1e-3 avoids dividing by a value near zero.
     let magnitude = expected.iter().fold(1e-3f32, |magnitude, value| magnitude.max(value.abs()));
     actual.iter().zip(expected).fold(0f32, |largest, (a, b)| largest.max((a - b).abs())) / magnitude
 }

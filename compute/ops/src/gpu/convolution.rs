@@ -104,6 +104,7 @@ impl FusedOp<2> for GpuConvolution {
                 &self.copy_patches(&saved.x, &images),
                 &weight,
                 &self.view_images(&out, &images),
+                // Overwrite the output instead of adding to it.
                 false,
             );
         }
@@ -132,6 +133,7 @@ impl FusedOp<2> for GpuConvolution {
             }
             if let Some(d_weight) = &d_weight {
                 let patches = self.copy_patches(&x, &images).transposed();
+                // The first chunk overwrites `d_weight`, and later chunks add to it.
                 matmul_into(&patches, &gradient, d_weight, images.start > 0);
             }
         }
@@ -148,6 +150,7 @@ impl FusedOp<2> for GpuConvolution {
 }
 
 pub(super) fn check_cases() -> Vec<CheckCase> {
+    // (kernel size, stride, layout, limit on patch elements)
     let configs = [
         (3, 1, ImageLayout::ChannelsLast, MAX_PATCH_VALUES),
         (1, 2, ImageLayout::ChannelsLast, MAX_PATCH_VALUES),

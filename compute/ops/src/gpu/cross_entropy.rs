@@ -30,6 +30,7 @@ pub(crate) fn cross_entropy(
     let [rows, classes] = logits.dims();
     let ranks = group.rank_count();
     assert_eq!(rows, targets.len(), "one target per row of logits");
+    // -1 marks a target class that another rank holds.
     let local_index = |target: &usize| {
         group.local_index(*target, classes).map_or(-1, |local_index| local_index as i32)
     };
@@ -44,7 +45,9 @@ pub(crate) fn cross_entropy(
         &[&local_stats, &values, &targets, &classes, &group.rank_index(), &ranks],
     );
 
+    // Each rank fills only its own slots, so the sum gathers all ranks' statistics.
     let row_stats = group.all_reduce(local_stats.into()).into_gpu_buffer(gpu);
+    // [total loss, number of correct predictions]
     let sums = gpu.alloc_uninit::<f32>(2);
     values.launch(&SOURCE, "loss_of_rows", row_grid(1, rows), &[&sums, &row_stats, &rows, &ranks]);
     let op = CrossEntropy { loss: sums.view(0..1), row_stats, targets, classes, ranks };
@@ -160,6 +163,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                 (neg_inf, [(0, neg_inf), (599, neg_inf)]),
             ];
 
+            // Field 1 of each result is the number of correct predictions.
             let mut correct_counts = Vec::new();
             for (fill_value, overrides) in rows {
                 let mut row = vec![fill_value; 600];

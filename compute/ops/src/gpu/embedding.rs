@@ -1,5 +1,5 @@
 //! Embedding lookup on a GPU. The host groups tokens by table row, so that each row's gradient is
-//! summed in data order.
+//! always summed in token order.
 
 use std::sync::Arc;
 
@@ -66,6 +66,7 @@ impl FusedOp<1> for GpuEmbedding {
         let upstream = to_f32_buffer(gpu, &gradient);
 
         let grid = row_grid(table_rows, width);
+        // Gradients are always f32, which is `SOURCE[0]`.
         gpu.launch(
             &SOURCE[0],
             "look_up_backward",
@@ -88,6 +89,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         .with_bf16()
     };
 
+    // Rank 1 of a tensor-parallel group, with an all-reduce that does nothing.
     let second_rank_of = |ranks| TensorGroup::new((1, ranks), |values| values);
     vec![
         case("without positions", &[13 * 5], 5, TensorGroup::single_rank()),

@@ -16,18 +16,20 @@ use crate::testing::seeded_noise;
 pub(super) const SOURCE: Source = cuda::source!("fast_attention.cu");
 
 /// Maximum difference from the generic kernels, relative to the largest value. Rounding causes
-/// about 0.006, whereas swapping two elements in one lane's fragment causes at least 0.039.
+/// about 0.006. A small indexing bug, such as swapping two matrix elements held by one thread,
+/// causes at least 0.039.
 const TOLERANCE: f32 = 0.02;
 
 /// Kernels for heads of up to `max_head_dim` features. Smaller heads are zero-padded.
 struct KernelVariant {
     max_head_dim: usize,
     kernels: AttentionKernels,
-    /// Sequence lengths for verification. The longest needs two thread blocks and three steps, so
-    /// that a pipeline stage is reused.
+    /// Sequence lengths for verification. The longest needs two thread blocks and three iterations
+    /// of the kernel's loop, so that a stage of its load pipeline is reused.
     check_lengths: [usize; 3],
 }
 
+/// Each `TileKernel` is a name, then the rows and the head columns per thread block.
 const VARIANTS: [KernelVariant; 2] = [
     KernelVariant {
         max_head_dim: 64,
@@ -53,8 +55,8 @@ const VARIANTS: [KernelVariant; 2] = [
     },
 ];
 
-/// Returns the tensor core kernels for this head size, if they exist and pass verification. bf16
-/// precision implies sm_80 or newer.
+/// Returns the tensor core kernels for this head size, if they exist and pass verification. The GPU
+/// architecture needs no check, because bf16 precision already requires sm_80 or newer.
 pub(super) fn verified_kernels(gpu: Gpu, head_dim: usize) -> Option<AttentionKernels> {
     let is_supported = |variant: &&KernelVariant| {
         computes_in_bf16(gpu) && head_dim.is_multiple_of(8) && head_dim <= variant.max_head_dim
@@ -64,8 +66,8 @@ pub(super) fn verified_kernels(gpu: Gpu, head_dim: usize) -> Option<AttentionKer
         .then_some(variant.kernels)
 }
 
-/// Verifies the kernels for the GPU's precision up front, so that no training step has to wait for
-/// that.
+/// Verifies the kernels for the GPU's precision up front, so that verification never delays a
+/// training step.
 pub(super) fn verify_all(gpu: Gpu) {
     for variant in &VARIANTS {
         verified_kernels(gpu, variant.max_head_dim);
@@ -180,6 +182,7 @@ mod tests {
             let batched_bits = output_and_gradient_bits(gpu, heads, &[2, 37, 2, 70], 3);
             for (unbatched_bits, batched_bits) in unbatched_bits.iter().zip(&batched_bits) {
                 assert!(unbatched_bits.iter().all(|bits| f32::from_bits(*bits).is_finite()));
+                // In the batch, the 37-row sequence starts after 2 rows.
                 assert!(
                     batched_bits[unbatched_bits.len() / 37 * 2..].starts_with(unbatched_bits),
                     "heads of {head_dim}"

@@ -14,8 +14,8 @@ use super::{GpuValues, TypedSources, find_values, to_gpu_values, typed, wrap_ten
 
 pub(super) const SOURCE: TypedSources = typed!("flat.cu");
 
-/// Limit on the thread blocks that copy one part, since most parts are much shorter than the
-/// longest.
+/// Limit on the thread blocks per part in `concat_buffers`. Every part gets as many blocks as the
+/// longest one, and most parts are much shorter.
 const MAX_BLOCKS_PER_PART: usize = 1024;
 
 /// Adds two buffers, reusing an unshared input's memory if possible. The result is bf16 only if
@@ -52,6 +52,7 @@ pub(crate) fn concat_buffers(parts: Vec<Buffer>) -> Buffer {
         let gpu = parts[0].gpu();
         let mut offset = 0;
         let out = gpu.alloc_uninit(parts.iter().map(Buffer::len).sum());
+        // The parts run along the grid's y dimension, which is limited to 65,535.
         for parts in parts.chunks(u16::MAX.into()) {
             let mut table = Vec::new();
             for part in parts {
@@ -88,6 +89,7 @@ pub(crate) fn regroup_columns(source: &Buffer, widths: &[usize], to_segments: bo
 #[derive(Debug)]
 pub(crate) struct GradientFlag(Arc<FlagState>);
 
+/// The tensor's autodiff node, and whether it has a gradient.
 #[derive(Debug)]
 struct FlagState(NodeId, AtomicBool);
 

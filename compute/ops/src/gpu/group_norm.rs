@@ -29,7 +29,7 @@ pub(crate) struct GroupNormState {
     statistics: Buffer,
 }
 
-/// The inputs are `x`, the weight, the bias and an optional shortcut.
+/// The inputs are `x`, the weight, the bias and an optional shortcut (the residual to add).
 impl<const N: usize> FusedOp<N> for GpuGroupNorm {
     type Saved = GroupNormState;
 
@@ -85,8 +85,8 @@ impl<const N: usize> FusedOp<N> for GpuGroupNorm {
 }
 
 pub(super) fn check_cases() -> Vec<CheckCase> {
-    // Cover group sizes of one channel, of a count that does not divide the thread count, and of
-    // more channels than threads.
+    // (batch, pixels, channels, groups, has shortcut). The groups have 1 channel, 3 channels (which
+    // does not divide the thread count), and 261 channels (more than there are threads).
     let configs = [(2, 300, 3, 3, false), (3, 99, 6, 2, true), (2, 3, 2 * 261, 2, true)];
     let case = |(batch, pixels, channels, groups, has_shortcut): (usize, _, _, _, _)| {
         let len = batch * pixels * channels;

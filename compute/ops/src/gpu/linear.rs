@@ -47,6 +47,7 @@ pub(crate) struct LinearState {
 /// The inputs of an activation, saved for the backward pass.
 #[derive(Clone, Debug)]
 pub(super) struct ActivationInput {
+    /// The matmul result, before the bias and the activation.
     pub sums: GpuValues,
     pub bias: Option<Buffer>,
     pub activation: Activation,
@@ -68,8 +69,9 @@ impl GpuLinear {
         Self { gpu, activation, is_transposed, rows, inputs, outputs, stride }
     }
 
-    /// Returns the weight as `[inputs, stride]`. Any copy this needs is redone in each pass, since
-    /// saving it would cost one copy per microbatch in a pipeline.
+    /// Returns the weight as `[inputs, stride]`. A converted or padded copy is made again in each
+    /// pass. Saving it for the backward pass would, with pipeline parallelism, hold one copy per
+    /// microbatch.
     fn weight_operand(&self, weight: &FlexTensor) -> MatmulOperand {
         let shape = |outputs| {
             if self.is_transposed { [outputs, self.inputs] } else { [self.inputs, outputs] }
@@ -100,6 +102,7 @@ impl GpuLinear {
             return padded_gradient.view(0..self.outputs * self.inputs).into();
         }
         let padded_gradient = matmul_f32(&x.clone().transposed(), gradient).into();
+        // With no bias and no activation, this call only removes the padding columns.
         apply_activation(&padded_gradient, [self.inputs, self.outputs], &None, Activation::None)
     }
 }
@@ -150,6 +153,8 @@ pub(super) fn activation_backward(
     has_bias: bool,
 ) -> (GpuValues, Option<Buffer>) {
     let gpu = upstream.gpu();
+    // Without an activation, the kernel can read an f32 gradient directly, which saves converting
+    // it.
     let (upstream_f32, upstream) = match upstream {
         GpuValues::F32(upstream_f32) if computes_in_bf16(gpu) && activation_input.is_none() => {
             (Some(upstream_f32), None)
@@ -200,6 +205,7 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
                 assert_eq!(bias.len(), outputs, "a bias for each output");
                 let sums = gpu.alloc_uninit::<bf16>(rows * outputs);
                 let grid = strip_grid([rows, outputs]);
+                // `SOURCE[1]` is the bf16 version. `true` below adds the product to `sums`.
                 gpu.launch(&SOURCE[1], "repeat_bias", grid, &[&sums, &bias, &rows, &outputs]);
                 matmul_into(&x, &operand, &sums, true);
                 sums.into()
@@ -243,13 +249,14 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
 
     fn prepare_backward(&self, saved: &mut LinearState, gradient: &mut FlexTensor) {
         let Self { gpu, rows, outputs, stride, .. } = *self;
-        // Release the incoming gradient, so that a deferred weight gradient retains only the matmul
-        // operand.
+        // Release the incoming gradient. The engine may postpone computing the weight's gradient,
+        // and only the matmul operand built below should stay in memory until then.
         let upstream = to_gpu_values(gpu, &std::mem::replace(gradient, from_vec(Vec::new(), &[0])));
         let (gradient, bias_partials) = activation_backward(
             upstream,
             [rows, outputs, stride],
             saved.activation_input.take(),
+            // The third input, if present, is the bias.
             N == 3,
         );
         saved.gradient = Some(MatmulOperand::new(gradient, stride));

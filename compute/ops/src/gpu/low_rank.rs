@@ -120,6 +120,7 @@ impl FusedOp<1> for ActivationOp {
             to_gpu_values(gpu, &gradient),
             [rows, outputs, outputs],
             activation_input,
+            // There is no bias.
             false,
         );
         [Some(wrap_tensor(&self.shape, out))]
@@ -133,6 +134,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         |(activation, dropout_rate, column_ranges): (Activation, f32, &'static [[usize; 2]])| {
             let factor_lengths =
                 column_ranges.iter().flat_map(|[start, end]| [inputs * rank, rank * (end - start)]);
+            // The input, the weight, the bias, a bias for the input, and then the LoRA factors.
             let mut lengths = vec![rows * inputs, inputs * outputs, outputs, inputs];
             lengths.extend(factor_lengths);
             let name = format!("low rank, columns {column_ranges:?}, activation {activation:?}");
@@ -160,6 +162,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
             .with_matmul()
         };
 
+    // (activation, dropout rate, column range of each LoRA update)
     let cases: [(_, _, &[_]); 3] = [
         (Activation::None, 0.3, &[[0, 12], [12, 17], [17, 22]]),
         (Activation::SwiGlu, 0.0, &[[11, 22]]),

@@ -19,9 +19,9 @@ use cuda::{Buffer, Gpu};
 use super::GpuValues;
 use crate::fused::{as_slice, contiguous};
 
-/// Maps the address of a tensor's bytes to its GPU buffer. Entries never go stale: the weak
-/// reference prevents the address from being reused, and forces burn to move the bytes before
-/// mutating them on the host.
+/// Maps the address of a tensor's bytes to its GPU buffer. Entries never go stale, because of the
+/// weak reference. It prevents the address from being reused. It also makes burn move the bytes to
+/// a new address before mutating them on the host, so a modified tensor no longer finds the entry.
 type BufferRegistry = HashMap<usize, (Weak<Bytes>, GpuValues)>;
 
 static REGISTRY: LazyLock<Mutex<BufferRegistry>> = LazyLock::new(Mutex::default);

@@ -28,6 +28,7 @@ pub(crate) struct NormState {
     weight: Buffer,
     /// The offset and scale that normalise each row.
     statistics: Option<Buffer>,
+    /// The gradient that `x` has already received, which the backward kernel adds to its result.
     accumulated_gradient: Option<FlexTensor>,
 }
 
@@ -76,6 +77,7 @@ impl<const N: usize> FusedOp<N> for GpuNorm {
         let rows = x.len() / weight.len();
         let width = weight.len();
         let blocks = rows.div_ceil(ROWS_PER_BLOCK);
+        // One gradient of `width` values for the weight, and another for the bias if there is one.
         let columns = (N - 1) * width;
         let dx = gpu.alloc_uninit::<f32>(x.len());
         let partial_sums = gpu.alloc_uninit(blocks * columns);
@@ -98,6 +100,7 @@ impl<const N: usize> FusedOp<N> for GpuNorm {
                 &rows,
                 &width,
                 &subtract_mean,
+                // Whether there is a bias.
                 &(N == 3),
             ],
         );

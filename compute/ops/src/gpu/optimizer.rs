@@ -17,6 +17,8 @@ const THREADS: usize = 128;
 
 /// A table of gradients in the layout that the kernels expect.
 struct GradientTable {
+    /// Five words per gradient: its first thread block, its address, its offset in the weights, its
+    /// length and the bits of its decay factor.
     entries: Buffer<u64>,
     /// Keeps the gradients' memory alive until the launch.
     gradients: Vec<Buffer>,
@@ -46,6 +48,7 @@ impl GradientTable {
 /// Returns the L2 norm of every `block_len` elements of each gradient. Each norm depends only on
 /// its own elements, bit for bit.
 pub fn block_norms(gpu: Gpu, gradients: &[FlatBuffer], block_len: usize) -> FlatBuffer {
+    // Norms do not use the decay factor.
     let parts = gradients.iter().map(|gradient| (gradient.clone(), 1.0));
     let GradientTable { entries, gradients, grid } = GradientTable::new(gpu, parts, block_len);
     let norms = gpu.alloc_uninit::<f32>(grid.blocks[0]);
@@ -65,6 +68,8 @@ pub(crate) fn apply_update(
         Some(GpuValues::F32WithBf16Copy(_, bf16_copy)) => Some(bf16_copy.clone()),
         _ => None,
     };
+    // Make the weights and the moments `m` and `v` unshared, so that the kernel can update them in
+    // place.
     let [weight_buffer, m, v] = [&mut *weights, m, v].map(|flat| {
         let buffer =
             (!flat.is_empty()).then(|| std::mem::take(flat).into_gpu_buffer(gpu).into_unique());
@@ -129,13 +134,15 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
     const PART_LENGTHS: [usize; 5] = [1, 2 * ELEMENTS_PER_BLOCK + 3, ELEMENTS_PER_BLOCK, 130, 7];
     let len: usize = PART_LENGTHS.iter().sum();
     let update_case = |name: &str, formula: UpdateFormula, moment_count: usize| {
-        // Skip the first input, which the harness may round to bf16.
+        // The first input is a one-element dummy, because `CheckCase` may round its first input to
+        // bf16.
         let run = move |inputs: Vec<FlatBuffer>| {
             let weights = &inputs[1];
             let gradients = &inputs[2..];
             let device = weights.gpu().map_or(Device::Cpu, Device::Gpu);
             let [mut m, mut v] =
                 [1, 2].map(|n| FlatBuffer::zeros(if n <= moment_count { len } else { 0 }, &device));
+            // Pair each gradient with a weight decay factor.
             let parts: Vec<_> = gradients.iter().cloned().zip([1.0, 0.99, 0.9, 1.0, 0.5]).collect();
 
             let mut weight_buffer = weights.clone();
@@ -178,6 +185,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         inverse_sqrt_correction: 7.1,
         epsilon: 1e-8,
     };
+    // The last argument is the number of moments that the rule uses.
     vec![
         update_case("AdamW", adamw, 2),
         update_case("SGD", UpdateFormula::Sgd { learning_rate: 0.1, momentum: 0.0 }, 0),

@@ -31,6 +31,7 @@ impl MatmulOperand {
 
     /// Returns the number of elements in `self · right`.
     fn product_len(&self, right: &Self) -> usize {
+        // The result has the rows of `self` and the columns of `right`. Transposing swaps the two.
         let extent = |operand: &Self, is_columns| match is_columns {
             true => operand.columns,
             false => operand.values.len() / operand.columns,

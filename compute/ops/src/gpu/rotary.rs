@@ -32,11 +32,11 @@ impl GpuRotary {
         let rotated_pairs = (heads.query_heads + heads.kv_heads) * half_head;
 
         let sequences = angles.sequences();
-        let positions = sequences.map_or(angles.len() / half_head, Sequences::max_length);
+        let position_count = sequences.map_or(angles.len() / half_head, Sequences::max_length);
         let row_positions = sequences.and_then(|sequences| sequences.to_gpu(*gpu)).map(|uploaded| uploaded.positions);
 
         out.launch(&SOURCE, "rotary", Grid::new(rows, pairs.next_multiple_of(32).min(256)), &[
-            &out, &qkv, &angles.to_gpu(*gpu), &row_positions, &positions, &pairs, &rotated_pairs, &half_head, &direction,
+            &out, &qkv, &angles.to_gpu(*gpu), &row_positions, &position_count, &pairs, &rotated_pairs, &half_head, &direction,
         ]);
         wrap_tensor(&[rows, width], out)
     }
@@ -58,11 +58,11 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
     let case = |([query_heads, kv_heads, head_dim], lengths): ([usize; 3], &[usize])| {
         let heads = HeadLayout { query_heads, kv_heads, head_dim };
         let half_head = head_dim / 2;
-        let positions = 5;
-        let angles = (0..(3 + positions) * half_head).map(|index| 0.37 * index as f32);
+        let position_count = 5;
+        let angles = (0..(3 + position_count) * half_head).map(|index| 0.37 * index as f32);
         let angles: RotaryAngles = angles.map(|angle| [angle.cos(), angle.sin()]).collect();
-        let angles = angles.prefix(positions * half_head);
-        let shape = [2 * positions, heads.qkv_width()];
+        let angles = angles.prefix(position_count * half_head);
+        let shape = [2 * position_count, heads.qkv_width()];
         let angles = angles.with_sequences(&Sequences::from_lengths(lengths.iter().copied()));
 
         let name = format!(
@@ -73,6 +73,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         })
     };
 
+    // ([query heads, KV heads, head size], sequence lengths)
     [([3, 1, 6], &[5, 5][..]), ([4, 2, 80], &[5, 5]), ([3, 1, 6], &[3, 5, 2])]
         .map(case)
         .map(CheckCase::with_bf16)

@@ -5,7 +5,8 @@ use super::{
     linear, norm, optimizer, pooling, rotary, sums,
 };
 
-/// All CUDA source files.
+/// All CUDA source files. Where a file appears twice, `[0]` is its f32 version and `[1]` its bf16
+/// version.
 pub const SOURCES: &[&cuda::Source] = &[
     &flat::SOURCE[0],
     &flat::SOURCE[1],
@@ -37,8 +38,8 @@ pub const SOURCES: &[&cuda::Source] = &[
 /// # Errors
 /// If NVRTC or the driver rejects a source file.
 pub fn load_kernels(gpu: cuda::Gpu) -> Result<(), cuda::Error> {
-    // Fast attention is loaded by its verification, so that a compile failure falls back to the
-    // generic kernels.
+    // Skip fast attention here. `verify_all` loads it, and falls back to the generic kernels if it
+    // fails to compile.
     let generic_sources =
         SOURCES.iter().filter(|source| source.name != fast_attention::SOURCE.name);
     let mut required_sources = generic_sources

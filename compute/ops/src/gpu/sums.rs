@@ -83,6 +83,7 @@ fn bias_gradients(
     gradient: &FlexTensor,
     [rows, columns]: [usize; 2],
 ) -> [Option<FlexTensor>; 2] {
+    // No activation (`None`), but a bias (`true`).
     let (d_matrix, partial_sums) =
         activation_backward(to_gpu_values(gpu, gradient), [rows, columns, columns], None, true);
     let d_bias = partial_sums
@@ -132,6 +133,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
 
     let all_cases = [
         bias_case([37, 70]),
+        // The bias gradient is first summed in strips of 32 rows, so this size needs two passes.
         bias_case([32 * MAX_SINGLE_PASS_ROWS + 11, 1]),
         residual_case(false),
         residual_case(true),

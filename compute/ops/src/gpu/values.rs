@@ -1,8 +1,8 @@
 //! A tensor's values on a GPU, in f32 or bf16.
 //!
 //! In bf16 precision, operations inside a residual branch produce bf16 while the residual stream
-//! stays in f32, as with PyTorch's autocast. Each operation requests the type it needs, which costs
-//! a launch only if a conversion is required.
+//! stays in f32, as with PyTorch's autocast. Each operation requests the type it needs. That costs
+//! a kernel launch only if a conversion is required.
 
 use std::ops::Range;
 
@@ -129,6 +129,7 @@ impl GpuValues {
                 let gpu = buffer.gpu();
                 let len = buffer.len();
                 let out: Buffer = gpu.alloc_uninit(len);
+                // `SOURCE[1]` is the bf16 version of the kernels.
                 gpu.launch(&SOURCE[1], "widen", Grid::elementwise(len), &[&out, &buffer, &len]);
                 out
             }
@@ -166,10 +167,10 @@ impl GpuValues {
 }
 
 impl Argument for GpuValues {
-    fn bits(&self, parameter: &str) -> Option<u64> {
+    fn bits(&self, parameter_type: &str) -> Option<u64> {
         match self {
-            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer.bits(parameter),
-            Self::Bf16(buffer) => buffer.bits(parameter),
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer.bits(parameter_type),
+            Self::Bf16(buffer) => buffer.bits(parameter_type),
         }
     }
 }

@@ -73,8 +73,8 @@ impl Amx {
 
     /// Returns the sum of the products of all block pairs.
     fn multiply_blocks(self, block_pairs: &[BlockPair<'_>]) -> OutputBlock {
-        /// Palette 1, with eight full-size registers. Loading the configuration zeroes the
-        /// registers.
+        /// The AMX tile configuration: palette 1, with eight registers of 16 rows (each 0x10 byte)
+        /// and 64 bytes per row. Loading the configuration zeroes the registers.
         static TILE_CONFIG: [[u16; 8]; 4] = [
             [1, 0, 0, 0, 0, 0, 0, 0],
             [64; 8],
@@ -83,6 +83,8 @@ impl Amx {
         ];
 
         assert!(!block_pairs.is_empty(), "the loop runs at least once");
+        // In the assembly, `term` points to the current block pair, `square` to one of its blocks,
+        // and `line` is the 64-byte length of a register row.
         let mut sums = [[0.0; BLOCK_SIZE]; BLOCK_SIZE];
         // SAFETY: `self` proves that the instructions are available. They read the 2,048 bytes of
         // each block and write the 4,096 bytes of `sums`.
@@ -153,11 +155,14 @@ fn multiply_blockwise(
     let rows = out.len();
     let block_count = a.column_offsets.len().div_ceil(BLOCK_SIZE);
 
+    // This function runs once per strip (range of output columns). The first call packs the left
+    // operand, and later calls reuse that copy.
     if columns.start == 0 {
         let mut unrounded = Vec::new();
         pack_panels::<BLOCK_SIZE>(
             &mut unrounded,
             (a.values, &a.column_offsets, &a.row_offsets),
+            // `use_bf16`: pack as f32, and round below.
             false,
         );
         // A block always reads 32 rows, even if fewer remain. The sums of the extra rows are
@@ -220,12 +225,13 @@ mod tests {
                     pack_panels::<BLOCK_SIZE>(
                         strip,
                         (&b, &right.column_offsets[first_column..], &right.row_offsets),
+                        // `use_bf16`
                         true,
                     );
                     let out = &mut actual.chunks_mut(width).collect::<Vec<_>>();
                     let a = Matrix::dense(&a, inner_size);
                     let columns = first_column..width.min(first_column + 2 * BLOCK_SIZE);
-                    let multiply = StripProduct {
+                    let product = StripProduct {
                         a,
                         packed_left,
                         strip,
@@ -236,8 +242,8 @@ mod tests {
                         accumulate,
                     };
                     match Amx::new() {
-                        Some(amx) => amx.multiply(multiply),
-                        None => multiply_blockwise(multiply, multiply_blocks_scalar),
+                        Some(amx) => amx.multiply(product),
+                        None => multiply_blockwise(product, multiply_blocks_scalar),
                     }
                 }
             }

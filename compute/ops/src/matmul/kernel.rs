@@ -29,6 +29,7 @@ impl WithSimd for MaxTileWidth {
 
     #[inline(always)]
     fn with_simd<S: Simd>(self, _simd: S) -> usize {
+        // Four registers with AVX-512, and otherwise 16 columns.
         if S::F32_LANES == 16 { 64 } else { 16 }
     }
 }
@@ -132,6 +133,7 @@ impl StripProduct<'_, '_> {
 
     #[inline(always)]
     fn compute_with<S: Simd>(self, simd: S, multiply_add: impl MultiplyAdd<S>) {
+        // The constant is the number of registers in a row of the widest tile.
         match S::F32_LANES {
             16 | 4 => self.compute_tiles::<S, 4>(simd, multiply_add),
             8 => self.compute_tiles::<S, 2>(simd, multiply_add),
@@ -152,6 +154,7 @@ impl StripProduct<'_, '_> {
         let max_in_place_width = if panel_shape[1] < 64 { 64 } else { 1536 };
         let needs_packing =
             !has_contiguous_columns && (use_bf16 || out[0].len() > max_in_place_width);
+        // Pack the left operand only for the first strip. Later strips reuse the copy.
         if columns.start == 0 && needs_packing {
             pack_panels::<TILE_ROWS>(
                 packed_left,
@@ -204,6 +207,7 @@ mod tests {
         let depth = 19;
         let packed_left = &mut Vec::new();
         let strip = &mut Vec::new();
+        // (output width, strides of the left operand): row-major and column-major.
         let cases = [1, 18, 35, 139, 1541].map(|width| [(width, [depth, 1]), (width, [1, rows])]);
 
         for (width, strides) in cases.concat() {

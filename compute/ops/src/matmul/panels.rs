@@ -1,5 +1,5 @@
-//! Packs blocks of a matrix into panels: fixed-width groups of columns, in the order in which
-//! [`super::kernel_size`] reads them.
+//! Packs blocks of a matrix into panels: fixed-width groups of columns, in the order in which the
+//! `kernel` module reads them.
 
 use super::Matrix;
 use crate::parallel::uninitialized_vec;
@@ -49,6 +49,7 @@ pub(super) fn pack_panels<const W: usize>(
         {
             gather_panel(out, values, column_offsets, row_offsets);
         }
+        // For bf16, merge each pair of rows into one, in place.
         for out in out.chunks_mut(row_offsets.len()).filter(|_| use_bf16) {
             for row in 0..out.len().div_ceil(2) {
                 let (low, high) = (out[2 * row], out.get(2 * row + 1).copied().unwrap_or([0.0; W]));
@@ -86,6 +87,7 @@ fn pack_bf16_pair(low: f32, high: f32) -> f32 {
     let round = |value: f32| {
         let bits = value.to_bits();
         let nearest = bits.wrapping_add(0x7fff + (bits >> 16 & 1));
+        // Set a NaN's quiet bit, so that it is still NaN without its low 16 bits.
         if value.is_nan() { bits | 0x0040_0000 } else { nearest }
     };
     f32::from_bits(round(low) >> 16 | round(high) & 0xffff_0000)

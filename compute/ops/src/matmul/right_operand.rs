@@ -69,9 +69,9 @@ impl<'a> RightOperand<'a> {
         operand
     }
 
-    /// Writes `a · self + addend` to the rows of `out`. If `a` or `out` is narrower than this
-    /// matrix allows, only the top left corner of the matrix is used. In bf16, that corner needs an
-    /// even number of rows.
+    /// Writes `a · self + addend` to the rows of `out`. `a` may have fewer columns than this matrix
+    /// has rows, and `out` may have fewer columns than this matrix. Only the matching top left
+    /// corner of the matrix is then used. In bf16, that corner needs an even number of rows.
     pub fn multiply(&self, a: &Matrix<'_>, addend: Addend<'_>, out: &mut [&mut [f32]]) {
         let Some(width) = out.first().map(|row| row.len()) else { return };
         let rows = self.matrix.row_offsets.len();

@@ -122,7 +122,8 @@ impl TileRow<'_, '_> {
         let Self { mut strip, panel_shape: [depth, width], out, columns, accumulate } = self;
         assert!((16..=N * S::F32_LANES).contains(&width), "a tile covers a panel");
 
-        // A constant width makes the inner loop shorter.
+        // If the widest tile has 16 columns, the assertion leaves only that width. Making it a
+        // constant shortens the inner loop.
         let width = if N * S::F32_LANES == 16 { 16 } else { width };
         let mut out: [&mut [f32]; TILE_ROWS] = {
             let mut rows = out.iter_mut();
@@ -202,7 +203,8 @@ fn store_tile<S: Simd, const N: usize>(
             }
         }
     } else {
-        // `black_box` copies the sums to memory here. Otherwise the compiler would also spill them in the branch above.
+        // This is a partial tile. `black_box` makes the copy of the sums to memory happen only
+        // here. Otherwise the compiler would also spill them in the branch above.
         for (row, sums) in out.iter_mut().zip(&black_box(sums)) {
             let row = row.get_mut(first_column..).unwrap_or_default();
             for (value, &sum) in row.iter_mut().zip(cast_slice::<_, f32>(sums)) {

@@ -66,34 +66,39 @@ pub(super) fn rotary(qkv: Tensor<2>, heads: HeadLayout, angles: &RotaryAngles) -
 }
 
 pub(super) fn attention(qkv: Tensor<2>, sequence_length: usize, heads: HeadLayout) -> Tensor<2> {
-    let HeadLayout { query_heads: queries, kv_heads: keys, head_dim: size } = heads;
+    let HeadLayout { query_heads, kv_heads: kv_head_count, head_dim } = heads;
     let [rows, _] = qkv.dims();
     let device = qkv.device();
     let batch = rows / sequence_length;
 
     let select_heads = |first_head: usize, count: usize| {
-        let head_columns = qkv.clone().narrow(1, first_head * size, count * size);
-        head_columns.reshape([batch, sequence_length, count, size]).swap_dims(1, 2)
+        let head_columns = qkv.clone().narrow(1, first_head * head_dim, count * head_dim);
+        head_columns.reshape([batch, sequence_length, count, head_dim]).swap_dims(1, 2)
     };
     let repeat_kv_heads = |first_head: usize| -> Tensor<4> {
-        let kv_heads: Tensor<5> = select_heads(first_head, keys).unsqueeze_dim(2);
-        kv_heads.repeat_dim(2, heads.group_size()).reshape([batch, queries, sequence_length, size])
+        let kv_heads: Tensor<5> = select_heads(first_head, kv_head_count).unsqueeze_dim(2);
+        kv_heads.repeat_dim(2, heads.group_size()).reshape([
+            batch,
+            query_heads,
+            sequence_length,
+            head_dim,
+        ])
     };
 
-    let scores =
-        select_heads(0, queries).matmul(repeat_kv_heads(queries).swap_dims(2, 3)) * heads.scale();
+    let scores = select_heads(0, query_heads).matmul(repeat_kv_heads(query_heads).swap_dims(2, 3))
+        * heads.scale();
     let causal_mask: Tensor<2, Bool> =
         Tensor::<2>::ones([sequence_length, sequence_length], &device).triu(1).bool();
     let causal_mask =
-        causal_mask.unsqueeze::<4>().expand([batch, queries, sequence_length, sequence_length]);
+        causal_mask.unsqueeze::<4>().expand([batch, query_heads, sequence_length, sequence_length]);
 
-    // burn's softmax rounds differently when no gradient is recorded, as in a block that is
-    // recomputed later.
+    // Write out the softmax, because burn's own rounds differently when no gradient is recorded, as
+    // happens in a block whose activations are recomputed later.
     let scores = scores.mask_fill(causal_mask, f32::NEG_INFINITY);
     let exponentials = (scores.clone() - scores.detach().max_dim(3)).exp();
     let weights = exponentials.clone() / exponentials.sum_dim(3);
     weights
-        .matmul(repeat_kv_heads(queries + keys))
+        .matmul(repeat_kv_heads(query_heads + kv_head_count))
         .swap_dims(1, 2)
         .reshape([rows, heads.query_width()])
 }
@@ -118,6 +123,7 @@ pub(super) fn convolution(x: Tensor<2>, weight: Tensor<1>, sizes: ConvolutionSha
     } = sizes;
     let image = x.reshape([batch, height, width, channels]).permute([0, 3, 1, 2]);
     let weight = weight.reshape([kernel, kernel, channels, outputs]).permute([3, 2, 0, 1]);
+    // Dilation 1 and a single group.
     let options = ConvOptions::new([stride, stride], [padding, padding], [1, 1], 1);
     let out = conv2d(image, weight, None, options);
     let [_, _, rows, columns] = out.dims();

@@ -162,7 +162,8 @@ fn products_are_correct_for_any_size_and_layout() {
 
 #[test]
 fn splitting_a_product_gives_bit_identical_results() {
-    // The right operand has 3 × 3 strips, and the last tiles are incomplete.
+    // The right operand is packed in blocks (strips). These sizes give 3 × 3 strips, and leave the
+    // last output tiles incomplete.
     let [rows, depth, columns] = [203, 771, 397];
     let a = seeded_noise("a", rows * depth);
     let b = seeded_noise("b", depth * columns);
@@ -174,6 +175,7 @@ fn splitting_a_product_gives_bit_identical_results() {
         if use_bf16 {
             enable_bf16();
         }
+        // The helper compares (loss, values). There is no loss here.
         assert_thread_count_invariant(|| (0.0, product(&a, &b, Some(&bias))));
 
         let prepacked_b = RightOperand::prepacked(b.clone());
@@ -224,12 +226,12 @@ fn rotary_matches_reference_and_depends_only_on_relative_position() {
 
 #[test]
 fn attention_matches_reference_with_and_without_shared_keys() {
-    // The sequence has more rows than one attention block, and more keys than a matmul strip has
+    // The sequence is longer than one block of attention rows, and than one packed block of matmul
     // columns.
     let batch = 2;
     let sequence_length = 201;
-    for keys in [6, 2, 1] {
-        let heads = HeadLayout { query_heads: 6, kv_heads: keys, head_dim: 5 };
+    for kv_heads in [6, 2, 1] {
+        let heads = HeadLayout { query_heads: 6, kv_heads, head_dim: 5 };
         assert_matches_reference(
             &[batch * sequence_length * heads.qkv_width()],
             |leaves, use_fused| {
@@ -256,6 +258,8 @@ fn head_norms_normalize_each_head_separately() {
             return head_norms(qkv, heads, weights, 1e-2, &TensorGroup::single_rank());
         }
 
+        // Heads 0..4 are queries (weight `leaves[1]`), 4..6 are keys (`leaves[2]`), and the rest
+        // are values.
         let normalize_head = |(index, x): (usize, Tensor<2>)| match index {
             0..6 => rms_norm(x, leaves[1 + index / 4].clone(), 1e-2),
             _ => x,
@@ -275,6 +279,7 @@ fn attention_is_causal() {
     };
 
     let original_output = attend(&values);
+    // Change the tokens from position 5 on. Input rows have 12 values, and output rows 4.
     values[5 * 12..].fill(9.0);
     let changed_output = attend(&values);
     assert_eq!(original_output[..5 * 4], changed_output[..5 * 4]);
@@ -420,6 +425,7 @@ fn parallel_convolution_is_bit_identical_to_a_single_product() {
             let [x, weight] = [x, weight]
                 .map(|input| tensor_into_vec(input.grad(&gradients).expect("a gradient")));
             assert!(weight == expected_weight_gradient, "{sizes:?}");
+            // The helper compares (loss, gradient). There is no loss here.
             (0.0, x)
         });
     }

@@ -56,6 +56,7 @@ impl MockPool {
             scaler,
             listed_machines: BTreeSet::new(),
             workers: Vec::new(),
+            // 2026-01-01, UTC.
             now: Millis(1_767_225_600_000),
         }
     }
@@ -106,6 +107,7 @@ impl MockPool {
 fn machines_start_for_queued_work_and_stop_when_idle() {
     let mut pool = MockPool::new(1, 8);
     let queue = [waiting_workload(3, 1), waiting_workload(1, 1), waiting_workload(5, 0)];
+    // Results are [started, drained, stopped].
     assert_eq!(pool.advance(0, &queue), [3, 0, 0], "4 GPUs and 9 slots");
     assert_eq!(pool.advance(20, &queue), [0, 0, 0], "they are on their way");
 
@@ -137,7 +139,8 @@ fn no_machine_starts_for_work_it_cannot_run() {
         "four of five replicas help"
     );
 
-    // Another worker has the fifth GPU. Despite its name, it does not belong to the pool.
+    // Add a worker with the fifth GPU that the workload needs. Its name starts like the pool's, but
+    // it does not belong to the pool.
     pool.attach("gpu-big".parse().expect("a name"), 1);
     assert_eq!(pool.advance(0, &[waiting_workload(5, 1)]), [2, 0, 0]);
 
@@ -196,6 +199,7 @@ fn in_random_histories_a_pool_keeps_its_limits_and_ends_at_its_minimum() {
 
             match random_below(12) {
                 0..=3 => pool.attach_all(2),
+                // Simulate a restart of the autoscaler.
                 4 => pool.scaler = Autoscaler::new(pool.scaler.pool.clone()),
                 _ => {}
             }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::kinds::{Envelope, ListRow};
 use crate::permissions::{NO_PROJECT, is_shared_across_projects};
 
-/// Strings are sorted by this many leading bytes, which keeps cursors short.
+/// Strings are sorted by this many leading bytes, which keeps pagination cursors short.
 const MAX_KEY_BYTES: usize = 256;
 
 /// A value in sortable form. Numbers sort first, then strings, then NaN.
@@ -58,13 +58,13 @@ impl CellKey {
 
     /// Compares two keys in list order.
     pub fn compare(&self, other: &Self) -> Ordering {
-        let rank = |key: &Self| match *key {
+        let type_and_number = |key: &Self| match *key {
             Self::Integer(value) => (0, value as f64),
             Self::Real(value) => (0, value),
             Self::Text(_) => (1, 0.0),
             Self::NaN => (2, 0.0),
         };
-        match (self, other, rank(self), rank(other)) {
+        match (self, other, type_and_number(self), type_and_number(other)) {
             (Self::Integer(a), Self::Integer(b), ..) => a.cmp(b),
             (Self::Text(a), Self::Text(b), ..) => a.cmp(b),
             (.., a, b) => a.partial_cmp(&b).unwrap_or(Ordering::Equal),
@@ -107,7 +107,8 @@ impl Cell {
             CellKey::parse(original)
         };
         let key_preserves_text = match &key {
-            // A key of nearly the maximum length could also come from a longer string.
+            // Truncation stops at a character boundary, so a key within 4 bytes of the limit could
+            // also come from a longer string.
             CellKey::Text(key) => key == original && original.len() + 4 <= MAX_KEY_BYTES,
             _ => field.starts_with("metrics."),
         };
@@ -117,7 +118,8 @@ impl Cell {
     /// Prepares the cell for an equality test: `text` is set if the string must also match. For
     /// hyperparameters, `1e-3` equals `0.001`.
     pub fn for_equality(self, field: &str) -> Self {
-        // Many long integers, such as seeds, round to the same float.
+        // Long integers, such as seeds, can round to the same float, so they are compared as
+        // strings.
         let is_integer =
             |text: &str| text.trim_start_matches('-').bytes().all(|it| it.is_ascii_digit());
         let is_rounded =
@@ -150,6 +152,8 @@ fn natural_sort_key(name: &str) -> String {
             rest[digits_start..].trim_start_matches(|letter: char| letter.is_ascii_digit());
         let digits = rest[digits_start..rest.len() - after_digits.len()].trim_start_matches('0');
         key.push_str(&rest[..digits_start]);
+        // The `0` keeps the number sorting like a digit. The cap keeps the length character in
+        // ASCII.
         key.extend(['0', char::from(b'0' + digits.len().min(70) as u8)]);
         key.push_str(digits);
         rest = after_digits;
@@ -157,8 +161,8 @@ fn natural_sort_key(name: &str) -> String {
     key + rest
 }
 
-/// Returns a record's cells with their field names. `created` has no cell, because it is stored
-/// alongside every cell.
+/// Returns a record's cells with their field names. `created` gets no cell, because the search
+/// index stores the creation time alongside every cell.
 pub fn build_cells(kind: &str, id: &str, record: &Envelope, row: ListRow) -> Vec<(String, Cell)> {
     let run_descriptions =
         ["title", "algorithm", "program"].iter().filter_map(|it| row.columns.get(*it)?.as_str());

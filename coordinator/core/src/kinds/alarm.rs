@@ -1,7 +1,7 @@
 //! Alarms, whose state either follows a metric or is set by an owning record or a user.
 //!
-//! The record is written when the state changes, not on every evaluation of the metric. Triggers
-//! watch the `alarm` column.
+//! The record is written when the state changes, not on every evaluation of the metric. Event
+//! triggers react to changes of the `alarm` list column, which holds the state.
 
 mod metric;
 mod rule;
@@ -52,8 +52,8 @@ pub struct AlarmSpec {
     pub rule: Option<AlarmRule>,
     /// The actions for each state.
     pub actions: AlarmActions,
-    /// Sets the state, and appears only in requests. If the request contains nothing else, the spec
-    /// is left unchanged.
+    /// Sets the alarm's state. This field appears only in requests and is never stored. If the
+    /// request contains nothing else, the stored spec is left unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "set")]
     pub state_override: Option<AlarmVerdict>,
@@ -148,7 +148,8 @@ pub struct AlarmStatus {
     pub reason: String,
     /// When the alarm entered this state.
     pub changed_ms: u64,
-    /// The metric's value at that time. It is kept up to date while the state has actions.
+    /// The metric's value when the state was entered. If the state has actions, every evaluation
+    /// updates the value.
     pub value: Option<f64>,
     /// When its specification last changed.
     pub configured_ms: u64,
@@ -306,8 +307,8 @@ impl Kind for Alarm {
             return ReconcilePlan { wake_at: hold_until, ..ReconcilePlan::default() };
         }
 
-        // A task's name contains the revision and the evaluation time, so the record need not store
-        // them.
+        // A background task reads the metric. Its name contains the record's revision and the
+        // evaluation time, so the record need not store them.
         let interval = rule.interval_ms();
         let prefix = format!("{} ", record.revision);
         let read_task = |time_ms: u64| rule.query(time_ms).into_task(format!("{prefix}{time_ms}"));
@@ -327,8 +328,8 @@ impl Kind for Alarm {
         status.read_error = periods.as_ref().err().map(|error| truncate_for_record(error));
         if let Some(verdict) = periods.ok().and_then(|periods| rule.evaluate(&periods)) {
             let has_actions = !record.spec.actions.for_state(verdict.state).is_empty();
-            // The first evaluation after a change is more informative than "it is new" or a
-            // previous rule's reason.
+            // Store the first evaluation after a change even if the state is the same. Its reason
+            // replaces "it is new" or the reason from a previous rule.
             let is_first_evaluation =
                 time_ms < status.configured_ms.max(hold_until.unwrap_or_default().0) + interval;
             if verdict.state != status.state || has_actions || is_first_evaluation {
@@ -338,6 +339,7 @@ impl Kind for Alarm {
 
         let next_evaluation = Millis(time_ms).plus(interval);
         match view.now < next_evaluation {
+            // Keep the finished task in the plan, because its name holds the last evaluation time.
             true => ReconcilePlan {
                 tasks: vec![read_task(time_ms)],
                 wake_at: Some(next_evaluation),

@@ -1,6 +1,7 @@
 //! Analyses: a single run of a program that describes or checks data, such as a baseline, a monitor
-//! execution or a Clarify job. An analysis gathers its files, deploys its model if it must query
-//! one, runs one command, and reads the findings.
+//! execution or a SageMaker Clarify job. An analysis gathers its files, and deploys a model if the
+//! program needs to query one. It then runs the program as a command (a workload for arbitrary
+//! programs) and reads the findings.
 
 mod findings;
 mod reconcile;
@@ -48,12 +49,12 @@ pub struct AnalysisSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::written")]
     pub output: Option<String>,
-    /// A model that the program queries. It is deployed just for this analysis, so that no endpoint
-    /// captures these requests.
+    /// A model that the program queries. It is deployed just for this analysis, so that the queries
+    /// do not end up in the captured requests of an existing endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
-    /// Whether the program gets its owner's keys, to query a monitor's endpoint. This needs the
-    /// cluster to have an HTTP port.
+    /// Whether the program gets its owner's access keys, to query a monitor's endpoint. This needs
+    /// the cluster to have an HTTP port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "wants_keys")]
     pub needs_access_keys: bool,
@@ -97,9 +98,10 @@ pub struct AnalysisStatus {
     pub is_submitted: bool,
     /// The id of that command.
     pub command: Option<Name>,
-    /// The number of files in its window.
+    /// The number of captured files that the analysis checks.
     pub files: Option<u64>,
-    /// Where the next window begins, if this one counts.
+    /// Where the monitor's next window of captured files begins, if the monitor accepts this window
+    /// as checked.
     pub cursor: Option<WindowCursor>,
     /// The findings. A failed analysis has them only if they caused the failure.
     pub findings: Option<Findings>,
@@ -137,7 +139,8 @@ impl Kind for Analysis {
             return Err(Rejection::Exists(message));
         }
 
-        // A window with a cursor names a store folder in which the leader writes and deletes.
+        // A window with a cursor names a store folder in which the leader writes and deletes files.
+        // Users must not choose that folder, so only a monitor may create such a window.
         let has_cursor =
             record.spec.window.as_ref().is_some_and(|it| it.selection != FileSelection::Hours);
         if has_cursor && record.parent.as_ref().is_none_or(|it| it.kind != "monitor") {

@@ -21,7 +21,7 @@ use crate::transaction::{RecordKey, RecordWrite};
 /// Creates a backup for the schedule with this id, and deletes the backups that fall outside its
 /// retention policy.
 pub static BACK_UP: TaskType<String, BackupResult> = TaskType::light("make a backup");
-/// The name under which the backup key is encrypted.
+/// The secret name used when the backup key is itself encrypted for storage.
 pub const KEY_NAME: &str = "BACKUP_KEY";
 /// The delay before a failed backup is retried, unless the next scheduled time comes first.
 const RETRY_MS: u64 = 15 * 60_000;
@@ -75,7 +75,7 @@ pub struct BackupInfo {
     pub created_ms: u64,
     /// Number of bytes that a restore writes.
     pub bytes: u64,
-    /// Whether the backup has everything that its records need.
+    /// Whether the backup contains all the stored files that its records refer to.
     #[serde(rename = "is_whole")]
     pub is_complete: bool,
     /// Why the backup cannot be read. If set, the other details are unknown and no rule deletes it.
@@ -115,8 +115,8 @@ pub struct BackupStatus {
     /// The backups at the destination, oldest first.
     #[serde(rename = "kept")]
     pub backups: Vec<BackupInfo>,
-    /// Whether a backup was made since the spec last changed. The first one deletes no others, so
-    /// that a mistake can be corrected.
+    /// Whether a backup was made since the spec last changed. The first backup after a change
+    /// deletes no older ones, which leaves time to correct a mistaken retention policy.
     #[serde(rename = "is_settled")]
     pub has_run_since_change: bool,
 }
@@ -189,11 +189,13 @@ impl BackupRetention {
         let complete_backups = || backups.iter().rev().filter(|it| it.is_complete);
         retained.extend(complete_backups().take(self.last.max(1) as usize).map(|it| it.number));
 
-        for (count, period) in [(self.daily, "%F"), (self.weekly, "%G-%V"), (self.monthly, "%Y-%m")]
+        // These `strftime` formats identify a day, an ISO week and a month.
+        for (count, period_format) in
+            [(self.daily, "%F"), (self.weekly, "%G-%V"), (self.monthly, "%Y-%m")]
         {
             let mut seen_periods = BTreeSet::new();
             let newest = complete_backups()
-                .filter(|it| seen_periods.insert(times.format(it.created_ms, period)));
+                .filter(|it| seen_periods.insert(times.format(it.created_ms, period_format)));
             retained.extend(newest.take(count as usize).map(|it| it.number));
         }
         retained
@@ -320,6 +322,7 @@ impl Kind for BackupSchedule {
         }
 
         let is_due = status.next_ms.is_some_and(|next| next <= now);
+        // Applying the record raises its revision, which also starts a backup.
         if status.running.is_none() && (is_due || status.completed_revision < record.revision) {
             status.running = Some((now, record.revision));
             status.next_ms = times.next_after(now);

@@ -21,7 +21,7 @@ pub static PREPARE_REQUEST: TaskType<SageMakerRequest, ChildSpec> =
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected a workload, or a record with its kind")]
 pub enum ChildSpec {
-    /// A job or a command.
+    /// A training job, or a command (a workload that runs an arbitrary program).
     Workload(WorkloadSpec),
     /// A record of another kind.
     Record(#[serde(serialize_with = "api::spec::address::record")] ApplyRequest),
@@ -68,7 +68,7 @@ impl ChildSpec {
         self
     }
 
-    /// Returns the stored folder copies that the child needs.
+    /// Returns the uploaded folders, such as source code and checkpoints, that the child needs.
     pub fn sources(&self) -> Vec<SourceId> {
         match self {
             Self::Workload(WorkloadSpec::Command(spec)) => {
@@ -113,8 +113,8 @@ pub struct RequestSender {
     pub region: String,
     /// The URL at which the caller reached the API. Jobs use the same URL.
     pub url: String,
-    /// The record's project. The leader sets this in its tasks, overriding any value from the
-    /// client.
+    /// The record's project. The leader sets this when it starts a background task, overriding any
+    /// value from the client.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
 }

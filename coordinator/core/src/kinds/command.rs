@@ -1,4 +1,5 @@
-//! The `command` record kind. The workload engine runs the processes of commands.
+//! The `command` record kind: a workload that runs an arbitrary program. The workload engine runs
+//! its processes. This file defines its list columns and publishes its outputs.
 
 use api::records::JobStatus;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
@@ -40,8 +41,8 @@ impl Kind for Command {
         "metrics.",
         "details.",
     ];
-    // Most commands publish no outputs and need no reconciling. The engine requests it for those
-    // that do.
+    // Most commands publish no outputs and need no reconciling. The workload engine requests
+    // reconciling for a command that has outputs.
     const IS_RECONCILED: bool = false;
     const HOOKS: &'static KindHooks = &KindHooks { keeps_sources: true, ..KindHooks::NONE };
     type Spec = CommandSpec;
@@ -63,7 +64,8 @@ impl Kind for Command {
 
     fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
         let spec = &record.spec;
-        // A rerun starts from the original run's checkpoints, but with an empty checkpoint mirror.
+        // A rerun starts from the original run's checkpoints. The bucket folder that mirrors its
+        // checkpoints starts empty, so they are not passed on here.
         let checkpoints = spec.checkpoints.clone().filter(|_| spec.origin.repeats.is_none());
         let results = WorkloadResults {
             outputs: spec.outputs.clone(),
@@ -91,11 +93,12 @@ fn request_column(spec: &CommandSpec) -> Option<(String, Value)> {
         return Some(("request".into(), "transform".into()));
     }
 
-    // A script that stops all training jobs must not stop notebooks.
+    // Apps such as notebooks get their own type, so that a script that stops all training jobs does
+    // not stop them.
     if spec.app {
         return Some(("request".into(), "app".into()));
     }
 
-    let kind = if spec.processing.is_some() { "processing" } else { "training" };
-    spec.request.as_ref().map(|_| ("request".into(), kind.into()))
+    let request_type = if spec.processing.is_some() { "processing" } else { "training" };
+    spec.request.as_ref().map(|_| ("request".into(), request_type.into()))
 }

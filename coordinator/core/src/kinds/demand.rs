@@ -1,5 +1,5 @@
-//! Tracks the request load on a workload's replicas. The leader holds it only in memory, because
-//! gateways and queues repeat their reports.
+//! Tracks the request load on a workload's replicas. Gateways and request queues (the *sources*)
+//! report the load repeatedly, so the leader holds it only in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,8 +16,8 @@ const HISTORY_MS: u64 = 60_000;
 #[derive(Clone, Debug, Default)]
 pub struct DemandTracker {
     sources: BTreeMap<String, (Millis, RequestLoad)>,
-    /// The total in-flight requests after each report, except for totals that a later report has
-    /// reached.
+    /// The total in-flight requests after each report, oldest first. An entry is dropped when a
+    /// later total is at least as high, so the first entry in any time window is its maximum.
     peaks: VecDeque<(Millis, f64)>,
     /// When the workload last had a request, as far as this leader knows.
     pub last_used: Millis,

@@ -53,9 +53,11 @@ impl Kind for Endpoint {
     const HOOKS: &'static KindHooks = &KindHooks {
         needs_budget: true,
         on_reconciled: serving_periods::record_serving_periods,
-        on_removed: |draft, records, endpoint, _| super::team::bind_keys(draft, records, endpoint),
-        // Endpoints check approval themselves, because a model that is already being served may
-        // continue.
+        on_removed: |decision, records, endpoint, _| {
+            super::team::bind_endpoint_keys_to_project(decision, records, endpoint)
+        },
+        // Skip the generic model approval check. Endpoints do their own, which lets a model that is
+        // already being served continue.
         skips_approval: true,
         rolls_out: true,
         activity: Some(hooks::ActivitySignal::Requests),
@@ -93,6 +95,7 @@ impl Kind for Endpoint {
     }
 
     fn reconcile(record: &mut EndpointRecord, view: &ReconcileView<'_>) -> ReconcilePlan {
+        // A host endpoint serves no model itself. It only groups inference components.
         match record.spec.is_host() {
             true => components::reconcile(record, view),
             false => reconcile::reconcile(record, view),

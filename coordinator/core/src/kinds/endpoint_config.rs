@@ -1,5 +1,5 @@
-//! SageMaker endpoint configurations. These records are passive: an endpoint copies what it needs
-//! from one.
+//! SageMaker endpoint configurations. These records only store settings, which an endpoint copies.
+//! They run nothing.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -1,7 +1,8 @@
 //! Experiments: named groups of runs. `Command::Experiment` creates and changes them.
 //!
-//! A run stores only its experiment's id, so renaming or discarding an experiment rewrites no runs.
-//! A name record maps the title to the id.
+//! A run stores only its experiment's id, so renaming or discarding (soft-deleting) an experiment
+//! rewrites no runs. A separate name record maps the title, which is the user-facing name, to the
+//! id.
 
 use std::collections::BTreeMap;
 
@@ -115,8 +116,9 @@ impl Kind for ExperimentKind {
         columns.insert("updated".into(), spec.updated_ms.into());
         columns.extend(spec.is_discarded.then(|| ("discarded".into(), true.into())));
 
-        // The default experiment stays in Raft, so a new leader can tell that it exists without
-        // reading the archive.
+        // Records with an end time move from Raft to the archive in the object store. The default
+        // experiment gets no end time, so a new leader can see that it exists without reading the
+        // archive.
         let ended_ms = (record.id != DEFAULT_EXPERIMENT).then_some(created_ms);
         let reason = if spec.is_discarded { "discarded" } else { "created" }.to_owned();
         ListRow { phase: Phase::Succeeded, reason, created_ms, ended_ms, columns }
@@ -147,7 +149,7 @@ pub fn create_default(records: &Records, now: Millis) -> Option<Transaction> {
 /// Returns the experiment with this id.
 ///
 /// # Errors
-/// `NotFound`, or `Unavailable` if it may be in the archive.
+/// `NotFound`, or `Unavailable` if the archive must be read first.
 pub fn read(records: &Records, id: &str) -> Result<RecordOf<ExperimentKind>, Rejection> {
     let read_result = records.read(KIND_EXPERIMENT, id);
     records.check_archive_reads()?;
@@ -166,9 +168,9 @@ pub(crate) fn find_id_by_title(records: &Records, title: &str) -> Option<String>
 /// Resolves an experiment id or title to the id. Ids take precedence.
 ///
 /// # Errors
-/// `Unavailable` if it may be in the archive.
-pub fn resolve_id(records: &Records, text: &str) -> Result<Option<String>, Rejection> {
-    let record_key = names::locate_record(records, KIND_EXPERIMENT, text);
+/// `Unavailable` if the archive must be read first.
+pub fn resolve_id(records: &Records, id_or_title: &str) -> Result<Option<String>, Rejection> {
+    let record_key = names::locate_record(records, KIND_EXPERIMENT, id_or_title);
     records.check_archive_reads()?;
     Ok(record_key.map(|key| key.id))
 }
@@ -236,12 +238,15 @@ fn release_title(
         )));
     }
 
-    // Another project may have this title, too.
-    for text in
+    // Several projects can use one title, so it may be registered with or without the project
+    // suffix. Delete only the name records that point to this experiment.
+    for registered_title in
         [title.clone(), format!("{title}{}{}", full_name::PROJECT_SEPARATOR, record.project())]
     {
-        if names::id_for_name(records, KIND_EXPERIMENT, &text).is_some_and(|holder| holder == id) {
-            draft.delete(names::name_record_key(KIND_EXPERIMENT, &text));
+        if names::id_for_name(records, KIND_EXPERIMENT, &registered_title)
+            .is_some_and(|holder_id| holder_id == id)
+        {
+            draft.delete(names::name_record_key(KIND_EXPERIMENT, &registered_title));
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Feature groups: the names and types of features. Their values never enter Raft; the crate `features` keeps them.
+//! Feature groups: the names and types of features. The feature values are stored by the `features`
+//! crate, outside Raft.
 
 mod requests;
 
@@ -25,7 +26,8 @@ use crate::text::{format_count, quoted, truncate_for_record};
 pub static ERASE_GROUP: TaskType<String, ()> = TaskType::light("erase a feature group");
 /// The columns that the offline store adds, in their order.
 pub const OFFLINE_COLUMNS: [&str; 3] = ["write_time", "api_invocation_time", "is_deleted"];
-/// SageMaker's largest time to live is 2^31 weeks, but no event is that old.
+/// 10,000 years. SageMaker allows up to 2^31 weeks, but no event is old enough for the difference
+/// to matter.
 pub const MAX_TTL_SECONDS: u64 = 10_000 * 366 * 86_400;
 /// The number of groups is limited because the leader keeps a file open for each.
 const MAX_GROUPS: usize = 200;
@@ -265,30 +267,35 @@ impl Kind for FeatureGroup {
             ("offline", json!(spec.offline.is_some())),
         ];
 
-        // A group has no end time. With one, it would be archived and then deleted after
+        // A group has no end time, because ended records are archived and then deleted after
         // `coordinator.retention`.
         ListRow::new(phase, &reason, group.created_ms, None).with_columns(columns)
     }
 
     fn links(group: &FeatureGroupRecord) -> LineageLinks {
-        let files = group.status.offline_uri.iter();
+        let offline_uris = group.status.offline_uri.iter();
         let outputs =
-            files.map(|uri| LineageLink::new(LineageNode::data(uri), "offline")).collect();
+            offline_uris.map(|uri| LineageLink::new(LineageNode::data(uri), "offline")).collect();
         LineageLinks { outputs, ..LineageLinks::default() }
     }
 
     fn reconcile(group: &mut FeatureGroupRecord, view: &ReconcileView<'_>) -> ReconcilePlan {
-        let hold_plan = ReconcilePlan { blocks_deletion: true, ..ReconcilePlan::default() };
+        let block_deletion_plan =
+            ReconcilePlan { blocks_deletion: true, ..ReconcilePlan::default() };
+        // The task's description also serves as its name.
         match ERASE_GROUP.result(view, ERASE_GROUP.description) {
             _ if group.desired_state != DesiredState::Deleted => ReconcilePlan::default(),
             Some(Ok(())) => ReconcilePlan::default(),
             Some(Err(error)) => {
                 group.status.deletion_error = Some(truncate_for_record(&error));
-                ReconcilePlan { wake_at: Some(view.now.plus(ERASE_RETRY_DELAY_MS)), ..hold_plan }
+                ReconcilePlan {
+                    wake_at: Some(view.now.plus(ERASE_RETRY_DELAY_MS)),
+                    ..block_deletion_plan
+                }
             }
             None => ReconcilePlan {
                 tasks: vec![ERASE_GROUP.task(ERASE_GROUP.description, &group.id)],
-                ..hold_plan
+                ..block_deletion_plan
             },
         }
     }
@@ -336,7 +343,7 @@ fn validate_group(group: &FeatureGroupRecord) -> Result<(), String> {
     }
 
     check_stores(spec)?;
-    check_text(&spec.description)
+    check_text_length(&spec.description)
 }
 
 fn check_stores(spec: &FeatureGroupSpec) -> Result<(), String> {
@@ -346,8 +353,8 @@ fn check_stores(spec: &FeatureGroupSpec) -> Result<(), String> {
 
     let is_folder = |uri: &&String| {
         let path = object_path(uri).unwrap_or_default().trim_end_matches('/');
-        let is_path = path.split('/').all(|part| !matches!(part, "" | "." | ".."));
-        is_path && !path.starts_with('.') && !path.contains(char::is_control)
+        let has_valid_segments = path.split('/').all(|part| !matches!(part, "" | "." | ".."));
+        has_valid_segments && !path.starts_with('.') && !path.contains(char::is_control)
     };
     if let Some(uri) = spec.offline.as_ref().filter(|uri| !is_folder(uri)) {
         let quoted_uri = quoted(uri);
@@ -388,10 +395,10 @@ fn check_feature(feature: &Feature, seen_names: &mut BTreeSet<String>) -> Result
         return Err(format!("expected at most {MAX_PARAMETERS} parameters"));
     }
     let parameters = feature.parameters.iter().flat_map(|(key, value)| [key, value]);
-    parameters.chain([&feature.description]).try_for_each(|text| check_text(text))
+    parameters.chain([&feature.description]).try_for_each(|text| check_text_length(text))
 }
 
-fn check_text(text: &str) -> Result<(), String> {
+fn check_text_length(text: &str) -> Result<(), String> {
     if text.chars().count() > MAX_TEXT_CHARS {
         let quoted_text = quoted(text);
         return Err(format!(

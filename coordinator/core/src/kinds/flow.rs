@@ -1,5 +1,5 @@
-//! Data preparation flows built in the console. These records are passive: each run is a command
-//! with its own copy of the flow.
+//! Data preparation flows built in the console. These records only store the flow. Each run is a
+//! separate command (a workload that runs a program) with its own copy of the flow.
 
 use std::collections::BTreeMap;
 
@@ -52,8 +52,8 @@ impl Kind for Flow {
         Ok(())
     }
 
-    /// Marks the sources of a flow saved by release a4043d3 as `legacy`, so they are still read as
-    /// that release read them.
+    /// Marks the sources of a format 1 flow (saved by release a4043d3) as `legacy`, which preserves
+    /// that release's way of reading them.
     fn upgrade(_format: u32, mut record: Value) -> serde_json::Result<Value> {
         let file = record.pointer_mut("/spec/file").and_then(Value::as_object_mut);
         for (key, value) in file.into_iter().flatten() {

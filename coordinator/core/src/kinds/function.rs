@@ -1,5 +1,5 @@
-//! Python functions created through the Lambda API. These records are passive: each invocation is a
-//! command with its own copy of the code.
+//! Python functions created through the Lambda API. These records only store the function. Each
+//! invocation is a separate command (a workload that runs a program) with its own copy of the code.
 
 use api::ids::Name;
 use api::records::Phase;
@@ -12,7 +12,7 @@ use super::kind::{Kind, ListRow, RecordOf};
 use super::view::ReconcileView;
 use crate::decision::Rejection;
 
-/// The operation name of a step that calls a function.
+/// The operation name of a pipeline step that calls a function.
 pub const INVOKE_OPERATION: &str = "Invoke";
 
 /// The record kind for Lambda functions.
@@ -29,8 +29,8 @@ pub struct FunctionSpec {
     pub source: SourceId,
 }
 
-/// Returns the record name for a function. Lambda names can differ in only capitals or `_`, so such
-/// names get a hash suffix.
+/// Returns the record name for a function. Lambda names may contain capitals and `_`, which record
+/// names cannot. Such names are normalized and get a hash suffix to keep them distinct.
 pub fn record_name(function: &str) -> Name {
     function.parse().unwrap_or_else(|_| {
         let words = function.split(|it: char| !it.is_ascii_alphanumeric());

@@ -1,5 +1,8 @@
-//! Hooks that make the leader treat one kind of record, or its children, specially. Most kinds need
-//! none.
+//! Hooks that make the leader treat one kind (type) of record, or its children, specially. Most
+//! kinds need no hooks.
+//!
+//! A request is *admitted* once it has passed validation. A *command* is a workload that runs a
+//! program.
 
 use std::borrow::Cow;
 
@@ -27,15 +30,16 @@ pub struct KindHooks {
     /// Whether new records are rejected while the project's budget blocks work. Jobs and commands
     /// wait instead.
     pub(crate) needs_budget: bool,
-    /// Whether [`ReconcileView::spending`] holds the spending of the project that has the record's name.
+    /// Whether [`ReconcileView::spending`] is filled in. The record's name selects the project
+    /// whose spending is reported.
     pub(crate) sees_spending: bool,
-    /// Returns the specification of an admitted record, or a reduced one with only the URIs that
-    /// must be checked.
+    /// Returns the JSON whose URIs must be checked: either the record's whole specification, or
+    /// only the relevant part.
     pub(crate) references: fn(&AnyRecord) -> Cow<'_, Value>,
     /// Called after a request is admitted.
     pub(crate) on_applied: fn(&mut DecisionBuilder, &Records, AdmittedRequest<'_>) -> HookResult,
-    /// Called when the named record's status changes. Writes to other records do not trigger
-    /// reconciliation of their readers.
+    /// Called with the old and new status when the named record's status changes. If the hook
+    /// writes other records, the records that depend on them are not reconciled as a result.
     pub(crate) on_reconciled: fn(&mut DecisionBuilder, &Records, &Name, [&Value; 2], Millis),
     /// Called when a user wants to delete the named record immediately, instead of once it is no
     /// longer used.
@@ -45,15 +49,16 @@ pub struct KindHooks {
     /// Called when a record is removed for any reason, which frees its name.
     pub(crate) on_removed: fn(&mut DecisionBuilder, &Records, &AnyRecord, Millis),
     /// Returns the name of a record that needs the given model until that record ends.
-    pub(crate) find_model_user: fn(&ReconcileView<'_>, &ModelId) -> Option<Name>,
+    pub(crate) find_model_dependent: fn(&ReconcileView<'_>, &ModelId) -> Option<Name>,
     /// Whether an ended record can run again, so its source folders must be kept even after it is
     /// archived.
     pub keeps_sources: bool,
     /// Whether the record's command holds the user's files. That command stays in Raft and never
     /// expires, its name cannot be reused, and users cannot resume or delete it.
-    pub(crate) keeps_command: bool,
-    /// Whether a new record may wait until its children's names are claimed in the store. If so,
-    /// clients must not read its status from the response.
+    pub(crate) preserves_child_command: bool,
+    /// Whether a new record may delay its start until its children's names are reserved in the
+    /// object store. If so, clients must not rely on the status in the response to the create
+    /// request.
     pub(crate) starts_after_claims: bool,
     /// Whether the record's replicas can serve an unapproved model.
     pub(crate) skips_approval: bool,
@@ -79,9 +84,9 @@ impl KindHooks {
         check_unused: |_, _| Ok(()),
         on_delete: |_, _, _| Ok(()),
         on_removed: |_, _, _, _| (),
-        find_model_user: |_, _| None,
+        find_model_dependent: |_, _| None,
         keeps_sources: false,
-        keeps_command: false,
+        preserves_child_command: false,
         starts_after_claims: false,
         skips_approval: false,
         rolls_out: false,

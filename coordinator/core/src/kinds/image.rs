@@ -1,6 +1,8 @@
-//! The container images that a project keeps: one record for each repository. Their content is in the store.
+//! A project's container images, with one record per repository. The image content is in the object
+//! store.
 //!
-//! Invariant: a workload gets the digest of its image when it is submitted, and keeps it.
+//! Invariant: a workload's image name is resolved to a digest at submission, and that digest never
+//! changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +28,7 @@ use crate::records::Records;
 const MAX_STATUS_BYTES: usize = 512 << 10;
 const MAX_HOSTS: usize = 64;
 
-/// The record kind for image repositories. These records stay in Raft.
+/// The record kind for image repositories. These records are never archived.
 #[derive(Debug)]
 pub struct Image;
 
@@ -65,7 +67,8 @@ pub enum RepositoryEdit {
 pub struct Repository {
     /// The images, keyed by manifest digest.
     pub images: BTreeMap<String, StoredImage>,
-    /// The `HOST:PORT` names of the cluster's HTTP ports at the time of each push, newest first.
+    /// The `HOST:PORT` addresses that the cluster had at each push, newest first. An image name
+    /// with one of these hosts refers to this repository.
     pub hosts: Vec<String>,
 }
 
@@ -89,10 +92,10 @@ pub struct StoredImage {
 
 impl Repository {
     /// Looks up an image by tag or digest, and returns it with its digest.
-    pub fn find(&self, version: &str) -> Option<(&String, &StoredImage)> {
+    pub fn find(&self, tag_or_digest: &str) -> Option<(&String, &StoredImage)> {
         self.images
             .iter()
-            .find(|(digest, image)| *digest == version || image.tags.contains(version))
+            .find(|(digest, image)| *digest == tag_or_digest || image.tags.contains(tag_or_digest))
     }
 
     /// Returns whether any index lists the manifest with this digest.
@@ -122,10 +125,10 @@ impl Repository {
     }
 
     /// Removes a tag or an image. Returns `None` if there is no such image.
-    fn remove(&mut self, version: &str) -> Option<()> {
-        let digest = self.find(version)?.0.clone();
+    fn remove(&mut self, tag_or_digest: &str) -> Option<()> {
+        let digest = self.find(tag_or_digest)?.0.clone();
         let tags = &mut self.images.get_mut(&digest)?.tags;
-        if tags.remove(version) && !tags.is_empty() {
+        if tags.remove(tag_or_digest) && !tags.is_empty() {
             return Some(());
         }
 
@@ -162,11 +165,11 @@ pub fn record_name(project: &str, repository: &str) -> Result<Name, RecordNameEr
 /// Resolves an image name to a digest within one project's records. Returns `None` if the project
 /// has no such image.
 pub fn resolve(records: &Records, name: &str) -> Option<String> {
-    resolve_preferring(records, name, None)
+    resolve_or_keep_digest(records, name, None)
 }
 
 /// Like [`resolve`], but keeps the `previous` digest if the repository still has it.
-fn resolve_preferring(records: &Records, name: &str, previous: Option<&str>) -> Option<String> {
+fn resolve_or_keep_digest(records: &Records, name: &str, previous: Option<&str>) -> Option<String> {
     let project = records.scoped_project().unwrap_or(DEFAULT_PROJECT);
     let name = ImageReference::parse(name).ok()?;
     let id = record_name(project, full_name::strip_project(&name.repository, project)).ok()?;
@@ -184,9 +187,9 @@ fn resolve_preferring(records: &Records, name: &str, previous: Option<&str>) -> 
 /// Pins a command's cluster-hosted images to their digests. A rerun keeps the original's digests.
 pub(crate) fn pin_command(records: &Records, spec: &mut CommandSpec) {
     if let Some(image) = &mut spec.image {
-        image.digest = resolve_preferring(records, &image.name, image.digest.as_deref());
+        image.digest = resolve_or_keep_digest(records, &image.name, image.digest.as_deref());
     }
-    spec.transform.iter_mut().for_each(|work| pin_model(records, &mut work.model));
+    spec.transform.iter_mut().for_each(|transform| pin_model(records, &mut transform.model));
 }
 
 /// Pins the images of a model's programs to their digests.
@@ -195,7 +198,7 @@ pub(crate) fn pin_model(records: &Records, model: &mut ModelArtifact) {
 }
 
 /// Copies the image digests of a model's running replicas to its new replicas.
-pub(crate) fn copy_pins(previous: &ModelArtifact, model: &mut ModelArtifact) {
+pub(crate) fn copy_image_digests(previous: &ModelArtifact, model: &mut ModelArtifact) {
     for (previous, program) in previous.programs().zip(model.programs_mut()) {
         if let (Some(previous), Some(image)) = (&previous.image, &mut program.image) {
             image.digest.clone_from(&previous.digest);
@@ -230,13 +233,13 @@ impl Kind for Image {
 
         match record.spec.edit.take() {
             None => {}
-            Some(RepositoryEdit::Remove(version)) => {
+            Some(RepositoryEdit::Remove(tag_or_digest)) => {
                 let not_found = || {
                     Rejection::NotFound(format!(
-                        "image `{name}` has no tag or digest `{version:.80}`"
+                        "image `{name}` has no tag or digest `{tag_or_digest:.80}`"
                     ))
                 };
-                record.status.remove(&version).ok_or_else(not_found)?;
+                record.status.remove(&tag_or_digest).ok_or_else(not_found)?;
             }
             Some(RepositoryEdit::Put { digest, image, hosts }) => {
                 for manifest_digest in image.child_manifests.iter().chain([&digest]) {

@@ -1,5 +1,5 @@
 //! The [`Kind`] trait, which defines how one type of user-visible record (a model, an endpoint,
-//! ...) is validated, listed and reconciled.
+//! ...) is validated, listed and reconciled. A *passive* record only stores data and runs nothing.
 
 use std::collections::BTreeMap;
 
@@ -37,9 +37,10 @@ pub trait Kind: Sized + Sync {
     const COLUMNS: &'static [&'static str] = &[];
     /// Whether the kind implements [`Kind::reconcile`].
     const IS_RECONCILED: bool = true;
-    /// Whether a record that has not changed for a while leaves Raft, although it has not ended.
+    /// Whether a record that has not changed for a while moves from Raft to the archive in the
+    /// object store, even if it has not ended.
     const IS_ARCHIVED_WHEN_IDLE: bool = false;
-    /// Whether users can change a record of this kind that another record created.
+    /// Whether users can change a record of this kind even if a parent record created it.
     const IS_OPEN_TO_USERS: bool = false;
     /// Whether only administrators can create, change and delete its records.
     const IS_FOR_ADMINISTRATORS: bool = false;
@@ -90,8 +91,8 @@ pub trait Kind: Sized + Sync {
         LineageLinks::default()
     }
 
-    /// Returns the source folders in the store that the record needs, including for a rerun after
-    /// it ends. Old folders that no record needs are deleted.
+    /// Returns the uploaded source code folders that the record needs, including for a later rerun.
+    /// Old folders that no record needs are deleted.
     fn sources(_record: &RecordOf<Self>) -> Vec<SourceId> {
         Vec::new()
     }
@@ -99,8 +100,9 @@ pub trait Kind: Sized + Sync {
     /// Moves the status one step towards the specification, and returns any other work to do. This
     /// depends only on current state, not on past events, so a new leader simply calls it again.
     ///
-    /// The leader calls this when the record, a child or a record that it read changes, when a task
-    /// ends, and at the requested wake time. The status and the actions are committed together.
+    /// The leader calls this when a background task ends, and at the requested wake time. It also
+    /// calls this after a change to the record, to a child, or to any record that the last call
+    /// read. The status and the actions are committed together.
     fn reconcile(_record: &mut RecordOf<Self>, _view: &ReconcileView<'_>) -> ReconcilePlan {
         ReconcilePlan::default()
     }
@@ -169,12 +171,12 @@ pub struct ReconcilePlan {
 /// A change to a child record. New children inherit their parent's user, project and tags.
 #[derive(Clone, Debug)]
 pub enum ChildAction {
-    /// Starts a workload, or changes the replicas that have this name.
+    /// Starts a workload, or updates the existing replica set with the same name.
     Submit(WorkloadSpec),
     /// Creates or changes a record of another kind.
     Apply(ApplyRequest),
-    /// Like `Apply`, but for a record that is not a child, such as an endpoint: it outlives this
-    /// record, and users can change it.
+    /// Like `Apply`, but the target, such as an endpoint, does not become a child. The target
+    /// outlives this record, and users can change it.
     ApplyUnowned(ApplyRequest),
     /// Restarts an ended command with this specification. The command keeps its saved files.
     Resume(RecordKey, WorkloadSpec),
@@ -278,12 +280,13 @@ impl<K: Kind> AnyKind for K {
         view: &ReconcileView<'_>,
     ) -> Result<AnyRecord, Rejection> {
         let invalid = |error| Rejection::Invalid(format!("{} `{}`: {error}", K::NAME, record.name));
-        let mut with_status = record.clone();
+        let mut record_with_status = record.clone();
         if previous.is_none() {
-            with_status.status = serde_json::to_value(K::Status::default()).map_err(invalid)?;
+            record_with_status.status =
+                serde_json::to_value(K::Status::default()).map_err(invalid)?;
         }
 
-        let mut typed_record: RecordOf<K> = convert(&with_status).map_err(invalid)?;
+        let mut typed_record: RecordOf<K> = convert(&record_with_status).map_err(invalid)?;
         let previous: Option<RecordOf<K>> = previous.map(convert).transpose().map_err(invalid)?;
         K::admit(&mut typed_record, previous.as_ref(), view)?;
         serde_json::to_value(&typed_record).and_then(serde_json::from_value).map_err(invalid)
@@ -339,21 +342,12 @@ impl<K: Kind> AnyKind for K {
             parent,
             created_ms,
             revision,
-            desired_state: desired,
+            desired_state,
             ..
         } = typed_record;
         let base = Record { project, ..Record::from_parts(id, name, IgnoredAny, IgnoredAny) };
         Ok((
-            Record {
-                format,
-                owner,
-                tags,
-                parent,
-                created_ms,
-                revision,
-                desired_state: desired,
-                ..base
-            },
+            Record { format, owner, tags, parent, created_ms, revision, desired_state, ..base },
             row,
         ))
     }

@@ -1,5 +1,7 @@
-//! Labeling jobs: people, and perhaps a model, label the items of a manifest or a folder. A job runs two commands in turn
-//! (`python/cohort/labeling`). The first checks the data. If items are left to label, the second is the editor. Both report
+//! Labeling jobs: people, and optionally a model, label the items of a manifest or a folder.
+//!
+//! A job runs two commands (child workloads; see `python/cohort/labeling`) in turn. The first
+//! checks the data. If unlabelled items remain, the second serves the labeling editor. Both report
 //! their counts as metrics.
 
 mod spec;
@@ -88,8 +90,8 @@ impl Kind for Labeling {
         _: &ReconcileView<'_>,
     ) -> Result<(), Rejection> {
         let name = &record.name;
-        // Reapplying the same spec is allowed: it clears a stop, so that the command can be
-        // resumed.
+        // Reapplying the same spec is allowed. It resets a stopped job's desired state to running,
+        // so that its command can be resumed.
         if previous.is_some_and(|previous| previous.spec != record.spec) {
             let text = format!("labeling job `{name}` already exists: choose another name");
             return Err(Rejection::Exists(text));
@@ -115,28 +117,31 @@ impl Kind for Labeling {
         let status = &mut record.status;
         let mut plan = ReconcilePlan::default();
         let mut commands = view.children::<Workload<CommandSpec>>(KIND_COMMAND).into_iter();
-        let is_editor = match commands.find(|it| it.spec.app == status.is_editor_submitted) {
-            Some(command) if status.sync_from_command(&command, view.now.0) => true,
-            None if !status.is_check_submitted => false,
-            None if status.ended_ms.is_none() => {
-                status.finish(Phase::Failed, "its command was deleted", view.now.0);
-                return plan;
-            }
-            Some(_) | None => return plan,
-        };
+        // Find the most recent command. Only the editor is a web app (`spec.app`).
+        let should_start_editor =
+            match commands.find(|it| it.spec.app == status.is_editor_submitted) {
+                Some(command) if status.sync_from_command(&command, view.now.0) => true,
+                None if !status.is_check_submitted => false,
+                None if status.ended_ms.is_none() => {
+                    status.finish(Phase::Failed, "its command was deleted", view.now.0);
+                    return plan;
+                }
+                Some(_) | None => return plan,
+            };
 
         if record.desired_state != DesiredState::Running {
             status.finish(Phase::Stopped, "stopped by a user", view.now.0);
-        } else if let Some(refusal) = &view.rejection {
-            status.finish(Phase::Failed, refusal, view.now.0);
+        } else if let Some(rejection) = &view.rejection {
+            status.finish(Phase::Failed, rejection, view.now.0);
         } else {
             status.is_check_submitted = true;
-            status.is_editor_submitted = is_editor;
+            status.is_editor_submitted = should_start_editor;
             status.ended_ms = None;
             status.phase = Phase::Queued;
             status.reason = "submitted".into();
-            plan.actions
-                .push(ChildAction::Submit(spec.build_command(&record.name, is_editor).into()));
+            plan.actions.push(ChildAction::Submit(
+                spec.build_command(&record.name, should_start_editor).into(),
+            ));
         }
         plan
     }
@@ -172,7 +177,8 @@ impl LabelingStatus {
         self.command = Some(id.clone());
 
         let phase = publish::effective_phase(&spec.outputs, command_status);
-        // The check has written the output only if it reports `complete`.
+        // The check reports `complete` if it has written the output itself. Otherwise the editor
+        // must run.
         if phase == Phase::Succeeded
             && !spec.app
             && command_status.metrics.get("complete") != Some(&1.0)
@@ -180,25 +186,32 @@ impl LabelingStatus {
             return true;
         }
 
-        let last_failure = command_status
+        let current_attempt_failure = command_status
             .first_cause
             .as_ref()
             .filter(|it| it.generation == command_status.generation);
-        let is_preparing =
+        let is_command_active =
             command_status.phase == Phase::Starting || command_status.phase == Phase::Running;
-        (self.phase, self.reason) = match (phase, last_failure.map(|failure| &failure.cause)) {
-            (Phase::Failed, Some(ExitCause::Code { message, .. })) if !message.is_empty() => {
-                (phase, message.clone())
-            }
-            (Phase::Succeeded | Phase::Stopped, _) if self.items > 0 => {
-                (phase, self.progress_message())
-            }
-            (Phase::Running, _) if command_status.app.is_some() => (phase, self.progress_message()),
-            _ if is_preparing && spec.app => (Phase::Starting, "starting the editor".into()),
-            (Phase::Running, _) if spec.app => (phase, "writing the labels".into()),
-            (Phase::Starting | Phase::Running, _) => (Phase::Starting, "checking the data".into()),
-            _ => (phase, command_status.reason.clone()),
-        };
+        (self.phase, self.reason) =
+            match (phase, current_attempt_failure.map(|failure| &failure.cause)) {
+                (Phase::Failed, Some(ExitCause::Code { message, .. })) if !message.is_empty() => {
+                    (phase, message.clone())
+                }
+                (Phase::Succeeded | Phase::Stopped, _) if self.items > 0 => {
+                    (phase, self.progress_message())
+                }
+                (Phase::Running, _) if command_status.app.is_some() => {
+                    (phase, self.progress_message())
+                }
+                _ if is_command_active && spec.app => {
+                    (Phase::Starting, "starting the editor".into())
+                }
+                (Phase::Running, _) if spec.app => (phase, "writing the labels".into()),
+                (Phase::Starting | Phase::Running, _) => {
+                    (Phase::Starting, "checking the data".into())
+                }
+                _ => (phase, command_status.reason.clone()),
+            };
 
         self.ended_ms = phase.is_terminal().then(|| command_status.ended_ms.unwrap_or(now_ms));
         false

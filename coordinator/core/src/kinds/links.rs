@@ -1,5 +1,6 @@
-//! Lineage: the inputs and outputs of each record. Every kind declares its own links and the index
-//! finds the reverse direction, so nothing extra is stored.
+//! Lineage: the inputs and outputs of each record. Links are derived from the record's own fields,
+//! so nothing extra is stored. The search index answers the reverse question: which records link to
+//! a given node.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use sha2::{Digest, Sha256};
 pub const INPUTS_FIELD: &str = "inputs";
 /// The index field that holds a record's outputs.
 pub const OUTPUTS_FIELD: &str = "outputs";
-/// The channel that holds a job's base model.
+/// The channel (named data input) that holds a job's base model.
 const BASE_CHANNEL: &str = "model";
 
 /// One end of a link.
@@ -70,8 +71,8 @@ impl LineageNode {
         Some(api::hex(&Sha256::digest(text)[..16]))
     }
 
-    /// Returns the substring that a record's index field contains if the record links to exactly
-    /// this node.
+    /// Returns the substring to search for in `INPUTS_FIELD` or `OUTPUTS_FIELD` to find the records
+    /// that link to exactly this node.
     pub fn index_line(&self) -> String {
         format!("\n{}\t", self.key())
     }
@@ -84,7 +85,7 @@ pub struct LineageLink {
     pub node: LineageNode,
     /// The link's role, such as a channel name.
     pub label: String,
-    /// The digest of the data when they were read.
+    /// The digest of the data when it was read.
     pub digest: Option<String>,
 }
 
@@ -112,23 +113,24 @@ impl LineageLinks {
         let index_line = |link: &LineageLink| {
             link.node.index_line() + &link.node.artifact_id().unwrap_or_default()
         };
-        let sides = [(INPUTS_FIELD, &self.inputs), (OUTPUTS_FIELD, &self.outputs)].into_iter();
-        let sides = sides.filter(|(_, links)| !links.is_empty());
-        sides.map(move |(field, links)| {
+        let directions = [(INPUTS_FIELD, &self.inputs), (OUTPUTS_FIELD, &self.outputs)].into_iter();
+        let directions = directions.filter(|(_, links)| !links.is_empty());
+        directions.map(move |(field, links)| {
             (field.into(), links.iter().map(index_line).collect::<String>().into())
         })
     }
 
     pub(super) fn for_job(spec: &JobSpec, status: &JobStatus) -> Self {
         let mut channels = spec.channel_uris();
-        let base = spec.model.as_ref().and_then(|model| model.from.parse::<ModelId>().ok());
-        let base = base.filter(|base| base.version.is_some()).map(|base| {
-            channels.remove(BASE_CHANNEL);
-            LineageLink::new(LineageNode::record(KIND_MODEL, base), "starts from")
-        });
+        let base_model = spec.model.as_ref().and_then(|model| model.from.parse::<ModelId>().ok());
+        let base_model =
+            base_model.filter(|base_model| base_model.version.is_some()).map(|base_model| {
+                channels.remove(BASE_CHANNEL);
+                LineageLink::new(LineageNode::record(KIND_MODEL, base_model), "starts from")
+            });
 
         let mut links = Self::for_run(&channels, &status.tracking, status.started_ms);
-        links.inputs.extend(base);
+        links.inputs.extend(base_model);
 
         let request = spec.requested.as_ref().map_or(&Value::Null, |it| &it.request);
         let image = request["AlgorithmSpecification"]["TrainingImage"].as_str();
@@ -147,10 +149,12 @@ impl LineageLinks {
         let mut links = Self::for_run(&spec.channels, &status.tracking, status.started_ms);
         let request = spec.request.as_ref().unwrap_or(&Value::Null);
         for link in &mut links.inputs {
-            // The channels of a processing job are numbered.
-            let number = link.label.strip_prefix("input-").and_then(|it| it.parse::<usize>().ok());
+            // A processing job's channels are called `input-N`. Use the name from the SageMaker
+            // request instead.
+            let input_index =
+                link.label.strip_prefix("input-").and_then(|it| it.parse::<usize>().ok());
             let input_name =
-                number.and_then(|it| request["ProcessingInputs"][it]["InputName"].as_str());
+                input_index.and_then(|it| request["ProcessingInputs"][it]["InputName"].as_str());
             link.label = input_name.unwrap_or(&link.label).to_owned();
         }
 
@@ -170,8 +174,8 @@ impl LineageLinks {
         let outputs =
             spec.outputs.iter().filter(|it| request.is_null() || it.folder != SAVED_OUTPUT);
         let configs = &request["ProcessingOutputConfig"]["Outputs"];
-        for (number, output) in outputs.enumerate() {
-            let label = configs[number]["OutputName"].as_str().unwrap_or(&output.folder);
+        for (output_index, output) in outputs.enumerate() {
+            let label = configs[output_index]["OutputName"].as_str().unwrap_or(&output.folder);
             links.outputs.push(LineageLink::new(LineageNode::data(&output.uri), label));
         }
         links
@@ -193,6 +197,7 @@ impl LineageLinks {
                 Some(channel) if dataset.digest_coverage().is_some() => channel.digest = digest,
                 // Data created in memory has no URI.
                 _ if !uri.starts_with('/') && !uri.contains("://") => {}
+                // A JSON object is not a URI, even if it contains `://`.
                 _ if uri.starts_with('{') => {}
                 _ => inputs.push(LineageLink {
                     digest,

@@ -37,7 +37,8 @@ pub struct LoggedModelSpec {
     /// The model's parameters. A value never changes once set.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
-    /// The last value of each metric, for each run and dataset. The runs have all values.
+    /// The last value of each metric, per run and dataset. The full history is stored with the
+    /// runs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub metrics: Vec<ModelMetric>,
     /// Whether the model was deleted through MLflow. Its files stay until the record is deleted.

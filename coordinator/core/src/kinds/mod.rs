@@ -8,7 +8,7 @@
 //! | file | contents | its table |
 //! |---|---|---|
 //! | here | a [`Kind`]: specification, status and reconciler | below |
-//! | `frontends/cli/src/commands/` | the command that creates one | `mod.rs` there |
+//! | `frontends/cli/src/commands/` | the command that creates a record | `mod.rs` there |
 //! | `frontends/console/src/` | the charts on its page | `lib.rs` there |
 //! | `frontends/sagemaker/src/` | a `Resource`, and its operations' responses | `lib.rs` there |
 //!

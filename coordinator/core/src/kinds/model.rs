@@ -48,7 +48,7 @@ pub static IMPORT_TASK: TaskType<ImportInput, ImportOutput> =
 /// The task that copies a model logged with MLflow to the store.
 pub static IMPORT_LOGGED_TASK: TaskType<ImportLoggedInput, ImportOutput> =
     TaskType::new("import a logged model", TaskWeight::Heavy);
-/// SageMaker's API hides a model with this tag, unless `CreateModel` created it.
+/// The SageMaker API omits models that have this tag, except those created by `CreateModel`.
 pub const HIDDEN_TAG: &str = "deleted-in-sagemaker";
 /// Columns used only by filters and triggers, and left out of tables.
 pub const HIDDEN_COLUMNS: [&str; 6] =
@@ -80,8 +80,9 @@ pub struct ModelSpec {
     /// The version whose files this one shares. A request can also give `NAME` or `NAME@ALIAS`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// Whether a user registered this version explicitly. If so, it is a new version (but see
-    /// [`ModelEdit`]) and does not track changes to its S3 data.
+    /// Whether a user registered this version explicitly. Registering creates a new version, unless
+    /// a pipeline step repeats an identical registration (see [`ModelEdit`]). A registered version
+    /// ignores later changes to its S3 data.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_registered: bool,
     /// Whether this is a SageMaker model package that belongs to no group.
@@ -123,8 +124,9 @@ pub struct SageMakerSource {
     /// A value that changes when the data does. `None` if the data has not been seen yet, so
     /// nothing is imported.
     pub fingerprint: Option<String>,
-    /// Whether the model keeps the `cluster deploy` handlers. Models from releases up to 2e51e9c
-    /// do, because their callers rely on them; later models use their image's handlers.
+    /// Whether the model uses the request handlers of `cluster deploy` instead of those of its
+    /// container image. Set for models from releases up to 2e51e9c, whose callers rely on that
+    /// behavior.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_plain_handlers: bool,
 }
@@ -163,10 +165,11 @@ fn is_zero(number: &u64) -> bool {
 pub struct ImportInput {
     /// The model to import.
     pub source: SageMakerSource,
-    /// The folder in the store. It belongs to this version alone, so deleting another one cannot harm it.
+    /// The destination folder in the store. No other version uses it, so deleting another version
+    /// cannot remove these files.
     pub key: String,
-    /// The request's [hub tokens](crate::hub_tokens), keyed by their ciphertext. The leader
-    /// decrypts and adds them.
+    /// The request's decrypted [hub tokens](crate::hub_tokens), keyed by their ciphertext. The
+    /// leader fills this in.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hub_tokens: BTreeMap<String, api::Secret>,
 }
@@ -209,7 +212,7 @@ pub fn state(model: &RecordOf<Model>) -> ModelState<'_> {
     match (model.spec.files.as_ref().or(imported), &model.status.failure) {
         (Some(files), _) => ModelState::Ready(files),
         (None, Some(failure)) => ModelState::Failed(failure),
-        (None, None) if is_logged(model) || model.spec.combination.is_some() => {
+        (None, None) if is_logged_with_mlflow(model) || model.spec.combination.is_some() => {
             ModelState::Importing
         }
         (None, None) if model.spec.source.is_none() => ModelState::Failed(REASON_NO_FILES),
@@ -219,7 +222,7 @@ pub fn state(model: &RecordOf<Model>) -> ModelState<'_> {
 }
 
 /// Returns whether the version's files come from a model logged with MLflow.
-fn is_logged(model: &RecordOf<Model>) -> bool {
+fn is_logged_with_mlflow(model: &RecordOf<Model>) -> bool {
     model.spec.source.is_none() && model.spec.annotations.uri.starts_with("mlflow-artifacts:/")
 }
 
@@ -252,7 +255,7 @@ pub fn serving_endpoints(model: &RecordOf<Model>) -> Vec<&str> {
 }
 
 /// Returns whether the version was registered or has been reviewed.
-pub fn has_approval(model: &RecordOf<Model>) -> bool {
+pub fn has_approval_status(model: &RecordOf<Model>) -> bool {
     model.spec.is_registered || !model.status.reviews.is_empty()
 }
 
@@ -292,7 +295,7 @@ pub fn sagemaker_version<'a>(
 ) -> Option<&'a RecordOf<Model>> {
     let candidates =
         versions.into_iter().filter(|model| model.desired_state != DesiredState::Deleted);
-    // SageMaker shows the other registered versions only as model packages.
+    // Registered versions without `files` appear in SageMaker only as model packages.
     let candidates =
         candidates.filter(|model| !model.spec.is_registered || model.spec.files.is_some());
     let selected = candidates.max_by_key(|model| (model.spec.source.is_some(), id(model).version));
@@ -313,16 +316,17 @@ pub fn to_flat_record(model: &RecordOf<Model>) -> ModelRecord {
     ModelRecord { name, version, job, algorithm, fact: artifact, created_ms }
 }
 
-/// Converts a record for clients of releases up to 2e51e9c. Returns `None` unless it is ready,
-/// because they know no other state.
+/// Converts a record for clients of releases up to 2e51e9c. Returns `None` if the version is not
+/// ready, because those clients treat every version as ready.
 pub fn to_legacy_json(record: &Value) -> Option<Value> {
     let model = api::json::convert::<RecordOf<Model>>(record).ok()?;
     matches!(state(&model), ModelState::Ready(_)).then(|| json!(to_flat_record(&model)))
 }
 
 /// Returns whether other versions may use the same store folder. `cluster import` and earlier
-/// releases name folders by content.
-pub fn may_be_shared(key: &str) -> bool {
+/// releases name folders by content hash. A hash has no `-`, unlike the per-version names from
+/// `import_key`.
+pub fn may_be_shared_folder(key: &str) -> bool {
     key.strip_prefix("imported/").is_some_and(|name| !name.contains('-'))
 }
 
@@ -354,7 +358,7 @@ pub(crate) fn built_in_instance(requested: Option<&InstanceType>) -> Option<Inst
 /// If the version is in use, returns a message that says what uses it and how to release it.
 fn in_use_message(view: &ReconcileView<'_>, id: &ModelId) -> Option<String> {
     let used_by_record = KINDS.iter().find_map(|kind| {
-        let name = (kind.hooks().find_model_user)(view, id)?;
+        let name = (kind.hooks().find_model_dependent)(view, id)?;
         let kind = kind.name();
         Some(format!("{kind} `{name}` uses model `{id}`: stop it, or wait for its end"))
     });
@@ -377,13 +381,13 @@ fn endpoint_using(view: &ReconcileView<'_>, model: &ModelId) -> Option<Name> {
             && !status.phase.is_terminal()
     };
 
-    let replicas =
+    let find_serving_replicas =
         || view.list_live(KIND_REPLICAS).into_iter().find(serves).map(|record| record.name);
     let mut endpoints = view.list_live::<EndpointRecord>(KIND_ENDPOINT).into_iter();
     endpoints
         .find(|record| record.status.uses_model(model))
         .map(|record| record.name)
-        .or_else(replicas)
+        .or_else(find_serving_replicas)
 }
 
 impl Kind for Model {
@@ -415,7 +419,8 @@ impl Kind for Model {
     ];
     const HOOKS: &'static KindHooks = &KindHooks {
         shares_names_with_jobs: true,
-        // After creation, only the source's references can change.
+        // After creation (revision 1), only the URIs in `source` can change, so only they are
+        // checked again.
         references: |record| match record.revision {
             ..=1 => Cow::Borrowed(&record.spec),
             _ => Cow::Owned(json!({ "source": record.spec["source"] })),
@@ -443,11 +448,11 @@ impl Kind for Model {
         let legacy: ModelRecord = api::json::convert(&record)?;
         let id = legacy.id().to_string();
         let ModelRecord { name, job, algorithm, fact: artifact, created_ms, .. } = legacy;
-        let job = Some(job).filter(|_| !may_be_shared(&artifact.key));
+        let job = Some(job).filter(|_| !may_be_shared_folder(&artifact.key));
 
-        // Such a model was imported through SageMaker's API, because `cluster import` only
-        // supported transformers. If the SageMaker model still exists, the migration replaces these
-        // tags.
+        // A model without a job was imported. In format 1, `cluster import` supported only
+        // transformers, so any other imported model came through SageMaker's API. If that SageMaker
+        // model still exists, the migration replaces these tags.
         let is_hidden = job.is_none() && algorithm != "transformer";
         let tags = is_hidden.then(|| (HIDDEN_TAG.into(), "true".into())).into_iter().collect();
 
@@ -480,7 +485,7 @@ impl Kind for Model {
             model.status.serving_periods.iter().map(|it| it.endpoint.as_str()).collect();
         let columns = [
             ("version", json!(version)),
-            ("approval", json!(has_approval(model).then(|| approval(model)))),
+            ("approval", json!(has_approval_status(model).then(|| approval(model)))),
             ("reviewer", json!(review.map(|last| &last.user))),
             ("reviewed", json!(review.map(|last| last.time_ms))),
             ("registered", json!(model.spec.is_registered.then_some(true))),
@@ -533,9 +538,10 @@ impl Kind for Model {
 
         let containers =
             to_flat_record(model).fact.chain.into_iter().flat_map(|chain| chain.containers);
-        let originals = containers.filter_map(|container| container.source_version);
+        let source_versions = containers.filter_map(|container| container.source_version);
         let inputs = inputs.chain(
-            originals.map(|id| LineageLink::new(LineageNode::record(KIND_MODEL, &id), "container")),
+            source_versions
+                .map(|id| LineageLink::new(LineageNode::record(KIND_MODEL, &id), "container")),
         );
 
         let endpoint_names: BTreeSet<&str> =
@@ -567,14 +573,14 @@ impl Kind for Model {
 
         // The fingerprint is part of the task name, so the import restarts if the data changes.
         let name = format!("import {}", fingerprint(model).map_or("", String::as_str));
-        // Both types of import have the same output.
+        // `IMPORT_LOGGED_TASK` has the same output type, so this reads the result of either task.
         let result = match IMPORT_TASK.result(view, &name) {
             Some(result) => result,
             None if model.desired_state == DesiredState::Stopped => {
                 Err("its import was stopped".to_owned())
             }
-            None if let Some(models) = &model.spec.combination => {
-                match models.import(&model.name, key, view, &mut plan) {
+            None if let Some(combination) = &model.spec.combination => {
+                match combination.import(&model.name, key, view, &mut plan) {
                     Some(result) => result,
                     None => return plan,
                 }

@@ -24,8 +24,8 @@ pub struct ModelCard;
 pub struct ModelCardSpec {
     /// The card's SageMaker name, which may contain capitals.
     pub title: String,
-    /// The document. It is serialized as `description` because moving the store does not rewrite
-    /// that field.
+    /// The document. Moving the store to a new location rewrites the URIs in records, except in
+    /// fields called `description`. The serialized name therefore keeps the document unchanged.
     #[serde(rename = "description")]
     pub content: String,
     /// The approval status, such as `Draft`.

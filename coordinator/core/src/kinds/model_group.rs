@@ -1,7 +1,8 @@
 //! Model registry groups. A group shares its name with its model versions, and holds their approval
 //! policy and aliases.
 //!
-//! Groups stay in Raft. A name needs no group until a version is registered, reviewed or given an alias.
+//! A model's versions can exist without a group. The group is created when a version is first
+//! registered, reviewed or given an alias. Groups stay in Raft and are never archived.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +74,7 @@ impl Kind for ModelGroup {
     ];
     const HOOKS: &'static KindHooks = &KindHooks {
         shares_names_with_jobs: true,
-        on_delete: |_, records, key| check_empty(records, &key.id),
+        on_delete: |_, records, key| check_no_registered_versions(records, &key.id),
         ..KindHooks::NONE
     };
     type Spec = ModelGroupSpec;
@@ -120,9 +121,9 @@ impl Kind for ModelGroup {
     }
 }
 
-/// Refuses to delete a group that still has registered versions, because that would lift its policy
-/// from them.
-fn check_empty(records: &Records, group: &str) -> Result<(), Rejection> {
+/// Rejects deleting a group that still has registered versions, because those versions would no
+/// longer be subject to its approval policy.
+fn check_no_registered_versions(records: &Records, group: &str) -> Result<(), Rejection> {
     let versions = records.list(KIND_MODEL, &format!("{group}:"));
     let mut versions =
         versions.filter_map(|(_, it)| serde_json::from_slice::<AnyRecord>(&it.json).ok());
@@ -161,17 +162,17 @@ pub(crate) fn validate_spec(
         spec.title = previous_title.or(short_name).unwrap_or(name.as_str()).to_owned();
     }
 
-    let chars = spec.title.chars().count();
-    let bytes = json!(spec).to_string().len();
-    if chars > MAX_TEXT_CHARS || bytes > MAX_SPEC_BYTES {
+    let title_length = spec.title.chars().count();
+    let spec_bytes = json!(spec).to_string().len();
+    if title_length > MAX_TEXT_CHARS || spec_bytes > MAX_SPEC_BYTES {
         return Err(Rejection::Invalid(format!(
-            "model-group `{name}` has {bytes} bytes and a title of {chars} characters, expected at most \
+            "model-group `{name}` has {spec_bytes} bytes and a title of {title_length} characters, expected at most \
              {MAX_SPEC_BYTES} and {MAX_TEXT_CHARS}"
         )));
     }
 
     if previous_title != Some(&spec.title) {
-        // A substring search is much faster than parsing each of 50,000 groups.
+        // There can be 50,000 groups, so filter by substring before parsing them.
         let title_json = json!(spec.title).to_string();
         let may_have_title =
             |json: &[u8]| str::from_utf8(json).is_ok_and(|json| json.contains(&title_json));
@@ -206,16 +207,17 @@ pub fn check_alias(alias: &str) -> Result<(), AliasError> {
 
 /// Derives a record name for a new group from its title.
 pub fn name_from_title(title: &str) -> Name {
-    let lower = title.to_lowercase();
-    lower.parse().unwrap_or_else(|_| {
-        let words = lower.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+    let lowercase_title = title.to_lowercase();
+    lowercase_title.parse().unwrap_or_else(|_| {
+        let words =
+            lowercase_title.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
         let slug: String = words.collect::<Vec<_>>().join("-").chars().take(56).collect();
         let name = slug.trim_end_matches('-').parse();
         name.unwrap_or_else(|_| "model".parse().expect("a name"))
     })
 }
 
-/// A text cannot be the alias of a model version.
+/// A string is not a valid alias for a model version.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum AliasError {
     /// The alias is malformed or reserved.

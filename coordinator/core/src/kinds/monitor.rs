@@ -1,8 +1,11 @@
 //! Monitors, which periodically run an analysis that compares a model's requests and responses with
 //! a baseline.
 //!
-//! A monitor owns its analyses, an alarm with the same name, and the trigger through which that
-//! alarm starts a pipeline.
+//! A monitor owns its analyses, an alarm with the monitor's name, and a trigger that starts a
+//! pipeline when the alarm is raised.
+//!
+//! Each run checks a *window* of captured request files. The *cursor* marks where the last window
+//! ended.
 //!
 //! Invariant: one analysis runs at a time, and the cursor advances in the transaction that records
 //! its result. So each file is checked once even if the leader changes, and a failed run's files
@@ -162,8 +165,12 @@ impl Kind for Monitor {
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
-        let run = record.spec.on_violation.iter().flat_map(|run| run.sources());
-        record.spec.command.source.iter().cloned().chain(run).collect()
+        let on_violation_sources = record
+            .spec
+            .on_violation
+            .iter()
+            .flat_map(|on_violation_sources| on_violation_sources.sources());
+        record.spec.command.source.iter().cloned().chain(on_violation_sources).collect()
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
@@ -231,15 +238,16 @@ fn check_input(input: &MonitorInput, view: &ReconcileView<'_>) -> Result<(), Str
     }
 }
 
-/// The record kind for SageMaker monitoring job definitions. These records are passive: a monitor
-/// copies what it needs.
+/// The record kind for SageMaker monitoring job definitions. These records only store settings,
+/// which a monitor copies.
 #[derive(Debug)]
 pub struct MonitorDefinition;
 
 impl Kind for MonitorDefinition {
     const NAME: &'static str = "monitor-definition";
     const IS_RECONCILED: bool = false;
-    /// The request that created the definition.
+    /// The request that created the definition. `EndpointConfigSpec` is reused because it only
+    /// wraps a request.
     type Spec = EndpointConfigSpec;
     type Status = ();
 }

@@ -1,7 +1,8 @@
-//! Notebooks: JupyterLab (`python/cohort/notebook`) as an app.
+//! Notebooks: JupyterLab (`python/cohort/notebook`) running as a web app on a worker.
 //!
-//! A notebook has one command for its whole life, because the user's files are that command's checkpoint folder. Each
-//! start resumes it. Invariant: the command is deleted only with its notebook, and no other command takes its name.
+//! A notebook uses the same command (child workload) for its whole life, because the user's files
+//! are stored in that command's checkpoint folder. Each start resumes the command. Invariant: the
+//! command is deleted only with its notebook, and no other command takes its name.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +74,7 @@ pub struct NotebookSpec {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NotebookStatus {
-    /// The notebook's phase: running while JupyterLab responds, and never succeeded.
+    /// The notebook's phase. It is `Running` while JupyterLab responds, and is never `Succeeded`.
     pub phase: Phase,
     /// Why the notebook is in this phase.
     pub reason: String,
@@ -91,7 +92,7 @@ pub struct NotebookStatus {
 impl NotebookSpec {
     /// Returns the idle timeout, or `None` if it is disabled.
     pub fn idle_timeout(&self) -> Option<TimeSpan> {
-        Some(self.idle.unwrap_or(DEFAULT_IDLE_TIMEOUT)).filter(|time| !time.0.is_zero())
+        Some(self.idle.unwrap_or(DEFAULT_IDLE_TIMEOUT)).filter(|timeout| !timeout.0.is_zero())
     }
 
     fn lifecycle_scripts(&self, view: &ReconcileView<'_>) -> Result<LifecycleSpec, String> {
@@ -110,8 +111,9 @@ impl NotebookSpec {
             ("COHORT_START_SCRIPT", self.start_script.clone()),
         ];
         let scripts = scripts.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
-        let idle_argument =
-            self.idle_timeout().map(|time| format!("--idle-seconds={}", time.0.as_secs_f64()));
+        let idle_argument = self
+            .idle_timeout()
+            .map(|timeout| format!("--idle-seconds={}", timeout.0.as_secs_f64()));
 
         Ok(CommandSpec {
             app: true,
@@ -146,7 +148,7 @@ impl Kind for Notebook {
         "cluster notebook\ncluster notebook NAME --gpus 1",
     ];
     const HOOKS: &'static KindHooks = &KindHooks {
-        keeps_command: true,
+        preserves_child_command: true,
         // See `python/cohort/notebook/idle.py`.
         activity: Some(ActivitySignal::IdleSince("idle_since")),
         ..KindHooks::NONE
@@ -216,11 +218,11 @@ impl Kind for Notebook {
             should_run && status.handled_start_counter != Some(spec.start_counter);
         let has_exited =
             command_status.is_none_or(|command_status| command_status.phase.is_terminal());
-        let must_wait = start_requested
+        let must_wait_for_stop = start_requested
             && command_status.is_some_and(|command_status| command_status.phase == Phase::Stopping);
 
         let (phase, reason) = match command_status {
-            _ if must_wait => (Phase::Queued, "waiting until it has stopped".to_owned()),
+            _ if must_wait_for_stop => (Phase::Queued, "waiting until it has stopped".to_owned()),
             _ if start_requested && has_exited => {
                 match view
                     .rejection
@@ -248,7 +250,7 @@ impl Kind for Notebook {
             _ => (status.phase, status.reason.clone()),
         };
 
-        if !must_wait {
+        if !must_wait_for_stop {
             status.handled_start_counter = Some(spec.start_counter);
         }
         if phase != status.phase {
@@ -272,7 +274,8 @@ fn phase_and_reason(
     command_status: &JobStatus,
     should_run: bool,
 ) -> (Phase, String) {
-    // For example, a start script failed or files could not be saved.
+    // The error message of the command's current attempt (its `generation`), for example from a
+    // failed start script or from saving the files.
     let error = command_status.first_cause.as_ref().and_then(|failure| match &failure.cause {
         ExitCause::Code { message, .. }
             if failure.generation == command_status.generation
@@ -289,7 +292,7 @@ fn phase_and_reason(
             (command_status.phase, command_status.reason.clone())
         }
         (Phase::Succeeded, _) => match spec.idle_timeout() {
-            Some(time) => (Phase::Stopped, format!("stopped after {time} without activity")),
+            Some(timeout) => (Phase::Stopped, format!("stopped after {timeout} without activity")),
             None => (Phase::Stopped, "stopped from within JupyterLab".to_owned()),
         },
         (phase, _) if phase == Phase::Stopping || !should_run => {

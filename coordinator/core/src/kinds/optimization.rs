@@ -1,5 +1,8 @@
-//! Model optimisations. One command converts a model to ONNX, then verifies and benchmarks it. On
-//! success, the saved model becomes a new version in the registry.
+//! Model optimisations. A command (a child workload) converts a model to ONNX, then verifies and
+//! benchmarks it. On success, the saved model becomes a new version in the registry.
+//!
+//! A *compilation* is the SageMaker form, which reads and writes model archives instead of registry
+//! versions.
 
 mod spec;
 
@@ -102,7 +105,7 @@ impl Kind for Optimization {
         "cluster optimize MODEL --data rows.csv",
     ];
     const HOOKS: &'static KindHooks =
-        &KindHooks { find_model_user: optimization_using, ..KindHooks::NONE };
+        &KindHooks { find_model_dependent: optimization_using, ..KindHooks::NONE };
     type Spec = OptimizationSpec;
     type Status = OptimizationStatus;
 
@@ -176,8 +179,8 @@ impl Kind for Optimization {
         row.with_columns(columns).with_columns(metrics)
     }
 
-    // Only compilations need links. Otherwise the command links to the model and data, and the new
-    // version links to the command.
+    // Only compilations need links. For other optimisations the lineage is already complete: the
+    // command links to the model and data, and the new version links to the command.
     fn links(record: &RecordOf<Self>) -> LineageLinks {
         let Some(Compilation { source, .. }) = &record.spec.compilation else {
             return LineageLinks::default();
@@ -213,8 +216,9 @@ impl Kind for Optimization {
     }
 }
 
-/// Ensures that an optimised copy cannot bypass a rejection or an approval policy. In a group that
-/// requires approval, the copy needs its own.
+/// Ensures that an optimised copy cannot bypass a rejection or an approval policy. If the target
+/// group requires approval, the copy will be reviewed there, so it is enough that the original was
+/// not rejected.
 fn check_approval(
     original: &RecordOf<Model>,
     group: &Name,
@@ -245,8 +249,8 @@ fn submit_command(
 ) -> Option<FinalState> {
     if record.desired_state != DesiredState::Running {
         return Some((Phase::Stopped, "stopped by a user".into()));
-    } else if let Some(refusal) = &view.rejection {
-        return fail(refusal);
+    } else if let Some(rejection) = &view.rejection {
+        return fail(rejection);
     } else if record.status.is_submitted {
         return fail("its command was deleted");
     }
@@ -311,11 +315,11 @@ fn track_command(
     status.started_ms = command_status.started_ms;
     status.metrics.clone_from(&command_status.metrics);
 
-    let last_failure =
+    let current_attempt_failure =
         command_status.first_cause.as_ref().filter(|it| it.generation == command_status.generation);
     match (
         publish::effective_phase(&command.spec.outputs, command_status),
-        last_failure.map(|failure| &failure.cause),
+        current_attempt_failure.map(|failure| &failure.cause),
     ) {
         (Phase::Succeeded, _) if record.spec.compilation.is_some() => {
             Some((Phase::Succeeded, format_speedup(status)))
@@ -358,8 +362,8 @@ fn register_result(
 
     let registration_failure =
         |reason: &str| fail(format!("its result cannot be registered: {reason}"));
-    if let Some(refusal) = &view.rejection {
-        return registration_failure(refusal);
+    if let Some(rejection) = &view.rejection {
+        return registration_failure(rejection);
     } else if record.desired_state == DesiredState::Deleted && !status.is_registered {
         return Some((Phase::Stopped, "stopped by a user".into()));
     } else if status.is_registered {
@@ -378,8 +382,8 @@ fn register_result(
 
     // The original may have been rejected in the meantime.
     let original = view.get::<RecordOf<Model>>(KIND_MODEL, &spec.model);
-    if let Some(Err(refusal)) = original.map(|it| check_approval(&it, group, view)) {
-        return registration_failure(&refusal.to_string());
+    if let Some(Err(rejection)) = original.map(|it| check_approval(&it, group, view)) {
+        return registration_failure(&rejection.to_string());
     }
 
     let precision = if spec.int8 { " in int8" } else { "" };

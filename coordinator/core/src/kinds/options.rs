@@ -22,7 +22,7 @@ const DATA_KEY_WORDS: [&str; 10] =
 pub struct CommandLineParameter {
     /// The name without leading dashes or Hydra's `+`.
     pub name: String,
-    /// `true` for a flag. Several numbers are joined by spaces.
+    /// The value, which is `true` for a flag. Several numbers are joined by spaces.
     pub value: String,
     /// The indices of the arguments that make up the parameter.
     pub argv_range: Range<usize>,
@@ -61,11 +61,11 @@ pub fn by_name(argv: &[String]) -> BTreeMap<String, CommandLineParameter> {
 
 fn parse_at(argv: &[String], index: usize) -> Option<CommandLineParameter> {
     let word = &argv[index];
-    let make_parameter = |name: &str, value: String, count: usize| {
+    let make_parameter = |name: &str, value: String, word_count: usize| {
         Some(CommandLineParameter {
             name: name.to_owned(),
             value,
-            argv_range: index..index + count,
+            argv_range: index..index + word_count,
         })
     };
 
@@ -119,12 +119,12 @@ pub(super) fn is_secret(name: &str, value: &str) -> bool {
 /// Returns the command line with secret values redacted.
 pub(super) fn redact_secrets(argv: &[String]) -> Vec<String> {
     let mut redacted = argv.to_vec();
-    for CommandLineParameter { name, value, argv_range: words } in parse_parameters(argv) {
+    for CommandLineParameter { name, value, argv_range } in parse_parameters(argv) {
         if is_secret(&name, &value) {
-            if let Some((option, _)) = argv[words.start].split_once('=') {
-                redacted[words.start] = format!("{option}={REDACTED}");
+            if let Some((option, _)) = argv[argv_range.start].split_once('=') {
+                redacted[argv_range.start] = format!("{option}={REDACTED}");
             }
-            redacted[words.start + 1..words.end].fill(REDACTED.to_owned());
+            redacted[argv_range.start + 1..argv_range.end].fill(REDACTED.to_owned());
         }
     }
     redacted

@@ -114,6 +114,7 @@ impl Kind for PipelineCopy {
         _: &ReconcileView<'_>,
     ) -> Result<(), Rejection> {
         let rejection = || Rejection::Invalid("only a run copies its pipeline".into());
+        // A copy must have a parent, which is its run.
         record.parent.as_ref().map(drop).ok_or_else(rejection)
     }
 
@@ -140,6 +141,8 @@ impl Kind for PipelineRun {
         spec: &PipelineRunSpec,
         view: &ReconcileView<'_>,
     ) -> Result<String, Rejection> {
+        // A request that has the pipeline's name asks for a generated id. Any other name is used as
+        // the id.
         if !crate::full_name::is_same_name(name, &spec.pipeline) {
             return Ok(name.to_string());
         }

@@ -1,4 +1,5 @@
-//! Decides when the results of a job or command are published.
+//! Decides when a workload's results are published, that is, copied to the output URIs that the
+//! user specified.
 
 use api::records::{JobStatus, Phase, Record};
 use api::spec::buckets::{OutputSpec, Publication, PublishOutcome, PublishTime};
@@ -34,33 +35,37 @@ pub(super) fn reconcile<S>(
         return ReconcilePlan::default();
     }
 
-    let is_last = status.phase.is_terminal();
+    let is_final = status.phase.is_terminal();
     outputs.retain(|output| match output.when {
-        PublishTime::Continuously => is_last || status.started_ms.is_some(),
-        PublishTime::AtEnd => is_last,
-        PublishTime::UnlessFailed => is_last && status.phase != Phase::Failed,
+        PublishTime::Continuously => is_final || status.started_ms.is_some(),
+        PublishTime::AtEnd => is_final,
+        PublishTime::UnlessFailed => is_final && status.phase != Phase::Failed,
     });
-    let (Ok(command), true) = (record.id.parse(), is_last || !outputs.is_empty()) else {
+    let (Ok(command), true) = (record.id.parse(), is_final || !outputs.is_empty()) else {
         return ReconcilePlan::default();
     };
 
-    let round = view.now.0 / INTERVAL_MS;
-    let name = match status.ended_ms.filter(|_| is_last) {
+    let interval_index = view.now.0 / INTERVAL_MS;
+    let name = match status.ended_ms.filter(|_| is_final) {
         // A new task name cancels any publication in progress.
         Some(ended_ms) => format!("end {ended_ms}"),
         // Only one publication runs at a time. If it fails, the next one catches up.
-        None => view.running_tasks().next().map_or_else(|| format!("round {round}"), str::to_owned),
+        None => view
+            .running_tasks()
+            .next()
+            .map_or_else(|| format!("round {interval_index}"), str::to_owned),
     };
-    if let Some(result) = PUBLISH_TASK.result(view, &name).filter(|_| is_last) {
+    if let Some(result) = PUBLISH_TASK.result(view, &name).filter(|_| is_final) {
         record_outcome(status, result.err(), view.now);
         return ReconcilePlan::default();
     }
 
-    let input = Publication { command, outputs, is_last, checkpoints, model, is_shared: false };
-    let wake = (!is_last).then_some(Millis((round + 1) * INTERVAL_MS));
+    let input =
+        Publication { command, outputs, is_last: is_final, checkpoints, model, is_shared: false };
+    let wake_at = (!is_final).then_some(Millis((interval_index + 1) * INTERVAL_MS));
     ReconcilePlan {
         tasks: vec![PUBLISH_TASK.task(name, &input)],
-        wake_at: wake,
+        wake_at,
         ..ReconcilePlan::default()
     }
 }
@@ -96,7 +101,7 @@ pub fn effective_phase(outputs: &[OutputSpec], status: &JobStatus) -> Phase {
 
 /// Returns whether the workload failed only because publishing did. A workload that failed earlier
 /// keeps its own reason.
-pub fn has_failed(status: &JobStatus) -> bool {
+pub fn failed_to_publish(status: &JobStatus) -> bool {
     let error = status.publish_outcome.as_ref().and_then(|it| it.error.as_deref());
     error.is_some_and(|error| status.reason.ends_with(error))
 }

@@ -1,5 +1,5 @@
-//! Experiment-tracking runs of programs outside the cluster, which `Command::Log` creates and
-//! updates. Also has helpers shared with jobs and commands, which count as runs too.
+//! Experiment-tracking runs of programs outside the cluster. `Command::Log` requests create and
+//! update them. The helpers here also serve the cluster's own workloads, which count as runs too.
 
 mod attributes;
 mod compare;
@@ -27,8 +27,9 @@ use crate::records::Records;
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
-/// The key of the job detail that says whether the script's first MLflow run represents the job,
-/// and whether the script started more runs.
+/// A key in a job's tracking `details`. The entry records whether the job adopted the first MLflow
+/// run that its script started (so that both are one run), and whether the script started more
+/// runs.
 pub const ADOPTION_DETAIL_KEY: &str = "mlflow.adoption";
 
 /// The record kind for runs outside the cluster.
@@ -62,7 +63,8 @@ impl Kind for ExternalRun {
         "details.",
     ];
     const IS_RECONCILED: bool = false;
-    // A crashed program never reports its end.
+    // A crashed program never reports its end, so waiting for the end would keep its run in Raft
+    // forever.
     const IS_ARCHIVED_WHEN_IDLE: bool = true;
     type Spec = ();
     type Status = ExternalRunStatus;
@@ -137,7 +139,7 @@ pub fn is_external_run_id(text: &str) -> bool {
 /// the newest.
 ///
 /// # Errors
-/// `NotFound`, or `Unavailable` if it may be in the archive.
+/// `NotFound`, or `Unavailable` if the archive of ended records must be read first.
 pub fn find(records: &Records, text: &str) -> Result<RecordKey, Rejection> {
     let id = text.strip_prefix('@');
     // Avoid reading the archive if possible.
@@ -178,7 +180,7 @@ pub fn check_active(records: &Records, id: &str, tracking: &RunTracking) -> Resu
 /// Returns whether the run's experiment is discarded, which discards the run too.
 ///
 /// # Errors
-/// `Unavailable` if the experiment is in the archive, which cannot be read.
+/// `Unavailable` if the experiment is archived and the archive cannot be read now.
 pub fn is_experiment_discarded(records: &Records, json: &[u8]) -> Result<bool, Rejection> {
     #[derive(Default, Deserialize)]
     #[serde(default)]

@@ -1,4 +1,4 @@
-//! Schedules, which start a job, command or pipeline at recurring times.
+//! Schedules, which start a job, a command (a user program) or a pipeline at recurring times.
 //!
 //! Invariant: a due time is removed from the status in the same transaction that submits its run,
 //! so it runs once even if the leader changes.
@@ -29,8 +29,8 @@ pub const SCHEDULE_TAG: &str = "schedule";
 pub const TIME_TAG: &str = "scheduled-for";
 /// The environment variable that gives a command its scheduled time.
 const TIME_VARIABLE: &str = "CLUSTER_SCHEDULED_TIME";
-/// A time that is overdue by more than this was missed in an outage. A leader change takes much
-/// less.
+/// A run that is overdue by more than this counts as missed in an outage. A leader change is much
+/// shorter, so it causes no missed runs.
 const MISSED_AFTER_MS: u64 = 60_000;
 /// Maximum number of missed times that are examined and counted after one outage.
 const MAX_MISSED_COUNTED: usize = 1_000;
@@ -39,8 +39,8 @@ const MAX_MISSED_COUNTED: usize = 1_000;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleSpec {
-    /// The template for each run. Jobs and commands all share its name, so their models are
-    /// versions of one model.
+    /// The template for each run. Every job or command started from it has the template's name, so
+    /// the models that they produce are versions of one model.
     pub run: ChildSpec,
     /// The run parameters that receive the scheduled time, as `time` (local) or `utc`.
     #[serde(default, skip_serializing_if = "ParameterBindings::is_empty")]
@@ -116,7 +116,7 @@ pub struct ScheduleStatus {
     pub reason: String,
     /// The next scheduled time.
     pub next_ms: Option<u64>,
-    /// The times whose runs wait for their turn.
+    /// The scheduled times of the runs that are due but have not started yet.
     pub waiting_ms: Vec<u64>,
     /// The active runs and run counters.
     #[serde(flatten)]
@@ -216,6 +216,7 @@ impl Kind for Schedule {
                 return finish(status, Phase::Failed, reason.to_string(), now);
             }
             _ => {
+                // The runs of an AWS schedule outlive it, so do not wait for them to stop.
                 status.runs.running.retain(|_| spec.request.is_none());
                 let (phase, reason) = status.runs.stop_state();
                 return finish(status, phase, reason, now);
@@ -226,6 +227,7 @@ impl Kind for Schedule {
             status.next_ms = None;
         }
         queue_due_runs(spec, status, &times, now);
+        // Queue a run if a user has triggered one manually.
         if std::mem::replace(&mut status.triggers, spec.triggers) < spec.triggers {
             status
                 .waiting_ms

@@ -140,8 +140,8 @@ impl RunTracker {
     }
 }
 
-/// Rejects a template from which no run could start. `check_field` accepts the name of an available
-/// event field, or says which ones exist.
+/// Rejects a template from which no run could start. `check_field` validates the name of an event
+/// field; its error lists the available fields.
 pub(super) fn check_template(
     template: &ChildSpec,
     bindings: &ParameterBindings,
@@ -157,10 +157,11 @@ pub(super) fn check_template(
         )));
     }
 
-    let mut trial_run = template.clone();
+    // Try the bindings on a copy, with `/` as a placeholder value.
+    let mut scratch_run = template.clone();
     for (name, field) in bindings {
         let result = check_field(field)
-            .and_then(|()| bind_parameter(&mut trial_run, name, &"/".into(), None));
+            .and_then(|()| bind_parameter(&mut scratch_run, name, &"/".into(), None));
         result.map_err(|reason| invalid(format!("cannot pass {}: {reason}", quoted(field))))?;
     }
 
@@ -251,7 +252,8 @@ pub(super) fn build_run(
         ChildSpec::Workload(_) => {}
         ChildSpec::Record(apply) => {
             apply.expected = Precondition::Absent;
-            // Workloads and the runs of pipelines get their numbers from the leader.
+            // Make the name unique. For workloads and pipeline runs, the leader adds the number
+            // itself.
             if apply.kind != KIND_PIPELINE_RUN {
                 apply.name = apply.name.with_number_suffix(view.records().applied_index() + 1);
             }
@@ -260,17 +262,19 @@ pub(super) fn build_run(
     Ok(run)
 }
 
-/// Sets a workload's channel, a command's variable, a pipeline's parameter, or a string field of
-/// another specification. `path` is the local file behind `value`, if that is an object stored in a
-/// folder.
+/// Passes `value` to the run under `name`. Depending on the run, `name` is a data channel, an
+/// environment variable, a pipeline parameter, or a string field of the specification.
+///
+/// If `value` is the URI of an object that is stored as a local file, `path` is that file's path.
 fn bind_parameter(
     run: &mut ChildSpec,
     name: &str,
     value: &Value,
     path: Option<&Value>,
 ) -> Result<(), String> {
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let data_uri = match text(path.unwrap_or(value)) {
+    let to_plain_string =
+        |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let data_uri = match to_plain_string(path.unwrap_or(value)) {
         path if path.starts_with('/') => format!("file://{path}"),
         uri => uri,
     };
@@ -293,14 +297,14 @@ fn bind_parameter(
                 return Err(format!("{} is no channel, and no name of a variable", quoted(name)));
             }
             // An environment variable cannot contain NUL.
-            command.environment.insert(name.to_owned(), text(value).replace('\0', " "));
+            command.environment.insert(name.to_owned(), to_plain_string(value).replace('\0', " "));
         }
         ChildSpec::Workload(WorkloadSpec::Replicas(_)) => {}
         ChildSpec::Record(ApplyRequest { kind, spec, .. }) if kind == KIND_PIPELINE_RUN => {
             let mut run_spec: PipelineRunSpec =
                 api::json::convert(&*spec).map_err(|error| error.to_string())?;
             // The pipeline parses the string as the parameter's type.
-            run_spec.parameters.insert(name.to_owned(), text(value).into());
+            run_spec.parameters.insert(name.to_owned(), to_plain_string(value).into());
             *spec = serde_json::json!(run_spec);
         }
         ChildSpec::Record(ApplyRequest { kind, spec, .. }) => {
@@ -311,7 +315,7 @@ fn bind_parameter(
                     quoted(name)
                 ));
             };
-            *field = if field.contains("://") { data_uri } else { text(value) };
+            *field = if field.contains("://") { data_uri } else { to_plain_string(value) };
         }
     }
     Ok(())

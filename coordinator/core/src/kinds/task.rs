@@ -59,7 +59,8 @@ impl<In, Out> TaskType<In, Out> {
         BackgroundTask { input: (self.input.encode)(input), addresses, ..self.keep_alive(name) }
     }
 
-    /// Creates an entry that keeps a task from the previous plan, without resending its input.
+    /// Creates a plan entry for a task that was already requested, without resending its input. The
+    /// leader forgets any task that the latest plan does not list.
     pub fn keep_alive(&self, name: impl Into<String>) -> BackgroundTask {
         BackgroundTask {
             name: name.into(),

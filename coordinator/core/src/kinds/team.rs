@@ -1,6 +1,6 @@
 //! The record kinds for access control: users, projects, keys, bucket ownership, restricted
-//! locations, and whether roles are enabled. `rights.rs` reads them. They never leave Raft, so
-//! every coordinator can check a request immediately.
+//! locations, and whether roles are enabled. `permissions.rs` reads them. They stay in the Raft
+//! state and are never archived, so every coordinator can check a request immediately.
 
 pub mod closed_locations;
 pub mod identity;
@@ -11,7 +11,7 @@ mod user;
 pub mod webhooks;
 
 use api::protocol::command::{ApplyRequest, Precondition};
-use api::protocol::tenant::is_plain_bucket;
+use api::protocol::tenant::is_unambiguous_bucket_name;
 use api::records::DesiredState;
 use api::records::{DEFAULT_PROJECT, Phase};
 use api::spec::buckets::{is_outside_s3, object_path};
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 pub use self::closed_locations::{ClosedLocations, ClosedLocationsSpec};
 pub use self::identity::{Invitation, WorkerIdentity};
-pub(crate) use self::key::bind_keys;
+pub(crate) use self::key::bind_endpoint_keys_to_project;
 pub use self::key::{ApiKey, ApiKeySpec};
 pub use self::project::{
     Project, ProjectSpec, ProjectSpecError, RemovedProjectFiles, SET_ASIDE_TASK, project_spec,
@@ -46,7 +46,7 @@ pub const CLUSTER_WIDE_KINDS: [&str; 8] = [
     WorkerIdentity::NAME,
     Invitation::NAME,
 ];
-/// The bucket that a folder-backed store provides for all projects.
+/// The bucket that all projects share when the cluster's store is a local folder.
 pub(crate) const BUILT_IN_BUCKET: &str = "cohort";
 
 /// Returns whether `kind` is the bucket kind or a cluster-wide kind.
@@ -65,8 +65,9 @@ fn read_all<K: Kind>(records: &Records) -> Vec<RecordOf<K>> {
     records.list_live(K::NAME, "").filter_map(|(key, _)| read::<K>(records, &key.id)).collect()
 }
 
-/// Builds the list row for a record that stays in Raft.
-fn resident_row<K: Kind>(record: &RecordOf<K>, reason: &str, values: Vec<Value>) -> ListRow {
+/// Builds a list row without an end time, so that the record is never moved from Raft to the
+/// archive.
+fn never_archived_row<K: Kind>(record: &RecordOf<K>, reason: &str, values: Vec<Value>) -> ListRow {
     ListRow::new(Phase::Succeeded, reason, record.created_ms, None)
         .with_columns(K::COLUMNS.iter().zip(values))
 }
@@ -94,7 +95,7 @@ pub fn claim_bucket_request(bucket: &str) -> ApplyRequest {
 /// Returns whether an unclaimed bucket belongs to the default project. A bucket that another
 /// project gave up does not.
 pub fn is_open_to_default_project(records: &Records, bucket: &str) -> bool {
-    is_plain_bucket(bucket)
+    is_unambiguous_bucket_name(bucket)
         && bucket != BUILT_IN_BUCKET
         && !is_strict(records)
         && tombstones::read(records, Bucket::NAME, bucket).is_none()
@@ -137,8 +138,8 @@ impl Kind for Bucket {
             )));
         }
 
-        // With a store in S3, this name can be claimed: the claim confirms that the bucket is not a
-        // stranger's.
+        // If the store is in S3, `cohort` is an ordinary bucket that anybody might own. A project
+        // may then claim it, which confirms that it is the project's own bucket.
         if name == BUILT_IN_BUCKET && !view.store_uri.starts_with("s3://") {
             return Err(Rejection::Invalid(format!(
                 "the bucket `{name}` is the cluster's own: each project has `s3://{name}/projects/PROJECT/` in it"
@@ -148,7 +149,7 @@ impl Kind for Bucket {
     }
 
     fn row(record: &RecordOf<Self>) -> ListRow {
-        resident_row::<Self>(
+        never_archived_row::<Self>(
             record,
             &format!("belongs to project `{}`", record.project()),
             Vec::new(),
@@ -160,8 +161,8 @@ impl Kind for Bucket {
 #[derive(Debug)]
 pub struct Roles;
 
-/// The roles setting. Never add a field: earlier releases treat a record that they cannot read as
-/// enabled.
+/// The roles setting. Never add a field: earlier releases could not parse the record, and would
+/// then assume that roles are enabled.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RolesSpec {
@@ -224,7 +225,7 @@ impl Kind for Roles {
 
     fn row(record: &RecordOf<Self>) -> ListRow {
         let reason = if record.spec.enabled { "roles are on" } else { "roles are off" };
-        resident_row::<Self>(record, reason, Vec::new())
+        never_archived_row::<Self>(record, reason, Vec::new())
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
@@ -235,16 +236,18 @@ impl Kind for Roles {
 
 /// Returns whether every caller needs a key, a session or the cluster's token.
 pub fn roles_enabled(records: &Records) -> bool {
+    // A record that exists but cannot be read counts as enabled.
     records.get_live(Roles::NAME, Roles::ID).is_some()
         && read::<Roles>(records, Roles::ID).is_none_or(|record| record.spec.enabled)
 }
 
 /// Returns whether a record of this kind can change [`is_strict`].
-pub(crate) fn sets_strictness(kind: &str) -> bool {
+pub(crate) fn affects_strict_mode(kind: &str) -> bool {
     [Roles::NAME, ClosedLocations::NAME].contains(&kind)
 }
 
-/// Returns whether roles were enabled with `--strict`.
+/// Returns whether roles were enabled with `--strict`. Strict mode closes unclaimed buckets and
+/// limits webhooks to an allowlist.
 pub fn is_strict(records: &Records) -> bool {
     records.get_live(ClosedLocations::NAME, ClosedLocations::ID).is_some()
         && read::<ClosedLocations>(records, ClosedLocations::ID)

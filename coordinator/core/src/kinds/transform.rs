@@ -1,6 +1,8 @@
-//! Batch transforms, which run a model on every record in a set of files. A transform waits for its
-//! model and starts one command, whose processes do the work (`serve/src/transform.rs`). The engine
-//! places those processes and restarts lost ones.
+//! Batch transforms, which run a model on every record in a set of files.
+//!
+//! A transform waits for its model, then starts a command (a child workload) whose processes do the
+//! work; see `serve/src/transform.rs`. The leader assigns those processes to workers, and restarts
+//! them if they are lost.
 
 mod error;
 
@@ -36,7 +38,7 @@ use crate::text::{format_count, truncate_for_record};
 
 /// Maximum number of instances. Each one reports its progress to the command's record.
 const MAX_INSTANCES: u32 = 256;
-/// How many times the processes restart after model crashes with no saved progress in between.
+/// Maximum number of consecutive restarts after the model crashes. Saved progress resets the count.
 const MAX_CRASH_RESTARTS: u32 = 2;
 /// Maximum number of retries per request.
 const MAX_RETRIES: u32 = 10;
@@ -135,7 +137,7 @@ impl TransformSpec {
     /// Returns a message with the invalid value and what was expected.
     pub fn validate(&self) -> Result<(), TransformSpecError> {
         let BatchConfig { data, output, payload, concurrency, retries, timeout, .. } = &self.batch;
-        let payload = payload.map_or(0, |it| it.0);
+        let payload_bytes = payload.map_or(0, |it| it.0);
         let concurrent_requests = concurrency.map_or(1, u32::from);
         let instances = self.instances.unwrap_or(RankCount::Fixed(NonZeroU32::MIN));
         for (label, actual, max) in [
@@ -152,15 +154,15 @@ impl TransformSpec {
             }
         }
 
-        if payload.saturating_mul(concurrent_requests.into()) > MAX_PAYLOAD_BYTES {
+        if payload_bytes.saturating_mul(concurrent_requests.into()) > MAX_PAYLOAD_BYTES {
             return Err(TransformSpecError::PayloadTooLarge {
                 concurrency: concurrent_requests,
-                payload: ByteSize(payload),
+                payload: ByteSize(payload_bytes),
             });
         }
 
         let is_binary = matches!(self.batch.split, Some(SplitType::RecordIo | SplitType::TfRecord));
-        let types = [&self.batch.content_type, &self.batch.accept].into_iter().flatten();
+        let content_types = [&self.batch.content_type, &self.batch.accept].into_iter().flatten();
         let is_printable_ascii =
             |text: &String| text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
         // If both are the same folder, the outputs are written next to the data, which is fine.
@@ -175,7 +177,10 @@ impl TransformSpec {
             (instances.min() > instances.max(), TransformSpecError::EmptyInstanceRange),
             (timeout.is_some_and(|it| it.0.is_zero()), TransformSpecError::ZeroTimeout),
             (is_binary && self.batch.has_filters(), TransformSpecError::FiltersOnBinaryData),
-            (!types.into_iter().all(is_printable_ascii), TransformSpecError::NonAsciiContentType),
+            (
+                !content_types.into_iter().all(is_printable_ascii),
+                TransformSpecError::NonAsciiContentType,
+            ),
         ];
         if let Some((_, problem)) = problems.into_iter().find(|(applies, _)| *applies) {
             return Err(problem);
@@ -243,7 +248,7 @@ impl Kind for Transform {
         "cluster transform MODEL --data rows.csv --output scores.csv",
     ];
     const HOOKS: &'static KindHooks =
-        &KindHooks { find_model_user: transform_using, ..KindHooks::NONE };
+        &KindHooks { find_model_dependent: transform_using, ..KindHooks::NONE };
     type Spec = TransformSpec;
     type Status = TransformStatus;
 
@@ -264,8 +269,8 @@ impl Kind for Transform {
     ) -> Result<(), Rejection> {
         let name = &record.name;
         if let Some(previous) = previous {
-            // Reapplying the same spec is allowed: it clears a stop, so that the command can be
-            // resumed.
+            // Reapplying the same spec is allowed. It resets a stopped transform's desired state to
+            // running, so that its command can be resumed.
             let text = format!("transform `{name}` already exists: choose another name");
             return (previous.spec == record.spec).then_some(()).ok_or(Rejection::Exists(text));
         }
@@ -359,17 +364,17 @@ fn write_capture_manifests(
 /// Returns the command to submit once the model is ready. An error holds the transform's terminal
 /// phase and reason.
 fn command_to_submit(
-    desired: DesiredState,
+    desired_state: DesiredState,
     name: &Name,
     spec: &TransformSpec,
     status: &mut TransformStatus,
     view: &ReconcileView<'_>,
 ) -> Result<Option<CommandSpec>, (Phase, String)> {
     let fail = |reason: String| Err((Phase::Failed, reason));
-    if desired != DesiredState::Running {
+    if desired_state != DesiredState::Running {
         return Err((Phase::Stopped, "stopped by a user".into()));
-    } else if let Some(refusal) = &view.rejection {
-        return fail(refusal.clone());
+    } else if let Some(rejection) = &view.rejection {
+        return fail(rejection.clone());
     } else if status.is_submitted {
         return fail("its command was deleted".into());
     }
@@ -402,7 +407,8 @@ impl TransformStatus {
             (records.saturating_add(shard.records), bytes.saturating_add(shard.bytes))
         });
         if let Some(first) = command_status.progress.iter().find(|shard| shard.total_files > 0) {
-            // New processes need a while to count what is saved.
+            // Restarted processes report low counts until they have recounted the saved results. Do
+            // not let the progress go backwards meanwhile.
             let has_same_input =
                 (self.total_files, self.total_bytes) == (first.total_files, first.total_bytes);
             if !has_same_input || bytes >= self.bytes || command_status.phase == Phase::Succeeded {
@@ -415,21 +421,22 @@ impl TransformStatus {
 
         let records = format_count(self.records as usize, "record");
         let files = format_count(self.total_files as usize, "file");
-        let last_failure = command_status
+        let current_attempt_failure = command_status
             .first_cause
             .as_ref()
             .filter(|it| it.generation == command_status.generation);
-        self.reason = match (command_status.phase, last_failure.map(|failure| &failure.cause)) {
-            (Phase::Succeeded, _) => format!("answered {records} in {files}"),
-            (Phase::Running, None) if command_status.progress.is_empty() => {
-                "loading the model".to_owned()
-            }
-            (Phase::Running, None) => format!("answered {records} so far"),
-            (Phase::Failed, Some(ExitCause::Code { message, .. })) if !message.is_empty() => {
-                message.clone()
-            }
-            _ => command_status.reason.clone(),
-        };
+        self.reason =
+            match (command_status.phase, current_attempt_failure.map(|failure| &failure.cause)) {
+                (Phase::Succeeded, _) => format!("answered {records} in {files}"),
+                (Phase::Running, None) if command_status.progress.is_empty() => {
+                    "loading the model".to_owned()
+                }
+                (Phase::Running, None) => format!("answered {records} so far"),
+                (Phase::Failed, Some(ExitCause::Code { message, .. })) if !message.is_empty() => {
+                    message.clone()
+                }
+                _ => command_status.reason.clone(),
+            };
 
         self.phase = command_status.phase;
         self.command = Some(id.clone());

@@ -3,8 +3,8 @@
 //! Both sources create [`TriggerEvent`] records, which queue up as children of their trigger.
 //! Invariants:
 //! - an event is recorded in the same transaction as its cause, and removed in the transaction that
-//!   starts its run, so it runs once even if the leader changes;
-//! - the event for a webhook is removed after its delivery, so it arrives at least once.
+//!   starts its run, so it starts one run even if the leader changes;
+//! - the event for a webhook is removed only after its delivery, so it arrives at least once.
 
 mod event;
 mod objects;
@@ -112,7 +112,7 @@ pub struct TriggerStatus {
     pub retries: BTreeMap<String, EventFailure>,
     /// The most recent events that were abandoned.
     pub failures: Vec<EventFailure>,
-    /// The start of the current one-hour window, and the number of runs in it.
+    /// For rate limiting: (the start of the current one-hour window in ms, the runs started in it).
     #[serde(rename = "hour")]
     pub hourly_runs: (u64, u32),
     /// The store key of the listing of objects already seen.
@@ -285,10 +285,11 @@ impl Kind for Trigger {
 
         let spec = &record.spec;
         let status = &mut record.status;
-        let last_failure = status.retries.values().next().map(|retry| {
+        let oldest_retry_error = status.retries.values().next().map(|retry| {
             format!("{} failed: {}", format_count(retry.attempts as usize, "attempt"), retry.reason)
         });
-        let detail = spec.paused.then(|| "paused".to_owned()).or(throttle_reason).or(last_failure);
+        let detail =
+            spec.paused.then(|| "paused".to_owned()).or(throttle_reason).or(oldest_retry_error);
         let detail = detail.or_else(|| status.scan_error.clone());
 
         status.phase = Phase::Running;
@@ -341,7 +342,7 @@ fn check_url(url: &str, view: &ReconcileView<'_>) -> Result<(), String> {
     }
 }
 
-/// A text cannot be the name of a topic.
+/// A string is not a valid topic name.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum TopicError {
     /// The name is empty, too long or has illegal characters.

@@ -1,4 +1,5 @@
-//! Tuning jobs: searches for the hyperparameters with which a job or a command does best.
+//! Tuning jobs, which search for the best hyperparameters of a training job or a command (a user
+//! program).
 //!
 //! Invariant: a trial is marked as submitted in the transaction that submits it, so it runs once
 //! even if the leader changes.
@@ -107,7 +108,8 @@ impl Kind for Tuning {
             propose::propose_next_trial(record, view, &mut plan);
         }
 
-        // Create one child at a time, so that a rejection can only be about that child.
+        // Create at most one child per pass, either a trial's run or a page of finished trials. A
+        // rejection can then only refer to that child.
         if record.desired_state == DesiredState::Running
             && !template::submit_next_trial(record, view, &mut plan)
         {

@@ -1,5 +1,5 @@
-//! [`ReconcileView`]: everything that a record kind may read while it admits or reconciles a
-//! record.
+//! [`ReconcileView`]: everything that a record kind (model, endpoint, ...) may read while it
+//! validates or reconciles a record.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -33,6 +33,7 @@ pub struct Observation {
 /// A background task that the leader has started.
 #[derive(Clone, Debug)]
 pub(crate) struct StartedTask {
+    /// The id with which the task's result is reported.
     pub(crate) ticket: u64,
     pub(crate) result: Option<Result<Value, String>>,
 }
@@ -103,7 +104,8 @@ impl<'a> ReconcileView<'a> {
             self.read_untracked(kind, id)
         };
 
-        // The ids of models and workloads are not names.
+        // If the id is not found, retry with the project suffix added or removed. That applies only
+        // to kinds whose ids are names, so not to models and workloads.
         let id_is_name = kind != KIND_MODEL && !WorkloadSpec::KINDS.contains(&kind);
         tracked_read(id).or_else(|| {
             tracked_read(&full_name::alternate_form(
@@ -114,7 +116,8 @@ impl<'a> ReconcileView<'a> {
         })
     }
 
-    /// Returns the envelope and list row of a record of any kind.
+    /// Returns the envelope (the metadata, without spec and status) and list row of a record of any
+    /// kind.
     pub fn envelope_and_row(&self, key: &RecordKey) -> Option<(Envelope, ListRow)> {
         let record: Box<RawValue> = self.get(&key.kind, &key.id)?;
         super::by_name(&key.kind)?.envelope_and_row(record.get().as_bytes()).ok()
@@ -138,7 +141,8 @@ impl<'a> ReconcileView<'a> {
             .collect()
     }
 
-    /// Returns the record's children of a kind. A child that has ended is returned at least once.
+    /// Returns the record's children of a kind. An ended child may eventually be omitted, but is
+    /// returned at least once.
     pub fn children<T: DeserializeOwned>(&self, kind: &str) -> Vec<T> {
         let children = self.memory.children.iter().filter(|child| child.kind == kind);
         children.filter_map(|child| self.read_untracked(kind, &child.id)).collect()

@@ -1,5 +1,6 @@
-//! The record kinds for training jobs and replicas, and helpers shared by all workloads (jobs,
-//! commands and replicas). The leader's engine runs their processes.
+//! The record kinds for training jobs and replicas, and helpers shared by all workloads. A workload
+//! is a job, a command (a user program) or a set of replicas. The leader's engine runs their
+//! processes.
 
 use std::collections::BTreeMap;
 

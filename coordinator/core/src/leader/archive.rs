@@ -1,5 +1,8 @@
 //! Moves records between Raft and the archive in the object store, and deletes expired records.
 //!
+//! Archiving has two steps: a batch of records is written to archive segments, and is later evicted
+//! from Raft. A *name record* maps a name to its newest id.
+//!
 //! Invariant: an active workload's checkpoint records, name records and served model stay in Raft,
 //! so the workload keeps running while the archive is unreadable.
 
@@ -24,8 +27,8 @@ impl Leader {
     ) {
         let head = match step {
             ArchiveUpdate::CommitSegments { head, batch } => {
-                // Write tombstones for records that were deleted while the archive segment was
-                // being written.
+                // A record deleted while its segment was being written would reappear from the
+                // archive. Hide it with a tombstone (an empty JSON document).
                 let deleted_keys =
                     batch.into_iter().filter(|it| records.entry(&it.kind, &it.id).is_none());
                 deleted_keys
@@ -33,7 +36,7 @@ impl Leader {
                 head
             }
             ArchiveUpdate::Evict(candidates) => {
-                self.owners.prune_readers(records);
+                self.reconcile_tracker.prune_readers(records);
                 let evicted_count = self.evict_archived_records(draft, records, candidates);
                 if evicted_count == 0
                     && records.archive_head().evicted_through == records.archive_head().last_batch()
@@ -77,7 +80,9 @@ impl Leader {
         // Repeat until nothing changes, because evicting children can make their parent evictable.
         loop {
             let remaining_count = candidates.len();
-            for (key, _) in candidates.extract_if(.., |(key, _)| self.owners.try_release(key)) {
+            for (key, _) in
+                candidates.extract_if(.., |(key, _)| self.reconcile_tracker.try_untrack(key))
+            {
                 evicted_workloads.extend(
                     WorkloadSpec::KINDS.contains(&key.kind.as_str()).then(|| key.id.clone()),
                 );

@@ -7,8 +7,9 @@
 //! - Resources that the head does not need before its reserved start time, which assumes that
 //!   running workloads reach their time limits.
 //!
-//! Running workloads may finish early. A workload that backfills based on time must therefore be
-//! preemptible, and is preempted as soon as that would let the head start.
+//! Running workloads may finish early, which moves the head's start forward. A workload that relies
+//! on the reserved start time must therefore be preemptible, and is preempted as soon as that would
+//! let the head start.
 
 use std::cell::OnceCell;
 
@@ -58,7 +59,8 @@ impl<'a> QueueHead<'a> {
         Self { workload, request: workload.resource_request(), reservation: OnceCell::new() }
     }
 
-    /// Returns whether some host could run either this head or `request` in the same kind of slot.
+    /// Returns whether this head and `request` could both run on the same host, in the same kind of
+    /// slot (regular, or reserved for endpoints).
     pub(super) fn competes_with(
         &self,
         free_by_worker: &FreeResourcesByWorker,
@@ -79,22 +81,24 @@ impl<'a> QueueHead<'a> {
         request: &ResourceRequest,
         occupancy: Occupancy,
     ) -> u32 {
-        let head_tasks = resources
+        let max_head_tasks = resources
             .without_tasks()
             .task_capacity(self.request)
             .min(self.workload.task_count_range().1);
-        let spare_tasks =
-            resources.after_reserving(self.request, head_tasks).task_capacity(request);
+        let tasks_fitting_beside_head =
+            resources.after_reserving(self.request, max_head_tasks).task_capacity(request);
 
-        let Occupancy::PreemptibleUntil(deadline) = occupancy else { return spare_tasks };
+        let Occupancy::PreemptibleUntil(deadline) = occupancy else {
+            return tasks_fitting_beside_head;
+        };
         match self.reservation.get_or_init(|| self.compute_reservation(leader)) {
             Some((start_time, _)) if deadline.is_some_and(|deadline| deadline <= *start_time) => {
                 u32::MAX
             }
-            Some((_, free_at_start)) => spare_tasks.max(
+            Some((_, free_at_start)) => tasks_fitting_beside_head.max(
                 free_at_start.get(worker).map_or(0, |resources| resources.task_capacity(request)),
             ),
-            None => spare_tasks,
+            None => tasks_fitting_beside_head,
         }
     }
 

@@ -1,5 +1,6 @@
 //! Tracks which names this cluster has claimed in the object store and may therefore use as
-//! workload IDs (see `ownership.rs`).
+//! workload IDs. Several clusters can share a store, and a claim reserves a name for one of them
+//! (see `ownership.rs`).
 //!
 //! For a client request, the coordinator's I/O layer claims the name before the leader decides. A
 //! record that creates a child workload waits for the claim instead. A workload whose name is
@@ -17,7 +18,8 @@ use crate::ownership::StoreOwnership;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// Limit on cached claim results. Only results for rejected requests stay cached for long.
+/// Limit on cached claim results. Creating the workload consumes its result, so only the results of
+/// rejected requests accumulate.
 const MAX_CLAIM_RESULTS: usize = 10_000;
 
 /// The leader's pending and completed name claims.
@@ -35,6 +37,7 @@ impl NameClaims {
     /// Consumes the claim result for `name`. Returns whether a new workload may use the name as its
     /// ID.
     pub(super) fn take_grant(&mut self, records: &Records, name: &Name) -> bool {
+        // Without store ownership, no claim is needed.
         self.results.remove(name).unwrap_or_else(|| StoreOwnership::from_records(records).is_none())
     }
 
@@ -91,17 +94,17 @@ impl Leader {
     /// Takes the names to claim in the store. The caller reports each result with
     /// [`Leader::record_claim_result`].
     pub fn take_claim_requests(&mut self) -> Vec<Name> {
-        std::mem::take(&mut self.owners.claims.requests)
+        std::mem::take(&mut self.reconcile_tracker.claims.requests)
     }
 
     /// Records the result of a claim. Records that were waiting for it continue in the next
     /// decision.
     pub fn record_claim_result(&mut self, name: Name, is_granted: bool) {
-        for owner in self.owners.claims.waiters.remove(&name).unwrap_or_default() {
-            self.owners.mark_due(owner);
+        for owner in self.reconcile_tracker.claims.waiters.remove(&name).unwrap_or_default() {
+            self.reconcile_tracker.mark_due(owner);
         }
 
-        let results = &mut self.owners.claims.results;
+        let results = &mut self.reconcile_tracker.claims.results;
         if results.len() >= MAX_CLAIM_RESULTS {
             results.clear();
         }

@@ -1,5 +1,8 @@
-//! Executes client commands such as submit, stop, resume and delete. Each returns the key of the
-//! changed record, or a rejection that explains the problem and how to fix it.
+//! Executes client requests such as submit, stop, resume and delete. Each adds its writes to
+//! `draft`, the decision being built. It returns the key of the changed record, or a rejection that
+//! explains the problem and how to fix it.
+//!
+//! `Command` is a client request, whereas `KIND_COMMAND` is a workload that runs a user program.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +37,8 @@ use crate::transaction::RecordKey;
 
 /// Limit on unfinished workloads.
 const MAX_LIVE_WORKLOADS: usize = 20_000;
-/// Limit on records of one kind in Raft. Finished records pile up there while the store is failing,
-/// and each adds a few KiB to the snapshot.
+/// Limit on records of one kind in Raft. While the store is failing, finished records cannot be
+/// archived and pile up in Raft. Each adds a few KiB to the snapshot.
 const MAX_RECORDS_PER_KIND: usize = 50_000;
 /// Maximum size of a spec as JSON. Job files have the same limit.
 pub(super) const MAX_SPEC_BYTES: usize = 1 << 20;
@@ -99,8 +102,8 @@ impl Leader {
             other => matches!(other, Command::Submit { .. }),
         };
         match self.execute_command(draft, records, origin, command) {
-            // Name the project, because the caller may have seen the missing record in a different
-            // one.
+            // Name the project, because the caller may have seen the missing record in another
+            // project.
             Err(Rejection::NotFound(message))
                 if references_project_records && records.count(Project::NAME) > 0 =>
             {
@@ -156,8 +159,8 @@ impl Leader {
                 }
                 self.delete(draft, records, &kind, &name)
             }
-            Command::Register { name, algorithm, fact } => {
-                let files = Some(ModelFiles { algorithm, artifact: *fact });
+            Command::Register { name, algorithm, fact: artifact } => {
+                let files = Some(ModelFiles { algorithm, artifact: *artifact });
                 let spec = serde_json::json!(ModelSpec { files, ..ModelSpec::default() });
                 self.apply(draft, records, &origin, ApplyRequest::new(KIND_MODEL, name, spec))
             }
@@ -210,8 +213,8 @@ impl Leader {
         let kind = spec.kind();
         let name = spec.name();
         let project = origin.project();
-        let caller = origin.permissions.as_ref();
-        permissions::check_references(records, project, caller, kind, &|| {
+        let caller_permissions = origin.permissions.as_ref();
+        permissions::check_references(records, project, caller_permissions, kind, &|| {
             address::collect_addresses(spec)
         })?;
         names::check_reserved_suffix(records, project, kind, name.as_str())?;
@@ -235,10 +238,11 @@ impl Leader {
             )));
         }
 
+        // A record such as a notebook reserves its name for its own command.
         let mut managing_kinds =
-            KINDS.iter().filter(|it| it.hooks().keeps_command).map(|it| it.name());
+            KINDS.iter().filter(|it| it.hooks().preserves_child_command).map(|it| it.name());
         if kind == KIND_COMMAND
-            && !parent_hooks.keeps_command
+            && !parent_hooks.preserves_child_command
             && let Some(manager_kind) =
                 managing_kinds.find(|it| records.get_live(it, name.as_str()).is_some())
         {
@@ -296,7 +300,7 @@ impl Leader {
         // numbered ID.
         let is_taken = |number| names::is_name_used(records, &name.with_number_suffix(number));
         let number = self.leadership.allocate_id_number(records, is_taken);
-        let is_claimed = self.owners.claims.take_grant(records, &name);
+        let is_claimed = self.reconcile_tracker.claims.take_grant(records, &name);
         let id = names::new_workload_id(records, &name, number, is_claimed);
         names::set_newest(draft, records, &spec, &id);
 
@@ -413,18 +417,18 @@ impl Leader {
     ) -> CommandResult {
         let find_command =
             |not_found| self.find_workload(records, KIND_COMMAND, name).map_err(|_| not_found);
-        let job = self.find_workload(records, KIND_JOB, name).or_else(find_command)?;
-        let kind = job.spec.kind();
+        let workload = self.find_workload(records, KIND_JOB, name).or_else(find_command)?;
+        let kind = workload.spec.kind();
         let reject = |message: String| Err(Rejection::Conflict(message));
 
-        if let Some(manager_kind) = managing_kind(&job) {
-            let name = &job.name;
+        if let Some(manager_kind) = managing_kind(&workload) {
+            let name = &workload.name;
             return reject(format!(
                 "`{name}` is a {manager_kind}: `cluster {manager_kind} {name}` starts it"
             ));
         }
 
-        match job.phase() {
+        match workload.phase() {
             Phase::Stopped | Phase::Failed => {}
             Phase::Succeeded if spec.is_some() => {}
             Phase::Succeeded => {
@@ -444,7 +448,9 @@ impl Leader {
             }
         }
 
-        if let Some(newer_workload) = self.find_live_workload(records, job.spec.kind(), &job.name) {
+        if let Some(newer_workload) =
+            self.find_live_workload(records, workload.spec.kind(), &workload.name)
+        {
             return reject(format!(
                 "`{}`, a newer {kind} of the same name, is {}: stop it first, or wait for its end",
                 newer_workload.id,
@@ -452,7 +458,7 @@ impl Leader {
             ));
         }
 
-        if let Some(RecordRef { kind, id }) = &job.parent
+        if let Some(RecordRef { kind, id }) = &workload.parent
             && let Ok(Some((_, parent))) = records.read::<Envelope>(kind, id)
             && parent.desired_state != DesiredState::Running
         {
@@ -461,7 +467,7 @@ impl Leader {
             ));
         }
 
-        self.requeue(draft, records, &job, spec)
+        self.requeue(draft, records, &workload, spec)
     }
 
     /// Queues a finished workload again, optionally with a new spec.
@@ -469,21 +475,22 @@ impl Leader {
         &mut self,
         draft: &mut DecisionBuilder,
         records: &Records,
-        job: &Workload,
+        workload: &Workload,
         spec: Option<WorkloadSpec>,
     ) -> CommandResult {
-        let kind = job.spec.kind();
-        let name = &job.name;
+        let kind = workload.spec.kind();
+        let name = &workload.name;
         let reject = |message: String| Err(Rejection::Conflict(message));
+        // No record is added, so pass no kind, which skips the per-kind limit.
         self.check_record_limits(records, "")?;
 
-        let mut record = self.record_with_current_usage(job);
+        let mut record = self.record_with_current_usage(workload);
         if let Some(mut spec) = spec {
-            validate_and_resolve_spec(&records.scoped_to_project(job.project()), &mut spec)?;
-            permissions::check_references(records, job.project(), None, kind, &|| {
+            validate_and_resolve_spec(&records.scoped_to_project(workload.project()), &mut spec)?;
+            permissions::check_references(records, workload.project(), None, kind, &|| {
                 address::collect_addresses(&spec)
             })?;
-            if (spec.kind(), spec.name()) != (kind, &job.name) {
+            if (spec.kind(), spec.name()) != (kind, &workload.name) {
                 return Err(Rejection::Invalid("the changed job has another name".into()));
             }
 
@@ -499,8 +506,8 @@ impl Leader {
                 if let WorkloadSpec::Job(previous_spec) = &record.spec {
                     let old = &previous_spec.resources;
                     let new = &job.resources;
-                    // Failed jobs are exempt, because the change may be restoring their original
-                    // values.
+                    // A failed job is exempt, because the user may be restoring the device or
+                    // precision that it started with.
                     if (old.device, old.precision) != (new.device, new.precision)
                         && job.parallel.determinism == Determinism::Strict
                         && record.status.fingerprint.is_some()
@@ -530,7 +537,7 @@ impl Leader {
                 self.join_experiment(
                     draft,
                     records,
-                    &RecordOrigin::from_workload(job),
+                    &RecordOrigin::from_workload(workload),
                     &title,
                     tracking,
                 )?;
@@ -538,7 +545,7 @@ impl Leader {
             record.spec = spec;
         }
 
-        self.scheduler.check_quota(job.project(), &record.spec, None)?;
+        self.scheduler.check_quota(workload.project(), &record.spec, None)?;
 
         let status = &mut record.status;
         status.phase = Phase::Queued;
@@ -555,14 +562,14 @@ impl Leader {
         reset_limits(&mut record, self.now);
 
         let checkpoints =
-            records.list_archived(KIND_CHECKPOINT, &format!("{}/", job.id), usize::MAX);
+            records.list_archived(KIND_CHECKPOINT, &format!("{}/", workload.id), usize::MAX);
         restore_from_archive(
             draft,
             records,
-            checkpoints.into_iter().map(|(key, _)| key).chain(required_record_keys(&job.spec)),
+            checkpoints.into_iter().map(|(key, _)| key).chain(required_record_keys(&workload.spec)),
         );
         self.write_workload(draft, record);
-        Ok(job.key())
+        Ok(workload.key())
     }
 
     /// Deletes a finished workload with its checkpoints and logs, or any other record with its
@@ -631,7 +638,7 @@ impl Leader {
 /// Returns the kind of the parent record if that parent manages the command and owns its files.
 fn managing_kind(workload: &Workload) -> Option<&str> {
     let kind = workload.parent.as_ref()?.kind.as_str();
-    kinds::hooks_for(kind).keeps_command.then_some(kind)
+    kinds::hooks_for(kind).preserves_child_command.then_some(kind)
 }
 
 /// Validates a job spec again on the leader, because the client may run a different version.
@@ -659,8 +666,8 @@ pub(super) fn find_servable_model(
 ) -> Result<ModelRecord, Rejection> {
     let record = model::find(records, &spec.model.to_string())?;
     let reason = match model::state(&record) {
-        ModelState::Ready(ModelFiles { algorithm, artifact: fact })
-            if algorithm.is_empty() && fact.program.is_none() =>
+        ModelState::Ready(ModelFiles { algorithm, artifact })
+            if algorithm.is_empty() && artifact.program.is_none() =>
         {
             "it was made in a container image, or by an older version"
         }

@@ -2,9 +2,11 @@
 //! try it again.
 //!
 //! A failure counts against a host only after the same setup has succeeded on another worker, so a
-//! broken job is never blamed on a host. A generic health check cannot detect a missing mount or
-//! package index, so the probe uses real work: when the cordon expires, the host accepts tasks on
-//! probation. A failure there does not use up a workload's retries.
+//! broken job is never blamed on a host.
+//!
+//! A generic health check cannot detect a missing mount or package index, so the host is retested
+//! with real work: when the cordon expires, it accepts tasks on *probation*. A failure during
+//! probation does not use up a workload's retries.
 
 use api::ids::Name;
 
@@ -52,10 +54,10 @@ pub(super) struct Cordon {
     state: CordonState,
     failures: Vec<HostFailure>,
     /// How many cordons have expired since the last successful setup.
-    probe_count: u32,
+    probation_count: u32,
     reason: String,
     /// When the last cordon expired. Workloads that failed here before then may try again.
-    pub(super) probed_at: Option<Millis>,
+    pub(super) probation_started_at: Option<Millis>,
 }
 
 impl Cordon {
@@ -87,7 +89,7 @@ impl Cordon {
     /// not lift it.
     pub(super) fn record_success(&mut self) {
         if self.reason().is_none() {
-            *self = Self { probed_at: self.probed_at, ..Self::default() };
+            *self = Self { probation_started_at: self.probation_started_at, ..Self::default() };
         }
     }
 
@@ -102,7 +104,7 @@ impl Cordon {
     pub(super) fn forget_workload(&mut self, workload: &Name) {
         self.failures.retain(|failure| failure.workload != *workload);
         if self.triggering_failure().is_none() {
-            self.state = if self.probe_count > 0 {
+            self.state = if self.probation_count > 0 {
                 CordonState::Probation
             } else {
                 CordonState::Schedulable
@@ -112,7 +114,7 @@ impl Cordon {
 
     /// Returns the latest failure attributed to this host, if there are enough to cordon it.
     fn triggering_failure(&self) -> Option<&HostFailure> {
-        let threshold = if self.probe_count > 0 { 1 } else { FAILURES_BEFORE_CORDON };
+        let threshold = if self.probation_count > 0 { 1 } else { FAILURES_BEFORE_CORDON };
         self.failures.iter().filter(|failure| failure.works_elsewhere).skip(threshold - 1).last()
     }
 
@@ -123,7 +125,7 @@ impl Cordon {
         }
 
         let HostFailure { workload, reason, .. } = self.triggering_failure()?;
-        let duration_ms = INITIAL_CORDON_MS << self.probe_count.min(MAX_CORDON_DOUBLINGS);
+        let duration_ms = INITIAL_CORDON_MS << self.probation_count.min(MAX_CORDON_DOUBLINGS);
         self.reason = format!(
             "cordoned for {} min: setups that succeed on other hosts keep failing here, most recently `{workload}`: {reason}",
             duration_ms / 60_000
@@ -151,8 +153,8 @@ impl Cordon {
         let is_due = matches!(self.state, CordonState::Cordoned { until } | CordonState::Suspended { until } if now >= until);
         if is_due {
             self.state = CordonState::Probation;
-            self.probe_count = self.probe_count.saturating_add(1);
-            self.probed_at = Some(now);
+            self.probation_count = self.probation_count.saturating_add(1);
+            self.probation_started_at = Some(now);
             self.failures.clear();
         }
         is_due

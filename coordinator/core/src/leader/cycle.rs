@@ -2,8 +2,11 @@
 //! it.
 //!
 //! A cycle does not modify the leader, so scheduling and `cluster queue` share it and report the
-//! same reasons. A head is a blocked workload that is first in the queue for its hosts. Workloads
-//! behind it may backfill (see `backfill.rs`).
+//! same reasons.
+//!
+//! A *head* is a blocked workload that is first in the queue for its hosts. Workloads behind it may
+//! backfill (see `backfill.rs`). A *gang* is a workload's tasks, which are placed together, and
+//! each placement is a new *generation*.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,8 +30,9 @@ use super::usage::UsageTracker;
 use crate::decision::Millis;
 use crate::text::format_count;
 
-/// How long a restarting workload's old tasks may block the queue. The tasks are killed, so seconds
-/// are enough, and an unkillable process must not stall the cluster.
+/// How long a restarting workload may block the queue while its old tasks exit. They are being
+/// killed, which normally takes seconds. The limit keeps an unkillable process from stalling the
+/// cluster.
 const MAX_CLEANUP_BLOCK_MS: u64 = 30_000;
 /// How many workloads behind a head are considered for backfill. The queue may hold thousands.
 const MAX_BACKFILL_CANDIDATES: usize = 256;
@@ -215,17 +219,21 @@ impl<'a> SchedulingCycle<'a> {
         let request = workload.resource_request();
         let min_tasks = workload.task_count_range().0;
         let available_tasks = self.fit_cache.count_fitting_tasks(request, self.free_now.values());
-        let is_first = !self.heads.iter().any(|head| head.competes_with(&self.free_now, request));
+        let is_first_for_hosts =
+            !self.heads.iter().any(|head| head.competes_with(&self.free_now, request));
         let outranks_running_work =
             |usage: &UsageTracker| usage.has_priority_below(workload.priority());
-        let may_preempt =
-            is_first || entry.is_guaranteed() || self.usage.is_some_and(outranks_running_work);
+        let may_preempt = is_first_for_hosts
+            || entry.is_guaranteed()
+            || self.usage.is_some_and(outranks_running_work);
 
         // Backfilling would give the workload fewer of its preferred GPUs than waiting for its
         // turn.
         let prefers_more_gpus =
             || workload.preferred_instance_size().is_some_and(|size| size.gpus > request.gpus);
-        if !is_first && (available_tasks < min_tasks && !may_preempt || prefers_more_gpus()) {
+        if !is_first_for_hosts
+            && (available_tasks < min_tasks && !may_preempt || prefers_more_gpus())
+        {
             return SchedulingAction::WaitBehindOthers;
         }
 
@@ -239,7 +247,7 @@ impl<'a> SchedulingCycle<'a> {
         let is_backfill_enabled = leader.scheduler.has_quotas();
         let occupancy =
             if is_backfill_enabled { workload.occupancy(now) } else { Occupancy::Indefinite };
-        let occupancy = (!is_first && !may_bypass_heads).then_some(occupancy);
+        let occupancy = (!is_first_for_hosts && !may_bypass_heads).then_some(occupancy);
         let quota = leader.scheduler.quota(workload.project());
         let quota_limit =
             self.usage.map_or(u32::MAX, |usage| usage.task_allowance(workload, quota));
@@ -253,8 +261,9 @@ impl<'a> SchedulingCycle<'a> {
             return SchedulingAction::Wait(wait_reason);
         }
 
-        // Ignore time limits from here on, to avoid preempting for a workload that could then be
-        // preempted itself.
+        // From here on, do not count resources that are only free until a head's reserved start.
+        // Otherwise others could be preempted for this workload, which would then be preempted for
+        // the head.
         let occupancy = occupancy.map(|_| Occupancy::Indefinite);
         if self.usage.is_some()
             && quota_limit >= min_tasks
@@ -292,20 +301,21 @@ impl<'a> SchedulingCycle<'a> {
         };
 
         // Try to shrink elastic jobs before preempting anything.
-        let claim = PreemptionRequest { workload, is_guaranteed: entry.is_guaranteed(), quota };
+        let preemption =
+            PreemptionRequest { workload, is_guaranteed: entry.is_guaranteed(), quota };
         let missing_tasks = min_tasks.saturating_sub(available_tasks.min(quota_limit));
         let resource_holders =
             || self.resource_holders.get_or_init(|| leader.running_workloads()).as_slice();
         let reclaim_ranks = || {
             leader.plan_rank_reclaim(
-                claim,
+                preemption,
                 resource_holders,
                 missing_tasks,
                 quota_limit < min_tasks,
             )
         };
         if let Some(ranks_to_release) =
-            (is_first && missing_tasks > 0).then(reclaim_ranks).flatten()
+            (is_first_for_hosts && missing_tasks > 0).then(reclaim_ranks).flatten()
         {
             let wait_reason = build_wait_reason();
             self.ranks_to_release = ranks_to_release;
@@ -322,8 +332,8 @@ impl<'a> SchedulingCycle<'a> {
             self.max_tasks_on_worker((name, resources), request, occupancy)
         };
         if should_search
-            && claim.may_preempt_any(leader.scheduler.usage())
-            && let Some(victim) = claim.find_victim(
+            && preemption.may_preempt_any(leader.scheduler.usage())
+            && let Some(victim) = preemption.find_victim(
                 leader.scheduler.usage(),
                 resource_holders(),
                 self.free_soon(),
@@ -339,7 +349,9 @@ impl<'a> SchedulingCycle<'a> {
             ));
         }
 
-        let is_head = is_first && quota_limit >= min_tasks && self.heads.len() < MAX_QUEUE_HEADS;
+        let is_head =
+            is_first_for_hosts && quota_limit >= min_tasks && self.heads.len() < MAX_QUEUE_HEADS;
+        // Without backfill, a workload that could use every worker blocks the whole queue.
         let blocks_queue = !is_backfill_enabled
             && request.hosts.matches_any_host()
             && request.excluded_workers.is_empty()
@@ -366,8 +378,8 @@ impl<'a> SchedulingCycle<'a> {
         let workload = entry.workload;
         let task_limits = self.max_tasks_by_worker(&request, occupancy);
         let (min_tasks, max_tasks) = workload.task_count_range();
-        // An endpoint's remaining replicas are added one at a time, each on the worker that has the
-        // fewest.
+        // Place only an endpoint's minimum now. Its remaining replicas are added one at a time,
+        // each on the worker with the fewest replicas.
         let max_tasks =
             if matches!(workload.spec, WorkloadSpec::Replicas(_)) { min_tasks } else { max_tasks };
         let tasks = max_tasks.min(quota_limit).min(task_limits.values().sum()).max(min_tasks);
@@ -392,7 +404,7 @@ impl<'a> SchedulingCycle<'a> {
         }
 
         let gang_workers =
-            gang.iter().filter_map(|place| self.free_now.get_key_value(&place.worker));
+            gang.iter().filter_map(|placement| self.free_now.get_key_value(&placement.worker));
         let mut gang_resources: FreeResourcesByWorker =
             gang_workers.map(|(name, resources)| (name.clone(), resources.clone())).collect();
         free_resources::assign_gpus(&mut gang_resources, &mut gang, &request);
@@ -456,7 +468,8 @@ impl Leader {
             let gang = self.gangs.get(&workload.id);
             let is_searching_checkpoints =
                 gang.is_some_and(|gang| gang.checkpoint_search_started_at.is_some());
-            let cleanup_started_at = gang.and_then(|gang| gang.clearing_since).unwrap_or(now);
+            let cleanup_started_at =
+                gang.and_then(|gang| gang.awaiting_cleanup_since).unwrap_or(now);
             let message = leftover_message.unwrap_or_else(|| match is_searching_checkpoints {
                 true => "searching the store for unrecorded checkpoints".into(),
                 false => "waiting for its last tasks to end".into(),

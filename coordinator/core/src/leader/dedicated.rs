@@ -1,7 +1,8 @@
 //! Restricts workers to a single project.
 //!
-//! With `--strict`, a worker that is configured with a project serves only that project. A worker
-//! that cannot sandbox tasks needs such a project, or it serves none.
+//! In strict mode (`cluster roles on --strict`), a worker that is configured with a project serves
+//! only that project. A worker that cannot sandbox tasks gets no work unless it is configured with
+//! a project.
 
 use api::protocol::session::WorkerHello;
 use api::protocol::tenant::IsolationSupport;

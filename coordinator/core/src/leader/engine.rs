@@ -74,8 +74,8 @@ impl Leader {
         status.peak_ranks = status.peak_ranks.max(rank_count);
         if let Some(previous) = self.index.get(&record.id).filter(|_| !is_replicas) {
             status.retain_last_gang(&previous.status);
-            // Clear the stop request, which was meant for the ranks. Otherwise it would also stop
-            // output publication from waiting for the store.
+            // The stop request was meant for the ranks, so clear it. On an ended workload, the same
+            // flag tells output publication to give up waiting for an unavailable store.
             let has_just_ended = status.phase.is_terminal() && !previous.phase().is_terminal();
             if has_just_ended && !record.spec.outputs().is_empty() {
                 status.stop_requested = false;
@@ -89,8 +89,8 @@ impl Leader {
         self.write_workload_without_event(draft, record)
     }
 
-    /// Writes a workload's record and updates the leader's indexes, without notifying clients that
-    /// follow it.
+    /// Writes a workload's record and updates the leader's indexes, without notifying the clients
+    /// that are watching the workload.
     pub(super) fn write_workload_without_event(
         &mut self,
         draft: &mut DecisionBuilder,
@@ -103,10 +103,10 @@ impl Leader {
         self.scheduler.on_workload_written(self.index.get(&workload.id), &workload);
         self.index.upsert(workload.clone());
         self.retention.on_workload_written(&workload);
-        self.owners.link_to_parent(workload.key(), workload.parent.as_ref());
+        self.reconcile_tracker.link_to_parent(workload.key(), workload.parent.as_ref());
         self.work_queue.on_workload_written(workload.id.clone());
         if workload.has_results_to_publish() {
-            self.owners.mark_due(workload.key());
+            self.reconcile_tracker.mark_due(workload.key());
         }
         workload
     }
@@ -187,7 +187,7 @@ impl Leader {
         let now = self.now;
         let blocker = self.describe_cleanup_blocker(workload, now);
         let Some(gang) = self.gangs.get_mut(&workload.id) else { return };
-        gang.clearing_since.get_or_insert(now);
+        gang.awaiting_cleanup_since.get_or_insert(now);
 
         match blocker {
             Some(blocker) => draft.explain_wait(&workload.id, &format!("waiting for {blocker}")),
@@ -235,7 +235,7 @@ impl Leader {
         }
         // Steps after the checkpoint are computed again.
         status.highest_start_step =
-            status.checkpoint.as_ref().map(|fact| fact.step).unwrap_or_default();
+            status.checkpoint.as_ref().map(|checkpoint| checkpoint.step).unwrap_or_default();
 
         let workload = self.write_workload(draft, record);
         draft.publish_note(&id, generation, None, reason);
@@ -318,7 +318,7 @@ impl Leader {
                     finish_generation(status, Phase::Stopped, reason, now);
                 });
                 if phase == Phase::Starting {
-                    self.forget_secret(draft, workload);
+                    self.forget_generation_secret(draft, workload);
                 }
             }
             Phase::Running => {
@@ -355,7 +355,7 @@ impl Leader {
         workload: &Workload,
     ) {
         let now = self.now;
-        let is_saving = self.workers.is_saving(&workload.id);
+        let is_saving = self.workers.is_uploading(&workload.id);
         let mut presence = self.locate_tasks(workload, now);
         let Some(gang) = self.gangs.get_mut(&workload.id) else { return };
 
@@ -377,8 +377,9 @@ impl Leader {
             _ => None,
         };
 
-        // Library-backed algorithms save their model when stopped. If one process exits on SIGTERM,
-        // another may still be writing the model and must not be killed.
+        // Algorithms from the Python `algorithms` package save their model when stopped. If one
+        // process exits on SIGTERM (signal 15, or exit code 143), another may still be writing the
+        // model and must not be killed.
         let is_library_algorithm = matches!(&workload.spec, WorkloadSpec::Command(command)
             if command.module().is_some_and(|name| name.starts_with("algorithms.")));
         let exited_on_sigterm = is_library_algorithm
@@ -391,8 +392,9 @@ impl Leader {
         let failure = failure.filter(|_| !exited_on_sigterm);
 
         if !presence.is_empty() || is_saving {
-            let started_at = *gang.ending_since.get_or_insert(now);
-            gang.must_be_killed |= failure.is_some() || now.since(started_at) >= STOP_TIMEOUT_MS;
+            let stop_started_at = *gang.awaiting_exit_since.get_or_insert(now);
+            gang.must_be_killed |=
+                failure.is_some() || now.since(stop_started_at) >= STOP_TIMEOUT_MS;
             return self.send_stop_orders(draft, workload);
         }
 
@@ -431,7 +433,7 @@ impl Leader {
             failure.iter().for_each(|failure| status.add_failure(failure));
             status.first_cause = failure.or(status.first_cause.take());
         });
-        self.forget_secret(draft, workload);
+        self.forget_generation_secret(draft, workload);
     }
 
     /// Orders a stopping workload's tasks to stop, with the reason derived from its status.
@@ -468,8 +470,12 @@ impl Leader {
         self.workers.stop_workload(draft, workload, order);
     }
 
-    /// Discards the current generation's secret, which is no longer needed.
-    pub(super) fn forget_secret(&self, draft: &mut DecisionBuilder, workload: &Workload) {
+    /// Discards the secret that the current generation's ranks share, which is no longer needed.
+    pub(super) fn forget_generation_secret(
+        &self,
+        draft: &mut DecisionBuilder,
+        workload: &Workload,
+    ) {
         if workload.is_process_group() {
             let job = workload.id.clone();
             let generation = workload.generation();

@@ -31,14 +31,14 @@ pub(super) struct TriggerWatches {
 type TriggerWatch = (CompiledWatch, RecordOf<TriggerEvent>);
 
 impl TriggerWatches {
-    /// Appends the events caused by `writes`. `is_request` is true if the writes come directly from
-    /// a user request.
+    /// Appends the events caused by `writes`. `is_user_request` is true if the writes come directly
+    /// from a user request.
     pub(super) fn add_events(
         &mut self,
         records: &Records,
-        owners: &mut ReconcileTracker,
+        reconcile_tracker: &mut ReconcileTracker,
         writes: &mut Vec<RecordWrite>,
-        is_request: bool,
+        is_user_request: bool,
         now: Millis,
     ) {
         if records.count(Trigger::NAME) == 0 {
@@ -61,8 +61,10 @@ impl TriggerWatches {
             }
 
             let Some(new_fields) = filter::record_cells(key, json) else { continue };
-            // Read through a clone, which tracks archive errors separately. Ignoring them is safe,
-            // because no archived record is written while the archive is unreadable.
+            // The old version may be in the archive of ended records. A failed archive read would
+            // discard the whole decision, so read through a clone, which tracks such errors
+            // separately. This is safe, because no archived record is written while the archive is
+            // unreadable.
             let old_fields = records.clone().get(&key.kind, &key.id);
             let old_fields =
                 old_fields.and_then(|it| filter::record_cells(key, &it.json)).unwrap_or_default();
@@ -77,7 +79,7 @@ impl TriggerWatches {
                 matching_watches.filter(|(_, it)| it.1.project() == ownership.project())
             {
                 if let Some(event) =
-                    condition.event_for_change(id, key, [&old_fields, &new_fields], is_request)
+                    condition.event_for_change(id, key, [&old_fields, &new_fields], is_user_request)
                 {
                     events.entry(id).or_insert((template, Vec::new())).1.push(event);
                 }
@@ -110,19 +112,19 @@ impl TriggerWatches {
             }
 
             if event_writes.len() < event_count {
-                let lost_count = Some(
-                    pending_lost_count(records, writes, trigger)
+                let dropped_count = Some(
+                    pending_dropped_count(records, writes, trigger)
                         + (event_count - event_writes.len()) as u64,
                 );
                 event_writes.push(build_write(EventSpec {
                     number: TriggerEvent::DROPPED_NUMBER.into(),
-                    dropped_count: lost_count,
+                    dropped_count,
                     ..Default::default()
                 }));
             }
 
             for write in event_writes {
-                owners.link_to_parent(write.key().clone(), template.parent.as_ref());
+                reconcile_tracker.link_to_parent(write.key().clone(), template.parent.as_ref());
                 writes.push(write);
             }
         }
@@ -160,9 +162,9 @@ fn parse_watch(key: &RecordKey, json: &[u8]) -> Option<TriggerWatch> {
     Some((condition, RecordOf::<TriggerEvent> { owner, project, parent, ..empty_record }))
 }
 
-/// Returns the number of dropped events that the trigger has not accounted for, either earlier or
-/// in `writes`.
-fn pending_lost_count(records: &Records, writes: &[RecordWrite], trigger: &str) -> u64 {
+/// Returns the current value of the trigger's dropped-event counter. Returns 0 if `writes` already
+/// touches the counter, which means that the trigger has just added it to its status.
+fn pending_dropped_count(records: &Records, writes: &[RecordWrite], trigger: &str) -> u64 {
     let key = TriggerEvent::key(trigger, TriggerEvent::DROPPED_NUMBER);
     let entry = records.get_live(&key.kind, &key.id);
     let entry = entry.filter(|_| writes.iter().all(|write| *write.key() != key));

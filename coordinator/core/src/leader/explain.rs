@@ -25,8 +25,8 @@ impl Leader {
     /// Returns the waiting workloads and each project's resource usage.
     pub fn queue_view(&self, now: Millis) -> QueueView {
         let usage = self.usage_for_queue();
-        // Build the cycle lazily: many console pages request this view, and the queue is usually
-        // empty.
+        // Simulate a scheduling cycle only if needed: many console pages request this view, and the
+        // queue is usually empty.
         let mut cycle = LazyCell::new(|| SchedulingCycle::new(self, usage));
         let mut waiting = Vec::new();
         let mut add_waiting = |workload: &Workload, tasks, (cause, reason): (WaitCause, String)| {
@@ -67,7 +67,7 @@ impl Leader {
             }
         }
 
-        QueueView { projects: self.project_shares(&waiting), waiting }
+        QueueView { projects: self.project_usages(&waiting), waiting }
     }
 
     fn explain_wait<'a>(
@@ -123,8 +123,8 @@ impl Leader {
         let has_capacity =
             cycle.free_now.values().any(|resources| resources.task_capacity(request) > 0);
 
-        // If the quota allows some replicas but none fits, report capacity, because more workers
-        // would help.
+        // If no replica fits on any worker, blame the quota only if it allows no replica at all.
+        // Otherwise more workers would help, so report capacity.
         if self.task_allowance(endpoint) < if has_capacity { missing_replicas } else { 1 } {
             (
                 WaitCause::Quota,
@@ -143,14 +143,14 @@ impl Leader {
         }
     }
 
-    fn project_shares(&self, waiting: &[QueueEntry]) -> Vec<ProjectUsage> {
+    fn project_usages(&self, waiting: &[QueueEntry]) -> Vec<ProjectUsage> {
         let usage = self.scheduler.usage();
         let mut waiting_counts: BTreeMap<&str, u32> = BTreeMap::new();
         let projects = self.scheduler.projects_with_limits().chain(usage.projects());
         waiting_counts.extend(projects.map(|project| (project, 0)));
         waiting.iter().for_each(|it| *waiting_counts.entry(&it.project).or_default() += 1);
 
-        let build_share = |(project, waiting): (&str, u32)| {
+        let build_usage = |(project, waiting): (&str, u32)| {
             let project_usage = usage.project_usage(project, |_| true);
             ProjectUsage {
                 project: project.to_owned(),
@@ -161,6 +161,6 @@ impl Leader {
                 waiting,
             }
         };
-        waiting_counts.into_iter().map(build_share).collect()
+        waiting_counts.into_iter().map(build_usage).collect()
     }
 }

@@ -37,18 +37,19 @@ impl Leader {
         let ExitCause::Code { damaged_checkpoint: Some(step), .. } = failure.cause else {
             return Some(failure);
         };
-        if job.status.checkpoint.as_ref().is_none_or(|fact| fact.step != step)
+        if job.status.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.step != step)
             || job.status.stop_requested
         {
             return Some(failure);
         }
 
         let description = job.describe_failure(&failure);
-        // Not every process of a user command reads the checkpoint, so its other processes prove
-        // nothing.
+        // Check whether another rank restored the checkpoint, which would show that it is intact.
+        // Skip this for user programs, where not every process reads the checkpoint.
         if let Some(job) = job.as_job().filter(|job| !job.is_user_program()) {
-            // Ranks drop their in-memory state before reading a checkpoint. State held earlier
-            // therefore proves nothing, and only ranks that have since exited or reported count.
+            // A rank drops its in-memory state before reading a checkpoint, so having held state
+            // earlier does not show that the read succeeded. Count only ranks that have since
+            // exited or reported.
             let has_restored = |outcome: &TaskOutcome| {
                 self.has_held_state(job, outcome.rank)
                     && !matches!(
@@ -61,11 +62,11 @@ impl Leader {
                 // rank's host.
                 if (self.surviving_ranks(job, failure.rank).state_holders == 0
                     || failure.rank.is_some_and(|rank| self.has_held_state(job, rank)))
-                    && let ExitCause::Code { retryable, damaged_checkpoint: damaged, .. } =
+                    && let ExitCause::Code { retryable, damaged_checkpoint, .. } =
                         &mut failure.cause
                 {
                     *retryable = true;
-                    *damaged = None;
+                    *damaged_checkpoint = None;
                 }
                 return Some(failure);
             }
@@ -133,7 +134,7 @@ impl Leader {
             status.first_cause = Some(failure);
         });
         draft.publish_note(&job.id, generation, None, reason);
-        self.forget_secret(draft, job);
+        self.forget_generation_secret(draft, job);
         None
     }
 
@@ -162,9 +163,9 @@ impl Leader {
 fn set_checkpoint_damage(
     draft: &mut DecisionBuilder,
     record: &CheckpointRecord,
-    damaged: Option<String>,
+    damage_reason: Option<String>,
 ) {
     let id = CheckpointRecord::id(&record.job, record.fact.step);
-    let record = CheckpointRecord { damage_reason: damaged, ..record.clone() };
+    let record = CheckpointRecord { damage_reason, ..record.clone() };
     draft.put(RecordKey::new(KIND_CHECKPOINT, id), &record);
 }

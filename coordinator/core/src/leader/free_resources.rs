@@ -2,7 +2,7 @@
 //! workload) on them.
 //!
 //! Each task occupies one slot. A worker may also have endpoint slots, which are reserved for small
-//! replicas and apps.
+//! replicas and apps (such as notebooks).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,11 +30,11 @@ pub(super) struct FreeResources {
     total_slots: u32,
     /// Number of small replicas and apps. During a model update they can outnumber the endpoint
     /// slots, and the excess uses regular slots.
-    small_tasks: u32,
+    endpoint_slot_tasks: u32,
     host: Arc<HostResources>,
     /// `None` if the worker serves all projects.
     restriction: Option<Arc<IsolationSupport>>,
-    /// The highest command format level that the worker's release can read.
+    /// The newest version of the workload format that the worker's release understands.
     feature_level: u32,
 }
 
@@ -53,7 +53,7 @@ impl FreeResources {
             memory: if host.memory.0 == 0 { u64::MAX } else { host.memory.0 },
             gpus,
             total_slots: slots,
-            small_tasks: 0,
+            endpoint_slot_tasks: 0,
             host: Arc::clone(host),
             restriction: None,
             feature_level: 0,
@@ -81,7 +81,7 @@ impl FreeResources {
     /// Returns how many tasks with this request fit.
     pub(super) fn task_capacity(&self, request: &ResourceRequest) -> u32 {
         let mut capacity = match request.prefers_endpoint_slot && self.host.endpoint_slots > 0 {
-            true => self.host.endpoint_slots.saturating_sub(self.small_tasks),
+            true => self.host.endpoint_slots.saturating_sub(self.endpoint_slot_tasks),
             false => self.slots,
         };
 
@@ -144,19 +144,20 @@ impl FreeResources {
         resources
     }
 
-    pub(super) fn allocate(&mut self, grant: &GrantedResources, is_small: bool) {
-        if !is_small || self.small_tasks >= self.host.endpoint_slots {
+    pub(super) fn allocate(&mut self, grant: &GrantedResources, prefers_endpoint_slot: bool) {
+        if !prefers_endpoint_slot || self.endpoint_slot_tasks >= self.host.endpoint_slots {
             self.slots = self.slots.saturating_sub(1);
         }
-        self.small_tasks += u32::from(is_small);
+        self.endpoint_slot_tasks += u32::from(prefers_endpoint_slot);
         self.cpus = (self.cpus - grant.cpus.unwrap_or(0.0)).max(0.0);
         self.memory = self.memory.saturating_sub(grant.memory.map_or(0, |memory| memory.0));
         self.gpus.retain(|id| !grant.gpus.contains(id));
     }
 
-    pub(super) fn release(&mut self, grant: &GrantedResources, is_small: bool) {
-        self.small_tasks = self.small_tasks.saturating_sub(u32::from(is_small));
-        if !is_small || self.small_tasks >= self.host.endpoint_slots {
+    pub(super) fn release(&mut self, grant: &GrantedResources, prefers_endpoint_slot: bool) {
+        self.endpoint_slot_tasks =
+            self.endpoint_slot_tasks.saturating_sub(u32::from(prefers_endpoint_slot));
+        if !prefers_endpoint_slot || self.endpoint_slot_tasks >= self.host.endpoint_slots {
             self.slots = self.slots.saturating_add(1).min(self.total_slots);
         }
 
@@ -266,6 +267,7 @@ pub(super) fn assign_gpus(
     gang: &mut [Placement],
     request: &ResourceRequest,
 ) {
+    // A placement with `started_as` reuses a running process, which keeps its GPUs.
     for placement in gang.iter_mut().filter(|placement| placement.started_as.is_none()) {
         if let Some(resources) = free_resources.get_mut(&placement.worker) {
             placement.gpus =
@@ -303,7 +305,7 @@ impl Leader {
     }
 
     /// Returns whether the workload's tasks use this worker's endpoint slots.
-    pub(super) fn has_endpoint_slot(&self, worker: &Worker, workload: &Name) -> bool {
+    pub(super) fn uses_endpoint_slot_on(&self, worker: &Worker, workload: &Name) -> bool {
         worker.resources.endpoint_slots > 0
             && self
                 .index
@@ -321,7 +323,7 @@ impl Leader {
                 for (id, task) in &worker.tasks {
                     resources.allocate(
                         &task.granted_resources,
-                        self.has_endpoint_slot(worker, &id.workload),
+                        self.uses_endpoint_slot_on(worker, &id.workload),
                     );
                 }
                 (name.clone(), resources)
@@ -340,8 +342,8 @@ impl Leader {
         free_resources
     }
 
-    /// Returns the resources that will be free once stopping workloads and spare processes have
-    /// exited.
+    /// Returns the resources that will be free once stopping workloads and spares (standby
+    /// processes) have exited.
     pub(super) fn projected_free_resources(&self) -> FreeResourcesByWorker {
         let available_workers = self.workers.iter().filter(|(_, worker)| worker.accepts_tasks());
         let projections = available_workers.map(|(name, worker)| {
@@ -354,13 +356,15 @@ impl Leader {
 
     /// Returns whether other workloads leave enough resources on the placement's worker for all of
     /// this workload's tasks there.
-    pub(super) fn is_still_free(&self, workload: &Workload, placement: &Placement) -> bool {
+    pub(super) fn placement_still_fits(&self, workload: &Workload, placement: &Placement) -> bool {
         let Some(worker) = self.workers.get(&placement.worker) else { return false };
         let mut resources = self.worker_capacity(worker);
         let request = workload.resource_request();
         for (id, task) in worker.tasks.iter().filter(|(id, _)| id.workload != workload.id) {
-            resources
-                .allocate(&task.granted_resources, self.has_endpoint_slot(worker, &id.workload));
+            resources.allocate(
+                &task.granted_resources,
+                self.uses_endpoint_slot_on(worker, &id.workload),
+            );
         }
 
         let local_placements =
@@ -373,7 +377,7 @@ impl Leader {
     pub(super) fn may_have_free_slot_soon(&self) -> bool {
         self.workers.iter().any(|(name, worker)| {
             worker.resources.endpoint_slots > 0
-                || self.scheduler.usage().tasks_on(name) < worker.slots as usize
+                || self.scheduler.usage().task_count_on(name) < worker.slots as usize
         })
     }
 
@@ -415,7 +419,7 @@ impl Leader {
             for (id, task) in worker.tasks.iter().filter(|(id, _)| is_long_lived(id)) {
                 resources.allocate(
                     &task.granted_resources,
-                    self.has_endpoint_slot(worker, &id.workload),
+                    self.uses_endpoint_slot_on(worker, &id.workload),
                 );
             }
             resources
@@ -509,6 +513,7 @@ mod tests {
         let small_request =
             ResourceRequest { prefers_endpoint_slot: true, ..ResourceRequest::default() };
         let empty_grant = GrantedResources::default();
+        // (regular tasks that fit, small replicas that fit)
         let free_slots = |resources: &FreeResources| {
             (
                 resources.task_capacity(&ResourceRequest::default()),
@@ -571,6 +576,7 @@ mod tests {
 
     #[test]
     fn gang_is_placed_atomically_on_fewest_workers_and_numbered_by_host() {
+        // (free slots per worker, ranks to place, expected placement)
         type Case = (&'static [(&'static str, u32)], u32, Option<&'static str>);
         let cases: [Case; 7] = [
             (&[], 1, None),

@@ -32,8 +32,8 @@ pub(super) struct FailureReport {
     pub(super) is_alive: bool,
     /// The step of the corrupt checkpoint that the rank could not restore.
     pub(super) damaged_step: Option<Step>,
-    /// Whether the report was inferred from the worker saying that the rank is waiting. The rank
-    /// itself has not reported yet.
+    /// Whether the leader inferred this report because the worker lists the rank as waiting. The
+    /// rank itself has not reported yet.
     pub(super) is_inferred: bool,
 }
 
@@ -86,7 +86,8 @@ impl TaskOutcome {
         let Some(report) = &self.report else {
             return self.exit.clone().unwrap_or(ExitCause::Completed);
         };
-        let FailureReport { message, retryable, damaged_step: damaged, .. } = report.clone();
+        let FailureReport { message, retryable, damaged_step: damaged_checkpoint, .. } =
+            report.clone();
         if self.is_alive() {
             return ExitCause::GroupBroken { message };
         }
@@ -96,10 +97,10 @@ impl TaskOutcome {
                 ExitCause::Signal { signal: *signal, message }
             }
             Some(ExitCause::Code { code, .. }) => {
-                ExitCause::Code { code: *code, message, retryable, damaged_checkpoint: damaged }
+                ExitCause::Code { code: *code, message, retryable, damaged_checkpoint }
             }
             Some(ExitCause::Completed | ExitCause::Killed { .. }) | None => {
-                ExitCause::Code { code: 1, message, retryable, damaged_checkpoint: damaged }
+                ExitCause::Code { code: 1, message, retryable, damaged_checkpoint }
             }
             Some(other) => other.clone(),
         }
@@ -124,24 +125,25 @@ pub(super) enum FailureDiagnosis {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Gang {
     pub(super) generation: Generation,
-    /// When this leader placed the gang. `None` if another leader did, in which case this one lacks
-    /// the generation's secret.
+    /// When this leader placed the gang. `None` if a previous leader placed it, in which case this
+    /// leader does not know the secret that the generation's ranks share.
     pub(super) placed_at: Option<Millis>,
     /// Task exits and failures, in the order the leader learned of them.
     pub(super) outcomes: Vec<TaskOutcome>,
     /// Whether the tasks must be killed even though the workload is still active.
     pub(super) must_be_killed: bool,
     /// When the leader started waiting for the tasks to exit on their own.
-    pub(super) ending_since: Option<Millis>,
+    pub(super) awaiting_exit_since: Option<Millis>,
     /// When the ranks started reconnecting just to save their state and exit.
     pub(super) final_save_since: Option<Millis>,
     /// Whether the user has been notified that the ranks are slow to connect.
     pub(super) has_reported_slow_connect: bool,
     /// When the next generation started waiting for this one's remaining tasks.
-    pub(super) clearing_since: Option<Millis>,
+    pub(super) awaiting_cleanup_since: Option<Millis>,
     /// When the leader requested a search of the store for unrecorded checkpoints.
     pub(super) checkpoint_search_started_at: Option<Millis>,
-    /// When all ranks became ready to connect while some numeric fingerprints were still unknown.
+    /// When the leader started waiting for missing numeric fingerprints, which show whether the
+    /// ranks compute identical results. Set once all ranks are ready to connect.
     pub(super) awaiting_fingerprints_since: Option<Millis>,
     /// When each replica started accepting requests.
     pub(super) ready_since: BTreeMap<Rank, Millis>,
@@ -154,7 +156,8 @@ pub(super) struct Gang {
     pub(super) lost_starts: BTreeSet<Rank>,
     /// Ranks on workers that are leaving the cluster. Their exits never count as failures.
     leaving_ranks: BTreeMap<Rank, Name>,
-    /// Whether the gang is being preempted. Not exiting in time then does not count as a failure.
+    /// Whether the gang is being preempted. If so, a task that does not exit in time is not counted
+    /// as a failure.
     pub(super) is_preempted: bool,
     /// Whether this leader has ordered the tasks to stop.
     pub(super) is_stop_ordered: bool,
@@ -169,7 +172,7 @@ pub(super) struct Gang {
     /// When the leader learned of the first lost rank since the gang was last running.
     pub(super) incident_started_at: Option<Millis>,
     /// Step report times and straggler tracking.
-    pub(super) pace: ProgressMonitor,
+    pub(super) progress_monitor: ProgressMonitor,
     /// A slow rank that is to be replaced.
     pub(super) straggler_to_replace: Option<Rank>,
     /// Step timings accumulated since the job's record was last written.
@@ -188,13 +191,15 @@ impl Gang {
         let task_times = outcome_times.chain(self.ready_since.values_mut());
         let wait_starts = [
             &mut self.placed_at,
-            &mut self.ending_since,
+            &mut self.awaiting_exit_since,
             &mut self.final_save_since,
             &mut self.checkpoint_search_started_at,
             &mut self.awaiting_fingerprints_since,
             &mut self.incident_started_at,
         ];
-        task_times.chain(wait_starts.into_iter().flatten()).chain(self.pace.timestamps_mut())
+        task_times
+            .chain(wait_starts.into_iter().flatten())
+            .chain(self.progress_monitor.timestamps_mut())
     }
 
     /// Returns whether the task is one of this gang's spares.
@@ -233,11 +238,13 @@ impl Gang {
         self.outcomes.iter().find_map(|outcome| {
             let mut failure = self.build_failure(outcome);
             if let Some(FailureReport {
-                message, retryable, damaged_step: damaged @ Some(_), ..
+                message,
+                retryable,
+                damaged_step: damaged_checkpoint @ Some(_),
+                ..
             }) = outcome.report.clone()
             {
-                failure.cause =
-                    ExitCause::Code { code: 1, message, retryable, damaged_checkpoint: damaged };
+                failure.cause = ExitCause::Code { code: 1, message, retryable, damaged_checkpoint };
             }
             matches!(failure.cause, ExitCause::Code { damaged_checkpoint: Some(_), .. })
                 .then_some(failure)
@@ -391,8 +398,9 @@ impl Gang {
     /// Determines which failure came first, ignoring those caused by a worker leaving.
     ///
     /// A rank that blames a peer is probably not the root cause, so the leader waits up to
-    /// `timeout_ms` for the peer to exit. By then, the lease of a vanished worker has expired. The
-    /// leader likewise waits for the exit of a rank that reported a failure of its own.
+    /// `timeout_ms` for the peer to exit. If the peer's worker has vanished, its lease expires
+    /// within that time, and the peer is reported as lost. The leader likewise waits for the exit
+    /// of a rank that reported a failure of its own.
     pub(super) fn diagnose_failure(
         &self,
         running_placements: &[Placement],
@@ -419,10 +427,13 @@ impl Gang {
             };
         };
 
-        // Prefer a dead process as the cause, because its peers may notice the exit before its
-        // worker does.
-        let primary_failures = failures.iter().filter(|outcome| outcome.blamed_rank().is_none());
-        if let Some(primary_failure) = primary_failures.min_by_key(|outcome| outcome.is_alive()) {
+        // Prefer a dead process over a live rank that reported earlier. Peers may notice a crash
+        // before the crashed process's worker reports it.
+        let failures_without_blame =
+            failures.iter().filter(|outcome| outcome.blamed_rank().is_none());
+        if let Some(primary_failure) =
+            failures_without_blame.min_by_key(|outcome| outcome.is_alive())
+        {
             // Unless all ranks are waiting, another one may have exited and caused this failure.
             let is_confirmed = primary_failure.exit.is_some()
                 || primary_failure.is_alive() && are_all_waiting
@@ -445,12 +456,13 @@ impl Gang {
         }
 
         // A blamed rank that is itself waiting has nothing more to report.
-        let has_ended = |rank| {
+        let has_exited_or_is_waiting = |rank| {
             let outcome = self.outcomes.iter().find(|outcome| outcome.rank == rank);
             outcome.is_some_and(|outcome| outcome.exit.is_some() || outcome.is_alive())
         };
         let is_awaited = |rank: &Rank| {
-            !has_ended(*rank) && running_placements.iter().any(|placement| placement.rank == *rank)
+            !has_exited_or_is_waiting(*rank)
+                && running_placements.iter().any(|placement| placement.rank == *rank)
         };
         let unresolved_blame = failures.iter().find_map(|outcome| {
             Some((outcome.rank.0, outcome.blamed_rank().filter(is_awaited)?.0))

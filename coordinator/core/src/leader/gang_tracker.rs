@@ -17,7 +17,8 @@ use crate::decision::Millis;
 /// Limit on history entries waiting for the next write of a job's record.
 const MAX_DEFERRED_HISTORY_ENTRIES: usize = 16;
 
-/// Creates, replaces and drops gangs. The code for each kind of workload drives a gang during its generation.
+/// Creates, replaces and drops the gang states. In between, each state is updated by the code for
+/// its workload type.
 #[derive(Debug)]
 pub(super) struct GangTracker {
     gangs: BTreeMap<Name, Gang>,
@@ -66,7 +67,7 @@ impl GangTracker {
     /// Extends all gang timeouts by the time that the leader was paused.
     pub(super) fn extend_deadlines(&mut self, pause_ms: u64, now: Millis) {
         for gang in self.gangs.values_mut() {
-            if gang.pace.try_extend_deadline(MAX_DEADLINE_EXTENSIONS) {
+            if gang.progress_monitor.try_extend_deadline(MAX_DEADLINE_EXTENSIONS) {
                 gang.timestamps_mut()
                     .for_each(|timestamp| *timestamp = timestamp.plus(pause_ms).min(now));
             }

@@ -36,8 +36,8 @@ pub(super) struct PendingStats {
     checkpoint_secs: f64,
     /// The last step that was reported, and when.
     last_step: Option<(Step, Millis)>,
-    /// Rank-milliseconds that the last write counted as time between steps, but which may belong to
-    /// the step then in progress.
+    /// The time since the last reported step, summed over ranks, as of the last write. That write
+    /// counted it as `other_ms`, but it may turn out to belong to the step that was in progress.
     provisional_ms: u64,
     /// The latest value of each newly reported metric, shown in job listings.
     pub(super) metrics: BTreeMap<String, f64>,
@@ -83,11 +83,11 @@ impl Leader {
 
         let provisional_ms = account_elapsed_time(&mut record.status, &gang.pending_stats, now);
         if !gang.pending_stats.metrics.is_empty() {
-            let JobStatus { metrics, non_finite_metrics: not_finite, .. } = &mut record.status;
+            let JobStatus { metrics, non_finite_metrics, .. } = &mut record.status;
             let mut merged_metrics =
-                api::metrics::merge_non_finite(std::mem::take(metrics), not_finite);
+                api::metrics::merge_non_finite(std::mem::take(metrics), non_finite_metrics);
             merged_metrics.append(&mut gang.pending_stats.metrics);
-            (*metrics, *not_finite) = api::metrics::split_non_finite(merged_metrics);
+            (*metrics, *non_finite_metrics) = api::metrics::split_non_finite(merged_metrics);
         }
         if gang.pending_stats.requests > 0 {
             add_saturating(record.status.requests.get_or_insert(0), gang.pending_stats.requests);
@@ -227,8 +227,8 @@ fn account_elapsed_time(status: &mut JobStatus, pending_stats: &PendingStats, no
         Phase::Starting => add_saturating(&mut goodput.starting_ms, remaining_ms),
         Phase::Running | Phase::Stopping => {
             add_saturating(&mut goodput.other_ms, remaining_ms);
-            // During startup, `reported` must still show how far the previous generation got, so
-            // update it only here.
+            // During startup, `last_reported_step` must still show how far the previous attempt
+            // got, so update it only here.
             if let Some((step, _)) = pending_stats.last_step {
                 status.last_reported_step = status.last_reported_step.max(step);
             }
@@ -248,8 +248,8 @@ fn add_saturating(sum: &mut u64, amount: u64) {
     *sum = sum.saturating_add(amount);
 }
 
-/// Reclassifies a command's running time as startup, once its processes turn out to be training
-/// ranks.
+/// Reclassifies a user program's running time so far as startup, once its processes turn out to be
+/// training ranks.
 pub(super) fn reclassify_as_startup(status: &mut JobStatus, now: Millis) {
     let running_ms = status.running_since_ms.map_or(0, |since| now.since(Millis(since)));
     let goodput = &mut status.goodput;
@@ -345,7 +345,8 @@ mod tests {
         let mut status = two_rank_status(Phase::Running);
         let slow_step = StepTime { compute: 2.0, communication: 0.0, ..StepTime::default() };
         let step_with_mean = StepTime { communication_mean: Some(0.75), ..slow_step };
-        // The slowest rank reports that it waits for nobody; the other one waits 1.5 s of each step.
+        // The reporting rank is the slower of the two and never waits. The other rank waits 1.5 s
+        // per step, so the mean is 0.75 s.
         account_elapsed_time(
             &mut status,
             &stats_for_steps(&[step_with_mean, step_with_mean]),

@@ -36,10 +36,15 @@ impl Leader {
             else {
                 continue;
             };
-            if let Some(demand_state) = self.owners.demands_mut(&workload.key(), &name) {
+            if let Some(demand_state) =
+                self.reconcile_tracker.demand_tracker_mut(&workload.key(), &name)
+            {
                 demand_state.record_report(source, demand, self.now);
             }
-            workload.parent.iter().for_each(|endpoint| self.owners.mark_due(endpoint.into()));
+            workload
+                .parent
+                .iter()
+                .for_each(|endpoint| self.reconcile_tracker.mark_due(endpoint.into()));
         }
     }
 
@@ -49,7 +54,9 @@ impl Leader {
         if let Some(gang) = self.gangs.get_mut(&workload.id).filter(|_| requests > 0.0) {
             gang.pending_stats.requests =
                 gang.pending_stats.requests.saturating_add(requests as u64);
-            if let Some(demand_state) = self.owners.demands_mut(&workload.key(), &workload.name) {
+            if let Some(demand_state) =
+                self.reconcile_tracker.demand_tracker_mut(&workload.key(), &workload.name)
+            {
                 demand_state.last_used = self.now;
             }
         }

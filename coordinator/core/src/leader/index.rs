@@ -1,5 +1,5 @@
-//! The leader's in-memory index of unfinished workloads: training jobs, commands and endpoint
-//! replicas.
+//! The leader's in-memory index of unfinished workloads: training jobs, commands (user programs)
+//! and endpoint replicas.
 //!
 //! A new leader builds the index from the records. From then on it is the only writer, so its own
 //! writes keep the index current. A workload's gang is the group of tasks that are scheduled
@@ -63,8 +63,8 @@ impl Workload {
         self.0.resource_request.get_or_init(|| self.compute_resource_request())
     }
 
-    /// Returns an opaque ID for the current generation, for use in other workloads' records, which
-    /// must not reveal this one's name.
+    /// Returns an opaque ID for this workload's current generation. Other workloads' records use it
+    /// to refer to this workload without revealing its name.
     pub(super) fn digest(&self) -> u64 {
         self.0.digest
     }
@@ -148,7 +148,8 @@ impl Job<'_> {
         }
     }
 
-    /// Returns whether all ranks must have the same numeric fingerprint.
+    /// Returns whether all ranks must compute bit-identical results, which is checked by comparing
+    /// their numeric fingerprints.
     pub(super) fn is_strictly_deterministic(&self) -> bool {
         self.spec.is_some_and(|spec| spec.parallel.determinism == Determinism::Strict)
     }
@@ -179,8 +180,8 @@ pub(super) struct WorkloadIndex {
     endpoints: BTreeSet<Name>,
     /// Placed workloads with more than their minimum number of tasks.
     above_min_size: BTreeSet<Name>,
-    /// Placed workloads that must yield to some default-priority workload, or are already
-    /// preempted.
+    /// Placed workloads that have a negative priority, have overtaken queued workloads, or are
+    /// already being preempted.
     preemption_candidates: BTreeSet<Name>,
     /// Workloads waiting for slots, by project.
     project_queues: BTreeMap<String, ProjectQueue>,

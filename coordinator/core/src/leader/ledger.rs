@@ -1,6 +1,9 @@
 //! Writes the usage ledger (see `spending.rs`), enforces budgets, and finds idle workloads that
 //! hold slots.
 //!
+//! A ledger entry holds one account's usage on one day. An *account* is a combination of project,
+//! user, workload kind and tags.
+//!
 //! Invariant: the ledger is updated in the same transaction that advances a workload's
 //! `accounted_ms`.
 
@@ -20,7 +23,7 @@ use crate::records::Records;
 use crate::spending::{self, CostAccount, KIND_SPENT, KIND_USAGE, LedgerEntry};
 use crate::transaction::RecordKey;
 
-/// Minimum number of new entries between two sweeps for entries to close.
+/// Minimum number of new entries between two calls of `close_inactive_entries`.
 const MIN_ENTRIES_BETWEEN_SWEEPS: usize = 128;
 const HOUR_MS: u64 = 3_600_000;
 /// The default of [`SpendingQuery::idle_threshold`].
@@ -49,7 +52,7 @@ impl UsageLedger {
     }
 
     /// Closes entries for past days and for inactive tagged accounts. Each tuning trial has its own
-    /// tags, so tagged accounts rarely recur; if one does, it gets a new entry.
+    /// tags, so a tagged account is rarely used again. If it is, it gets a new entry.
     fn close_inactive_entries(&mut self, today: UtcDay, active_accounts: &BTreeSet<CostAccount>) {
         self.open_entries.retain(|(day, account), _| {
             *day >= today && (account.tags.is_empty() || active_accounts.contains(account))
@@ -99,8 +102,8 @@ impl Leader {
         }
     }
 
-    /// Charges a running workload at least once a day. Nothing else writes a quiet endpoint's
-    /// record, so its next charge would span more and more days.
+    /// Charges a running workload at least once a day. Usage is charged when the record is written,
+    /// and an unchanged endpoint's record might otherwise not be written for many days.
     pub(super) fn charge_daily(&mut self, draft: &mut DecisionBuilder, workload: &Workload) {
         let is_due = |accounted_ms: u64| self.now.since(Millis(accounted_ms)) >= DAY_MS;
         if workload.phase() == Phase::Running
@@ -148,9 +151,12 @@ impl Leader {
             let started_ms = status.running_since_ms.filter(|_| status.phase == Phase::Running);
             let idle_since = match kinds::hooks_for(&parent.kind).activity {
                 Some(ActivitySignal::Requests) => {
-                    let demands =
-                        self.owners.record_state(&parent.into()).demands.get(&workload.name);
-                    let last_used_at = demands.map_or(self.leadership.started_at(), |it| {
+                    let demand_tracker = self
+                        .reconcile_tracker
+                        .record_state(&parent.into())
+                        .demands
+                        .get(&workload.name);
+                    let last_used_at = demand_tracker.map_or(self.leadership.started_at(), |it| {
                         it.last_used.max(self.leadership.started_at())
                     });
                     started_ms.map(|started_ms| started_ms.max(last_used_at.0))
@@ -186,7 +192,7 @@ impl Leader {
                 .idle_ms
                 .min(idle_since.map_or(0, |idle_since| now.since(Millis(idle_since))));
             summary.slots += status.gang.len();
-            summary.gpus += status.gang.iter().map(|place| place.gpus.len()).sum::<usize>();
+            summary.gpus += status.gang.iter().map(|placement| placement.gpus.len()).sum::<usize>();
             hourly_usage.add(&ResourceUsage::from_gang(status, HOUR_MS));
             let total = hourly_usage.cost.total();
             summary.price_per_hour = (total.priced_ms > 0).then_some(total.paid);

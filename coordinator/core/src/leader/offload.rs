@@ -1,7 +1,7 @@
 //! Offloads the coordinator's heavy background tasks to workers, and limits their attempts.
 //!
-//! Invariant: an attempt is committed before it starts, so a task that crashes the leader is not
-//! retried forever.
+//! Invariant: the attempt count is committed before an attempt starts, so a task that crashes the
+//! leader is not retried forever.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ use crate::transaction::RecordKey;
 const KIND_TASK_ATTEMPTS: &str = "task-attempts";
 /// A task fails after this many interrupted attempts.
 const MAX_ATTEMPTS: u32 = 5;
-/// How many leader changes are not counted against a task that runs on a worker, since it is
-/// unlikely to have caused them.
+/// Up to this many leader changes do not count as attempts of a task that runs on a worker. Such a
+/// task is unlikely to have crashed the leader.
 const MAX_EXEMPT_ELECTIONS: u32 = 50;
 
 /// How many times a heavy task has been started. `kind` and `id` identify the record that owns it.
@@ -90,11 +90,13 @@ impl Leader {
         eligible_workers: &EligibleWorkers,
         attempt: &TaskAttempt,
     ) {
-        let Some((owner, task)) = self.owners.find_task(ticket) else { return };
-        self.owners.offloads.sessions.remove(&owner);
+        let Some((owner, task)) = self.reconcile_tracker.find_task(ticket) else { return };
+        self.reconcile_tracker.offloads.sessions.remove(&owner);
 
-        let previous = self.owners.offloads.attempts.get(&owner);
+        let previous = self.reconcile_tracker.offloads.attempts.get(&owner);
         let (previous_count, elections) = previous.map_or((0, 0), |it| (it.count, it.elections));
+        // `First` means the first under this leader, so a recorded attempt was interrupted by a
+        // leader change.
         let is_exempt = *attempt == TaskAttempt::First
             && previous.is_some_and(|it| it.on_worker && it.elections < MAX_EXEMPT_ELECTIONS);
         let count = previous_count + u32::from(*attempt != TaskAttempt::AfterError && !is_exempt);
@@ -107,31 +109,31 @@ impl Leader {
             let reason = format!(
                 "gave up after {total_attempts} interrupted attempts; the last time, {last_cause}"
             );
-            self.owners.task_ended(ticket, Err(reason));
+            self.reconcile_tracker.record_task_result(ticket, Err(reason));
             return draft.push_effect(Effect::CancelTask { ticket });
         }
 
-        let location = self.choose_offload_location(eligible_workers);
-        let offloads = &mut self.owners.offloads;
-        if let TaskPlacement::Worker(session, _) = &location {
+        let placement = self.choose_offload_placement(eligible_workers);
+        let offloads = &mut self.reconcile_tracker.offloads;
+        if let TaskPlacement::Worker(session, _) = &placement {
             offloads.sessions.insert(owner.clone(), *session);
         }
 
         let RecordKey { kind, id } = owner.clone();
         let elections = elections + u32::from(is_exempt);
-        let on_worker = matches!(location, TaskPlacement::Worker(..));
+        let on_worker = matches!(placement, TaskPlacement::Worker(..));
         let attempts = TaskAttempts { kind, id, task, count, elections, on_worker };
-        if location != TaskPlacement::Later && offloads.attempts.get(&owner) != Some(&attempts) {
+        if placement != TaskPlacement::Later && offloads.attempts.get(&owner) != Some(&attempts) {
             draft.put(attempts_key(&owner), &attempts);
             offloads.attempts.insert(owner, attempts);
         }
 
-        draft.push_effect(Effect::PlaceTask { ticket, placement: location });
+        draft.push_effect(Effect::PlaceTask { ticket, placement });
     }
 
     /// Picks the worker with the fewest heavy tasks, breaking ties by most memory. Slots are
     /// ignored. Falls back to the coordinator.
-    fn choose_offload_location(&self, eligible: &EligibleWorkers) -> TaskPlacement {
+    fn choose_offload_placement(&self, eligible: &EligibleWorkers) -> TaskPlacement {
         let candidates =
             self.workers.values().filter(|it| it.supports_offloading && it.accepts_tasks());
         let candidates = candidates.filter(|worker| self.project_restriction(worker).is_none());
@@ -141,7 +143,7 @@ impl Leader {
             EligibleWorkers::None => false,
         });
 
-        let busy_sessions = self.owners.offloads.sessions.values();
+        let busy_sessions = self.reconcile_tracker.offloads.sessions.values();
         let best_worker = candidates.min_by_key(|worker| {
             let task_count =
                 busy_sessions.clone().filter(|it| Some(**it) == worker.session).count();

@@ -38,14 +38,15 @@ pub(super) struct ReconcileTracker {
     /// For each record, the records that have read it since it last changed. An empty ID stands for
     /// all records of that kind.
     readers: BTreeMap<RecordKey, BTreeSet<RecordKey>>,
-    /// Writes in the current decision that must not wake readers. Otherwise a new endpoint would
-    /// wake every other endpoint of the same model.
+    /// Writes in the current decision that must not make their readers due. For example, a new
+    /// endpoint writes a serving period to its model's record, which would otherwise wake every
+    /// other endpoint of that model.
     pub(super) silent_writes: Vec<RecordKey>,
     due_records: BTreeSet<RecordKey>,
     wake_times: BTreeMap<RecordKey, Millis>,
     /// Records whose last reconciliation plan was not applied.
     awaiting_retry: BTreeSet<RecordKey>,
-    /// The owner of each running task, by ticket number.
+    /// The record that owns each running task, keyed by the task's id (its *ticket*).
     task_owners: BTreeMap<u64, RecordKey>,
     last_ticket: u64,
     pub(super) offloads: OffloadedTasks,
@@ -89,7 +90,7 @@ impl ReconcileTracker {
     }
 
     /// Marks the records affected by a decision's writes as due.
-    pub(super) fn records_written(&mut self, writes: &[RecordWrite]) {
+    pub(super) fn on_records_written(&mut self, writes: &[RecordWrite]) {
         let mut silent_writes = std::mem::take(&mut self.silent_writes);
         for write in writes {
             let (RecordWrite::Put { key, .. } | RecordWrite::Delete { key }) = write else {
@@ -124,8 +125,8 @@ impl ReconcileTracker {
     }
 
     /// Stops tracking a finished record if it has no pending work and its parent has seen it.
-    /// Returns whether it was released.
-    pub(super) fn try_release(&mut self, key: &RecordKey) -> bool {
+    /// Returns whether tracking stopped.
+    pub(super) fn try_untrack(&mut self, key: &RecordKey) -> bool {
         let is_busy =
             |key: &RecordKey| self.due_records.contains(key) || self.awaiting_retry.contains(key);
         let is_needed = is_busy(key)
@@ -138,8 +139,8 @@ impl ReconcileTracker {
         !is_needed
     }
 
-    /// Removes readers that are no longer in Raft. They would otherwise leak, because the records
-    /// they read may never be written again.
+    /// Removes readers that are no longer in Raft. An entry is normally removed when the record
+    /// that was read changes, which may never happen.
     pub(super) fn prune_readers(&mut self, records: &Records) {
         self.readers.retain(|_, readers| {
             readers.retain(|reader| records.entry(&reader.kind, &reader.id).is_some());
@@ -153,8 +154,8 @@ impl ReconcileTracker {
             .extend(self.wake_times.extract_if(.., |_, time| *time <= now).map(|(key, _)| key));
     }
 
-    /// Marks a record as due. Also serves kinds that are not reconciled automatically because few
-    /// of their records need it.
+    /// Marks a record as due for reconciliation. This also works for kinds that are not reconciled
+    /// on every write.
     pub(super) fn mark_due(&mut self, key: RecordKey) {
         self.due_records.insert(key);
     }
@@ -239,7 +240,7 @@ impl ReconcileTracker {
         Some((owner.clone(), name.clone()))
     }
 
-    pub(super) fn task_ended(&mut self, ticket: u64, result: Result<Value, String>) {
+    pub(super) fn record_task_result(&mut self, ticket: u64, result: Result<Value, String>) {
         let Some(key) = self.task_owners.remove(&ticket) else { return };
         let mut tasks =
             self.record_states.get_mut(&key).into_iter().flat_map(|it| it.tasks.values_mut());
@@ -250,7 +251,7 @@ impl ReconcileTracker {
     }
 
     /// Returns the request demand that `child`'s parent tracks for the named replicas.
-    pub(super) fn demands_mut(
+    pub(super) fn demand_tracker_mut(
         &mut self,
         child: &RecordKey,
         name: &Name,

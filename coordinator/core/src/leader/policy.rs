@@ -1,5 +1,5 @@
-//! Behaviour that differs between workload kinds: training jobs, endpoint replicas and commands.
-//! The shared lifecycle is in `engine.rs`.
+//! Behaviour that differs between workload kinds: training jobs, endpoint replicas and commands
+//! (user programs). The shared lifecycle is in `engine.rs`.
 
 mod command;
 
@@ -33,8 +33,8 @@ const REPLICA_FAILURES_BEFORE_BACKOFF: u32 = 1;
 const COMMAND_FAILURES_BEFORE_BACKOFF: u32 = 3;
 /// Upper limit on the restart delay.
 const MAX_BACKOFF_MS: u64 = 30_000;
-/// A command also backs off after this many consecutive early failures, because saving a file does
-/// not prove that it is making progress.
+/// A command also backs off after this many consecutive early failures. Saving a file resets its
+/// regular failure count, but does not prove real progress.
 const EARLY_FAILURES_BEFORE_BACKOFF: u32 = 20;
 /// A failure within this time of a start counts as early.
 const EARLY_FAILURE_WINDOW_MS: u64 = 10_000;
@@ -140,8 +140,8 @@ impl Workload {
         }
     }
 
-    /// Returns the instance size that each task prefers. The workload does not wait for one to be
-    /// available.
+    /// Returns the instance size that each task prefers. The workload starts even if no host of
+    /// that size is free.
     pub(super) fn preferred_instance_size(&self) -> Option<InstanceSize> {
         let instance = match (&self.spec, self.program()) {
             (WorkloadSpec::Replicas(ReplicasSpec { gpus: Some(_), .. }), _) => None,
@@ -227,7 +227,8 @@ impl Workload {
         let status = &self.status;
         let failure = status.first_cause.as_ref().filter(|_| status.failures > 0)?;
 
-        // Training ranks and batch transforms report their progress exactly.
+        // Training ranks and batch transforms report real progress, so their failure count is
+        // reliable and early failures need no separate count.
         let has_exact_progress =
             status.process_mode != ProcessMode::Plain || !status.progress.is_empty();
         let delay_ms = match &self.spec {
@@ -290,35 +291,36 @@ impl Leader {
                 let endpoint = workload.name.clone();
                 let generation = workload.generation();
 
-                // A new replica is tested with a request from a previous one, which works only if
-                // that request has all of the new model's features.
-                let has_features = |serving: Option<&ServingOptions>| {
+                // A new replica is tested by replaying a request from a previous replica. That
+                // works only if the previous replica looked up all the feature store values that
+                // the new model needs.
+                let looks_up_needed_features = |serving: Option<&ServingOptions>| {
                     let features = serving.map_or(&[][..], |it| it.features.as_slice());
                     spec.serving.features.iter().all(|it| features.contains(it))
                 };
                 let is_previous_replica = |placement: &&Placement| {
-                    !spec.matches_placement(placement) && has_features(placement.serving.as_deref())
+                    !spec.matches_placement(placement) && looks_up_needed_features(placement.serving.as_deref())
                 };
                 let previous_replicas = workload.gang().iter().filter(is_previous_replica);
                 let previous_replicas = previous_replicas.filter_map(|placement| workload.status.replicas.get(&placement.rank));
 
                 // During a rollout, the previous replicas belong to an earlier workload of the same
                 // variant.
-                let is_earlier = |other: &&Workload| {
+                let is_previous_workload = |other: &&Workload| {
                     kinds::parent_hooks(other.parent.as_ref()).rolls_out
                         && other.parent == workload.parent
                         && other.phase() == Phase::Running
                         && other.status.submitted_ms < workload.status.submitted_ms
-                        && matches!(&other.spec, WorkloadSpec::Replicas(it) if it.variant == spec.variant && has_features(Some(&it.serving)))
+                        && matches!(&other.spec, WorkloadSpec::Replicas(it) if it.variant == spec.variant && looks_up_needed_features(Some(&it.serving)))
                 };
-                let earlier_workloads = self.index.live().filter(is_earlier);
+                let earlier_workloads = self.index.live().filter(is_previous_workload);
                 let previous_replicas = previous_replicas.chain(earlier_workloads.flat_map(|it| it.status.replicas.values()));
                 let previous_replicas = previous_replicas.copied().collect();
                 let listen = spec.listen;
 
                 let schedulable_workers = self.workers.values().filter(|worker| worker.accepts_tasks());
                 let hosts: BTreeSet<&String> = schedulable_workers.map(|worker| &worker.host).collect();
-                let per_host = spec.replicas().div_ceil(hosts.len().max(1) as u32);
+                let replicas_per_host = spec.replicas().div_ceil(hosts.len().max(1) as u32);
                 let gpus = placement.gpus.len() as u32;
                 Assignment::Serve(ServeAssignment {
                     endpoint,
@@ -327,7 +329,7 @@ impl Leader {
                     listen,
                     previous_replicas,
                     gpus,
-                    replicas_per_host: per_host,
+                    replicas_per_host,
                     transform_shard: None,
                     queue_key: None,
                     // Workers from earlier releases would reject the `hosts` field.
@@ -361,16 +363,16 @@ pub(super) fn validate_and_resolve_spec(
 ) -> Result<Option<ModelArtifact>, Rejection> {
     match spec {
         WorkloadSpec::Job(job) => validate_job_spec(job).map(|()| None),
-        WorkloadSpec::Replicas(endpoint) => {
-            let mut model = find_servable_model(records, endpoint)?;
-            endpoint.model = model.id();
+        WorkloadSpec::Replicas(replicas_spec) => {
+            let mut model = find_servable_model(records, replicas_spec)?;
+            replicas_spec.model = model.id();
             if let Some(program) = &mut model.fact.program {
-                program.instance = endpoint.instance.clone().or(program.instance.take());
-                program.resources.gpus = endpoint.gpus.unwrap_or(program.resources.gpus);
-                if let Some(seconds) = endpoint.ping_seconds {
+                program.instance = replicas_spec.instance.clone().or(program.instance.take());
+                program.resources.gpus = replicas_spec.gpus.unwrap_or(program.resources.gpus);
+                if let Some(seconds) = replicas_spec.ping_seconds {
                     program.environment.entry(PING_VARIABLE.into()).or_insert(seconds.to_string());
                 }
-            } else if let Some(gpus @ 2..) = endpoint.gpus {
+            } else if let Some(gpus @ 2..) = replicas_spec.gpus {
                 return Err(Rejection::Invalid(format!(
                     "found {gpus} GPUs for each replica, but a built-in model computes on one: use --gpus 1, and more replicas"
                 )));

@@ -1,9 +1,13 @@
 //! Chooses which workloads to preempt or shrink to make room for another.
 //!
-//! A workload yields to one in the same project that has a higher priority or that it overtook in
-//! the queue. A workload that is borrowing (running beyond its project's quota) also yields to such
-//! workloads in other projects, and to any guaranteed workload (one within its quota). Elastic jobs
-//! release ranks first. Nothing is preempted unless doing so frees enough resources.
+//! Within a project, a workload yields to any workload that has a higher priority, or that it
+//! overtook in the queue.
+//!
+//! A workload is *guaranteed* if it is within its project's quota, and *borrowing* otherwise. A
+//! borrowing workload yields by the same rules to other projects too, and also to any guaranteed
+//! workload.
+//!
+//! Elastic jobs release ranks first. Nothing is preempted unless doing so frees enough resources.
 //!
 //! A preemption is stored in the record, so it continues under a new leader. The workload saves its
 //! state, as it does when its worker is drained, and returns to the queue. Preemption does not
@@ -55,10 +59,10 @@ impl PreemptionRequest<'_> {
             || usage.is_overtaken(self.workload)
     }
 
-    fn may_preempt(&self, holder: &RunningWorkload<'_>) -> bool {
-        let other = holder.workload;
-        let must_yield = holder.workload.yields_to(self.workload);
-        match (other.project() == self.workload.project(), holder.is_guaranteed) {
+    fn may_preempt(&self, running: &RunningWorkload<'_>) -> bool {
+        let other = running.workload;
+        let must_yield = running.workload.yields_to(self.workload);
+        match (other.project() == self.workload.project(), running.is_guaranteed) {
             (true, _) => must_yield,
             (false, true) => must_yield && self.is_guaranteed && other.has_overtaken(self.workload),
             (false, false) => must_yield || self.is_guaranteed && other.is_preemptible(),
@@ -97,27 +101,27 @@ impl PreemptionRequest<'_> {
         let min_tasks = workload.task_count_range().0;
         let per_task_usage = workload.demand_per_task();
         let mut free_by_worker = free_by_worker.clone();
-        let mut quota_usage = usage.usage_against_limit(workload, quota);
+        let mut quota_usage = usage.usage_against_quota(workload, quota);
         let mut available_tasks =
             free_resources::total_task_capacity(&free_by_worker, count_fitting);
         // Simulates preempting a workload, or undoing that, and returns whether the request then
         // fits.
-        let mut simulate_and_check_fit = |holder: &RunningWorkload<'_>, is_preempted: bool| {
+        let mut simulate_and_check_fit = |running: &RunningWorkload<'_>, is_preempted: bool| {
             let adjust_resources =
                 if is_preempted { FreeResources::release } else { FreeResources::allocate };
             available_tasks = free_resources::adjust_for_workload(
                 &mut free_by_worker,
-                holder.workload,
+                running.workload,
                 adjust_resources,
                 count_fitting,
                 available_tasks,
             );
-            if !quota.may_borrow() && holder.workload.project() == workload.project() {
+            if !quota.may_borrow() && running.workload.project() == workload.project() {
                 quota_usage = quota_usage.map(|quota_usage| {
                     if is_preempted {
-                        quota_usage - holder.usage
+                        quota_usage - running.usage
                     } else {
-                        quota_usage + holder.usage
+                        quota_usage + running.usage
                     }
                 });
             }
@@ -130,16 +134,16 @@ impl PreemptionRequest<'_> {
         // Preempt candidates until the request fits, then restore those that turn out not to be
         // needed.
         let last_index =
-            candidates.iter().position(|holder| simulate_and_check_fit(holder, true))?;
-        let mut chosen_holder = candidates[last_index];
-        for holder in candidates[..last_index].iter().rev() {
-            if !simulate_and_check_fit(holder, false) {
-                simulate_and_check_fit(holder, true);
-                chosen_holder = holder;
+            candidates.iter().position(|running| simulate_and_check_fit(running, true))?;
+        let mut victim = candidates[last_index];
+        for running in candidates[..last_index].iter().rev() {
+            if !simulate_and_check_fit(running, false) {
+                simulate_and_check_fit(running, true);
+                victim = running;
             }
         }
 
-        let other = chosen_holder.workload;
+        let other = victim.workload;
         let reason = match other.yields_to(workload) {
             true if other.priority() < workload.priority() => "has a higher priority",
             true => "was first in line",
@@ -213,8 +217,9 @@ impl Leader {
         let hosts = &request.workload.resource_request().hosts;
         let can_release_ranks = |job: &Workload| {
             let has_no_higher_priority = job.priority() <= request.workload.priority();
-            let is_guaranteed_holder =
-                |holder: &RunningWorkload<'_>| holder.is_guaranteed && holder.workload.id == job.id;
+            let is_guaranteed_holder = |running: &RunningWorkload<'_>| {
+                running.is_guaranteed && running.workload.id == job.id
+            };
             let is_borrowing = || !holders().iter().any(is_guaranteed_holder);
             let excluded_workers = &request.workload.resource_request().excluded_workers;
             let placements =

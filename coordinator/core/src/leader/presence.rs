@@ -57,7 +57,8 @@ impl Leader {
     /// Locates the tasks of the current gang, omitting those known to have exited.
     pub(super) fn locate_tasks(&self, workload: &Workload, now: Millis) -> TaskPresence {
         let mut presence = TaskPresence::default();
-        // Once a gang is running, every start order has arrived, whichever leader sent it.
+        // Tasks can be unstarted only while start orders may be in flight, and only if this leader
+        // placed the gang.
         let gang = self.gangs.get(&workload.id);
         let starting_gang = gang
             .filter(|gang| workload.may_have_pending_starts() && gang.is_placed_by_this_leader());
@@ -114,7 +115,7 @@ impl Leader {
         workload: &Workload,
         now: Millis,
     ) -> Option<String> {
-        if self.workers.is_saving(&workload.id) {
+        if self.workers.is_uploading(&workload.id) {
             return Some(PENDING_UPLOAD_REASON.into());
         }
 

@@ -1,5 +1,5 @@
-//! Manages programs: commands whose processes act as training ranks, such as scripts that use
-//! `cohort.torch`.
+//! Manages commands (workloads that run a user's program) whose processes act as training ranks,
+//! such as scripts that use `cohort.torch`.
 //!
 //! A gang (all processes of a workload) always starts as a plain command. Once the first process
 //! listens for its peers, `train.rs` takes over and drives the processes like the ranks of a job.
@@ -46,7 +46,7 @@ impl Leader {
 
         // Restart the startup timer, because the program's own setup may take arbitrarily long.
         gang.placed_at = gang.placed_at.and(Some(now));
-        gang.ending_since = None;
+        gang.awaiting_exit_since = None;
 
         self.update_status(draft, command, |status| {
             reclassify_as_startup(status, now);
@@ -133,18 +133,28 @@ impl Leader {
         job: Job<'_>,
         step: Step,
     ) {
-        // An in-flight stop order becomes SIGTERM, and may interrupt what the program does after
-        // its loop.
+        // A stop order that arrives after the loop is delivered as SIGTERM, and may interrupt the
+        // program's remaining work. Record the stop, so that this exit counts as neither a failure
+        // nor a completion.
         let gang = self.gangs.get_mut(&job.id).filter(|_| job.phase() == Phase::Running);
         if let Some(gang) = gang.filter(|gang| gang.is_stop_ordered) {
             gang.stop_cause.get_or_insert(StopCause::Order);
         }
 
-        self.release_ranks(draft, job, format!("the training loop has ended at step {}", step.0));
+        self.demote_to_plain_processes(
+            draft,
+            job,
+            format!("the training loop has ended at step {}", step.0),
+        );
     }
 
     /// Turns the ranks back into the ordinary processes of a command.
-    fn release_ranks(&mut self, draft: &mut DecisionBuilder, job: Job<'_>, reason: String) {
+    fn demote_to_plain_processes(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        job: Job<'_>,
+        reason: String,
+    ) {
         let now = self.now;
         if let Some(gang) = self.gangs.get_mut(&job.id) {
             gang.spares.clear();
@@ -206,7 +216,9 @@ impl Leader {
         ) {
             (true, false) => return false,
             (true, true) => self.restart_all_processes(draft, job),
-            (false, false) => self.release_ranks(draft, job, "the training loop has ended".into()),
+            (false, false) => {
+                self.demote_to_plain_processes(draft, job, "the training loop has ended".into())
+            }
             (false, true) => {
                 let message = "it ended before it had joined the other ranks".to_owned();
                 let report = FailureReport { message, ..FailureReport::default() };
@@ -222,8 +234,8 @@ impl Leader {
 
     /// Kills all processes if the program itself has failed; `--retries` then decides what follows.
     ///
-    /// Returns false for a lost process or an error during recovery, which the ranks that hold the
-    /// state can survive.
+    /// Returns false for a lost process, or for an error during recovery. The ranks that still hold
+    /// the training state can continue after those.
     pub(super) fn fail_program(
         &mut self,
         draft: &mut DecisionBuilder,
@@ -231,6 +243,7 @@ impl Leader {
         failure: &GenerationFailure,
     ) -> bool {
         let is_program_error = match failure.cause {
+            // SIGKILL (9) comes from outside the program.
             ExitCause::Signal { signal, .. } => signal != 9,
             ExitCause::Code { .. } | ExitCause::OutOfMemory { .. } => true,
             _ => false,
@@ -249,8 +262,9 @@ impl Leader {
         let Some(gang) = self.gangs.get_mut(&job.id) else { return false };
         // The other ranks are only waiting for a new group.
         gang.must_be_killed = true;
-        gang.outcomes.sort_by_key(|exit| Some(exit.rank) != failure.rank);
-        self.release_ranks(draft, job, job.describe_failure(failure));
+        // Move the failed rank first, so that it is reported as the cause.
+        gang.outcomes.sort_by_key(|outcome| Some(outcome.rank) != failure.rank);
+        self.demote_to_plain_processes(draft, job, job.describe_failure(failure));
         true
     }
 }

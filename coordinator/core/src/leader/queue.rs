@@ -7,8 +7,9 @@
 //! 4. The project that has borrowed least relative to its weight.
 //! 5. Earlier submission.
 //!
-//! Under rule 4, a workload that reached the head of the queue holds the turn for its project, so
-//! that a large workload is not displaced every time a small one finishes.
+//! Under rule 4, once a project's workload has reached the head of the queue, it stays that
+//! project's *turn*. Otherwise a large workload could lose its place whenever a small workload
+//! finishes and the shares change.
 
 use std::cell::OnceCell;
 use std::cmp::Reverse;
@@ -113,7 +114,7 @@ impl ClusterCapacity {
     pub(super) fn could_run(&mut self, leader: &Leader, workload: &Workload) -> bool {
         let request = workload.resource_request();
         let min_tasks = workload.task_count_range().0;
-        // Most workloads need only one worker.
+        // Fast path: most workloads fit on the first worker.
         let first_worker =
             self.first_worker.get_or_init(|| leader.resources_excluding_endpoints().next());
         let all_workers =
@@ -124,9 +125,9 @@ impl ClusterCapacity {
 }
 
 impl Leader {
-    /// Returns the current resource usage if the order or eligibility of queued workloads depends
-    /// on it. With a single project that uses no priorities it does not, and the leader skips that
-    /// work.
+    /// Returns the current resource usage, if it affects the order or eligibility of queued
+    /// workloads. Returns `None` if the queue is a plain FIFO (one project, no priorities), so that
+    /// the leader can skip that work.
     pub(super) fn usage_for_queue(&self) -> Option<&UsageTracker> {
         let mut queue_heads = self.index.project_queues().filter_map(|(_, mut queue)| queue.next());
         let is_simple_fifo =
@@ -145,6 +146,7 @@ impl Leader {
     ) -> Vec<QueuedWorkload<'_>> {
         let mut entries = Vec::new();
         let live_workers = self.workers.values().filter(|worker| !worker.is_lost);
+        // Start at 1 to avoid dividing by zero later.
         let cluster_size = live_workers.fold(ResourceAmount::from_counts(1, 1), |sum, worker| {
             sum + ResourceAmount::from_counts(worker.slots, worker.resources.gpus.len() as u32)
         });
@@ -180,6 +182,7 @@ impl Leader {
 
         let has_reservation =
             |entry: &QueuedWorkload<'_>| self.scheduler.reservations().contains(&entry.workload.id);
+        // If the limit has cut off a workload with a reservation, use the whole queue.
         if max_per_project < usize::MAX
             && entries.iter().filter(|entry| has_reservation(entry)).count()
                 < self.scheduler.reservations().len()
@@ -190,8 +193,8 @@ impl Leader {
         if usage.is_some() || !self.scheduler.reservations().is_empty() {
             entries.sort_by_cached_key(|entry| {
                 let QueuedWorkload { workload, borrowed_share, .. } = entry;
-                let class = (!has_reservation(entry), !entry.is_guaranteed());
-                (class, Reverse(workload.priority()), *borrowed_share, workload.status.submitted_ms)
+                let tier = (!has_reservation(entry), !entry.is_guaranteed());
+                (tier, Reverse(workload.priority()), *borrowed_share, workload.status.submitted_ms)
             });
         }
         entries
@@ -242,8 +245,9 @@ impl Leader {
                 _ => (borrowed_amount.gpus, cluster_size.gpus),
             };
             if first_startable.is_some() || !self.scheduler.has_turn(project) {
-                // The share never decreases, which preserves the order within the project. A share
-                // of 0 is reserved for the project whose turn it is.
+                // The share never decreases, which preserves the order within the project. It is
+                // scaled to an integer and is at least 1, because 0 is reserved for the project
+                // whose turn it is.
                 borrowed_share = borrowed_share.max(
                     (1.0 + borrowed_units as f64 / total_units as f64 / weight as f64 * 1e12)
                         as u64,
@@ -252,11 +256,12 @@ impl Leader {
             entry.borrowed_share = borrowed_share;
             entry.queued_behind = first_startable;
 
-            // A workload that may never borrow could be waiting on an endpoint, so it must not
-            // block others.
-            let has_turn =
+            // A non-preemptible workload cannot borrow even if its project may. The quota that it
+            // waits for could be held by an endpoint, which never finishes, so it must not block
+            // others.
+            let holds_place_in_queue =
                 is_allowed || !quota.may_borrow() && !workload.exceeds_entire_quota(quota);
-            if has_turn && could_start(workload) {
+            if holds_place_in_queue && could_start(workload) {
                 first_startable.get_or_insert(workload);
                 let demand_if =
                     |condition: bool| if condition { demand } else { ResourceAmount::default() };

@@ -1,8 +1,9 @@
 //! Creates, updates, stops and deletes records of any kind, and executes their reconciliation
 //! plans.
 //!
-//! A kind is a record type, such as a model or a pipeline, with its own reconciliation logic. A
-//! draft collects the writes and effects of one transaction.
+//! A *kind* is a record type, such as a model or a pipeline, with its own reconciliation logic. A
+//! *draft* collects the writes and effects of one transaction. The *archive* holds ended records
+//! that have moved from Raft to the object store.
 //!
 //! Invariant: a record's status and the changes to its children are committed in one transaction.
 
@@ -47,21 +48,22 @@ impl Leader {
     /// Reconciles the records that are due, until one of them has something to commit.
     pub(super) fn reconcile_due(&mut self, draft: &mut DecisionBuilder, records: &Records) {
         while !draft.has_writes()
-            && let Some(key) = self.owners.pop_due()
+            && let Some(key) = self.reconcile_tracker.pop_due()
         {
-            let isolated_records = records.clone();
-            match read_record(&isolated_records, &key) {
+            let records_clone = records.clone();
+            match read_record(&records_clone, &key) {
+                // `false`: the record is unchanged so far.
                 Ok((kind, record)) => self.reconcile(draft, records, kind, record, false),
-                Err(_) if isolated_records.check_archive_reads().is_err() => {
-                    self.owners.schedule_retry(
+                Err(_) if records_clone.check_archive_reads().is_err() => {
+                    self.reconcile_tracker.schedule_retry(
                         &key,
                         Default::default(),
                         self.now.plus(RETRY_DELAY_MS),
                     );
                 }
                 Err(_) => {
-                    self.owners.set_tasks(draft, &key, Vec::new());
-                    self.owners.wait_for_change(&key, Default::default(), None);
+                    self.reconcile_tracker.set_tasks(draft, &key, Vec::new());
+                    self.reconcile_tracker.wait_for_change(&key, Default::default(), None);
                 }
             }
         }
@@ -79,10 +81,11 @@ impl Leader {
         let (kind, record) = self.admit_within_limits(records, origin, apply)?;
         let key = RecordKey::new(kind.name(), &record.id);
 
-        let apply_event =
+        let admitted_request =
             AdmittedRequest { record: &record, edit, user: &origin.owner, now: self.now };
-        (kind.hooks().on_applied)(draft, records, apply_event)?;
+        (kind.hooks().on_applied)(draft, records, admitted_request)?;
         mark_version_used(draft, records, &record);
+        // `true`: the record has changed and must be written.
         self.reconcile(draft, records, kind, record, true);
         Ok(key)
     }
@@ -94,15 +97,16 @@ impl Leader {
         draft: &mut DecisionBuilder,
         records: &Records,
         workload: &Workload,
-        fact: ModelArtifact,
+        artifact: ModelArtifact,
     ) -> Option<u32> {
-        // A lagging index must not block registration either. The name record is in Raft; see
+        // Read only from Raft, so that a lagging archive index cannot block registration. The
+        // record that counts this model's versions stays in Raft while the workload is active; see
         // `archive.rs`.
         let records = &records.live_only();
         let spec = workload.as_job().and_then(|job| job.spec);
         let algorithm = spec.map_or(String::new(), |spec| spec.algorithm.clone());
         let job = Some(workload.id.clone());
-        let files = Some(ModelFiles { algorithm, artifact: fact });
+        let files = Some(ModelFiles { algorithm, artifact });
         let spec = json!(ModelSpec { job, files, ..ModelSpec::default() });
         let apply = ApplyRequest::new(KIND_MODEL, workload.name.clone(), spec);
 
@@ -136,9 +140,15 @@ impl Leader {
 
         let (kind, record) = self.admit_record(records, origin, apply)?;
         let project = origin.project();
-        let caller = origin.permissions.as_ref();
+        let caller_permissions = origin.permissions.as_ref();
         let referenced_uris = || kind.addresses(&(hooks.references)(&record));
-        permissions::check_references(records, project, caller, kind.name(), &referenced_uris)?;
+        permissions::check_references(
+            records,
+            project,
+            caller_permissions,
+            kind.name(),
+            &referenced_uris,
+        )?;
 
         if record.revision == 1 {
             self.check_record_limits(records, kind.name())?;
@@ -254,31 +264,27 @@ impl Leader {
         draft: &mut DecisionBuilder,
         records: &Records,
         key: RecordKey,
-        desired: DesiredState,
+        desired_state: DesiredState,
     ) -> RecordResult {
         self.scheduler.request_cycle();
         if WorkloadSpec::KINDS.contains(&key.kind.as_str()) {
+            // The `@` prefix matches only ids, not names.
             let workload = self.find_workload(records, &key.kind, &format!("@{}", key.id))?;
             let is_finished = workload.phase().is_terminal() && !workload.has_results_to_publish();
-            match is_finished && desired == DesiredState::Deleted {
+            match is_finished && desired_state == DesiredState::Deleted {
                 true => self.delete_workload(draft, records, &workload),
                 false => self.stop_workload(draft, &workload),
             }
-            if desired == DesiredState::Deleted {
+            if desired_state == DesiredState::Deleted {
                 self.stop_publication_wait(draft, &workload);
             }
             return Ok(key);
         }
 
         let (kind, record) = read_record(records, &key)?;
-        if record.desired_state < desired {
-            self.reconcile(
-                draft,
-                records,
-                kind,
-                AnyRecord { desired_state: desired, ..record },
-                true,
-            );
+        // The order is `Running < Stopped < Deleted`.
+        if record.desired_state < desired_state {
+            self.reconcile(draft, records, kind, AnyRecord { desired_state, ..record }, true);
         }
         Ok(key)
     }
@@ -286,7 +292,7 @@ impl Leader {
     pub(super) fn view<'a>(&'a self, records: &'a Records, key: &RecordKey) -> ReconcileView<'a> {
         let mut view = ReconcileView::new(
             records,
-            self.owners.record_state(key),
+            self.reconcile_tracker.record_state(key),
             self.leadership.started_at(),
             self.now,
         );
@@ -315,18 +321,22 @@ impl Leader {
 
         // The clone tracks read errors separately, so an unreadable archive delays only this
         // record.
-        let isolated_records = records.clone();
-        let project_records = isolated_records.scoped_to_project(origin.project());
+        let records_clone = records.clone();
+        let project_records = records_clone.scoped_to_project(origin.project());
 
         if record.desired_state == DesiredState::Deleted {
             let next_batch_at = self.retention.schedule_deletion_batch(self.now);
             if self.now < next_batch_at && !is_changed {
-                return self.owners.schedule_retry(&key, Default::default(), next_batch_at);
+                return self.reconcile_tracker.schedule_retry(
+                    &key,
+                    Default::default(),
+                    next_batch_at,
+                );
             }
             let archived_children = project_records.archived_children(&key);
             self.retention.on_deletion_batch_started(archived_children.len());
             for child in archived_children {
-                self.owners.link_to_parent(child, origin.parent.as_ref());
+                self.reconcile_tracker.link_to_parent(child, origin.parent.as_ref());
             }
         }
 
@@ -335,13 +345,15 @@ impl Leader {
             view.spending = self.project_spending(&key.id);
         }
 
-        // The outer error is not caused by the plan, so it is not reported to the kind.
+        // Returns a nested result. The inner error rejects the plan's actions and is passed back to
+        // the kind. The outer error, such as a failed read, is not the plan's fault and only causes
+        // a retry.
         let request_plan = |view: &ReconcileView<'_>| {
             let (status, mut plan) = kind.reconcile(&record, view).map_err(|e| e.to_string())?;
             for task in &mut plan.tasks {
                 if view.task_names().all(|started_name| started_name != task.name) {
                     permissions::confine_task_to_project(
-                        &isolated_records,
+                        &records_clone,
                         origin.project(),
                         kind.name(),
                         task,
@@ -349,8 +361,8 @@ impl Leader {
                 }
             }
             view.read_error.take().map_or(Ok(()), |error| Err(error.to_string()))?;
-            let validation = self.check_actions(&isolated_records, &origin, &plan.actions);
-            isolated_records.check_archive_reads().map_err(|e| e.to_string())?;
+            let validation = self.check_actions(&records_clone, &origin, &plan.actions);
+            records_clone.check_archive_reads().map_err(|e| e.to_string())?;
             match validation {
                 Err(Rejection::Unavailable(error)) => Err(error.to_string()),
                 validation => Ok(validation.map(|()| (status, plan)).map_err(|e| e.to_string())),
@@ -369,7 +381,11 @@ impl Leader {
             Ok(decision) => decision,
             Err(reason) => {
                 draft.explain_inaction(format!("`{key}` cannot continue: {reason}"));
-                self.owners.schedule_retry(&key, read_set, self.now.plus(RETRY_DELAY_MS));
+                self.reconcile_tracker.schedule_retry(
+                    &key,
+                    read_set,
+                    self.now.plus(RETRY_DELAY_MS),
+                );
                 if is_changed {
                     self.write_record(draft, &key, &record);
                 }
@@ -377,21 +393,22 @@ impl Leader {
             }
         };
 
-        // Clients read the status from the response to a change, so a change cannot be deferred.
+        // Wait until the new children's names are claimed in the store. A requested change normally
+        // cannot wait, because the client reads the new status from the response.
         let can_wait = !is_changed || (kind.hooks().starts_after_claims && record.revision == 1);
         if can_wait
             && record.desired_state == DesiredState::Running
-            && self.owners.claims.request_missing(&isolated_records, &key, &plan.actions)
+            && self.reconcile_tracker.claims.request_missing(&records_clone, &key, &plan.actions)
         {
-            self.owners.schedule_retry(&key, read_set, self.now.plus(RETRY_DELAY_MS));
+            self.reconcile_tracker.schedule_retry(&key, read_set, self.now.plus(RETRY_DELAY_MS));
             if is_changed {
                 self.write_record(draft, &key, &record);
             }
             return;
         }
 
-        self.owners.wait_for_change(&key, read_set, plan.wake_at);
-        self.owners.set_tasks(draft, &key, plan.tasks);
+        self.reconcile_tracker.wait_for_change(&key, read_set, plan.wake_at);
+        self.reconcile_tracker.set_tasks(draft, &key, plan.tasks);
 
         let previous_write_count = draft.writes().len();
         (kind.hooks().on_reconciled)(
@@ -401,18 +418,19 @@ impl Leader {
             [&record.status, &status],
             self.now,
         );
-        self.owners
+        self.reconcile_tracker
             .silent_writes
             .extend(draft.writes()[previous_write_count..].iter().map(|it| it.key().clone()));
 
         is_changed |= status != record.status;
         record.status = status;
 
-        let mut children = self.owners.record_state(&key).children.clone();
+        let mut children = self.reconcile_tracker.record_state(&key).children.clone();
         if record.desired_state != DesiredState::Running && records.count(Project::NAME) > 0 {
-            // An earlier record of this name may have left its children to another project.
+            // Skip children in another project. They were left behind by an earlier record with the
+            // same name.
             children.retain(|child| {
-                let project = permissions::project_of(&isolated_records, &child.kind, &child.id);
+                let project = permissions::project_of(&records_clone, &child.kind, &child.id);
                 project.is_none_or(|it| it == origin.project())
             });
         }
@@ -539,7 +557,7 @@ impl Leader {
 
     fn write_record(&mut self, draft: &mut DecisionBuilder, key: &RecordKey, record: &AnyRecord) {
         if !WorkloadSpec::KINDS.contains(&key.kind.as_str()) {
-            self.owners.link_to_parent(key.clone(), record.parent.as_ref());
+            self.reconcile_tracker.link_to_parent(key.clone(), record.parent.as_ref());
             draft.put(key.clone(), record);
         } else if let Ok(workload) = convert::<WorkloadRecord<WorkloadSpec>>(record) {
             self.write_workload_without_history(draft, workload);

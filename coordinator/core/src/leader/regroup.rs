@@ -2,11 +2,11 @@
 //! keep their state, which join and which leave. Each new membership is a generation. A spare is a
 //! process started in advance so that it can join as a rank.
 //!
-//! A failure breaks the group: its members are notified at once, and the lost step is recomputed.
-//! Growing, or dropping the ranks of a departing worker, does not break it: the ranks pause, leave
-//! their group together between two steps, and lose nothing. In both cases the ranks agree among
-//! themselves on the newest state (`trainer::recovery`). This module only decides which processes
-//! become ranks.
+//! A failure breaks the process group: its members are notified at once, and the lost step is
+//! recomputed. A planned resize (growing, or dropping a departing worker's ranks) loses nothing:
+//! the ranks pause and leave their group together between two steps. In both cases the ranks agree
+//! among themselves on the newest state (`trainer::recovery`). This module only decides which
+//! processes become ranks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,6 +56,7 @@ pub(super) fn build_next_gang(
     free_slots: &BTreeMap<Name, u32>,
     world_size: usize,
 ) -> Vec<Placement> {
+    // Per worker: (the existing processes, the number of new processes).
     let mut ranks_by_worker: BTreeMap<&Name, (Vec<&Placement>, u32)> = BTreeMap::new();
     for process in processes.iter().take(world_size) {
         ranks_by_worker.entry(&process.worker).or_default().0.push(process);
@@ -172,17 +173,17 @@ impl Leader {
         cause: RegroupReason,
     ) -> bool {
         let now = self.now;
-        let name = job.id.clone();
+        let job_id = job.id.clone();
 
         // If the group breaks a second time while all ranks are alive, one of them is unreachable.
         if let RegroupReason::Failed(GenerationFailure {
             cause: ExitCause::GroupBroken { .. }, ..
         }) = &cause
             && job.status.failures > 0
-            && let Some(blamed_rank) = self.gangs.get(&name).and_then(Gang::most_blamed_rank)
+            && let Some(blamed_rank) = self.gangs.get(&job_id).and_then(Gang::most_blamed_rank)
             && let Some(placement) =
                 job.gang().iter().find(|placement| placement.rank == blamed_rank)
-            && let Some(gang) = self.gangs.get_mut(&name)
+            && let Some(gang) = self.gangs.get_mut(&job_id)
         {
             // Treat the rank as exited to free its slot.
             let reason = "the other ranks lost the connection to it twice".to_owned();
@@ -191,7 +192,7 @@ impl Leader {
 
         if let Some(unconnected_worker) = self.find_unconnected_worker(job, now) {
             draft.explain_wait(
-                &name,
+                &job_id,
                 &format!("waiting for `{unconnected_worker}` to connect to the new leader"),
             );
             return true;
@@ -213,11 +214,11 @@ impl Leader {
         let min_ranks = job.task_count_range().0 as usize;
         let max_ranks = job.task_count_range().1 as usize;
         let mut free_slots = self.free_slots_per_worker(job);
-        if let Some(gang) = self.gangs.get(&name) {
+        if let Some(gang) = self.gangs.get(&job_id) {
             free_slots.retain(|worker, _| gang.excluded_workers.is_compatible(worker));
         }
 
-        let spares = self.usable_spares(&name);
+        let spares = self.usable_spares(&job_id);
         let ready_spares = spares.iter().filter(|spare| spare.is_ready).count();
         let available_ranks = members.len() + ready_spares;
         let total_free_slots: usize = free_slots.values().map(|slots| *slots as usize).sum();
@@ -273,16 +274,16 @@ impl Leader {
 
     /// Records what a broken gang is waiting for, unless the status already says so.
     fn record_wait_reason(&mut self, draft: &mut DecisionBuilder, job: Job<'_>, text: &str) {
-        let first_exit = self.gangs.get(&job.id).and_then(|gang| gang.outcomes.first());
-        let loss_prefix =
-            first_exit.map_or(String::new(), |exit| format!("rank {} was lost; ", exit.rank.0));
+        let first_outcome = self.gangs.get(&job.id).and_then(|gang| gang.outcomes.first());
+        let loss_prefix = first_outcome
+            .map_or(String::new(), |outcome| format!("rank {} was lost; ", outcome.rank.0));
         let reason = format!("{loss_prefix}{text}");
         if job.status.reason == reason {
             return draft.explain_wait(&job.id, text);
         }
 
-        // A gang that has lost no rank may continue unchanged, in which case this reason is
-        // cleared.
+        // If no rank was lost, the gang may later continue unchanged. Store the reason in `wait` as
+        // well, so that it is cleared when that happens.
         let wait = loss_prefix
             .is_empty()
             .then(|| WaitReason { cause: WaitCause::Capacity, reason: reason.clone() });
@@ -298,13 +299,13 @@ impl Leader {
         cause: RegroupReason,
     ) {
         let now = self.now;
-        let name = job.id.clone();
+        let job_id = job.id.clone();
         let generation = job.generation().next();
 
         // A process keeps its devices for life.
         for placement in gang.iter_mut().filter(|placement| placement.started_as.is_some()) {
             let worker = self.workers.get(&placement.worker);
-            let task = worker.and_then(|w| w.tasks.get(&placement.task(&name, generation)));
+            let task = worker.and_then(|w| w.tasks.get(&placement.task(&job_id, generation)));
             placement.gpus =
                 task.map(|task| task.granted_resources.gpus.clone()).unwrap_or_default();
         }
@@ -328,7 +329,7 @@ impl Leader {
             _ => job.status.failures,
         };
 
-        if let Some(previous_gang) = self.gangs.get_mut(&name) {
+        if let Some(previous_gang) = self.gangs.get_mut(&job_id) {
             new_gang.incident_started_at = match &cause {
                 RegroupReason::Failed(failure) if failures > job.status.failures => {
                     Some(Millis(failure.time_ms))
@@ -336,21 +337,21 @@ impl Leader {
                 _ => previous_gang.incident_started_at.filter(|_| job.phase() == Phase::Starting),
             };
             let has_joined = |spare: &SpareProcess| {
-                gang.iter().any(|placement| placement.task(&name, generation) == spare.task)
+                gang.iter().any(|placement| placement.task(&job_id, generation) == spare.task)
             };
-            new_gang.pace = previous_gang.pace.for_next_generation();
+            new_gang.progress_monitor = previous_gang.progress_monitor.for_next_generation();
             new_gang.excluded_workers = std::mem::take(&mut previous_gang.excluded_workers);
             new_gang.spares = std::mem::take(&mut previous_gang.spares);
             new_gang.spares.retain(|spare| !has_joined(spare));
         }
 
-        self.forget_secret(draft, &job);
+        self.forget_generation_secret(draft, &job);
         let mut record = self.record_with_current_usage(&job);
         if job.phase() == Phase::Running && !matches!(cause, RegroupReason::Reshape(_)) {
-            self.account_for_lost_work(&mut record.status, &name);
+            self.account_for_lost_work(&mut record.status, &job_id);
         }
 
-        let previous_gang = self.gangs.begin_generation(name.clone(), new_gang);
+        let previous_gang = self.gangs.begin_generation(job_id.clone(), new_gang);
         let status = &mut record.status;
         if let RegroupReason::Failed(failure) = &cause {
             status.add_failure(failure);
@@ -390,7 +391,7 @@ impl Leader {
         }
 
         let updated_workload = self.write_workload(draft, record);
-        draft.publish_note(&name, generation, None, reason);
+        draft.publish_note(&job_id, generation, None, reason);
         for placement in updated_workload.gang() {
             match (placement.started_as, updated_workload.as_job()) {
                 (Some(_), Some(updated_job)) => {
@@ -437,7 +438,11 @@ impl Leader {
     }
 
     /// Returns whether the remaining ranks can continue without a checkpoint.
-    fn keeps_whole_state(&self, job: Job<'_>, remaining_placements: &[Placement]) -> bool {
+    fn remaining_ranks_hold_full_state(
+        &self,
+        job: Job<'_>,
+        remaining_placements: &[Placement],
+    ) -> bool {
         let Some(spec) = job.spec else { return true };
         let mut hosts = Vec::new();
         let mut leaving_indices = Vec::new();
@@ -456,12 +461,12 @@ impl Leader {
     /// Resizes a complete, running gang: drops the ranks of departing workers and grows into free
     /// slots. Returns true if a decision was made.
     pub(super) fn resize_job(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
-        let name = job.id.clone();
+        let job_id = job.id.clone();
         if self.stop_if_preempted(draft, job) {
             return false;
         }
 
-        let Some(gang) = self.gangs.get(&name) else { return false };
+        let Some(gang) = self.gangs.get(&job_id) else { return false };
         let leaving_worker = gang.leaving_worker().cloned();
         let min_ranks = job.task_count_range().0 as usize;
         let max_ranks = job.task_count_range().1 as usize;
@@ -473,7 +478,7 @@ impl Leader {
         }
 
         let rank_to_replace = gang.straggler_to_replace.filter(|_| leaving_worker.is_none());
-        let ranks_to_release = self.scheduler.ranks_to_release(&name);
+        let ranks_to_release = self.scheduler.ranks_to_release(&job_id);
         let SurvivingRanks { placements: mut members, state_holders } =
             self.surviving_ranks(job, rank_to_replace);
         let departure_reason =
@@ -485,10 +490,12 @@ impl Leader {
             return false;
         }
 
-        // Pausing ranks no longer accept an order to save.
+        // If part of the state would leave with the worker, save a checkpoint instead of resizing.
+        // This must be decided before the pause, because pausing ranks no longer accept an order to
+        // save.
         if let Some(departure_reason) =
             departure_reason.as_ref().filter(|_| gang.pause_reason.is_none())
-            && !self.keeps_whole_state(job, &members)
+            && !self.remaining_ranks_hold_full_state(job, &members)
         {
             let stop_reason =
                 format!("{departure_reason}, and the other ranks may lack a part of the state");
@@ -496,7 +503,7 @@ impl Leader {
             return false;
         }
 
-        let spares = self.usable_spares(&name);
+        let spares = self.usable_spares(&job_id);
         let ready_spares = spares.iter().filter(|spare| spare.is_ready).count();
         let target_size = match &departure_reason {
             Some(_) => previous_size.max(min_ranks),
@@ -518,19 +525,20 @@ impl Leader {
         let is_paused =
             |placement: &Placement| self.workers.task(&job, placement).is_some_and(|t| t.is_paused);
         let all_paused = job.gang().iter().all(is_paused);
-        if let Some(gang) = self.gangs.get_mut(&name).filter(|_| all_paused) {
+        if let Some(gang) = self.gangs.get_mut(&job_id).filter(|_| all_paused) {
             // A previous leader paused the ranks, and its reason is unknown.
             gang.pause_reason.get_or_insert_with(|| {
                 "another coordinator took over while the ranks were paused".into()
             });
         }
 
-        let is_pausing = self.gangs.get(&name).is_some_and(|gang| gang.pause_reason.is_some());
+        let is_pausing = self.gangs.get(&job_id).is_some_and(|gang| gang.pause_reason.is_some());
         let resize_reason = match (departure_reason, rank_to_replace) {
             _ if is_pausing => String::new(),
             (Some(departure_reason), _) => {
                 // More spares will be ready soon.
-                if available_ranks < previous_size && self.usable_spares(&name).len() > ready_spares
+                if available_ranks < previous_size
+                    && self.usable_spares(&job_id).len() > ready_spares
                 {
                     return false;
                 }
@@ -555,14 +563,14 @@ impl Leader {
             (None, None) => return false,
         };
 
-        let Some(gang) = self.gangs.get_mut(&name) else { return false };
+        let Some(gang) = self.gangs.get_mut(&job_id) else { return false };
         let reason = gang.pause_reason.get_or_insert(resize_reason).clone();
         if !self.workers.pause_ranks(draft, job, &reason) {
             return false;
         }
 
-        // If a spare has exited in the meantime, too few ranks remain. These form one more group to
-        // save their state.
+        // If a spare has exited during the pause, too few ranks may remain. The remaining ranks
+        // still form a new group, which they need in order to save their state.
         let missing_count = available_ranks.saturating_sub(members.len());
         members.extend(spares.iter().take(missing_count).map(SpareProcess::to_placement));
         members.truncate(available_ranks.max(1));
@@ -584,6 +592,8 @@ mod tests {
         Placement { started_as, ..placement }
     }
 
+    /// Formats each rank as `RANK:WORKER#LOCAL_RANK`. A surviving process also gets
+    /// `=GENERATION/RANK`, as it was started.
     fn describe_next_gang(
         processes: &[Placement],
         free_slots: &[(&str, u32)],

@@ -3,6 +3,9 @@
 //! The replicas form the workload's gang (its set of processes) but are independent: a replica that
 //! exits is replaced on its own, and a replica with an old model retires as soon as a new one
 //! accepts requests. `kinds/endpoint/reconcile.rs` decides what happens if the new model fails.
+//!
+//! An *unconfirmed* replica has an address in the record, but this leader has not heard from its
+//! worker, so it may be dead.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +107,8 @@ impl Leader {
             spec.matches_placement(placement) && status.replicas.contains_key(&placement.rank)
         };
         if !is_same_model && status.failures > 0 && status.gang.iter().any(serves_new_model) {
-            // Keep the failure count, which older clients use to detect a failed deployment.
+            // This is a rollback to a model that is still being served. Keep the failure count,
+            // which older clients use to detect the failed deployment.
             status.reason = format!("returned to model `{}`", spec.model);
         } else {
             status.failures = 0;
@@ -119,7 +123,7 @@ impl Leader {
         if let Some((previous_model, model)) =
             status.model.as_ref().zip(model.as_mut()).filter(|_| is_same_model)
         {
-            crate::kinds::image::copy_pins(previous_model, model);
+            crate::kinds::image::copy_image_digests(previous_model, model);
         }
         status.model = model;
         record.spec = WorkloadSpec::Replicas(spec);
@@ -150,9 +154,10 @@ impl Leader {
         if let Some(placement) = slowest_placement.filter(|_| !all_ready) {
             let timeout_override =
                 endpoint.program().and_then(|program| program.environment.get(PING_VARIABLE));
-            let seconds =
-                timeout_override.and_then(|seconds| seconds.parse::<u64>().ok()).unwrap_or(0);
-            gang.fail_if_start_timed_out(&placement, now, seconds.saturating_mul(1000));
+            let extra_seconds = timeout_override
+                .and_then(|extra_seconds| extra_seconds.parse::<u64>().ok())
+                .unwrap_or(0);
+            gang.fail_if_start_timed_out(&placement, now, extra_seconds.saturating_mul(1000));
         }
 
         let exits: Vec<TaskOutcome> = gang
@@ -165,8 +170,8 @@ impl Leader {
             return self.remove_exited_replicas(draft, endpoint, spec, &exits);
         }
 
-        // Resend stop orders that were lost with a session. A departing worker stops its replicas
-        // itself.
+        // Resend stop orders that were lost when a worker's connection closed. A departing worker
+        // stops its replicas itself.
         for placement in &presence.present {
             if self.gangs.get(&endpoint.id).is_some_and(|gang| gang.is_leaving(placement.rank))
                 && self
@@ -187,8 +192,9 @@ impl Leader {
         let mut ready_addresses: BTreeMap<Rank, SocketAddr> =
             presence.present.iter().filter_map(ready_address).collect();
 
-        // Replicas keep serving while their workers look for a new leader. Workers never look for a
-        // read-only leader.
+        // Replicas keep serving while their workers reconnect to a new leader, so keep their
+        // addresses. This does not apply to a read-only leader (`should_reconcile` is false), to
+        // which workers never connect.
         let unconnected_placements = presence
             .disconnected
             .iter()
@@ -223,7 +229,7 @@ impl Leader {
             });
         }
 
-        // Resend start orders that were lost with a session.
+        // Resend start orders that were lost when a worker's connection closed.
         for placement in &presence.unstarted {
             self.start_placed_task(draft, endpoint, placement);
         }
@@ -345,7 +351,8 @@ impl Leader {
         });
 
         match next_rollout_step(&summaries, spec.replicas() as usize) {
-            // Above the quota, each new replica replaces exactly one: an update neither grows nor shrinks the endpoint.
+            // If the project is over its quota, retire an old replica before starting the next new
+            // one, so that the update does not change the replica count.
             RolloutStep::Start
                 if replica_to_replace.is_some() && self.scheduler.exceeds_quota(endpoint) =>
             {
@@ -354,11 +361,12 @@ impl Leader {
                 }
             }
             RolloutStep::Start if endpoint.active_backoff_ms(self.now).is_none() => {
-                // Missing replicas take precedence over queued workloads; a surge replica does not.
+                // Missing replicas take precedence over queued workloads. The temporary extra
+                // replica of an update does not.
                 let is_below_target = summaries.len() < spec.replicas() as usize;
-                let is_allowed = !is_below_target || self.task_allowance(endpoint) > 0;
+                let is_within_quota = !is_below_target || self.task_allowance(endpoint) > 0;
                 let chosen_worker =
-                    if is_allowed && (is_below_target || !self.has_waiting_workloads()) {
+                    if is_within_quota && (is_below_target || !self.has_waiting_workloads()) {
                         self.choose_replica_worker(endpoint, spec)
                     } else {
                         None
@@ -375,7 +383,7 @@ impl Leader {
                     }
                     None if is_below_target && self.preempt_for_replica(draft, endpoint) => {}
                     None if all_ready
-                        && !is_allowed
+                        && !is_within_quota
                         && summaries.iter().all(|it| it.has_current_model) =>
                     {
                         let reason =
@@ -410,12 +418,12 @@ impl Leader {
             endpoint.gang().iter().partition(|placement| spec.matches_placement(placement));
         let worker_of = |placement: &Placement| self.workers.get(&placement.worker);
         let is_oversubscribed = |worker: &Worker| {
-            let uses_endpoint_slots = self.has_endpoint_slot(worker, &endpoint.id);
+            let uses_endpoint_slots = self.uses_endpoint_slot_on(worker, &endpoint.id);
             let slots =
                 if uses_endpoint_slots { worker.resources.endpoint_slots } else { worker.slots };
             let competing_tasks = worker.tasks.iter().filter(|(id, task)| {
                 !task.stop_sent
-                    && self.has_endpoint_slot(worker, &id.workload) == uses_endpoint_slots
+                    && self.uses_endpoint_slot_on(worker, &id.workload) == uses_endpoint_slots
             });
             competing_tasks.count() > slots as usize
         };
@@ -562,11 +570,11 @@ fn select_replica_gpus(
     endpoint: &Workload,
     spec: &ReplicasSpec,
 ) -> Vec<u32> {
-    let gpus_in_use = |is_new: bool| -> BTreeSet<u32> {
+    let gpus_in_use = |has_current_model: bool| -> BTreeSet<u32> {
         let local_placements =
             endpoint.gang().iter().filter(|placement| placement.worker == *worker);
-        let local_placements =
-            local_placements.filter(|placement| spec.matches_placement(placement) == is_new);
+        let local_placements = local_placements
+            .filter(|placement| spec.matches_placement(placement) == has_current_model);
         local_placements.flat_map(|placement| placement.gpus.iter().copied()).collect()
     };
 
@@ -574,6 +582,7 @@ fn select_replica_gpus(
     let hosts = &spec.serving.hosts;
     let free_gpus: BTreeSet<u32> =
         resources.into_iter().flat_map(|resources| resources.matching_gpus(hosts)).collect();
+    // The GPUs that only outdated replicas use.
     let mut reusable_gpus = &(&gpus_in_use(false) - &gpus_in_use(true)) - &free_gpus;
     reusable_gpus.retain(|id| resources.is_none_or(|resources| resources.gpu_matches(*id, hosts)));
 

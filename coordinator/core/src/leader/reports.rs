@@ -1,8 +1,12 @@
 //! Handles reports from workers and their tasks. Checkpoints and models are committed to records
 //! here; other reports update the leader's view of the workers.
 //!
-//! A generation is one incarnation of a workload's gang (its set of processes). Reports from older
-//! generations are ignored. Workers resend unacknowledged reports, so any report may arrive twice.
+//! A *generation* is one incarnation of a workload's *gang* (its set of processes). Reports from
+//! older generations are ignored. Workers resend unacknowledged reports, so any report may arrive
+//! twice.
+//!
+//! A *command* is a workload that runs a user program. A *spare* is a standby process that may
+//! later become a rank.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +30,8 @@ use crate::transaction::RecordKey;
 
 /// Maximum length of a manifest or model key reported by a rank. This matches S3's limit.
 const MAX_KEY_BYTES: usize = 1_024;
-/// Only this many of the newest checkpoints are adopted, whatever the retention policy, because
-/// they must fit in one transaction.
+/// When unrecorded checkpoints are found in the store, at most this many of the newest are
+/// recorded, whatever the retention policy. They must fit in one transaction.
 const MAX_ADOPTED_CHECKPOINTS: usize = 64;
 /// Limit on the metrics in a model or checkpoint record. An algorithm typically reports a handful.
 const MAX_METRICS: usize = 256;
@@ -87,18 +91,20 @@ impl Leader {
     ) -> bool {
         let now = self.now;
         let (generation, report) = match event {
-            TaskEvent::Exited { cause, is_uploading: saving, setup_failure: setup } => {
-                let state = self.workers.remove_exited_task(worker, task, saving, now);
-                if let Some(kind) = setup {
+            TaskEvent::Exited { cause, is_uploading, setup_failure } => {
+                let state = self.workers.remove_exited_task(worker, task, is_uploading, now);
+                if let Some(kind) = setup_failure {
                     self.handle_setup_failure(draft, worker, task, kind, &cause);
                 }
                 self.handle_task_exit(draft, worker, task, state, cause);
                 return true;
             }
-            TaskEvent::Saved { checkpoint: fact } => {
+            TaskEvent::Saved { checkpoint } => {
                 self.workers.mark_uploads_finished(worker, task);
-                if let Some((command, fact)) = self.index.get(&task.workload).cloned().zip(fact) {
-                    self.handle_checkpoint(draft, records, &command, Rank(0), fact);
+                if let Some((command, checkpoint)) =
+                    self.index.get(&task.workload).cloned().zip(checkpoint)
+                {
+                    self.handle_checkpoint(draft, records, &command, Rank(0), checkpoint);
                 }
                 return true;
             }
@@ -107,7 +113,8 @@ impl Leader {
                     self.handle_setup_success(draft, worker, task);
                 }
                 self.workers.mark_task_started(worker, task);
-                // A command now counts as running, and may exit before the next tick.
+                // Advance a command right away, so that it is marked as running even if it exits
+                // before the next tick.
                 let workload = self.index.get(&task.workload);
                 return workload.is_some_and(|it| matches!(it.spec, WorkloadSpec::Command(_)));
             }
@@ -120,7 +127,7 @@ impl Leader {
             RankReport::Busy { activity } => {
                 let gang = self.gangs.get_mut(&task.workload);
                 if let Some(gang) = gang.filter(|gang| gang.generation == generation) {
-                    gang.pace.record_busy(now, activity);
+                    gang.progress_monitor.record_busy(now, activity);
                 }
                 return false;
             }
@@ -129,8 +136,8 @@ impl Leader {
                 return true;
             }
             report => {
-                let line = RankMessage { generation, report };
-                self.handle_rank_report(draft, records, worker, task, line);
+                let rank_message = RankMessage { generation, report };
+                self.handle_rank_report(draft, records, worker, task, rank_message);
                 return true;
             }
         };
@@ -140,10 +147,10 @@ impl Leader {
         });
         if is_current {
             if let Some(gang) = self.gangs.get_mut(&task.workload) {
-                gang.pace.record_progress(now);
+                gang.progress_monitor.record_progress(now);
                 if let JobEvent::Step(metrics) = &metrics_event {
                     gang.pending_stats.step(metrics.step, &metrics.time, now);
-                    gang.pace.track_straggler(metrics, now);
+                    gang.progress_monitor.track_straggler(metrics, now);
                     let values =
                         [("train:loss", metrics.loss), ("train:accuracy", metrics.accuracy)];
                     gang.pending_stats.metrics.extend(
@@ -182,11 +189,12 @@ impl Leader {
         let command = workload.filter(|it| matches!(it.spec, WorkloadSpec::Command(_)));
         // Any worker of a command may complete a checkpoint, even for a process that is no longer a
         // rank.
-        if let (Some(command), RankReport::Checkpoint(fact)) = (&command, &report) {
-            return self.handle_checkpoint(draft, records, command, Rank(0), fact.clone());
+        if let (Some(command), RankReport::Checkpoint(checkpoint)) = (&command, &report) {
+            return self.handle_checkpoint(draft, records, command, Rank(0), checkpoint.clone());
         }
 
-        // The warning may say that the checkpoint of an exited process was lost.
+        // Accept a warning from an exited process whose files are still uploading. It may say that
+        // the process's checkpoint was lost.
         if let (Some(command), RankReport::Warning { text }) = (&command, &report)
             && self.workers.get(worker).is_some_and(|host| host.pending_uploads.contains_key(task))
         {
@@ -202,7 +210,8 @@ impl Leader {
                 .explain_inaction(format!("ignored a report of {task}, which is no current task"));
         };
 
-        // Only ranks are notified of later generations.
+        // Only training ranks are told about new generations. Other tasks keep reporting their
+        // original generation, which must not count as stale.
         let current_generation = match self.index.get(&task.workload) {
             Some(workload) if workload.is_process_group() => workload.generation(),
             _ if command.is_some() => generation,
@@ -216,8 +225,8 @@ impl Leader {
                 RankReport::Failed { .. } | RankReport::RulesEvaluated { .. } => {}
                 RankReport::ProvenanceDetected { .. } | RankReport::Warning { .. }
                     if command.is_some() => {}
-                // The process will not obey the regroup order, and the other ranks would wait for
-                // it.
+                // The process has left its training loop, so it will not join the new generation.
+                // The other ranks would wait for it forever, so restart them all.
                 RankReport::Released { .. } | RankReport::Stopped { .. } if command.is_some() => {
                     if let Some(job) = command.as_ref().and_then(Workload::as_job) {
                         self.restart_all_processes(draft, job);
@@ -255,7 +264,8 @@ impl Leader {
 
         match report {
             RankReport::Listening { address, fingerprint } => {
-                // For a command, only its worker knows whether the host met all requirements.
+                // A listening process shows that setup succeeded, except for a command, whose
+                // worker reports that separately.
                 if workload.as_ref().is_some_and(|it| !matches!(it.spec, WorkloadSpec::Command(_)))
                 {
                     self.handle_setup_success(draft, worker, task);
@@ -289,7 +299,7 @@ impl Leader {
                 }
             }
             RankReport::Paused { .. } => self.workers.mark_task_paused(worker, task),
-            RankReport::Broken { step, message, culprit_rank: blames } => {
+            RankReport::Broken { step, message, culprit_rank: blamed_rank } => {
                 if step.is_some() {
                     self.workers.mark_task_holds_state(worker, task);
                 }
@@ -297,7 +307,7 @@ impl Leader {
                     let report = FailureReport {
                         message,
                         retryable: true,
-                        blamed_rank: blames,
+                        blamed_rank,
                         is_alive: true,
                         ..FailureReport::default()
                     };
@@ -313,25 +323,25 @@ impl Leader {
             RankReport::Failed {
                 message,
                 retryable,
-                culprit_rank: blames,
-                damaged_checkpoint: damaged,
+                culprit_rank: blamed_rank,
+                damaged_checkpoint: damaged_step,
             } => {
                 if let Some(gang) = self.gangs.get_mut(&task.workload) {
                     // Rank numbers differ between generations.
-                    let blames = blames.filter(|_| is_current);
+                    let blamed_rank = blamed_rank.filter(|_| is_current);
                     let report = FailureReport {
                         message,
                         retryable,
-                        blamed_rank: blames,
-                        damaged_step: damaged,
+                        blamed_rank,
+                        damaged_step,
                         ..FailureReport::default()
                     };
                     gang.record_failure(rank, worker, report, now);
                 }
             }
-            RankReport::Checkpoint(fact) => {
+            RankReport::Checkpoint(checkpoint) => {
                 if let Some(job) = job {
-                    self.handle_checkpoint(draft, records, &job, rank, fact);
+                    self.handle_checkpoint(draft, records, &job, rank, checkpoint);
                 }
             }
             RankReport::Released { step } => {
@@ -356,7 +366,7 @@ impl Leader {
                         workload,
                         metrics.get("requests").copied().unwrap_or(0.0),
                     );
-                    self.owners.record_observation(&workload.key(), now, metrics);
+                    self.reconcile_tracker.record_observation(&workload.key(), now, metrics);
                 } else if let Some(workload) = &workload {
                     let split_metrics = api::metrics::split_non_finite(
                         metrics.into_iter().take(MAX_METRICS).collect(),
@@ -376,8 +386,8 @@ impl Leader {
                     progress_by_rank[index] = progress;
                     self.update_status(draft, command, |status| {
                         status.progress = progress_by_rank;
-                        // A batch transform gives up only after repeated failures with no progress
-                        // in between.
+                        // Reset both counters if any records were sent. A batch transform gives up
+                        // only after repeated failures with no progress in between.
                         status.failures *= u32::from(progress.records_sent == 0);
                         status.retries_used *= u32::from(progress.records_sent == 0);
                     });
@@ -389,14 +399,14 @@ impl Leader {
                     self.update_status(draft, workload, |status| status.warning = Some(text));
                 }
             }
-            RankReport::RulesEvaluated { verdicts, milestones: marks } => {
+            RankReport::RulesEvaluated { verdicts, milestones } => {
                 if let Some(workload) = &workload {
-                    self.record_verdicts(draft, workload, rank, (verdicts, marks));
+                    self.record_verdicts(draft, workload, rank, (verdicts, milestones));
                 }
             }
-            RankReport::Finished(fact) => {
+            RankReport::Finished(model) => {
                 if let Some(workload) = &workload {
-                    self.record_finished_model(draft, records, workload, rank, fact);
+                    self.record_finished_model(draft, records, workload, rank, model);
                 }
             }
             // These reports are handled in `handle_task_event` or by the worker.
@@ -418,42 +428,44 @@ impl Leader {
         records: &Records,
         job: &Workload,
         rank: Rank,
-        fact: CheckpointInfo,
+        checkpoint: CheckpointInfo,
     ) {
         let now = self.now;
-        let name = &job.id;
-        let step = fact.step;
-        let fact = CheckpointInfo { metrics: sanitize_metrics(fact.metrics), ..fact };
+        let job_id = &job.id;
+        let step = checkpoint.step;
+        let checkpoint =
+            CheckpointInfo { metrics: sanitize_metrics(checkpoint.metrics), ..checkpoint };
 
-        if let Err(problem) = check_checkpoint(job, rank, &fact) {
-            return draft.explain_inaction(format!("refused a checkpoint of `{name}`: {problem}"));
+        if let Err(problem) = check_checkpoint(job, rank, &checkpoint) {
+            return draft
+                .explain_inaction(format!("refused a checkpoint of `{job_id}`: {problem}"));
         }
         if let Some(newest) = job.status.checkpoint.as_ref().filter(|newest| newest.step >= step) {
             let newest = newest.step.0;
             return draft.explain_inaction(format!(
-                "ignored the checkpoint of `{name}` at step {}: step {newest} is recorded",
+                "ignored the checkpoint of `{job_id}` at step {}: step {newest} is recorded",
                 step.0
             ));
         }
 
-        draft.explain_decision(format!("recorded the checkpoint of `{name}` at step {}", step.0));
-        // A job rolls back after a damaged checkpoint, so only steps beyond that checkpoint count
-        // as progress.
-        let made_progress = is_newer_than_recorded(records, name, step);
+        draft.explain_decision(format!("recorded the checkpoint of `{job_id}` at step {}", step.0));
+        // After rolling back from a damaged checkpoint, a job repeats earlier steps. Only a step
+        // beyond all recorded checkpoints counts as progress.
+        let made_progress = is_newer_than_recorded(records, job_id, step);
         self.update_status(draft, job, |status| {
-            status.checkpoint = Some(fact.clone());
+            status.checkpoint = Some(checkpoint.clone());
             status.timeline.add_checkpoint(now.0, step);
             if made_progress {
                 status.failures = 0;
             }
         });
 
-        record_checkpoint(draft, name, &fact, now);
-        let surplus_keys = surplus_checkpoints(records, job, std::slice::from_ref(&fact));
-        draft.publish(name, JobEvent::Checkpoint(fact));
+        record_checkpoint(draft, job_id, &checkpoint, now);
+        let surplus_keys = surplus_checkpoints(records, job, std::slice::from_ref(&checkpoint));
+        draft.publish(job_id, JobEvent::Checkpoint(checkpoint));
         if !surplus_keys.is_empty() {
             surplus_keys.into_iter().for_each(|key| draft.delete(key));
-            draft.collect_garbage(name);
+            draft.collect_garbage(job_id);
         }
     }
 
@@ -464,18 +476,19 @@ impl Leader {
         records: &Records,
         job: &Workload,
         rank: Rank,
-        fact: ModelArtifact,
+        model: ModelArtifact,
     ) {
-        // Any process of a command may be the last one on its host.
+        // A job's model must come from rank 0. A command's model is reported by the last process on
+        // each host, which can be any rank.
         let is_command = matches!(job.spec, WorkloadSpec::Command(_));
-        if rank != Rank(0) && !is_command || fact.key.len() > MAX_KEY_BYTES {
+        if rank != Rank(0) && !is_command || model.key.len() > MAX_KEY_BYTES {
             let text =
                 format!("refused a model of `{}`: expected a short key, from rank 0", job.id);
             return draft.explain_inaction(text);
         }
 
-        let fact = ModelArtifact { metrics: sanitize_metrics(fact.metrics), ..fact };
-        if job.status.model.as_ref() == Some(&fact) {
+        let model = ModelArtifact { metrics: sanitize_metrics(model.metrics), ..model };
+        if job.status.model.as_ref() == Some(&model) {
             return draft
                 .explain_inaction(format!("the model of `{}` is already recorded", job.id));
         }
@@ -485,17 +498,17 @@ impl Leader {
             // of the largest part.
             let recorded_model = job.status.model.as_ref();
             if recorded_model.is_none_or(|recorded_model| {
-                recorded_model.key != fact.key || recorded_model.bytes < fact.bytes
+                recorded_model.key != model.key || recorded_model.bytes < model.bytes
             }) {
-                self.update_status(draft, job, |status| status.model = Some(fact));
+                self.update_status(draft, job, |status| status.model = Some(model));
             }
             return;
         }
 
-        let version = self.register_model_version(draft, records, job, fact.clone());
+        let version = self.register_model_version(draft, records, job, model.clone());
         self.update_status(draft, job, |status| {
             status.reason = "the model is saved; waiting for the processes to end".into();
-            status.model = Some(fact);
+            status.model = Some(model);
             status.model_version = version;
         });
     }
@@ -506,41 +519,42 @@ impl Leader {
         &mut self,
         draft: &mut DecisionBuilder,
         records: &Records,
-        name: &Name,
+        job_id: &Name,
         generation: Generation,
-        facts: Vec<CheckpointInfo>,
+        checkpoints: Vec<CheckpointInfo>,
     ) {
         let now = self.now;
-        let gang = self.gangs.get(name).filter(|gang| gang.checkpoint_search_started_at.is_some());
+        let gang =
+            self.gangs.get(job_id).filter(|gang| gang.checkpoint_search_started_at.is_some());
         let is_awaited = gang.is_some_and(|gang| gang.generation == generation);
         let is_waiting =
             |job: &&Workload| is_awaited && job.phase() == Phase::Queued && !job.gang().is_empty();
-        let workload = self.index.get(name).filter(is_waiting).cloned();
+        let workload = self.index.get(job_id).filter(is_waiting).cloned();
         let Some(job) = &workload else {
             return draft
-                .explain_inaction(format!("`{name}` no longer waits for a search of the store"));
+                .explain_inaction(format!("`{job_id}` no longer waits for a search of the store"));
         };
 
-        let newest = job.status.checkpoint.as_ref().map(|fact| fact.step);
-        let is_new = |fact: &CheckpointInfo| {
-            check_checkpoint(job, Rank(0), fact).is_ok()
-                && newest.is_none_or(|newest| fact.step > newest)
+        let newest = job.status.checkpoint.as_ref().map(|checkpoint| checkpoint.step);
+        let is_new = |checkpoint: &CheckpointInfo| {
+            check_checkpoint(job, Rank(0), checkpoint).is_ok()
+                && newest.is_none_or(|newest| checkpoint.step > newest)
         };
-        let mut facts: Vec<CheckpointInfo> = facts.into_iter().filter(is_new).collect();
-        facts.sort_by_key(|fact| fact.step);
-        facts.dedup_by_key(|fact| fact.step);
+        let mut checkpoints: Vec<CheckpointInfo> = checkpoints.into_iter().filter(is_new).collect();
+        checkpoints.sort_by_key(|checkpoint| checkpoint.step);
+        checkpoints.dedup_by_key(|checkpoint| checkpoint.step);
 
         let retain_count =
             MAX_ADOPTED_CHECKPOINTS.min(checkpoint_policy(&job.spec).keep.get() as usize);
-        let facts = facts.split_off(facts.len().saturating_sub(retain_count));
-        let surplus_keys = surplus_checkpoints(records, job, &facts);
-        let text = facts.last().map(|newest| {
+        let checkpoints = checkpoints.split_off(checkpoints.len().saturating_sub(retain_count));
+        let surplus_keys = surplus_checkpoints(records, job, &checkpoints);
+        let text = checkpoints.last().map(|newest| {
             format!("found a newer checkpoint in the store, at step {}", newest.step.0)
         });
 
         self.update_status(draft, job, |status| {
             status.gang.clear();
-            if let Some((newest, text)) = facts.last().zip(text.clone()) {
+            if let Some((newest, text)) = checkpoints.last().zip(text.clone()) {
                 status.checkpoint = Some(newest.clone());
                 status.timeline.add_checkpoint(now.0, newest.step);
                 status.reason = text;
@@ -549,15 +563,15 @@ impl Leader {
             }
         });
 
-        for fact in facts {
-            record_checkpoint(draft, name, &fact, now);
-            draft.publish(name, JobEvent::Checkpoint(fact));
+        for checkpoint in checkpoints {
+            record_checkpoint(draft, job_id, &checkpoint, now);
+            draft.publish(job_id, JobEvent::Checkpoint(checkpoint));
         }
 
         surplus_keys.into_iter().for_each(|key| draft.delete(key));
-        draft.collect_garbage(name);
+        draft.collect_garbage(job_id);
         if let Some(text) = text {
-            draft.publish_note(name, generation, None, text);
+            draft.publish_note(job_id, generation, None, text);
         }
     }
 }
@@ -588,27 +602,34 @@ fn is_newer_than_recorded(records: &Records, job: &Name, step: Step) -> bool {
     newest.is_none_or(|newest| *newest < CheckpointRecord::id(job, step))
 }
 
-fn check_checkpoint(job: &Workload, rank: Rank, fact: &CheckpointInfo) -> Result<(), String> {
+fn check_checkpoint(job: &Workload, rank: Rank, checkpoint: &CheckpointInfo) -> Result<(), String> {
     let generation = job.generation();
-    if !(oldest_open_generation(&job.spec, &job.status)..=generation).contains(&fact.generation) {
-        return Err(format!("found {}, expected {generation}", fact.generation));
+    if !(oldest_open_generation(&job.spec, &job.status)..=generation)
+        .contains(&checkpoint.generation)
+    {
+        return Err(format!("found {}, expected {generation}", checkpoint.generation));
     }
     if rank != Rank(0) {
         return Err(format!("found rank {}, expected rank 0", rank.0));
     }
 
-    let length = fact.manifest_key.len().max(fact.manifest_digest.len());
+    let length = checkpoint.manifest_key.len().max(checkpoint.manifest_digest.len());
     if length > MAX_KEY_BYTES {
         return Err(format!("found a key of {length} bytes, expected at most {MAX_KEY_BYTES}"));
     }
     Ok(())
 }
 
-fn record_checkpoint(draft: &mut DecisionBuilder, job: &Name, fact: &CheckpointInfo, now: Millis) {
-    let key = RecordKey::new(KIND_CHECKPOINT, CheckpointRecord::id(job, fact.step));
+fn record_checkpoint(
+    draft: &mut DecisionBuilder,
+    job: &Name,
+    checkpoint: &CheckpointInfo,
+    now: Millis,
+) {
+    let key = RecordKey::new(KIND_CHECKPOINT, CheckpointRecord::id(job, checkpoint.step));
     let record = CheckpointRecord {
         job: job.clone(),
-        fact: fact.clone(),
+        fact: checkpoint.clone(),
         committed_ms: now.0,
         damage_reason: None,
     };
@@ -645,6 +666,7 @@ mod tests {
             Vec::from_iter(datasets.into_iter().map(|data| data.digest)).join(" ")
         };
 
+        // `?` is an unknown digest. `x` belongs to a logged dataset, which is left alone.
         let reported_digests = ["a a ?", "? ? a", "a b b", "a b c ?"];
         assert_eq!(reported_digests.map(merged_digests), ["x a", "x a", "x a b", "x a c"]);
     }

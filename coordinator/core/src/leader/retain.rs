@@ -30,8 +30,8 @@ use crate::{kinds, names};
 const MAX_PENDING_COLLECTIONS: usize = 256;
 /// How often the archive is searched for records that are too old.
 const EXPIRY_SCAN_INTERVAL_MS: u64 = 1_000;
-/// Archived records are not deleted while Raft holds this many records of their kind, because their
-/// tombstones accumulate in Raft.
+/// Archived records do not expire while Raft holds this many records of their kind, because each
+/// deletion adds a tombstone to Raft.
 const MAX_RAFT_RECORDS_FOR_EXPIRY: usize = 25_000;
 /// Pause between deletion batches of archived children, so that other decisions are not starved.
 const DELETION_BATCH_PAUSE_MS: u64 = 100;
@@ -40,7 +40,7 @@ const DELETION_BATCH_PAUSE_MS: u64 = 100;
 #[derive(Debug)]
 pub(super) struct RetentionManager {
     /// How long a finished workload's record is retained. `None` retains it forever.
-    period_ms: Option<u64>,
+    retention_ms: Option<u64>,
     /// Finished jobs that may still have running ranks.
     pending_collections: VecDeque<Workload>,
     /// Finished workloads, ordered by finish time. Empty if records never expire.
@@ -52,11 +52,11 @@ pub(super) struct RetentionManager {
 }
 
 impl RetentionManager {
-    pub(super) fn new(period_ms: Option<u64>, records: &Records, now: Millis) -> Self {
+    pub(super) fn new(retention_ms: Option<u64>, records: &Records, now: Millis) -> Self {
         Self {
-            period_ms,
+            retention_ms,
             pending_collections: VecDeque::new(),
-            finished_workloads: names::finished_workloads(records, period_ms.is_some()),
+            finished_workloads: names::finished_workloads(records, retention_ms.is_some()),
             next_expiry_scan: now,
             next_batch_at: Some(now),
         }
@@ -64,7 +64,7 @@ impl RetentionManager {
 
     /// Starts the workload's retention period if it has ended.
     pub(super) fn on_workload_written(&mut self, workload: &Workload) {
-        if self.period_ms.is_some()
+        if self.retention_ms.is_some()
             && let Some(ended_ms) = workload.status.ended_ms
         {
             self.finished_workloads.insert((ended_ms, workload.id.clone()));
@@ -79,22 +79,23 @@ impl RetentionManager {
 
     /// Takes the next workload whose retention period is over. The caller deletes it.
     pub(super) fn pop_expired(&mut self, records: &Records, now: Millis) -> Option<Workload> {
-        let period_ms = self.period_ms?;
-        // The clone tracks read errors separately, because expiry can be retried later.
-        let isolated_records = records.clone();
-        isolated_records.check_archive_available().ok()?;
+        let retention_ms = self.retention_ms?;
+        // Read through a clone, so that an archive read error does not fail the whole decision.
+        // Expiry is simply retried later.
+        let records_clone = records.clone();
+        records_clone.check_archive_available().ok()?;
 
-        let is_expired = |(ended_ms, _): &(u64, Name)| now.since(Millis(*ended_ms)) >= period_ms;
+        let is_expired = |(ended_ms, _): &(u64, Name)| now.since(Millis(*ended_ms)) >= retention_ms;
         if now >= self.next_expiry_scan && !self.finished_workloads.first().is_some_and(is_expired)
         {
             let kinds = WorkloadSpec::KINDS
                 .iter()
-                .filter(|kind| isolated_records.count(kind) < MAX_RAFT_RECORDS_FOR_EXPIRY);
+                .filter(|kind| records_clone.count(kind) < MAX_RAFT_RECORDS_FOR_EXPIRY);
             let expired_keys = kinds.flat_map(|kind| {
-                isolated_records.archived_before(kind, now.since(Millis(period_ms)))
+                records_clone.archived_before(kind, now.since(Millis(retention_ms)))
             });
             self.finished_workloads.extend(expired_keys.filter_map(|key| {
-                let (_, workload) = isolated_records
+                let (_, workload) = records_clone
                     .read::<records::Workload<IgnoredAny>>(&key.kind, &key.id)
                     .ok()??;
                 Some((workload.status.ended_ms?, workload.id))
@@ -108,14 +109,14 @@ impl RetentionManager {
             && let Some((ended_ms, id)) = self.finished_workloads.pop_first()
         {
             let workload = WorkloadSpec::KINDS.iter().find_map(|kind| {
-                let json = isolated_records.get(kind, id.as_str())?.json;
-                // Skip a workload whose results are still pending. Its record will be written
-                // again.
+                let json = records_clone.get(kind, id.as_str())?.json;
+                // Skip a workload whose results are not published yet. Publishing writes its record
+                // again, which puts it back on this list.
                 kinds::by_name(kind)?.row(&json).ok()?.ended_ms?;
                 serde_json::from_slice::<records::Workload<WorkloadSpec>>(&json).ok()
             });
-            let workload =
-                workload.filter(|it| !kinds::parent_hooks(it.parent.as_ref()).keeps_command);
+            let workload = workload
+                .filter(|it| !kinds::parent_hooks(it.parent.as_ref()).preserves_child_command);
             // The workload may have been resumed and have finished again later.
             if let Some(record) = workload.filter(|record| record.status.ended_ms == Some(ended_ms))
             {
@@ -198,7 +199,7 @@ impl RetentionManager {
 /// Returns whether all ranks of the job's generation have exited. Returns false while one of its
 /// workers is disconnected, because ranks that are cut off may still be writing.
 fn have_all_ranks_exited(workers: &WorkerRegistry, job: &Workload) -> bool {
-    !workers.is_saving(&job.id)
+    !workers.is_uploading(&job.id)
         && job.gang().iter().all(|placement| {
             let worker = workers.get(&placement.worker).filter(|worker| !worker.is_lost);
             worker.is_some_and(|worker| !worker.tasks.contains_key(&job.task_id(placement)))
@@ -226,8 +227,10 @@ pub(super) fn surplus_checkpoints(
     new_checkpoints: &[CheckpointInfo],
 ) -> Vec<RecordKey> {
     let policy = checkpoint_policy(&job.spec);
-    let new_ids: BTreeSet<String> =
-        new_checkpoints.iter().map(|fact| CheckpointRecord::id(&job.id, fact.step)).collect();
+    let new_ids: BTreeSet<String> = new_checkpoints
+        .iter()
+        .map(|checkpoint| CheckpointRecord::id(&job.id, checkpoint.step))
+        .collect();
     let mut entries = recorded_checkpoints(records, &job.id);
     entries.retain(|(key, _)| !new_ids.contains(&key.id));
 
@@ -239,13 +242,14 @@ pub(super) fn surplus_checkpoints(
 
     let mut best_steps = BTreeSet::new();
     if let Some(policy) = &policy.keep_best {
-        let step_and_metric =
-            |fact: &CheckpointInfo| Some((fact.step, *fact.metrics.get(&policy.metric)?));
-        let recorded_facts =
+        let step_and_metric = |checkpoint: &CheckpointInfo| {
+            Some((checkpoint.step, *checkpoint.metrics.get(&policy.metric)?))
+        };
+        let recorded_infos =
             intact_entries.iter().filter_map(|(_, record)| Some(&record.as_ref()?.fact));
         best_steps = select_best_steps(
             policy,
-            recorded_facts.chain(new_checkpoints).filter_map(step_and_metric),
+            recorded_infos.chain(new_checkpoints).filter_map(step_and_metric),
         );
         // An unreadable record might be the best checkpoint.
         let unreadable = intact_entries.iter().filter(|(_, record)| record.is_none());
@@ -260,8 +264,8 @@ pub(super) fn surplus_checkpoints(
 
     let retain_count = (policy.keep.get() as usize).saturating_sub(new_ids.len());
     let surplus_count = intact_entries.len().saturating_sub(retain_count);
-    // Damaged checkpoints do not count towards the limit, and are deleted along with the intact
-    // ones of their age.
+    // Damaged checkpoints do not count towards the limit. They are deleted once they are older than
+    // every retained checkpoint.
     let oldest_retained_id =
         intact_entries.get(surplus_count).map(|(key, _)| &key.id).or(new_ids.first());
     let damaged_keys = damaged_entries

@@ -16,7 +16,7 @@ use crate::draft::DecisionBuilder;
 const MAX_VERDICT_CHARS: usize = 800;
 
 impl Workload {
-    fn is_stopped_by(&self, name: &str) -> bool {
+    fn should_stop_for_rule(&self, name: &str) -> bool {
         let Some(rule) = self.spec.rules().get(name) else { return false };
         // A diverging job fails on its own, with a better message. A stop would race with that
         // failure for the final state.
@@ -35,17 +35,20 @@ impl Workload {
 }
 
 impl Leader {
-    /// Records a rank's verdicts and marks. Reports may be duplicated and a new process starts from
-    /// scratch, so verdicts never regress and only the first mark for each count is stored.
+    /// Records a rank's rule verdicts and milestones. A milestone summarizes a metric after a given
+    /// number of reported values.
+    ///
+    /// Reports may be duplicated, and a restarted process evaluates from scratch. So a verdict
+    /// never returns to an earlier state, and only the first milestone for each count is stored.
     pub(super) fn record_verdicts(
         &mut self,
         draft: &mut DecisionBuilder,
         workload: &Workload,
         rank: Rank,
-        (verdicts, marks): (Vec<RuleVerdict>, Vec<Milestone>),
+        (verdicts, milestones): (Vec<RuleVerdict>, Vec<Milestone>),
     ) {
         let mut rules = workload.status.rules.clone();
-        let mut recorded_marks = workload.status.milestones.clone();
+        let mut recorded_milestones = workload.status.milestones.clone();
         let mut stopped_by = None;
         for RuleVerdict { rule, state, text, .. } in verdicts {
             let is_updatable = |recorded_verdict: &&mut RuleVerdict| {
@@ -65,22 +68,27 @@ impl Leader {
             *recorded_verdict =
                 RuleVerdict { rule: rule.clone(), state, text, time_ms: self.now.0 };
             draft.explain_decision(format!("`{}`: {recorded_verdict}", workload.id));
-            if state == RuleState::Found && workload.is_stopped_by(&rule) {
+            if state == RuleState::Found && workload.should_stop_for_rule(&rule) {
                 stopped_by.get_or_insert(rule);
             }
         }
 
-        for mark in marks {
-            if let Err(index) = recorded_marks
-                .binary_search_by_key(&mark.count, |recorded_mark| recorded_mark.count)
-                && recorded_marks.len() < MAX_MILESTONES
+        for milestone in milestones {
+            if let Err(index) = recorded_milestones
+                .binary_search_by_key(&milestone.count, |recorded_milestone| {
+                    recorded_milestone.count
+                })
+                && recorded_milestones.len() < MAX_MILESTONES
             {
-                draft.explain_inaction(format!("`{}`: recorded mark {}", workload.id, mark.count));
-                recorded_marks.insert(index, mark);
+                draft.explain_inaction(format!(
+                    "`{}`: recorded mark {}",
+                    workload.id, milestone.count
+                ));
+                recorded_milestones.insert(index, milestone);
             }
         }
 
-        if (&rules, &recorded_marks) == (&workload.status.rules, &workload.status.milestones) {
+        if (&rules, &recorded_milestones) == (&workload.status.rules, &workload.status.milestones) {
             return draft
                 .explain_inaction(format!("`{}`: nothing new from its rules", workload.id));
         }
@@ -88,7 +96,7 @@ impl Leader {
         let mut record = self.record_with_current_usage(workload);
         let status = &mut record.status;
         status.rules = rules;
-        status.milestones = recorded_marks;
+        status.milestones = recorded_milestones;
 
         let is_active = matches!(status.phase, Phase::Queued | Phase::Starting | Phase::Running)
             && !status.stop_requested;

@@ -3,8 +3,10 @@
 //!
 //! `queue.rs` orders the queue, and `cycle.rs` determines what each workload can do. While the head
 //! of the queue waits for resources, the others get only what `backfill.rs` allows, so that small
-//! workloads cannot starve a large one. A workload that needs more than the cluster has, excluding
-//! the slots of endpoints, gains nothing by blocking others, so they go first.
+//! workloads cannot starve a large one.
+//!
+//! A workload that would not fit even with only endpoints running gains nothing by blocking the
+//! queue, so others may pass it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +25,8 @@ use crate::draft::DecisionBuilder;
 
 /// Number of queued workloads per project that are examined between two ticks.
 const QUEUE_FRONT_LENGTH: usize = 16;
-/// Above this many workloads, each tick records only one wait reason beyond the front of the queue,
-/// because each reason costs a full cycle.
+/// Recording a wait reason ends the pass over the queue, so each reason costs a full pass. Above
+/// this many workloads, each tick therefore records only one reason beyond the front of the queue.
 const WAIT_REASON_THROTTLE_THRESHOLD: usize = 1_024;
 
 /// Returns whether the recorded reason would be misleading for a workload that is merely waiting
@@ -35,10 +37,11 @@ fn is_wait_reason_stale(wait: &WaitReason) -> bool {
 
 /// A scheduling decision about a queued workload.
 enum ScheduleAction {
+    /// Start with these placements. The set holds the digests of the workloads being overtaken.
     Start(Vec<Placement>, BTreeSet<u64>),
     Preempt(PreemptionVictim),
-    /// Stop waiting. Carries the free slots per worker and, if the project blocks the workload, the
-    /// reason.
+    /// Stop the workload, because it has reached its queue time limit. Holds the free slots per
+    /// worker, and the reason if a quota or budget blocks the workload.
     GiveUp(BTreeMap<Name, u32>, Option<String>),
     Wait(WaitReason),
 }
@@ -67,7 +70,7 @@ impl Leader {
         if is_full_cycle || has_queued {
             let starting_ids =
                 self.unstarted_placements().map(|(workload, _)| workload.id.clone()).collect();
-            self.scheduler.reset_starting(starting_ids);
+            self.scheduler.set_starting_workloads(starting_ids);
         }
         if !has_queued {
             return;
@@ -81,7 +84,7 @@ impl Leader {
         self.scheduler.finish_cycle(scope, scan.outcome);
         for id in &scan.awaiting_cleanup {
             if let Some(gang) = self.gangs.get_mut(id) {
-                gang.clearing_since.get_or_insert(now);
+                gang.awaiting_cleanup_since.get_or_insert(now);
             }
         }
 
@@ -89,7 +92,7 @@ impl Leader {
             self.scheduler.mark_settled();
             return;
         };
-        if is_full_cycle && !self.is_deferred(&action) {
+        if is_full_cycle && !self.is_throttled_wait_update(&action) {
             self.scheduler.continue_full_cycle();
         }
 
@@ -111,7 +114,7 @@ impl Leader {
         }
     }
 
-    fn is_deferred(&self, action: &ScheduleAction) -> bool {
+    fn is_throttled_wait_update(&self, action: &ScheduleAction) -> bool {
         matches!(action, ScheduleAction::Wait(_))
             && self.index.len() > WAIT_REASON_THROTTLE_THRESHOLD
     }
@@ -133,8 +136,8 @@ impl Leader {
             let workload = entry.workload;
             let mut lacks_resources = workload.gang().is_empty();
             let mut reason = None;
-            // Waiting behind other workloads is not recorded, because there may be thousands of
-            // them.
+            // Thousands of workloads may be waiting behind others, so that reason is not stored in
+            // their records. A quota or budget reason is stored for one workload per project.
             let action = if entry.is_blocked() {
                 reason = (lacks_resources && reported_projects.insert(workload.project()))
                     .then(|| entry.blocking_reason(self));
@@ -189,7 +192,7 @@ impl Leader {
             if let Some(action) = action.or_else(give_up).or(wait) {
                 // Recording thousands of wait reasons must not delay a later workload that can
                 // start.
-                if self.is_deferred(&action) {
+                if self.is_throttled_wait_update(&action) {
                     scan.action.get_or_insert((workload.clone(), action));
                     continue;
                 }

@@ -48,6 +48,8 @@ pub(super) struct Scheduler {
 
     /// The quotas and budgets of projects.
     project_quotas: BTreeMap<String, ProjectQuota>,
+    /// Whether roles are enabled with `--strict`, which restricts the projects that a worker
+    /// serves.
     is_strict: bool,
     /// Whether a project or the roles have changed since `project_quotas` and `is_strict` were
     /// read.
@@ -55,8 +57,8 @@ pub(super) struct Scheduler {
 
     /// Whether the result of the last cycle still holds.
     is_settled: bool,
-    /// True from a tick until a cycle reaches the end of the queue. Each cycle stops at its first
-    /// change.
+    /// Whether the whole queue still has to be examined. Set by a tick. Each cycle stops at its
+    /// first change, so it may take several cycles to reach the end of the queue.
     needs_full_cycle: bool,
     /// Workloads for which others were preempted. They go first, so that the preempted workloads
     /// cannot take the resources back.
@@ -99,7 +101,7 @@ impl Scheduler {
         self.are_quotas_stale = writes
             .iter()
             .map(RecordWrite::key)
-            .any(|key| key.kind == Project::NAME || team::sets_strictness(&key.kind));
+            .any(|key| key.kind == Project::NAME || team::affects_strict_mode(&key.kind));
     }
 
     /// Reads the projects and the roles again if the last transaction changed them.
@@ -174,7 +176,7 @@ impl Scheduler {
 
     /// Replaces [`Self::starting_workloads`]. `ids` must include every workload with an unstarted
     /// task.
-    pub(super) fn reset_starting(&mut self, ids: BTreeSet<Name>) {
+    pub(super) fn set_starting_workloads(&mut self, ids: BTreeSet<Name>) {
         self.starting_workloads = ids;
     }
 

@@ -1,4 +1,6 @@
-//! Moves a workload to another worker when its setup fails, without consuming a retry.
+//! Moves a workload to another worker when its setup (preparing data, code, packages and image)
+//! fails, without consuming a retry. A worker can also *decline* a workload without trying the
+//! setup.
 //!
 //! The workload's record lists the failed workers, so the queue and the next leader avoid them too.
 //! When no worker is left, the failure counts like any other, and a retry starts with an empty
@@ -120,7 +122,7 @@ fn error_message(cause: &ExitCause) -> String {
     }
 }
 
-fn has_real_failure(attempts: &SetupAttempts) -> bool {
+fn has_tried_and_failed(attempts: &SetupAttempts) -> bool {
     attempts.failures.values().any(|failed_setup| failed_setup.kind == SetupFailure::Failed)
 }
 
@@ -148,7 +150,8 @@ impl Leader {
             gang.failed_setups.insert(placement.rank, kind);
         }
 
-        // The command might have worked without its folder, so the host is not to blame.
+        // The host lacks the command's working folder, but the command might not need it, so this
+        // does not count against the host.
         if is_missing_folder(kind, &error_message(cause)) && !workload.needs_shared_folder() {
             return;
         }
@@ -156,8 +159,8 @@ impl Leader {
         self.workers.record_setup_failure(draft, worker, workload, error_message(cause), self.now);
     }
 
-    /// Handles a successful setup, which clears this host of suspicion and counts against the hosts
-    /// where the same setup failed.
+    /// Handles a successful setup. This clears the host's own failures, and shows that the hosts
+    /// where the same setup failed were at fault.
     pub(super) fn handle_setup_success(
         &mut self,
         draft: &mut DecisionBuilder,
@@ -220,7 +223,7 @@ impl Leader {
             finish_generation(status, Phase::Queued, relocation.reason.clone(), now);
             status.model = None;
         });
-        self.forget_secret(draft, workload);
+        self.forget_generation_secret(draft, workload);
     }
 
     /// Returns whether a task of the current generation exited during its setup.
@@ -228,8 +231,8 @@ impl Leader {
         self.gangs.get(&workload.id).is_some_and(|gang| !gang.failed_setups.is_empty())
     }
 
-    /// Returns exclusions under which the workload can still be placed. If the workers only
-    /// declined it without trying, the next attempt forces them to try.
+    /// Returns the worker exclusions for the next attempt, or `None` if no worker is left to try.
+    /// If the workers only declined the workload, the next attempt forces them to try it.
     fn next_attempt(&self, workload: &Workload, attempts: SetupAttempts) -> Option<SetupAttempts> {
         let has_workers_left =
             self.fits_excluding(workload, attempts.excluded_workers(), is_available_or_cordoned)
@@ -241,7 +244,7 @@ impl Leader {
         if let Some(relaxed_attempts) = allow_missing_folder(&attempts) {
             return self.next_attempt(workload, relaxed_attempts);
         }
-        (!has_real_failure(&attempts))
+        (!has_tried_and_failed(&attempts))
             .then(|| SetupAttempts { is_forced: true, ..SetupAttempts::default() })
     }
 
@@ -252,7 +255,7 @@ impl Leader {
         let mut excluded = attempts.excluded_workers();
         excluded.insert(worker.clone());
         !attempts.is_forced
-            && (has_real_failure(attempts)
+            && (has_tried_and_failed(attempts)
                 || self.fits_excluding(workload, excluded, is_available_or_cordoned))
     }
 
@@ -300,8 +303,8 @@ impl Leader {
             && !fits(is_available)
             && fits(is_available_or_cordoned)
         {
-            let has_opened_hosts = self.workers.suspend_cordons(draft, workload);
-            if has_opened_hosts {
+            let has_lifted_cordons = self.workers.suspend_cordons(draft, workload);
+            if has_lifted_cordons {
                 self.scheduler.request_cycle();
             }
         }
@@ -322,9 +325,12 @@ impl Leader {
         attempts.is_forced &= !is_steady || workload.needs_placement();
         attempts.failures.retain(|worker, failed_setup| {
             let failed_at = Millis(failed_setup.time_ms);
-            let probed_at = self.workers.get(worker).and_then(|host| host.health.cordon.probed_at);
+            let probation_started_at =
+                self.workers.get(worker).and_then(|host| host.health.cordon.probation_started_at);
             let is_expired = is_steady && self.now.since(failed_at) >= EXCLUSION_MS;
-            !is_expired && probed_at.is_none_or(|probed_at| probed_at <= failed_at)
+            !is_expired
+                && probation_started_at
+                    .is_none_or(|probation_started_at| probation_started_at <= failed_at)
         });
 
         if workload.needs_placement()

@@ -1,8 +1,9 @@
-//! Decides how long a command avoids the hosts that lack its shared working folder.
+//! Decides how long a command (a user program) avoids the hosts that lack its shared working
+//! folder.
 //!
 //! A worker can only guess whether a command needs the folder: an argument such as `out.txt` may be
-//! an output. So any command moves to another host that is free, but only a command that runs a
-//! script from the folder waits for a busy host.
+//! an output rather than an input. So a command prefers another host if one is free, and otherwise
+//! runs without the folder. Only a command whose script is in the folder waits for a busy host.
 
 use std::path::Path;
 

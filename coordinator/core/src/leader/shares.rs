@@ -88,7 +88,7 @@ impl ResourceAmount {
 }
 
 impl Workload {
-    pub(super) fn queueing(&self) -> Option<&QueueOptions> {
+    pub(super) fn queue_options(&self) -> Option<&QueueOptions> {
         match &self.spec {
             WorkloadSpec::Job(spec) => Some(&spec.queue),
             WorkloadSpec::Replicas(_) => None,
@@ -97,13 +97,13 @@ impl Workload {
     }
 
     pub(super) fn priority(&self) -> i32 {
-        self.queueing().map_or(0, |queue| queue.priority)
+        self.queue_options().map_or(0, |queue| queue.priority)
     }
 
     /// Returns whether the workload may be preempted. Apps and endpoints never are, because clients
     /// are connected to them.
     pub(super) fn is_preemptible(&self) -> bool {
-        self.queueing().is_some_and(|queue| queue.preemptible)
+        self.queue_options().is_some_and(|queue| queue.preemptible)
             && !matches!(&self.spec, WorkloadSpec::Command(spec) if spec.app)
     }
 
@@ -182,8 +182,8 @@ pub(super) struct RunningWorkload<'a> {
     pub(super) is_guaranteed: bool,
 }
 
-/// Explains why the quota blocks a workload. The message is persisted, so it omits numbers that
-/// change.
+/// Explains why the quota blocks a workload. The message omits the current usage, because it is
+/// stored in the record, which would otherwise be rewritten on every change.
 pub(super) fn describe_quota_wait(workload: &Workload, quota: Quota) -> String {
     let quota = Quota { cpus: quota.cpus, gpus: quota.gpus, ..Quota::default() };
     let explanation = match workload.is_preemptible() {
@@ -240,8 +240,8 @@ impl Leader {
         projects.into_values().flatten().collect()
     }
 
-    /// Returns how many more tasks the quota allows a running workload. Other workloads' spare
-    /// processes count as used, because they may become ranks.
+    /// Returns how many more tasks the quota allows a running workload. Other workloads' spares
+    /// (standby processes) count as used, because they may become ranks.
     pub(super) fn task_allowance(&self, workload: &Workload) -> u32 {
         let quota = self.scheduler.quota(workload.project());
         if quota.is_empty() || quota.may_borrow() && workload.is_preemptible() {
@@ -257,7 +257,7 @@ impl Leader {
             Some(other.demand_per_task().times(self.gangs.get(&other.id)?.spares.len() as u32))
         });
 
-        let used = self.scheduler.usage().usage_against_limit(workload, quota).unwrap_or_default();
+        let used = self.scheduler.usage().usage_against_quota(workload, quota).unwrap_or_default();
         workload.demand_per_task().count_fitting(quota, spare_usage.fold(used, Add::add))
     }
 }

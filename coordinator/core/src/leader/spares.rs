@@ -2,8 +2,8 @@
 //! can replace a lost rank at once, and lets a gang (the ranks of a job) grow without waiting for a
 //! process to start.
 //!
-//! Only the number of spares is persisted. A new leader does not know them, so it has them killed
-//! and starts its own.
+//! Only the number of started spares is persisted. A new leader does not know the existing spare
+//! processes, so it kills them and starts new ones.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,8 @@ impl Leader {
     /// Starts one spare per missing rank, plus the job's configured spares, on free slots that no
     /// other workload is waiting for. Drops surplus spares.
     ///
-    /// If this writes to `draft`, the caller must make no further decision about the job.
+    /// If this adds a write to `draft` (the pending decision), `job` is outdated, and the caller
+    /// must make no further decision about it.
     pub(super) fn reconcile_spares(
         &mut self,
         draft: &mut DecisionBuilder,
@@ -79,8 +80,8 @@ impl Leader {
             let local_rank =
                 lowest_unused(&local_processes.map(|(_, local_rank)| local_rank).collect());
 
-            // Number spares above every rank so that task names are unique. Log readers expect no
-            // gaps.
+            // Number spares above every rank so that task names are unique. The numbers are
+            // consecutive, because log readers expect no gaps.
             let first_spare_rank = if job.is_user_program() {
                 job.status.peak_ranks
             } else {
@@ -105,7 +106,8 @@ impl Leader {
             return;
         }
 
-        // Persist the count, because messages from a previous leader's spares may still arrive.
+        // Persist the count, so that the next leader does not reuse these numbers while messages
+        // from these spares may still arrive.
         self.update_status(draft, &job, |status| {
             status.spares_started = status.spares_started.saturating_add(new_spares.len() as u32);
             status.peak_spares = status.peak_spares.max(status.spares_started);
@@ -152,7 +154,8 @@ impl Leader {
         self.start_task(draft, spare.task, &placement.worker, grant, assignment);
     }
 
-    /// Marks a spare as ready, or drops it if its numeric fingerprint conflicts with the job's.
+    /// Marks a spare as ready. Drops it instead if its numeric fingerprint shows that it would not
+    /// compute bit-identical results.
     pub(super) fn handle_spare_ready(
         &mut self,
         draft: &mut DecisionBuilder,

@@ -18,7 +18,7 @@ use super::gang::RegroupReason;
 use super::goodput::count_redone_steps;
 use super::index::Job;
 use super::presence::TaskPresence;
-use super::train::{LEADER_CHANGED, describe_stop_point};
+use super::train::{LEADER_CHANGED_REASON, describe_stop_point};
 use super::workers::{TaskStage, TaskState};
 use crate::draft::DecisionBuilder;
 use crate::text::training_status_reason;
@@ -37,7 +37,8 @@ impl Leader {
             return draft.explain_wait(&job.id, &text);
         }
 
-        // Peers of another generation do not count: the order to join this one was lost.
+        // A rank that has the peers of an older generation does not count, because it never
+        // received the order to join this generation.
         let has_peers = |placement: &Placement| {
             let task = self.workers.task(&job, placement);
             task.is_some_and(|task| task.has_peers && task.generation == job.generation())
@@ -47,10 +48,10 @@ impl Leader {
             return self.mark_job_running(draft, job, None);
         }
 
-        self.start_over(draft, job, LEADER_CHANGED);
+        self.start_over(draft, job, LEADER_CHANGED_REASON);
     }
 
-    /// Forms a new group from the ranks, or queues the job again if none of them holds a state.
+    /// Forms a new group from the ranks, or requeues the job if no rank holds the training state.
     fn start_over(&mut self, draft: &mut DecisionBuilder, job: Job<'_>, explanation: &str) {
         if self.regroup_job(draft, job, RegroupReason::Broken(explanation.to_owned())) {
             return;
@@ -65,7 +66,7 @@ impl Leader {
             finish_generation(status, Phase::Queued, reason.clone(), now)
         });
         draft.publish_note(&job.id, job.generation(), None, reason);
-        self.forget_secret(draft, &job);
+        self.forget_generation_secret(draft, &job);
     }
 
     /// Advances a gang that this leader is starting by one step.
@@ -76,8 +77,8 @@ impl Leader {
         presence: &TaskPresence,
     ) {
         let now = self.now;
-        // Regroup orders go first, because a start order makes a worker kill its tasks of older
-        // generations.
+        // Send the regroup orders first, which move surviving ranks to the new generation. A start
+        // order makes a worker kill all tasks that are still in an older generation.
         self.resend_regroup_orders(draft, job);
         for placement in &presence.unstarted {
             self.start_placed_task(draft, &job, placement);
@@ -125,7 +126,7 @@ impl Leader {
                 self.update_status(draft, &job, |status| {
                     finish_generation(status, Phase::Failed, reason, now)
                 });
-                self.forget_secret(draft, &job);
+                self.forget_generation_secret(draft, &job);
             }
             FingerprintCheck::Unknown => self.await_fingerprints(draft, job),
             FingerprintCheck::Accepted { fingerprint, note } => {
@@ -145,9 +146,9 @@ impl Leader {
 
     /// Waits for missing fingerprints, and starts over on timeout.
     ///
-    /// A worker's hello message says that a rank is ready to connect, but omits its fingerprint.
-    /// The fingerprint is resent, unless it was already delivered in a session that this leader
-    /// does not know.
+    /// When a worker reconnects, its hello message says that a rank is ready to connect, but omits
+    /// the fingerprint. The worker resends the fingerprint only if it was not delivered before. If
+    /// it was delivered in a session that this leader does not know, it never arrives.
     fn await_fingerprints(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) {
         let now = self.now;
         let Some(gang) = self.gangs.get_mut(&job.id) else { return };
@@ -170,15 +171,17 @@ impl Leader {
         }
     }
 
-    /// Drops a rank that is still not ready to connect long after the regroup order. Ranks poll for
-    /// orders between model blocks, so such a rank is hung. Returns true if a rank was dropped.
+    /// Drops a rank that is still not ready to connect long after the regroup order. A healthy rank
+    /// checks for orders after every block of the model, so this rank must be hung. Returns true if
+    /// a rank was dropped.
     fn drop_unresponsive_rank(&mut self, job: Job<'_>, presence: &TaskPresence) -> bool {
         let now = self.now;
         let min_timeout_ms = job.recovery().hang_min.as_millis();
         let Some(gang) = self.gangs.get(&job.id) else { return false };
         let waited_ms = gang.placed_at.map_or(0, |placed_at| now.since(placed_at));
         if min_timeout_ms == 0
-            || waited_ms < gang.pace.reconnect_timeout_ms(min_timeout_ms, job.is_user_program())
+            || waited_ms
+                < gang.progress_monitor.reconnect_timeout_ms(min_timeout_ms, job.is_user_program())
         {
             return false;
         }

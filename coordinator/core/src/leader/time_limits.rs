@@ -1,4 +1,5 @@
-//! Enforces the time limits of jobs and commands.
+//! Enforces the time limits of training jobs and commands (workloads that run a user's command
+//! line).
 //!
 //! All timers are stored in the workload's record, so they survive leader changes. A workload that
 //! reaches a limit is stopped. Its checkpoints are retained, and a user may resume it. A job's
@@ -109,8 +110,9 @@ impl Leader {
         }
 
         let now = self.now;
-        // The running clock is paused while ranks connect, but the ranks of a user's program may
-        // never connect.
+        // Time spent connecting ranks does not normally count as running time. The ranks of a
+        // user's program may never connect, so count it here to make sure that the limit is
+        // reached.
         let is_connecting = workload.phase() == Phase::Starting
             && workload.as_job().is_some_and(|job| job.is_user_program());
         let connecting_since =
@@ -148,6 +150,7 @@ impl Leader {
         blocking_reason: Option<String>,
     ) {
         let now = self.now;
+        // Round down to whole seconds.
         let wait_time =
             TimeSpan::millis(used_ms(TimeLimit::Queued, &workload.status, now) / 1_000 * 1_000);
         let is_job = matches!(workload.spec, WorkloadSpec::Job(_));
@@ -156,13 +159,14 @@ impl Leader {
 
         let availability = match free_slots.len() {
             0 => "no worker accepts tasks".to_owned(),
-            workers => {
-                let free_slots = format_count(free_slots.values().sum::<u32>() as usize, "slot");
-                format!("{free_slots} free on {}", format_count(workers, "worker"))
+            worker_count => {
+                let free_slots_text =
+                    format_count(free_slots.values().sum::<u32>() as usize, "slot");
+                format!("{free_slots_text} free on {}", format_count(worker_count, "worker"))
             }
         };
-        let resume_effect = match &workload.status.checkpoint {
-            Some(fact) => format!("continues from step {}", fact.step.0),
+        let resume_description = match &workload.status.checkpoint {
+            Some(checkpoint) => format!("continues from step {}", checkpoint.step.0),
             None => "queues it again".to_owned(),
         };
         let wait_description = match blocking_reason {
@@ -178,7 +182,7 @@ impl Leader {
         };
 
         let reason = format!(
-            "waited {wait_time} {wait_description}; `cluster resume {}` {resume_effect}",
+            "waited {wait_time} {wait_description}; `cluster resume {}` {resume_description}",
             workload.id
         );
         self.update_status(draft, workload, |status| {

@@ -1,6 +1,7 @@
 //! Records experiment tracking data: runs, the values logged for them, and experiments.
 //!
-//! A run is either one of the cluster's workloads or an external run created by a client.
+//! A run is either one of the cluster's workloads or an external run created by a client. The
+//! `draft` parameters collect the writes of the transaction being built.
 //!
 //! Invariant: a workload's tracking data is written like any other change to the workload, so the
 //! leader's in-memory copy always includes it.
@@ -29,8 +30,9 @@ use crate::records::Records;
 use crate::text::quoted;
 use crate::transaction::{MAX_TRANSACTION_BYTES, RecordKey};
 
-/// Size up to which a record accepts more parameters, tags and datasets. This leaves space for the
-/// latest metric values, and for the checkpoints that share a transaction with a resumed job.
+/// A record accepts more parameters, tags and datasets until it reaches this size. The rest of a
+/// transaction is reserved for the latest metric values, and for the checkpoint records that are
+/// written together with a job when it is resumed.
 const MAX_RECORD_BYTES: usize = MAX_TRANSACTION_BYTES / 2;
 /// Limit on the combined size of the records whose latest metrics are updated in one request.
 const MAX_METRIC_BATCH_BYTES: usize = MAX_TRANSACTION_BYTES / 8 * 7;
@@ -38,7 +40,7 @@ const MAX_ALIAS_CHARS: usize = 500;
 
 type RecordResult = Result<RecordKey, Rejection>;
 
-/// The record of a run of any kind.
+/// The record of an external run or a workload.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum TrackedRun {
@@ -74,7 +76,8 @@ impl Leader {
             false => self.load_run(records, &request.run)?,
         };
 
-        if !log::only_discards(&request) {
+        // Only an active run can be edited, unless the edit just sets whether it is discarded.
+        if !log::only_discards_or_restores(&request) {
             run::check_active(records, &key.id, record.tracking_and_tags_mut().0)?;
         }
         request.experiment.iter().try_for_each(|id| experiment::check_active(records, id))?;
@@ -92,7 +95,7 @@ impl Leader {
             check_tags(tags)?;
         }
 
-        if !check_record_change(records, &key, &record, adds_content)? {
+        if !check_size_and_detect_change(records, &key, &record, adds_content)? {
             return Ok(key);
         }
 
@@ -122,16 +125,17 @@ impl Leader {
             ))
         })?;
 
-        let already_exists =
-            |text: &str| Err(Rejection::Exists(format!("run {} already exists", quoted(text))));
+        let already_exists = |id_or_alias: &str| {
+            Err(Rejection::Exists(format!("run {} already exists", quoted(id_or_alias))))
+        };
         if records.get(KIND_RUN, &request.run).is_some() || names::is_name_used(records, &name) {
             return already_exists(&request.run);
         }
 
         if let Some(alias) = &request.alias {
             if !(1..=MAX_ALIAS_CHARS).contains(&alias.chars().count()) {
-                let text = format!("the name of a run needs 1 to {MAX_ALIAS_CHARS} characters");
-                return Err(Rejection::Invalid(text));
+                let message = format!("the name of a run needs 1 to {MAX_ALIAS_CHARS} characters");
+                return Err(Rejection::Invalid(message));
             }
             names::check_reserved_suffix(records, origin.project(), KIND_RUN, alias)?;
             let stored_alias = names::stored_title(records, origin.project(), KIND_RUN, alias);
@@ -167,17 +171,17 @@ impl Leader {
     ) -> RecordResult {
         let mut last_key = None;
         let mut changed_runs = Vec::new();
-        let mut bytes = 0;
+        let mut batch_bytes = 0;
         for (id, points) in runs {
             let (key, mut record) = match self.load_run(records, &id) {
                 Err(Rejection::NotFound(_)) => continue,
                 result => result?,
             };
             if log::record_metrics(record.tracking_and_tags_mut().0, points) {
-                bytes += serialize_record(&record)?.len() + key.id.len();
+                batch_bytes += serialize_record(&record)?.len() + key.id.len();
                 changed_runs.push((key.clone(), record));
             }
-            if bytes > MAX_METRIC_BATCH_BYTES {
+            if batch_bytes > MAX_METRIC_BATCH_BYTES {
                 return Err(Rejection::Invalid(format!(
                     "the records of these runs have more than {MAX_METRIC_BATCH_BYTES} bytes: send fewer at once"
                 )));
@@ -238,6 +242,7 @@ impl Leader {
         if is_default && edit.is_discarded == Some(true) {
             return Err(experiment::cannot_delete_default_error());
         }
+        // The only edit that a discarded experiment accepts is one that restores it.
         if edit.id.is_some() && edit.is_discarded != Some(false) {
             experiment::check_active(records, &key.id)?;
         }
@@ -255,7 +260,8 @@ impl Leader {
 
         log::change_tags(&mut record.tags, edit.tags);
         check_tags(&record.tags)?;
-        check_record_change(records, &key, &record, true)?;
+        // `true`: treat every edit as adding content, so that the size limit applies.
+        check_size_and_detect_change(records, &key, &record, true)?;
 
         let is_renamed = record.spec.title != previous_title;
         if is_renamed && !is_default {
@@ -280,11 +286,12 @@ impl Leader {
             return Ok(records.check_archive_reads()?);
         };
 
-        let note = experiment::check_active(records, &id).err().map(|error| format!("; {error}"));
+        let inactive_note =
+            experiment::check_active(records, &id).err().map(|error| format!("; {error}"));
         let title = quoted(title);
-        let note = note.unwrap_or_default();
+        let inactive_note = inactive_note.unwrap_or_default();
         Err(Rejection::Exists(format!(
-            "experiment {title} already exists: choose another name{note}"
+            "experiment {title} already exists: choose another name{inactive_note}"
         )))
     }
 
@@ -295,7 +302,8 @@ impl Leader {
         title: &str,
     ) -> Result<RecordOf<ExperimentKind>, Rejection> {
         self.check_record_limits(records, KIND_EXPERIMENT)?;
-        // A previous leader may have allocated several ids in one transaction.
+        // Skip ids that are in use, because a previous leader may have allocated several in one
+        // transaction.
         let is_taken = |number: u64| records.get(KIND_EXPERIMENT, &number.to_string()).is_some();
         let number = self.leadership.allocate_id_number(records, is_taken);
         let owner = origin.owner.clone();
@@ -322,11 +330,11 @@ impl Leader {
                     .get(KIND_EXPERIMENT, id)
                     .is_none() =>
             {
-                let text = format!(
+                let message = format!(
                     "another project has an experiment {}: choose another name",
                     quoted(title)
                 );
-                return Err(Rejection::Conflict(text));
+                return Err(Rejection::Conflict(message));
             }
             Some(id) => experiment::check_active(records, id)?,
             None => self.check_record_limits(records, KIND_EXPERIMENT)?,
@@ -343,12 +351,12 @@ impl Leader {
         title: &str,
         tracking: &mut RunTracking,
     ) -> Result<(), Rejection> {
-        // A sibling workload may have created the experiment in this same transaction.
-        let pending_name =
+        // Another workload submitted in this transaction may have created the experiment already.
+        let pending_name_record =
             draft.pending_value::<NameRecord>(&title_key(records, origin.project(), title));
         let id = match self
             .check_experiment(records, origin, title)?
-            .or(pending_name.map(|it| it.newest_id))
+            .or(pending_name_record.map(|it| it.newest_id))
         {
             Some(id) => id,
             None => {
@@ -378,6 +386,8 @@ fn title_key(records: &Records, project: &str, title: &str) -> RecordKey {
     )
 }
 
+/// Writes the experiment. If `has_new_title` is set, also writes the record that maps its title to
+/// its id.
 fn put_experiment(
     draft: &mut DecisionBuilder,
     records: &Records,
@@ -403,7 +413,7 @@ fn serialize_record(record: &impl Serialize) -> Result<Vec<u8>, Rejection> {
 
 /// Returns whether `record` differs from the stored version. Fails if the request adds content and
 /// makes the record too large.
-fn check_record_change(
+fn check_size_and_detect_change(
     records: &Records,
     key: &RecordKey,
     record: &impl Serialize,

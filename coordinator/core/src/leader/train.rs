@@ -1,10 +1,14 @@
 //! Manages the lifecycle of a training job's gang (its set of ranks): which ranks exited, what that
 //! means for the others, and how the job finishes.
 //!
-//! [`Leader::advance_job`] follows the order of events. A rank dies and the root failure is
-//! identified. Then the next generation (incarnation of the gang) either continues from the
-//! surviving ranks' state (`regroup.rs`) or starts from the last checkpoint. The same applies to a
-//! program, which is a command whose processes act as ranks (`program.rs`).
+//! [`Leader::advance_job`] is the entry point. When a rank dies, the leader first identifies the
+//! root failure. It then starts the next generation (incarnation of the gang), which either
+//! continues from the surviving ranks' in-memory state (`regroup.rs`) or starts from the last
+//! checkpoint.
+//!
+//! The same applies to a user program: a workload that runs a user's command line, and whose
+//! processes act as ranks (`program.rs`). The `draft` parameters collect the writes and side
+//! effects of the leader's current decision.
 
 use api::ids::{Name, Rank, Secret};
 use api::job::JobSpec;
@@ -29,11 +33,11 @@ const CHECKPOINT_SEARCH_TIMEOUT_MS: u64 = 10_000;
 /// then.
 const EXIT_TIMEOUT_MS: u64 = 60_000;
 /// Why ranks form a new group after a change of leader.
-pub(super) const LEADER_CHANGED: &str =
+pub(super) const LEADER_CHANGED_REASON: &str =
     "another coordinator took over before the ranks had connected";
 
 impl Leader {
-    /// Advances a starting or running job by one step.
+    /// Makes the next lifecycle decision for a starting or running job.
     pub(super) fn advance_job(
         &mut self,
         draft: &mut DecisionBuilder,
@@ -103,7 +107,8 @@ impl Leader {
             presence.record_exits(gang, &unobserved_exit_cause(), now);
         }
 
-        // Only the user knows how long a program may take to start.
+        // Only the user knows how long a program may take to start, so its start times out only if
+        // `hang_min` is nonzero.
         let extra_wait_ms =
             if job.is_user_program() { job.recovery().hang_min.as_millis() } else { 0 };
         if let Some(placement) =
@@ -117,7 +122,7 @@ impl Leader {
         let is_disconnected =
             |name: &&Name| self.workers.get(name).is_some_and(|w| w.session.is_none());
         let blamed_ranks = match job.is_user_program() && gang.has_waiting_rank() {
-            // PyTorch does not say which peer it has lost.
+            // PyTorch does not say which peer it has lost, so every rank is a suspect.
             true => job.gang().iter().map(|placement| placement.rank).collect(),
             false => gang.ranks_blamed_by_survivors(),
         };
@@ -148,12 +153,12 @@ impl Leader {
         let Some(gang) = self.gangs.get(&job.id) else { return true };
         let is_broken = gang.is_broken();
         let was_stopped = gang.stop_cause.is_some();
-        let verdict = match gang.damaged_checkpoint_failure().filter(|_| job.is_user_program()) {
+        let diagnosis = match gang.damaged_checkpoint_failure().filter(|_| job.is_user_program()) {
             Some(failure) => FailureDiagnosis::RootCause(failure),
             None => gang.diagnose_failure(&presence.present, self.now, self.options.lease_ms),
         };
 
-        match verdict {
+        match diagnosis {
             FailureDiagnosis::Pending(text) => draft.explain_wait(&job.id, &text),
             FailureDiagnosis::RootCause(failure) => {
                 if let Some(failure) =
@@ -163,7 +168,11 @@ impl Leader {
                 }
             }
             FailureDiagnosis::AllRanksWaiting => {
-                if !self.regroup_job(draft, job, RegroupReason::Broken(LEADER_CHANGED.into())) {
+                if !self.regroup_job(
+                    draft,
+                    job,
+                    RegroupReason::Broken(LEADER_CHANGED_REASON.into()),
+                ) {
                     self.requeue_job(draft, job);
                 }
             }
@@ -185,7 +194,8 @@ impl Leader {
                     return true;
                 }
 
-                // Only ranks on departing workers hold the state, so let them run and then save it.
+                // Only ranks on departing workers hold the state. Let the gang finish starting, so
+                // that they can save a checkpoint.
                 if !is_broken && !was_stopped && self.holds_state(job) {
                     return false;
                 }
@@ -212,23 +222,24 @@ impl Leader {
         }
     }
 
-    /// Searches the store for unrecorded checkpoints once the previous gang has exited.
+    /// Once the previous gang has exited, searches the store for checkpoints that it wrote but the
+    /// coordinator never recorded.
     pub(super) fn search_unrecorded_checkpoints(
         &mut self,
         draft: &mut DecisionBuilder,
         job: &Workload,
     ) {
         let now = self.now;
-        let name = job.id.clone();
+        let job_id = job.id.clone();
         let generation = job.generation();
-        let Some(gang) = self.gangs.get_mut(&name) else { return };
+        let Some(gang) = self.gangs.get_mut(&job_id) else { return };
 
         match gang.checkpoint_search_started_at {
             None => {
                 gang.checkpoint_search_started_at = Some(now);
-                let after_step = job.status.checkpoint.as_ref().map(|fact| fact.step);
-                draft.explain_wait(&name, "searching the store for unrecorded checkpoints");
-                draft.push_effect(Effect::Adopt { job: name, generation, after: after_step });
+                let after_step = job.status.checkpoint.as_ref().map(|checkpoint| checkpoint.step);
+                draft.explain_wait(&job_id, "searching the store for unrecorded checkpoints");
+                draft.push_effect(Effect::Adopt { job: job_id, generation, after: after_step });
             }
             Some(requested_at) if now.since(requested_at) >= CHECKPOINT_SEARCH_TIMEOUT_MS => {
                 let timeout = TimeSpan::millis(CHECKPOINT_SEARCH_TIMEOUT_MS);
@@ -236,9 +247,9 @@ impl Leader {
                     "the store did not list the checkpoints within {timeout}: training continues from the \
                      last recorded one"
                 );
-                draft.publish_note(&name, generation, None, text);
+                draft.publish_note(&job_id, generation, None, text);
                 self.update_status(draft, job, |status| status.gang.clear());
-                draft.collect_garbage(&name);
+                draft.collect_garbage(&job_id);
             }
             Some(_) => {}
         }
@@ -256,8 +267,8 @@ impl Leader {
         let now = self.now;
         let Some(gang) = self.gangs.get(&job.id) else { return };
 
-        // A program that finished would already be a plain command again, and the leader enforces
-        // its time limits.
+        // Neither check below applies to a user program. If it had finished, it would no longer be
+        // treated as a job, and its time limits are enforced by the leader instead of its ranks.
         if job.is_user_program() {
             return self.requeue_job(draft, job);
         }
@@ -268,11 +279,11 @@ impl Leader {
                 finish_generation(status, Phase::Stopped, reason, now);
                 status.exceeded_limit = Some(TimeLimit::Running);
             });
-            return self.forget_secret(draft, &job);
+            return self.forget_generation_secret(draft, &job);
         }
 
-        // A previous leader may have requested the exit. This leader only knows that there was no
-        // error.
+        // If a previous leader placed the gang, that leader may have requested the exit. This
+        // leader only knows that there was no error.
         let was_stop_requested = gang.stop_cause.is_some()
             || gang.is_preempted
             || gang.leaving_worker().is_some()
@@ -299,7 +310,7 @@ impl Leader {
     fn requeue_job(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) {
         let now = self.now;
         let leaving_worker = self.gangs.get(&job.id).and_then(Gang::leaving_worker);
-        let stop_cause = match leaving_worker {
+        let stop_description = match leaving_worker {
             Some(worker) => match self.workers.get(worker).map_or("", |w| w.leave_state.cause()) {
                 "" => format!("worker `{worker}` left"),
                 cause => format!("worker `{worker}` left ({cause})"),
@@ -311,9 +322,9 @@ impl Leader {
                 .unwrap_or_else(|| "the ranks were stopped".into()),
         };
         let text = match job.status.stop_requested {
-            true => format!("{stop_cause}; stopped {}", describe_stop_point(&job.status)),
+            true => format!("{stop_description}; stopped {}", describe_stop_point(&job.status)),
             false => format!(
-                "{stop_cause}; training will continue {}",
+                "{stop_description}; training will continue {}",
                 describe_resume_point(&job.status)
             ),
         };
@@ -322,13 +333,13 @@ impl Leader {
             finish_generation(status, Phase::Queued, text.clone(), now);
         });
         draft.publish_note(&job.id, job.generation(), None, text);
-        self.forget_secret(draft, &job);
+        self.forget_generation_secret(draft, &job);
     }
 
     fn fail_job(&mut self, draft: &mut DecisionBuilder, job: Job<'_>, failure: GenerationFailure) {
         let now = self.now;
         let description = job.describe_failure(&failure);
-        let failures = self.failure_count_including(job, &failure);
+        let failure_count = self.failure_count_including(job, &failure);
         let retries = job.program().map_or(0, |command| command.retries);
         let max_failures = job.recovery().max_failures.max(retries);
 
@@ -349,11 +360,12 @@ impl Leader {
             gang.excluded_workers.record_failure(&failure.worker, now);
         }
 
-        // Further losses from an already counted incident abort neither the job nor its final save.
-        let is_already_counted = failures == job.status.failures;
+        // One incident can kill several ranks but counts as one failure. Its later losses must not
+        // abort the job or its final checkpoint.
+        let is_already_counted = failure_count == job.status.failures;
         let is_retryable = failure.cause.is_retryable();
         if is_retryable
-            && (failures <= max_failures || is_already_counted)
+            && (failure_count <= max_failures || is_already_counted)
             && self.regroup_job(draft, job, RegroupReason::Failed(failure.clone()))
         {
             return;
@@ -364,9 +376,9 @@ impl Leader {
             let setting = setting.unwrap_or_default();
             format!(
                 "{description}; {} without progress{}{setting}",
-                format_count(failures as usize, "failure"),
-                // `reported` covers the latest generation, which `furthest` includes only once the
-                // next one has started.
+                format_count(failure_count as usize, "failure"),
+                // `last_reported_step` covers the latest generation. `highest_start_step` reflects
+                // that generation's progress only once the next generation has started.
                 match job.status.highest_start_step.max(job.status.last_reported_step).0 {
                     0 => String::new(),
                     step => format!(" beyond step {step}"),
@@ -376,7 +388,7 @@ impl Leader {
 
         // Before the job fails, the surviving ranks get one attempt to save their state.
         let is_final_failure =
-            is_retryable && failures > max_failures && job.status.pending_failure.is_none();
+            is_retryable && failure_count > max_failures && job.status.pending_failure.is_none();
         if is_final_failure && self.surviving_ranks(job, None).state_holders > 0 {
             let mut stopping_record = job.to_record();
             stopping_record.status.stop_requested = true;
@@ -392,8 +404,9 @@ impl Leader {
         }
 
         // A checkpoint that is still uploading may show progress and reset the failure count.
-        let job_terminates = !is_retryable || failures > max_failures || job.status.stop_requested;
-        if job_terminates && self.workers.is_saving(&job.id) {
+        let job_terminates =
+            !is_retryable || failure_count > max_failures || job.status.stop_requested;
+        if job_terminates && self.workers.is_uploading(&job.id) {
             return draft.explain_wait(
                 &job.id,
                 &format!("{description}; waiting for {PENDING_UPLOAD_REASON}"),
@@ -404,7 +417,7 @@ impl Leader {
             (Phase::Failed, format!("{reason}; its state could not be saved: {description}"))
         } else if !is_retryable {
             (Phase::Failed, format!("{description}: trying again would end the same way"))
-        } else if failures > max_failures {
+        } else if failure_count > max_failures {
             (Phase::Failed, describe_too_many_failures())
         } else {
             (
@@ -421,16 +434,16 @@ impl Leader {
         self.update_status(draft, &job, |status| {
             finish_generation(status, phase, reason.clone(), now);
             status.add_failure(&failure);
-            if failures > status.failures {
+            if failure_count > status.failures {
                 status.first_cause = Some(failure);
             }
-            status.failures = failures;
+            status.failures = failure_count;
             if has_failed_setup {
                 status.setup = SetupAttempts::default();
             }
         });
         draft.publish_note(&job.id, generation, None, reason);
-        self.forget_secret(draft, &job);
+        self.forget_generation_secret(draft, &job);
     }
 
     /// Continues on other workers if a rank's setup has failed. Returns false if the failure must
@@ -441,7 +454,8 @@ impl Leader {
         }
         let Some(relocation) = self.decide_relocation(&job) else { return false };
 
-        // Ranks that hold the state keep it, and their next group must already avoid the worker.
+        // Surviving ranks keep their state and regroup. Record the relocation first, so that the
+        // new group avoids the failed worker.
         let mut record = job.to_record();
         relocation.record(&mut record.status);
         let relocated_workload = Workload::from(record);
@@ -457,8 +471,9 @@ impl Leader {
 
     /// Returns the job's failure count including `failure`.
     ///
-    /// All losses from one incident count once. A loss belongs to the incident if its rank predates
-    /// the incident, it is detected within the lease window, and the gang has not run again since.
+    /// An incident that kills several ranks counts as one failure. A lost rank belongs to the
+    /// current incident if it held the job's state, the loss was detected within about one lease
+    /// period of the incident's start, and the gang has not run again since.
     pub(super) fn failure_count_including(&self, job: Job<'_>, failure: &GenerationFailure) -> u32 {
         let incident_start = self.gangs.get(&job.id).and_then(|gang| gang.incident_started_at);
         // A lease expires at most one heartbeat after the first missed message.
@@ -469,14 +484,14 @@ impl Leader {
 
         let is_loss =
             matches!(failure.cause, ExitCause::WorkerLost { .. } | ExitCause::Signal { .. });
-        let was_member = job.gang().iter().any(|placement| {
+        let rank_held_state = job.gang().iter().any(|placement| {
             placement.worker == failure.worker
                 && failure.rank.is_none_or(|rank| rank == placement.rank)
                 && self.has_held_state(job, placement.rank)
         });
 
         let is_same_incident =
-            job.phase() == Phase::Starting && is_within_window && is_loss && was_member;
+            job.phase() == Phase::Starting && is_within_window && is_loss && rank_held_state;
         job.status.failures.saturating_add(u32::from(!is_same_incident))
     }
 
@@ -545,11 +560,12 @@ impl Leader {
                 finish_generation(status, phase, reason, now);
                 status.gang.clear();
             });
-            return self.forget_secret(draft, &job);
+            return self.forget_generation_secret(draft, &job);
         }
 
-        let since = *gang.ending_since.get_or_insert(now);
-        gang.must_be_killed |= failed_rank.is_some() || now.since(since) >= EXIT_TIMEOUT_MS;
+        let exit_wait_started_at = *gang.awaiting_exit_since.get_or_insert(now);
+        gang.must_be_killed |=
+            failed_rank.is_some() || now.since(exit_wait_started_at) >= EXIT_TIMEOUT_MS;
     }
 }
 
@@ -561,6 +577,7 @@ pub(super) fn rank_assignment(
 ) -> TrainAssignment {
     let local_world_size =
         job.gang().iter().filter(|other| other.worker == placement.worker).count();
+    // These fields are cleared in the copy of the spec that the rank receives.
     let (origin, rules, marks, queue) = Default::default();
     TrainAssignment {
         // Ranks store their output under the job id, which is never reused.
@@ -581,7 +598,7 @@ pub(super) fn rank_assignment(
 /// Returns "from step 100" or "from the beginning".
 pub(super) fn describe_resume_point(status: &JobStatus) -> String {
     match &status.checkpoint {
-        Some(fact) => format!("from step {}", fact.step.0),
+        Some(checkpoint) => format!("from step {}", checkpoint.step.0),
         None => "from the beginning".into(),
     }
 }
@@ -589,7 +606,7 @@ pub(super) fn describe_resume_point(status: &JobStatus) -> String {
 /// Returns "at step 100, checkpoint saved" or "before its first checkpoint".
 pub(super) fn describe_stop_point(status: &JobStatus) -> String {
     match &status.checkpoint {
-        Some(fact) => format!("at step {}, checkpoint saved", fact.step.0),
+        Some(checkpoint) => format!("at step {}, checkpoint saved", checkpoint.step.0),
         None => "before its first checkpoint".into(),
     }
 }

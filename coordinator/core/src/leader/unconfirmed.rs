@@ -24,11 +24,11 @@ impl Leader {
             .collect()
     }
 
-    /// Marks the unconfirmed replicas of the next workload inherited from the previous leader. All
-    /// workloads are marked before any endpoint is reconciled.
+    /// Marks the unconfirmed replicas of workloads inherited from the previous leader, updating at
+    /// most one workload per call. All workloads are marked before any endpoint is reconciled.
     pub(super) fn mark_unconfirmed(&mut self, draft: &mut DecisionBuilder) {
         while !draft.has_writes()
-            && let Some(id) = self.work_queue.pop_inherited_replicas()
+            && let Some(id) = self.work_queue.pop_inherited_workload()
         {
             let Some(workload) = self.index.get(&id).cloned() else { continue };
             let unconfirmed = self.unconfirmed_replicas(&workload);

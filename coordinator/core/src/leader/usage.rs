@@ -13,7 +13,7 @@ use super::free_resources::{self, FreeResources};
 use super::index::Workload;
 use super::shares::ResourceAmount;
 
-/// Groups a project's workloads that are treated alike for its quota.
+/// The key by which a project's usage is grouped. The quota treats all workloads in a class alike.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PriorityClass {
     priority: i32,
@@ -37,8 +37,8 @@ struct Overtaker {
     min_usage: ResourceAmount,
 }
 
-/// A task's workload id, its granted resources, and whether it is small enough for an endpoint
-/// slot.
+/// A task's workload id, its granted resources, and whether it is small enough for one of the slots
+/// that a worker sets aside for endpoints.
 type TaskAllocation = (Name, GrantedResources, bool);
 
 #[derive(Debug, Default, PartialEq)]
@@ -47,7 +47,8 @@ pub(super) struct UsageTracker {
     /// Each list is sorted by workload id, so that every leader gets the same floating-point
     /// rounding.
     workers: BTreeMap<Name, Vec<TaskAllocation>>,
-    /// Keyed by the digest of the overtaken workload.
+    /// Keyed by the hash that identifies the overtaken workload (`Workload::digest`), then by the
+    /// overtaker's id.
     overtakers: BTreeMap<u64, BTreeMap<Name, Overtaker>>,
 }
 
@@ -156,12 +157,12 @@ impl UsageTracker {
 
     /// Subtracts the allocations of the worker's tasks from `resources`.
     pub(super) fn subtract_allocations(&self, worker: &Name, resources: &mut FreeResources) {
-        for (_, grant, is_small) in self.workers.get(worker).into_iter().flatten() {
-            resources.allocate(grant, *is_small);
+        for (_, grant, prefers_endpoint_slot) in self.workers.get(worker).into_iter().flatten() {
+            resources.allocate(grant, *prefers_endpoint_slot);
         }
     }
 
-    pub(super) fn tasks_on(&self, worker: &Name) -> usize {
+    pub(super) fn task_count_on(&self, worker: &Name) -> usize {
         self.workers.get(worker).map_or(0, Vec::len)
     }
 
@@ -206,13 +207,15 @@ impl UsageTracker {
     pub(super) fn unreclaimable_usage(&self, workload: &Workload, quota: Quota) -> ResourceAmount {
         let project = workload.project();
         let priority = workload.priority();
-        // Count elastic jobs at their minimum size, or one of them would fill the quota for as long
-        // as it runs.
+        // If the project cannot borrow beyond its quota, count elastic jobs at their minimum size.
+        // Otherwise a single elastic job would fill the quota for as long as it runs.
         let assume_min_size = !quota.may_borrow();
         let protected_classes = self.classes(project);
         let protected_classes = protected_classes
             .filter(|(class, _)| !class.is_preemptible || class.priority >= priority);
 
+        // Preemptible workloads of equal priority lose their protection if they overtook `workload`
+        // in the queue.
         let overtakers =
             self.overtakers.get(&workload.digest()).into_iter().flat_map(BTreeMap::values);
         let same_class = PriorityClass { priority, is_preemptible: true };
@@ -229,11 +232,12 @@ impl UsageTracker {
 
     /// Returns the usage that counts against the quota, or `None` if the workload may borrow beyond
     /// the quota.
-    pub(super) fn usage_against_limit(
+    pub(super) fn usage_against_quota(
         &self,
         workload: &Workload,
         quota: Quota,
     ) -> Option<ResourceAmount> {
+        // If the project may borrow, only its non-preemptible workloads are bound by the quota.
         let includes_class = |class: PriorityClass| !quota.may_borrow() || !class.is_preemptible;
         includes_class(workload.priority_class())
             .then(|| self.project_usage(workload.project(), includes_class))
@@ -241,14 +245,14 @@ impl UsageTracker {
 
     /// Returns how many more tasks the quota allows the workload.
     pub(super) fn task_allowance(&self, workload: &Workload, quota: Quota) -> u32 {
-        self.usage_against_limit(workload, quota)
+        self.usage_against_quota(workload, quota)
             .map_or(u32::MAX, |used| workload.demand_per_task().count_fitting(quota, used))
     }
 
-    /// Returns the maximum number of GPUs for each of `tasks` new tasks.
-    pub(super) fn gpus_allowed(&self, workload: &Workload, quota: Quota, tasks: u32) -> u32 {
-        let usage_against_limit = self.usage_against_limit(workload, quota);
-        let one_gpu_per_task = ResourceAmount::from_counts(0, tasks);
-        usage_against_limit.map_or(u32::MAX, |used| one_gpu_per_task.count_fitting(quota, used))
+    /// Returns the maximum number of GPUs for each of `task_count` new tasks.
+    pub(super) fn gpus_allowed(&self, workload: &Workload, quota: Quota, task_count: u32) -> u32 {
+        let usage_against_quota = self.usage_against_quota(workload, quota);
+        let one_gpu_per_task = ResourceAmount::from_counts(0, task_count);
+        usage_against_quota.map_or(u32::MAX, |used| one_gpu_per_task.count_fitting(quota, used))
     }
 }

@@ -1,4 +1,5 @@
-//! Detects hung gangs (the ranks of a job) and stragglers.
+//! Detects hung gangs and stragglers. A gang is the set of a job's ranks, and each restart or
+//! regrouping of it is a new generation.
 //!
 //! There is no fixed step timeout, because a step may take minutes or milliseconds. A gang is hung
 //! if it has been silent for many times its longest interval between steps. The ranks' flight logs
@@ -37,7 +38,8 @@ const RECONNECT_TIMEOUT_FACTOR: u64 = 4;
 const MIN_INTERVAL_SAMPLES: u64 = 3;
 /// Waits between two steps that last this long are shown in the job's status.
 const MIN_REPORTED_WAIT_MS: u64 = 2_000;
-/// A wait for the store is over when no task has reported it for this time.
+/// A task stops counting as waiting for the object store if it has not reported the wait for this
+/// long.
 const STORE_REPORT_VALID_MS: u64 = 15_000;
 /// How long the comparison of the flight logs may take before the gang restarts without it.
 const DIAGNOSIS_WAIT_MS: u64 = 15_000;
@@ -63,7 +65,8 @@ pub(super) struct ProgressMonitor {
     is_hang_reported: bool,
     /// When the flight logs were requested.
     diagnosis_requested_at: Option<Millis>,
-    /// How many leader pauses have extended the deadline since the last step.
+    /// How often the hang deadline has been extended since the last step because the leader process
+    /// itself was paused.
     extension_count: u32,
     straggler: Option<Straggler>,
     /// Slow ranks of this generation that were reported.
@@ -77,7 +80,9 @@ pub(super) struct ProgressMonitor {
 struct Straggler {
     rank: Rank,
     since: Millis,
+    /// The number of consecutive steps in which the rank was slow.
     steps: u64,
+    /// The rank's latest microbatch time divided by the median over all ranks.
     ratio: f64,
 }
 
@@ -114,11 +119,11 @@ impl ProgressMonitor {
 
     /// Records the start of `activity`, which may take much longer than a step.
     pub(super) fn record_busy(&mut self, now: Millis, activity: String) {
-        let is_store = activity == RankReport::BUSY_WITH_STORE;
-        if !is_store || !self.waits_for_store(now) {
+        let is_store_wait = activity == RankReport::BUSY_WITH_STORE;
+        if !is_store_wait || !self.waits_for_store(now) {
             self.last_progress_at = Some(now);
         }
-        self.store_wait_reported_at = is_store.then_some(now);
+        self.store_wait_reported_at = is_store_wait.then_some(now);
         self.diagnosis_requested_at = None;
         self.busy_with = Some(activity);
     }
@@ -130,10 +135,10 @@ impl ProgressMonitor {
 
     /// Returns the activity that delays the next step, once it has lasted long enough to report.
     fn blocking_activity(&self, now: Millis) -> Option<&str> {
-        let is_long = self
+        let is_worth_reporting = self
             .last_progress_at
             .is_some_and(|last_progress_at| now.since(last_progress_at) >= MIN_REPORTED_WAIT_MS);
-        self.busy_with.as_deref().filter(|_| is_long)
+        self.busy_with.as_deref().filter(|_| is_worth_reporting)
     }
 
     /// Returns a monitor that keeps the observed step intervals but ignores the gap between
@@ -149,25 +154,28 @@ impl ProgressMonitor {
     }
 
     /// Returns how long the gang has been silent, if it counts as hung.
-    fn hang_duration_ms(&self, now: Millis, min_ms: u64) -> Option<u64> {
+    fn hang_duration_ms(&self, now: Millis, hang_min_ms: u64) -> Option<u64> {
         let silent_ms = now.since(self.last_progress_at.max(self.store_wait_reported_at)?);
-        // Step intervals are unknown at the start and after a leader change.
-        let limit = match self.busy_with.is_some() || self.interval_count < MIN_INTERVAL_SAMPLES {
-            true => min_ms.saturating_mul(BUSY_TIMEOUT_FACTOR),
-            false => min_ms.max(self.longest_interval_ms.saturating_mul(HANG_INTERVAL_FACTOR)),
+        // Use the long timeout while the gang is busy or too few intervals are known, as at the
+        // start or after a leader change.
+        let timeout_ms = match self.busy_with.is_some()
+            || self.interval_count < MIN_INTERVAL_SAMPLES
+        {
+            true => hang_min_ms.saturating_mul(BUSY_TIMEOUT_FACTOR),
+            false => hang_min_ms.max(self.longest_interval_ms.saturating_mul(HANG_INTERVAL_FACTOR)),
         };
-        (min_ms > 0 && silent_ms >= limit && !self.is_hang_reported).then_some(silent_ms)
+        (hang_min_ms > 0 && silent_ms >= timeout_ms && !self.is_hang_reported).then_some(silent_ms)
     }
 
     /// Returns how long a rank may take to obey a reconnect order. A user's program finishes its
     /// current activity first.
-    pub(super) fn reconnect_timeout_ms(&self, min_ms: u64, is_program: bool) -> u64 {
+    pub(super) fn reconnect_timeout_ms(&self, hang_min_ms: u64, is_program: bool) -> u64 {
         let factor = if is_program && self.was_busy {
             BUSY_TIMEOUT_FACTOR
         } else {
             RECONNECT_TIMEOUT_FACTOR
         };
-        min_ms
+        hang_min_ms
             .max(self.longest_interval_ms.saturating_mul(HANG_INTERVAL_FACTOR))
             .saturating_mul(factor)
     }
@@ -175,10 +183,10 @@ impl ProgressMonitor {
     /// Notes which rank was the slowest in a step.
     pub(super) fn track_straggler(&mut self, metrics: &StepMetrics, now: Millis) {
         let slow_rank = metrics.slowest.filter(|slowest| slowest.ratio >= STRAGGLER_RATIO);
-        if let Some((rank, steps)) = &mut self.pending_replacement {
-            *steps = match slow_rank.is_some_and(|slow_rank| slow_rank.rank == *rank) {
+        if let Some((rank, fast_steps)) = &mut self.pending_replacement {
+            *fast_steps = match slow_rank.is_some_and(|slow_rank| slow_rank.rank == *rank) {
                 true => 0,
-                false => steps.saturating_add(1),
+                false => fast_steps.saturating_add(1),
             };
         }
 
@@ -188,10 +196,10 @@ impl ProgressMonitor {
                 straggler.steps += 1;
                 straggler.ratio = slow_rank.ratio;
             }
-            other => {
+            tracked_straggler => {
                 let rank = slow_rank.rank;
                 let ratio = slow_rank.ratio;
-                *other = Some(Straggler { rank, since: now, steps: 1, ratio });
+                *tracked_straggler = Some(Straggler { rank, since: now, steps: 1, ratio });
             }
         }
     }
@@ -200,12 +208,12 @@ impl ProgressMonitor {
 impl Gang {
     /// Returns whether the rank marked for replacement has caught up before its replacement
     /// started.
-    fn has_recovered(&self) -> bool {
+    fn has_straggler_recovered(&self) -> bool {
         let rank_to_replace = self.straggler_to_replace.filter(|_| self.pause_reason.is_none());
-        let is_fast = |(rank, steps): (Rank, u64)| {
-            Some(rank) == rank_to_replace && steps >= STRAGGLER_MIN_STEPS
+        let is_fast = |(rank, fast_steps): (Rank, u64)| {
+            Some(rank) == rank_to_replace && fast_steps >= STRAGGLER_MIN_STEPS
         };
-        self.pace.pending_replacement.is_some_and(is_fast)
+        self.progress_monitor.pending_replacement.is_some_and(is_fast)
     }
 }
 
@@ -223,35 +231,35 @@ impl Leader {
             true => RecoveryPolicy::default().hang_min,
             false => job.recovery().hang_min,
         };
-        let name = &job.id;
+        let job_id = &job.id;
         let hang_min_ms = hang_min.as_millis();
-        let Some(gang) = self.gangs.get_mut(name) else { return false };
+        let Some(gang) = self.gangs.get_mut(job_id) else { return false };
 
         // A new leader has no step history, so it measures from now.
-        gang.pace.last_progress_at.get_or_insert(now);
+        gang.progress_monitor.last_progress_at.get_or_insert(now);
         let generation = gang.generation;
-        let Some(silent_ms) = gang.pace.hang_duration_ms(now, hang_min_ms) else {
+        let Some(silent_ms) = gang.progress_monitor.hang_duration_ms(now, hang_min_ms) else {
             return self.report_straggler(draft, job);
         };
 
-        match gang.pace.diagnosis_requested_at {
+        match gang.progress_monitor.diagnosis_requested_at {
             None => {
-                gang.pace.diagnosis_requested_at = Some(now);
+                gang.progress_monitor.diagnosis_requested_at = Some(now);
                 let text = format!(
                     "no step for {} s (the longest pause before was {} ms): comparing the flight logs of \
                      the ranks",
                     silent_ms / 1000,
-                    gang.pace.longest_interval_ms
+                    gang.progress_monitor.longest_interval_ms
                 );
-                draft.explain_wait(name, &text);
-                draft.publish_note(name, generation, None, text);
-                draft.push_effect(Effect::Diagnose { job: name.clone(), generation });
+                draft.explain_wait(job_id, &text);
+                draft.publish_note(job_id, generation, None, text);
+                draft.push_effect(Effect::Diagnose { job: job_id.clone(), generation });
             }
             Some(diagnosis_requested_at)
                 if now.since(diagnosis_requested_at) >= DIAGNOSIS_WAIT_MS =>
             {
                 let text = "the flight logs could not be compared in time".to_owned();
-                self.handle_diagnosis(draft, name, generation, None, text);
+                self.handle_diagnosis(draft, job_id, generation, None, text);
             }
             Some(_) => {}
         }
@@ -263,7 +271,7 @@ impl Leader {
     pub(super) fn update_wait_reason(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
         let now = self.now;
         let blocking_activity =
-            self.gangs.get(&job.id).and_then(|gang| gang.pace.blocking_activity(now));
+            self.gangs.get(&job.id).and_then(|gang| gang.progress_monitor.blocking_activity(now));
         let reason = match blocking_activity {
             Some(activity) => format!("waiting for {activity}"),
             None if job.status.wait.is_some() => training_status_reason(job.gang().len()),
@@ -276,7 +284,7 @@ impl Leader {
         let wait = blocking_activity
             .map(|_| WaitReason { cause: WaitCause::Soon, reason: reason.clone() });
         if wait.is_some() {
-            // The store may be full of obsolete checkpoints.
+            // The job may be waiting because the store is full, so delete its obsolete checkpoints.
             draft.collect_garbage(&job.id);
         }
         self.update_status(draft, &job, |status| (status.reason, status.wait) = (reason, wait));
@@ -293,19 +301,22 @@ impl Leader {
     ) -> bool {
         let now = self.now;
         let gang = self.gangs.get_mut(&workload.id).filter(|_| workload.phase().is_active());
-        let Some(gang) = gang.filter(|gang| gang.pace.store_wait_reported_at.is_some()) else {
+        let Some(gang) = gang.filter(|gang| gang.progress_monitor.store_wait_reported_at.is_some())
+        else {
             return false;
         };
 
-        let is_waiting = gang.pace.waits_for_store(now);
+        let is_waiting = gang.progress_monitor.waits_for_store(now);
         let is_stopping = workload.phase() == Phase::Stopping;
         if is_stopping && is_waiting {
-            gang.ending_since = Some(now);
+            // Restart the shutdown timeout, so that the task is not killed while it waits.
+            gang.awaiting_exit_since = Some(now);
         }
 
-        // `update_wait_reason` covers training ranks, and a failure reason takes precedence over
-        // the wait.
-        let sets_reason = is_stopping || workload.as_job().is_none() && gang.ending_since.is_none();
+        // Leave the reason alone in two cases: `update_wait_reason` sets it for a running training
+        // job, and a gang that is shutting down after a failure must keep showing that failure.
+        let sets_reason =
+            is_stopping || workload.as_job().is_none() && gang.awaiting_exit_since.is_none();
         if sets_reason && is_waiting != workload.status.wait.is_some() {
             let reason = match (is_waiting, is_stopping) {
                 (true, _) => format!("waiting for {}", RankReport::BUSY_WITH_STORE),
@@ -321,32 +332,37 @@ impl Leader {
         is_waiting
     }
 
+    /// Reports a persistently slow rank, and marks it for replacement if the policy says so.
+    /// Returns true if the job's record changed.
     fn report_straggler(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
         let now = self.now;
-        let name = &job.id;
+        let job_id = &job.id;
         let policy = job.recovery().stragglers;
-        let Some(gang) = self.gangs.get_mut(name) else { return false };
+        let Some(gang) = self.gangs.get_mut(job_id) else { return false };
         let generation = gang.generation;
 
-        if gang.has_recovered() {
+        if gang.has_straggler_recovered() {
             let rank = gang.straggler_to_replace.take();
-            gang.pace.pending_replacement = None;
+            gang.progress_monitor.pending_replacement = None;
             // Allow a new report if the rank becomes slow again.
-            gang.pace.reported_stragglers.retain(|reported_rank| Some(*reported_rank) != rank);
+            gang.progress_monitor
+                .reported_stragglers
+                .retain(|reported_rank| Some(*reported_rank) != rank);
             let text = format!(
                 "it has been as fast as the others for {STRAGGLER_MIN_STEPS} steps: it is not replaced"
             );
-            draft.publish_note(name, generation, rank, text);
+            draft.publish_note(job_id, generation, rank, text);
         }
 
-        let Some(Straggler { rank, since, steps, ratio }) = gang.pace.straggler.clone() else {
+        let Some(Straggler { rank, since, steps, ratio }) = gang.progress_monitor.straggler.clone()
+        else {
             return false;
         };
         let min_duration_ms = job.recovery().straggler_min.as_millis();
         let is_persistent = now.since(since) >= min_duration_ms && steps >= STRAGGLER_MIN_STEPS;
         if !is_persistent
             || policy == StragglerPolicy::Ignore
-            || !gang.pace.reported_stragglers.insert(rank)
+            || !gang.progress_monitor.reported_stragglers.insert(rank)
         {
             return false;
         }
@@ -366,9 +382,9 @@ impl Leader {
 
         if policy == StragglerPolicy::Replace {
             gang.straggler_to_replace = Some(rank);
-            gang.pace.pending_replacement = Some((rank, 0));
+            gang.progress_monitor.pending_replacement = Some((rank, 0));
         }
-        draft.publish_note(name, generation, Some(rank), text.clone());
+        draft.publish_note(job_id, generation, Some(rank), text.clone());
         self.update_status(draft, &job, |status| {
             let time_ms = now.0;
             let phase = status.phase;
@@ -385,18 +401,18 @@ impl Leader {
     pub(super) fn handle_diagnosis(
         &mut self,
         draft: &mut DecisionBuilder,
-        name: &Name,
+        job_id: &Name,
         generation: Generation,
         suspect: Option<Rank>,
         text: String,
     ) {
         let now = self.now;
-        let workload = self.index.get(name).filter(|job| job.generation() == generation);
+        let workload = self.index.get(job_id).filter(|job| job.generation() == generation);
         let placements =
             Vec::from_iter(workload.into_iter().flat_map(|job| job.active_placements().cloned()));
 
-        // Finished ranks can look suspect because they have no flight log, but no rank waits for
-        // them.
+        // The comparison may blame a finished rank, because it has no flight log. No rank waits for
+        // a finished one, so blame the first rank that is still running instead.
         let is_exit_stalled = workload.is_some_and(|job| !job.status.completed_ranks.is_empty())
             && placements.iter().all(|placement| Some(placement.rank) != suspect);
         let (suspect, text) = match placements.first().filter(|_| is_exit_stalled) {
@@ -409,20 +425,21 @@ impl Leader {
         let is_report_only =
             workload.is_some_and(|it| it.as_job().is_none_or(|job| job.only_reports_hangs()));
         let awaits_diagnosis = |gang: &&mut Gang| {
-            gang.pace.diagnosis_requested_at.is_some() && gang.generation == generation
+            gang.progress_monitor.diagnosis_requested_at.is_some() && gang.generation == generation
         };
         let Some(gang) =
-            self.gangs.get_mut(name).filter(awaits_diagnosis).filter(|_| !placements.is_empty())
+            self.gangs.get_mut(job_id).filter(awaits_diagnosis).filter(|_| !placements.is_empty())
         else {
-            return draft
-                .explain_inaction(format!("ignored an old comparison of flight logs of `{name}`"));
+            return draft.explain_inaction(format!(
+                "ignored an old comparison of flight logs of `{job_id}`"
+            ));
         };
 
         if is_report_only {
-            gang.pace.diagnosis_requested_at = None;
-            gang.pace.is_hang_reported = true;
+            gang.progress_monitor.diagnosis_requested_at = None;
+            gang.progress_monitor.is_hang_reported = true;
             let silent_seconds = gang
-                .pace
+                .progress_monitor
                 .last_progress_at
                 .map_or(0, |last_progress_at| now.since(last_progress_at))
                 / 1000;
@@ -430,21 +447,22 @@ impl Leader {
                 "warning: no step for {silent_seconds} s: {text}; with --hang-min, a rank that hangs is replaced"
             );
             let note = JobEvent::Note { generation, rank: suspect, text, is_warning: true };
-            return draft.publish(name, note);
+            return draft.publish(job_id, note);
         }
 
-        gang.pace.diagnosis_requested_at = None;
-        gang.pace.last_progress_at = None;
-        draft.publish_note(name, generation, suspect, format!("training hangs: {text}"));
+        gang.progress_monitor.diagnosis_requested_at = None;
+        gang.progress_monitor.last_progress_at = None;
+        draft.publish_note(job_id, generation, suspect, format!("training hangs: {text}"));
         // A suspect that is not a rank of the gang is ignored.
         match placements.iter().find(|placement| Some(placement.rank) == suspect) {
             Some(placement) => {
                 let reason = format!("training hangs because of this rank: {text}");
                 let cause = ExitCause::Killed { reason: reason.clone() };
                 gang.record_exit(placement.rank, &placement.worker, cause, now);
-                self.workers.record_suspicious_exit(&placement.worker, name, &reason, self.now);
+                self.workers.record_suspicious_exit(&placement.worker, job_id, &reason, self.now);
             }
-            // All ranks reconnect. If that does not help, the job makes no progress and fails.
+            // Without a suspect, make all ranks reconnect. If the hang keeps recurring, the job
+            // eventually fails for lack of progress.
             None => {
                 let report = FailureReport {
                     message: format!("training hangs: {text}"),

@@ -16,11 +16,11 @@ pub(super) struct WorkQueue {
     due: BTreeSet<Name>,
     /// Workloads that were written since the last decision.
     recently_written: BTreeSet<Name>,
-    /// Workloads that lacked a task when they were last processed.
+    /// Workloads that needed a free slot for another task when they were last processed.
     awaiting_slot: BTreeSet<Name>,
     /// Workloads whose replicas were ready under the previous leader and have not been marked as
     /// unconfirmed yet.
-    inherited_replicas: Vec<Name>,
+    inherited_workloads: Vec<Name>,
 }
 
 impl WorkQueue {
@@ -28,8 +28,8 @@ impl WorkQueue {
         let serving_workloads = index.placed().filter(|workload| {
             workload.phase() == Phase::Running && !workload.status.replicas.is_empty()
         });
-        let inherited_replicas = serving_workloads.map(|workload| workload.id.clone()).collect();
-        Self { inherited_replicas, ..Self::default() }
+        let inherited_workloads = serving_workloads.map(|workload| workload.id.clone()).collect();
+        Self { inherited_workloads, ..Self::default() }
     }
 
     pub(super) fn push(&mut self, id: Name) {
@@ -74,7 +74,7 @@ impl WorkQueue {
     }
 
     /// Takes the next workload whose replicas this leader knows only from the records.
-    pub(super) fn pop_inherited_replicas(&mut self) -> Option<Name> {
-        self.inherited_replicas.pop()
+    pub(super) fn pop_inherited_workload(&mut self) -> Option<Name> {
+        self.inherited_workloads.pop()
     }
 }

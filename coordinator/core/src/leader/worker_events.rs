@@ -33,17 +33,17 @@ impl Leader {
 
         let name = hello.name.clone();
         let slots = hello.slots as usize;
-        let attachment = self.workers.attach(draft, records, session, hello, now);
+        let attach_outcome = self.workers.attach(draft, records, session, hello, now);
 
         // Start orders that were lost with the session are resent.
-        for task in attachment.lost_starts {
+        for task in attach_outcome.lost_starts {
             if let Some(rank) = self.rank_of(&name, &task)
                 && let Some(gang) = self.gangs.get_mut(&task.workload)
             {
                 gang.lost_starts.insert(rank);
             }
         }
-        self.handle_lost_tasks(draft, &name, attachment.lost_tasks);
+        self.handle_lost_tasks(draft, &name, attach_outcome.lost_tasks);
 
         let node = self.leadership.node();
         let heartbeat = self.options.heartbeat;
@@ -51,21 +51,27 @@ impl Leader {
         let summary = format!(
             "{}, {}",
             format_count(slots, "slot"),
-            format_count(attachment.task_count, "task")
+            format_count(attach_outcome.task_count, "task")
         );
         draft.explain_inaction(format!("worker `{name}` attached: {summary}"));
 
-        for view in attachment.reported_tasks {
-            let Some(workload) = self.index.get(&view.task.workload) else { continue };
-            let Some(placement) = workload.placement_of(&name, &view.task) else { continue };
+        for reported_task in attach_outcome.reported_tasks {
+            let Some(workload) = self.index.get(&reported_task.task.workload) else { continue };
+            let Some(placement) = workload.placement_of(&name, &reported_task.task) else {
+                continue;
+            };
             let Some(gang) = self.gangs.get_mut(&workload.id) else { continue };
 
             // A rank presumed lost with its worker is alive, and continues from its in-memory
             // state.
             gang.mark_reconnected(placement.rank);
             let Some(task) = self.workers.task(workload, placement) else { continue };
-            if view.awaits_regroup && !task.is_paused && task.generation == workload.generation() {
-                // The rank reported its reason to a previous leader.
+            if reported_task.awaits_regroup
+                && !task.is_paused
+                && task.generation == workload.generation()
+            {
+                // The rank is waiting to regroup after a failure that it reported to a previous
+                // leader. Substitute a generic report.
                 let report = FailureReport {
                     message: "it waits for the next generation".into(),
                     retryable: true,
@@ -95,7 +101,8 @@ impl Leader {
     }
 
     /// Handles a worker's notice that it is leaving. From now on, no exit of its ranks counts as a
-    /// failure. With `LeaveScope::Avoided`, the ranks keep running.
+    /// failure. With `LeaveScope::Cordon`, the worker only stops getting new tasks, and its ranks
+    /// keep running.
     pub(super) fn handle_worker_leaving(
         &mut self,
         draft: &mut DecisionBuilder,
@@ -122,8 +129,8 @@ impl Leader {
         }
     }
 
-    /// Extends leases and other deadlines after this leader was paused and could not read messages.
-    /// After many consecutive pauses, they are no longer extended.
+    /// Extends leases and other deadlines after this leader's process was paused and could not read
+    /// messages. The number of consecutive extensions is limited.
     pub(super) fn compensate_for_pause(&mut self, pause_ms: u64) {
         self.workers.extend_deadlines(pause_ms, self.now);
         self.gangs.extend_deadlines(pause_ms, self.now);
@@ -155,8 +162,8 @@ impl Leader {
         }
     }
 
-    /// Handles a task's exit, and records it in the task's gang if that is current. `state` is the
-    /// entry that was just removed from the worker's task list.
+    /// Handles a task's exit, and records it in the gang if the task belongs to the current
+    /// generation. `state` is the entry that was just removed from the worker's task list.
     pub(super) fn handle_task_exit(
         &mut self,
         draft: &mut DecisionBuilder,
@@ -195,7 +202,7 @@ impl Leader {
         draft: &mut DecisionBuilder,
         scope: Option<&BTreeSet<Name>>,
     ) {
-        self.workers.kill_tasks(draft, |name, task| {
+        self.workers.kill_tasks(draft, |worker, task| {
             let is_in_scope = scope.is_none_or(|scope| {
                 scope.contains(&task.workload) || self.work_queue.was_just_written(&task.workload)
             });
@@ -206,12 +213,12 @@ impl Leader {
             let gang = self.gangs.get(&task.workload);
             let reason = match self.index.get(&task.workload) {
                 Some(workload) => {
-                    let placement = workload.placement_of(name, task);
+                    let placement = workload.placement_of(worker, task);
                     let is_needed = workload.phase().is_active()
                         && gang.is_none_or(|gang| !gang.must_be_killed)
                         && (placement.is_some() || gang.is_some_and(|gang| gang.has_spare(task)));
-                    // A hung task counts as exited: the job continues without it and needs its
-                    // slot.
+                    // A task can still be alive although an exit was recorded for it, if it hung.
+                    // Kill it, because the job continues without it and needs its slot.
                     match placement.and_then(|placement| gang?.exit_cause(placement.rank)) {
                         Some(cause) => cause.to_string(),
                         None if is_needed => return None,
@@ -243,10 +250,10 @@ impl Leader {
         &mut self,
         draft: &mut DecisionBuilder,
         name: &Name,
-        request: u64,
+        request_id: u64,
         failed_checks: &[String],
     ) -> bool {
-        if !self.workers.awaits_check(name, request) {
+        if !self.workers.awaits_check(name, request_id) {
             draft.explain_inaction(format!("ignored an old check of the host of `{name}`"));
             return false;
         }

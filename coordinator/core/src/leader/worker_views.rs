@@ -50,18 +50,18 @@ impl Leader {
                 .any(|it| it.gang().iter().any(|placement| placement.worker == *name))
     }
 
-    /// Returns where the tasks of one generation of a workload run, sorted by rank.
-    pub fn task_locations(&self, workload: &Name, generation: Generation) -> Vec<TaskLocation> {
+    /// Returns where the tasks of one generation (incarnation) of a workload run, sorted by rank.
+    pub fn task_locations(&self, workload_id: &Name, generation: Generation) -> Vec<TaskLocation> {
         let mut locations = Vec::new();
         let current_workload =
-            self.index.get(workload).filter(|workload| workload.generation() == generation);
+            self.index.get(workload_id).filter(|workload| workload.generation() == generation);
 
         for (name, worker) in self.workers.iter() {
             let rank_of = |task: &TaskId| match current_workload {
                 Some(workload) => workload.placement_of(name, task).map(|placement| placement.rank),
                 None => (task.generation == generation).then_some(task.rank),
             };
-            let workload_tasks = worker.tasks.keys().filter(|task| task.workload == *workload);
+            let workload_tasks = worker.tasks.keys().filter(|task| task.workload == *workload_id);
             locations.extend(workload_tasks.filter_map(|task| {
                 Some(TaskLocation {
                     rank: rank_of(task)?,
@@ -82,15 +82,16 @@ impl Leader {
         let mut reserved_slots: BTreeMap<&Name, u32> = BTreeMap::new();
         for (workload, placement) in self.unstarted_placements() {
             let worker = self.workers.get(&placement.worker);
+            // Endpoint slots are separate from a worker's regular slots, and do not count as used.
             let uses_endpoint_slot =
-                worker.is_some_and(|it| self.has_endpoint_slot(it, &workload.id));
+                worker.is_some_and(|it| self.uses_endpoint_slot_on(it, &workload.id));
             *reserved_slots.entry(&placement.worker).or_default() += u32::from(!uses_endpoint_slot);
         }
 
         let build_view = |(name, worker): (&Name, &Worker)| {
             let unstarted_count = reserved_slots.get(name).map_or(0, |count| *count);
             let regular_tasks =
-                worker.tasks.keys().filter(|id| !self.has_endpoint_slot(worker, &id.workload));
+                worker.tasks.keys().filter(|id| !self.uses_endpoint_slot_on(worker, &id.workload));
             self.workers.build_view(
                 name,
                 worker,

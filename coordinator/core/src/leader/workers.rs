@@ -40,7 +40,7 @@ use crate::records::Records;
 /// Limit on known workers, each of which holds a stream open. Exceeding it indicates a mistake or
 /// an attack.
 const MAX_WORKERS: usize = 4_096;
-/// Number of consecutive leader pauses that may extend a worker's lease.
+/// How many times in a row a worker's lease may be extended because the leader process was paused.
 pub(super) const MAX_DEADLINE_EXTENSIONS: u32 = 16;
 
 /// A task's progress through startup.
@@ -62,10 +62,12 @@ pub(super) enum TaskStage {
 pub(super) struct TaskState {
     pub(super) stage: TaskStage,
     pub(super) address: Option<SocketAddr>,
+    /// Reported by the task at startup, and compared between the ranks of a job.
     pub(super) fingerprint: Option<String>,
+    /// Whether the task has been sent the addresses of the other ranks.
     pub(super) has_peers: bool,
-    /// The generation that the task was last ordered to join. `stage`, `address` and `has_peers`
-    /// refer to it.
+    /// The generation (incarnation of the workload's group of tasks) that the task was last ordered
+    /// to join. `stage`, `address` and `has_peers` apply to that generation.
     pub(super) generation: Generation,
     /// Whether the task has run as a rank, and so holds training state to continue from.
     pub(super) holds_state: bool,
@@ -89,7 +91,8 @@ impl TaskState {
 
     /// Resets the per-generation state after an order to join another generation.
     fn join_generation(&mut self, generation: Generation) {
-        // A task whose process is not yet known to run must still be started.
+        // Go back to `Started`, but leave a task at `StartRequested` if its process has not started
+        // yet.
         self.stage = self.stage.min(TaskStage::Started);
         self.generation = generation;
         self.address = None;
@@ -139,6 +142,7 @@ pub(super) struct Worker {
     pub(super) isolation: IsolationSupport,
     pub(super) resources: Arc<HostResources>,
     price: HostPrice,
+    /// Identifies the worker process, and changes when the worker restarts.
     pub(super) incarnation: u64,
     pub(super) session: Option<SessionId>,
     /// When the worker's last message arrived.
@@ -161,7 +165,7 @@ pub(super) struct Worker {
 
 impl Worker {
     /// Returns whether the worker is still uploading files of an exited process of the workload.
-    pub(super) fn is_saving(&self, workload: &Name) -> bool {
+    pub(super) fn is_uploading(&self, workload: &Name) -> bool {
         !self.is_lost && self.pending_uploads.keys().any(|task| task.workload == *workload)
     }
 
@@ -177,7 +181,8 @@ pub(super) struct WorkerRegistry {
     workers: BTreeMap<Name, Worker>,
     /// The reverse index of [`Worker::session`], containing exactly the open sessions.
     sessions: BTreeMap<SessionId, Name>,
-    /// Workers that were lost and are no longer listed: their hosts are checked when they come back.
+    /// Lost workers that have been pruned from `workers`. Their hosts get a health check if they
+    /// return.
     unlisted_lost_workers: BTreeSet<Name>,
     roster: Roster,
     grace: GracePeriod,
@@ -246,8 +251,8 @@ impl WorkerRegistry {
 
     /// Returns whether any worker is still uploading a checkpoint or files of an exited process of
     /// the workload.
-    pub(super) fn is_saving(&self, workload: &Name) -> bool {
-        self.workers.values().any(|worker| worker.is_saving(workload))
+    pub(super) fn is_uploading(&self, workload: &Name) -> bool {
+        self.workers.values().any(|worker| worker.is_uploading(workload))
     }
 
     /// Describes a worker for `cluster workers`.
@@ -281,7 +286,7 @@ impl WorkerRegistry {
             },
             last_seen_ms: None,
             price: worker.price,
-            // Only the worker's session has this information.
+            // Whether the worker has an identity is known only to the code that serves its session.
             has_identity: false,
             tasks: worker.tasks.keys().map(ToString::to_string).collect(),
         }

@@ -1,5 +1,9 @@
-//! Migrates SageMaker jobs from releases up to 2e51e9c. Their commands stored only the request. A
-//! separate `resource/command/ID` record held their tags and whether their results were published.
+//! Migrates SageMaker jobs from releases up to commit 2e51e9c.
+//!
+//! A SageMaker job runs as a command, a workload that runs a user's command line. In those
+//! releases, the command's record stored only the SageMaker request. A separate
+//! `resource/command/ID` record held the job's tags and whether its results had been published to
+//! their output location.
 
 use api::records::{Phase, Workload};
 use api::spec::command::CommandSpec;
@@ -131,6 +135,7 @@ mod tests {
 
     #[test]
     fn only_jobs_whose_results_are_missing_are_published() {
+        // `expected` is the phase after migration, and whether the results remain to be published.
         for (phase, publication, expected) in [
             (Phase::Succeeded, Some(json!({ "ended_ms": 7_000 })), (Phase::Succeeded, false)),
             (
@@ -142,7 +147,7 @@ mod tests {
             (Phase::Succeeded, None, (Phase::Succeeded, true)),
             (Phase::Running, Some(Value::Null), (Phase::Running, true)),
         ] {
-            let tag = if publication.is_some() { "added" } else { "first" };
+            let expected_tag = if publication.is_some() { "added" } else { "first" };
             let Workload { spec, status, tags, .. } = migrate_legacy_job(phase, publication);
 
             assert_eq!((status.phase, is_unpublished(&spec.outputs, &status)), expected);
@@ -151,7 +156,7 @@ mod tests {
                 (phase == Phase::Stopped).then_some(TimeLimit::SinceStart)
             );
             assert_eq!(spec.outputs[0].uri, "s3://b/A/output/model.tar.gz");
-            assert_eq!(Vec::from_iter(tags.keys()), [tag]);
+            assert_eq!(Vec::from_iter(tags.keys()), [expected_tag]);
         }
     }
 }

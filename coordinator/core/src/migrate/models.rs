@@ -32,8 +32,10 @@ fn parse_legacy_resource(
     let name = key.id.rsplit('/').next().unwrap_or_default();
     let mut resource: LegacyResource = serde_json::from_slice(json)?;
     let tags = resource.request.as_object_mut().and_then(|request| request.remove("Tags"));
-    let tag = |tag: &Value| Some((tag["Key"].as_str()?.into(), tag["Value"].as_str()?.into()));
-    let tags = tags.iter().filter_map(Value::as_array).flatten().filter_map(tag).collect();
+    let parse_tag = |parse_tag: &Value| {
+        Some((parse_tag["Key"].as_str()?.into(), parse_tag["Value"].as_str()?.into()))
+    };
+    let tags = tags.iter().filter_map(Value::as_array).flatten().filter_map(parse_tag).collect();
     Ok((name.parse().map_err(serde_json::Error::custom)?, tags, resource))
 }
 
@@ -69,15 +71,16 @@ pub(super) fn migrate_model(
     }
     imported_versions.retain(|version| version.tags.contains_key(model::HIDDEN_TAG));
 
-    // Older versions belong to a deleted model with this name, except the newest, which a
-    // deployment of the same data reused.
+    // Versions created before this model belong to a deleted model with the same name. Keep the
+    // newest version regardless, because a deployment of this model reused it if the data was the
+    // same.
     let newest_id = imported_versions.iter().map(model::id).max();
     imported_versions.retain(|version| {
         version.created_ms >= created_ms || Some(model::id(version)) == newest_id
     });
 
-    // An empty fingerprint matches no data, so the next deployment reads the data again, as it did
-    // before.
+    // An empty fingerprint never matches, so the next deployment reads the model data again, as
+    // earlier releases did.
     let fingerprint = newest_id.as_ref().map(|_| String::new());
     let source =
         SageMakerSource { request, created_ms, fingerprint, has_plain_handlers: state.is_null() };
@@ -117,8 +120,8 @@ mod tests {
     #[test]
     fn an_imported_model_gets_no_new_version_and_an_unused_one_hides_nothing() {
         let version = |name: &str, key: &str| {
-            let fact = ModelArtifact { key: key.into(), ..ModelArtifact::default() };
-            json!({ "name": name, "version": 1, "job": name, "algorithm": "", "fact": fact, "created_ms": 9 })
+            let artifact = ModelArtifact { key: key.into(), ..ModelArtifact::default() };
+            json!({ "name": name, "version": 1, "job": name, "algorithm": "", "fact": artifact, "created_ms": 9 })
         };
         let request = json!({ "Tags": [{ "Key": "team", "Value": "a" }] });
         let legacy_records = [

@@ -18,15 +18,15 @@ use crate::transaction::RecordKey;
 
 /// Kinds that share a namespace, because they all create versions of the same model.
 const MODEL_NAME_KINDS: [&str; 4] = [KIND_JOB, KIND_COMMAND, KIND_MODEL, "model-group"];
-/// Kinds that start a command with their own name.
+/// Record kinds that start a command workload with the same name as the record.
 const COMMAND_PARENT_KINDS: [&str; 5] =
     ["notebook", "labeling", "transform", "optimization", "analysis"];
-/// Kinds that a monitor creates with its own name.
+/// Record kinds that a monitor creates, with the same name as the monitor.
 const MONITOR_CHILD_KINDS: [&str; 2] = ["alarm", "trigger"];
 /// Kinds whose names are free-form strings, stored only in name records.
 const TITLED_KINDS: [&str; 2] = [KIND_EXPERIMENT, KIND_RUN];
 
-/// Returns whether a record of this kind creates a workload with its own name.
+/// Returns whether a record of this kind creates a workload with the same name.
 pub(crate) fn gives_name_to_workload(kind: &str) -> bool {
     kind == KIND_ENDPOINT || COMMAND_PARENT_KINDS.contains(&kind)
 }
@@ -61,7 +61,8 @@ pub(crate) fn projects_with_full_name(
 ) -> Vec<String> {
     let name_prefix =
         format!("{}{}", full_name::split_version(kind, reference).0, full_name::PROJECT_SEPARATOR);
-    // A name can have very many runs or versions, but only one name record.
+    // Search the name records where possible: a name has only one, but can have very many runs or
+    // versions.
     let key_prefix = match kind {
         KIND_MODEL => name_record_key(KIND_JOB, &name_prefix),
         _ if WorkloadSpec::KINDS.contains(&kind) || TITLED_KINDS.contains(&kind) => {
@@ -94,8 +95,8 @@ pub(crate) fn stored_name(records: &Records, project: &str, kind: &str, name: &N
     }
 
     let short_name = full_name::strip_project(name.as_str(), project).parse::<Name>();
-    // If the full name is too long, keep the short one, which is rejected if another project uses
-    // it.
+    // If the full name is too long, keep the name unchanged. The request is then rejected if
+    // another project uses that name.
     let (Ok(short_name), Ok(qualified_name)) =
         (short_name, full_name::qualify(kind, name.as_str(), project).parse::<Name>())
     else {
@@ -103,7 +104,7 @@ pub(crate) fn stored_name(records: &Records, project: &str, kind: &str, name: &N
     };
 
     let all_records = records.unscoped();
-    let owners = |kinds: &[&str], name: &Name| {
+    let owning_projects = |kinds: &[&str], name: &Name| {
         Vec::from_iter(
             kinds
                 .iter()
@@ -119,25 +120,27 @@ pub(crate) fn stored_name(records: &Records, project: &str, kind: &str, name: &N
         _ => (kinds_sharing_names(kind), &[][..]),
     };
 
-    if includes_project(&owners(&related_kinds, &qualified_name)) {
+    // If the project already uses one form of the name, keep that form.
+    if includes_project(&owning_projects(&related_kinds, &qualified_name)) {
         return qualified_name;
     }
-    let short_name_owners = owners(&related_kinds, &short_name);
+    let short_name_owners = owning_projects(&related_kinds, &short_name);
     if includes_project(&short_name_owners) {
         return short_name;
     }
 
     let is_taken = !short_name_owners.is_empty()
-        || owners(child_kinds, &short_name).iter().any(|it| it != project);
+        || owning_projects(child_kinds, &short_name).iter().any(|it| it != project);
     match (is_taken && roles_enabled(records))
-        || includes_project(&owners(child_kinds, &qualified_name))
+        || includes_project(&owning_projects(child_kinds, &qualified_name))
     {
         true => qualified_name,
         false => name.clone(),
     }
 }
 
-/// Calls `stored_name` for the project that `records` is scoped to, as it is during a reconcile.
+/// Calls `stored_name` with the project that `records` is scoped to, if any. Records are scoped
+/// during a reconcile.
 pub(crate) fn stored_name_in_scope(records: &Records, kind: &str, name: &Name) -> Name {
     records.scoped_project().map_or_else(|| name.clone(), |it| stored_name(records, it, kind, name))
 }
@@ -160,8 +163,8 @@ pub(crate) fn stored_title(records: &Records, project: &str, kind: &str, title: 
     }
 }
 
-/// Rejects a name with another project's suffix if strict roles are on. Earlier releases accepted
-/// such names from anybody.
+/// Rejects a name with another project's suffix. Applies only if roles are enforced in strict mode,
+/// because earlier releases accepted such names from anybody.
 pub(crate) fn check_reserved_suffix(
     records: &Records,
     project: &str,

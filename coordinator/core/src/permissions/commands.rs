@@ -46,7 +46,8 @@ impl Permissions {
             {
                 Err(AccessDenied::forbidden("only coordinators send this command").into())
             }
-            // An administrator needs no checks, and there is only one project.
+            // Without project records there is only the default project, so an administrator's
+            // command needs no lookup.
             _ if self.is_administrator && records.count(Project::NAME) == 0 => {
                 authorize_global(AccessRequest::AnyUser)
             }
@@ -61,6 +62,7 @@ impl Permissions {
             | Command::Cost { .. }
             | Command::StoredRuns { .. }
             | Command::Whoami => authorize_global(AccessRequest::AnyUser),
+            // `Seal` encrypts a secret, which a member of any project may do.
             Command::Seal { .. } if self.roles.values().any(|role| *role >= Role::Member) => {
                 authorize_global(AccessRequest::AnyUser)
             }
@@ -98,7 +100,7 @@ impl Permissions {
                 self.authorize_adoption()?;
                 self.authorize_create(records)
             }
-            Command::Log(log) => self.authorize_log(records, log),
+            Command::Log(edit) => self.authorize_log(records, edit),
             Command::Experiment(edit) => match &edit.id {
                 Some(id) => self.authorize_change_or_create(records, KIND_EXPERIMENT, id),
                 None => self.authorize_create(records),
@@ -107,8 +109,8 @@ impl Permissions {
         }
     }
 
-    /// Authorizes adopting another cluster's run. Users of the two clusters are unrelated, even if
-    /// their names match.
+    /// Authorizes adopting (taking over) another cluster's run. Owning the run is not enough,
+    /// because users of the two clusters are unrelated even if their names match.
     ///
     /// # Errors
     /// Fails unless the caller is an administrator.
@@ -191,7 +193,8 @@ impl Permissions {
                 self.authorize_bucket_change(records)?;
                 let bucket = apply.spec["bucket"].as_str().unwrap_or_default();
                 let project = self.authorize_change_or_create(records, Bucket::NAME, bucket)?;
-                // An administrator may hand a bucket over on purpose.
+                // Other frontends require an administrator, who may reassign a bucket name on
+                // purpose.
                 if self.caller.frontend == Frontend::S3 {
                     check_bucket_name_unused(records, &project, bucket)?;
                 }
@@ -248,29 +251,29 @@ impl Permissions {
     }
 
     /// Authorizes logging to a run, which must be in the same project as its experiment.
-    fn authorize_log(&self, records: &Records, log: &RunEdit) -> Result<String, Rejection> {
-        let experiment = log.experiment.as_ref().filter(|id| *id != DEFAULT_EXPERIMENT);
+    fn authorize_log(&self, records: &Records, edit: &RunEdit) -> Result<String, Rejection> {
+        let experiment = edit.experiment.as_ref().filter(|id| *id != DEFAULT_EXPERIMENT);
         let experiment_project =
             experiment.map(|id| self.authorize_change_or_create(records, KIND_EXPERIMENT, id));
         let experiment_project = experiment_project.transpose()?;
-        if log.create_run {
+        if edit.create_run {
             return experiment_project.map_or_else(|| self.authorize_create(records), Ok);
         }
 
-        let project =
-            self.authorize_change(records, |records| run::find(records, &format!("@{}", log.run)))?;
+        let project = self
+            .authorize_change(records, |records| run::find(records, &format!("@{}", edit.run)))?;
         match experiment_project.filter(|other_project| *other_project != project) {
             Some(other_project) => Err(Rejection::Conflict(format!(
                 "run {} belongs to project `{project}`, so it cannot move to an experiment of project `{other_project}`",
-                quoted(&log.run)
+                quoted(&edit.run)
             ))),
             None => Ok(project),
         }
     }
 }
 
-/// Rejects a deleted bucket's name while another project's unfinished work still refers to it,
-/// since its captures or outputs would go to the new owner.
+/// Rejects a deleted bucket's name while another project's unfinished work still refers to it.
+/// Otherwise that work would write its captured requests or outputs into the new owner's bucket.
 fn check_bucket_name_unused(
     records: &Records,
     project: &str,
@@ -303,25 +306,26 @@ fn requires_approval(records: &Records, group: &str) -> Result<bool, Rejection> 
     Ok(model_group::read(records, group)?.is_some_and(|group| group.spec.requires_approval))
 }
 
-/// Returns the model edit if it is an approval decision. Marking a new version as pending is not
-/// one.
+/// Returns the model edit if it decides a version's approval status. Marking a new version as
+/// pending is not a decision.
 fn approval_decision(apply: &ApplyRequest) -> Option<ModelEdit> {
-    // Parse the spec exactly as the model kind does, which also accepts an array.
+    // Deserialize the spec as the model kind does. Looking up fields by name would miss a spec that
+    // is sent as a JSON array.
     let spec: ModelSpec =
         api::json::convert(&apply.spec).ok().filter(|_| apply.kind == KIND_MODEL)?;
     let edit = spec.edit?;
-    let is_new = edit.version.is_none() && spec.is_registered && !edit.is_automatic;
-    let decides_approval = edit.approval? != Approval::Pending || !is_new;
+    let is_new_version = edit.version.is_none() && spec.is_registered && !edit.is_automatic;
+    let decides_approval = edit.approval? != Approval::Pending || !is_new_version;
     decides_approval.then_some(edit)
 }
 
 fn disables_approval_policy(records: &Records, apply: &ApplyRequest) -> Result<bool, Rejection> {
-    let is_off = apply.kind == ModelGroup::NAME && apply.spec["requires_approval"] != true;
-    Ok(is_off && requires_approval(records, apply.name.as_str())?)
+    let sets_policy_off = apply.kind == ModelGroup::NAME && apply.spec["requires_approval"] != true;
+    Ok(sets_policy_off && requires_approval(records, apply.name.as_str())?)
 }
 
-/// Checks that a record, such as a pipeline, may make this request. Any member could have written
-/// that record.
+/// Checks a request that a record makes on its own, such as a pipeline step. Any project member
+/// could have written that record, so the request must not need more than the member role.
 pub(crate) fn check_step_allowed(records: &Records, apply: &ApplyRequest) -> Result<(), Rejection> {
     let kind = &apply.kind;
     let name = &apply.name;
@@ -337,8 +341,8 @@ pub(crate) fn check_step_allowed(records: &Records, apply: &ApplyRequest) -> Res
     }
 
     let decides_approval = match approval_decision(apply) {
-        // An automatic edit never overrules a rejection, and without a policy its approval changes
-        // nothing.
+        // An automatic edit never overrules a rejection. Its approval has an effect only if the
+        // model group requires approval.
         Some(edit) if edit.is_automatic => {
             // The version may belong to a different group than the request names.
             let version =

@@ -1,8 +1,9 @@
-//! Resolves a name that several projects may use. The first project to use a name stores it
-//! plainly, and later ones use a *full name* with a project suffix.
+//! Resolves a name that several projects may use. The first project to use a name (its *first
+//! holder*) stores it unchanged, and later ones use a *full name* with a project suffix.
 //!
-//! Invariant: with strict roles, a caller who can see several records with a name must select a
-//! project. Otherwise, the name resolves as it did before a second project used it.
+//! Invariant: if roles are enforced in strict mode, a caller who can see several records with a
+//! name must select a project. Outside strict mode, the name resolves as it did before a second
+//! project used it.
 
 use std::collections::BTreeSet;
 
@@ -40,13 +41,13 @@ impl Permissions {
         match self.caller.project.as_str() {
             "" if self.is_administrator || self.roles.len() != 1 => None,
             "" => self.roles.keys().next().map(String::as_str),
-            chosen => Some(chosen),
+            selected_project => Some(selected_project),
         }
     }
 
-    /// Returns whether a name resolves to the first record that had it, if the caller can see that
-    /// record. Clients of earlier releases rely on this, and console URLs and the cluster's own
-    /// requests use ids.
+    /// Returns whether an ambiguous name resolves to its first holder, if the caller can see that
+    /// record. Clients of earlier releases rely on this. So do console URLs and the cluster's own
+    /// requests, because they use ids, and the plain name is the first holder's id.
     fn prefers_first_holder(&self) -> bool {
         !self.are_roles_strict
             || matches!(self.caller.frontend, Frontend::Console | Frontend::Cluster)
@@ -55,8 +56,10 @@ impl Permissions {
     /// Returns whether a name in an inaccessible project is reported as not found. Otherwise access
     /// is denied, as in earlier releases.
     fn hides_other_projects(&self, records: &Records, name: &str) -> bool {
-        // Earlier releases had no full names. Clients try a name with several kinds, and must not
-        // be denied before they reach the caller's own record.
+        // Report "not found" if one of the caller's projects has the name as a full name. Clients
+        // try a name with several record kinds, and a denial would stop them before they reach
+        // their own record. This breaks no compatibility, because earlier releases had no full
+        // names.
         let has_full_name = |project: &String| {
             let kinds = KINDS.iter().map(|it| it.name()).filter(|it| names::is_per_project(it));
             kinds
@@ -110,7 +113,9 @@ impl Permissions {
             }
         }
 
-        // Find the projects that hold the plain name, and those that hold it as a full name.
+        // Find the projects that hold the plain name, as
+        // `(kind, (project, matched by name rather than id))`, and those that hold it as a full
+        // name, as `(project, kind)`.
         let mut plain_name_holders: Vec<(&str, (String, bool))> = Vec::new();
         let mut full_name_holders: BTreeSet<(String, &str)> = BTreeSet::new();
         for &kind in &kinds {
@@ -197,9 +202,9 @@ impl Permissions {
         Ok(located_key.map_or_else(|| name.to_owned(), |key| key.id))
     }
 
-    /// Resolves an endpoint or feature group name in a URL to its id. A URL that the caller can use
-    /// keeps its target when a second project uses the name, unless that is the caller's only
-    /// project.
+    /// Resolves an endpoint or feature group name in a URL to its id. A caller with a single
+    /// project gets that project's record. For other callers, a working URL keeps its target when a
+    /// second project starts using the name.
     pub fn resolve_url_name(&self, records: &Records, kind: &str, name: &str) -> String {
         if let Some(key_endpoint) = &self.endpoint {
             let is_key_endpoint = key_endpoint.as_str().starts_with(name)
@@ -251,13 +256,14 @@ impl Permissions {
             }
             Command::Register { name, .. } => self.resolve_for_upsert(records, KIND_MODEL, name)?,
             Command::Apply(apply) if apply.kind == ApiKey::NAME => {
-                // A key that names a project resolves its endpoint each time it is used.
+                // A key that names a project resolves its endpoint each time it is used. Without a
+                // project, resolve the endpoint now.
                 if let Some(name) = apply.spec["endpoint"].as_str()
                     && apply.spec["project"].is_null()
                 {
-                    let mut probe = self.clone();
-                    probe.caller.is_name_check = true;
-                    match probe.resolve_id(records, KIND_ENDPOINT, name) {
+                    let mut name_check_permissions = self.clone();
+                    name_check_permissions.caller.is_name_check = true;
+                    match name_check_permissions.resolve_id(records, KIND_ENDPOINT, name) {
                         Err(Rejection::NotFound(_)) => {
                             apply.spec["project"] = self.project().into()
                         }
@@ -378,8 +384,8 @@ impl Permissions {
         Ok(())
     }
 
-    /// Returns the project that a query is restricted to because its filter names one of that
-    /// project's records.
+    /// If the query's filter names a record, returns the project that the name resolves to. The
+    /// query should be restricted to that project.
     ///
     /// # Errors
     /// Returns `Conflict` if the caller can see several records with that name.

@@ -1,5 +1,6 @@
 //! Checks the buckets, folders and model files that a record refers to. The cluster accesses them
-//! with its own credentials, so while roles are on they must belong to the record's project.
+//! with its own credentials, which can reach every project's data. While role-based access control
+//! is on, they must therefore belong to the record's project.
 //!
 //! Each [`SpecAddress`] variant has its own check. Hyperparameters, environment variables and SageMaker
 //! requests are untyped, so every string in them that looks like a URI is checked as a read.
@@ -35,7 +36,8 @@ use crate::text::quoted;
 
 /// The task type that replaces a forbidden task. The task fails with its input as the error.
 pub const REJECT_TASK: &str = "refuse a task";
-/// The number of hex digits in a nonce. A millisecond timestamp is shorter.
+/// Minimum number of hex digits in a nonce. A millisecond timestamp has fewer digits, so it cannot
+/// be mistaken for a nonce.
 const NONCE_DIGITS: usize = 16;
 
 /// Returns the object key if the URI is in a bucket where the SageMaker SDK looks for JumpStart
@@ -48,14 +50,14 @@ pub fn jumpstart_key(uri: &str) -> Option<&str> {
 /// Returns whether the URI is the SDK's name for a built-in algorithm's code or a catalog model.
 /// These archives are in no bucket: the SageMaker frontend generates them from their keys.
 pub fn is_built_in(uri: &str) -> bool {
-    let is_plain = |part: &str| {
+    let is_safe_segment = |part: &str| {
         part.starts_with(|it: char| it.is_ascii_alphanumeric())
             && part.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it))
     };
     match Vec::from_iter(jumpstart_key(uri).unwrap_or_default().split('/'))[..] {
         ["built-in", "sourcedir.tar.gz"] => true,
         ["built-in", "hub", task, owner, name, "model.tar.gz"] => {
-            [task, owner, name].into_iter().all(is_plain)
+            [task, owner, name].into_iter().all(is_safe_segment)
         }
         _ => false,
     }
@@ -100,8 +102,8 @@ pub(crate) fn check_references(
     Ok(result.map_err(AccessDenied::forbidden)?)
 }
 
-/// Checks a reference that a leader task discovered itself, such as in a manifest or a step that
-/// has not started.
+/// Checks a reference that one of the leader's background tasks discovered while running, for
+/// example in a manifest or in a pipeline step that has not started.
 ///
 /// # Errors
 /// A message for the user.
@@ -135,7 +137,7 @@ pub(crate) fn confine_task_to_project(
     kind: &str,
     task: &mut BackgroundTask,
 ) {
-    // The sender may come from a client, so its project cannot be trusted.
+    // A client may have supplied the input's `sender` object, so overwrite the project in it.
     if let Some(Value::Object(sender)) = task.input.get_mut("sender") {
         sender.remove("project");
         sender.extend((project != DEFAULT_PROJECT).then(|| ("project".to_owned(), json!(project))));
@@ -150,8 +152,11 @@ pub(crate) fn confine_task_to_project(
 
     if [CACHE_LOOKUP_TASK.description, CACHE_STORE_TASK.description].contains(&task.work_type) {
         let mut subfolder = crate::ownership::cache_subfolder(records);
-        // A run outlives its pipeline, whose name another project may have by now.
+        // Give each project its own cache folder. A run can outlive its pipeline, and another
+        // project may then reuse the pipeline's name.
         if project != DEFAULT_PROJECT {
+            // The time when an earlier project with this name was removed keeps the two projects'
+            // caches apart.
             let removed_ms =
                 tombstones::read(records, Project::NAME, project).map_or(0, |it| it.removed_ms);
             subfolder.push_str(&format!("projects/{project}.{removed_ms}/"));
@@ -171,8 +176,12 @@ pub(crate) fn confine_task_to_project(
         task.input["is_shared"] = json!(true);
     }
 
-    // Outputs were checked with their workload. A cache lookup has only URI fragments, and checks
-    // them once assembled. Without strict roles, a cached result may name the targets of links.
+    // Three task types skip the check:
+    // - Publishing, whose outputs were checked with their workload.
+    // - A cache lookup, which has only URI fragments and checks the URIs once it has assembled
+    //   them.
+    // - A cache store unless roles are in strict mode, because a cached result may name the targets
+    //   of links.
     if ![PUBLISH_TASK.description, CACHE_LOOKUP_TASK.description].contains(&task.work_type)
         && (task.work_type != CACHE_STORE_TASK.description || team::is_strict(records))
         && let Err(reason) = ReferenceChecker::new(records, project).check_all(&task.addresses)
@@ -270,7 +279,7 @@ impl<'a> ReferenceChecker<'a> {
         }
     }
 
-    /// Rejects writes to job and model files. The cluster trusts their content, so only it may
+    /// Rejects writes to job and model files. The cluster trusts their content, so users must not
     /// write them.
     fn check_write(&self, uri: &str) -> Result<(), String> {
         let normalized_uri = closed_locations::normalize_uri(uri);
@@ -402,7 +411,8 @@ impl<'a> ReferenceChecker<'a> {
             Some((id, created_ms))
                 if created_ms.len() < NONCE_DIGITS && created_ms.parse::<u64>().is_ok() =>
             {
-                // Another project may have had an optimization of this name.
+                // Also compare the creation time, because another project may have had an
+                // optimization with this name.
                 let optimization =
                     self.records.read::<Envelope>(Optimization::NAME, id).ok().flatten();
                 optimization.is_some_and(|(_, envelope)| {
@@ -411,10 +421,12 @@ impl<'a> ReferenceChecker<'a> {
                 })
             }
             _ => match prefix::split(folder).0 {
-                // Clients of earlier releases name a folder after its content alone. Others end in a nonce.
+                // The folder has no project prefix. It is named after its content (by clients of
+                // earlier releases) or ends in a nonce. `ends_with_nonce` accepts both.
                 "" if ends_with_nonce(folder) => {
-                    let is_open = model::may_be_shared(key) && !team::is_strict(self.records);
-                    is_open || {
+                    let is_open_to_all_projects =
+                        model::may_be_shared_folder(key) && !team::is_strict(self.records);
+                    is_open_to_all_projects || {
                         let owners = self.projects_with_model_at(key);
                         owners.is_empty() || owners.iter().any(|it| self.can_read_project(it))
                     }

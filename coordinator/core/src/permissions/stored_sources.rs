@@ -15,7 +15,8 @@ use crate::records::{RecordOwner, Records};
 
 type CanReadProject<'a> = &'a dyn Fn(&str) -> bool;
 
-/// JSON pointers to the package list digests in a command's record.
+/// JSON pointers to the package list digests in the record of a command (a workload that runs a
+/// user's command line).
 const PACKAGE_DIGEST_POINTERS: [&str; 2] =
     ["/status/provenance/packages/digest", "/spec/origin/repeats/packages"];
 
@@ -49,7 +50,8 @@ pub fn can_read_source(
         })
 }
 
-/// Returns the source folders from one week that readable records refer to.
+/// Returns the source folders that are stored under week number `week` and that a readable record
+/// refers to.
 pub fn sources_of_week(
     records: &Records,
     week: u64,
@@ -58,6 +60,7 @@ pub fn sources_of_week(
     let mut week_sources = Vec::new();
     any_readable_record(records, &week.to_string(), can_read_project, &mut |kind, json| {
         week_sources.extend(record_sources(kind, json).into_iter().filter(|it| it.week == week));
+        // Never match, so that all records are visited.
         false
     });
 
@@ -66,8 +69,8 @@ pub fn sources_of_week(
     week_sources
 }
 
-/// Returns whether the package list with this digest may be read. `run` is the command most likely
-/// to refer to it.
+/// Returns whether the package list with this digest may be read. `run` is the id of the command
+/// most likely to refer to the list, and is checked first.
 pub fn can_read_packages(
     records: &Records,
     digest: &str,

@@ -10,35 +10,35 @@ use crate::kinds::team::{BUILT_IN_BUCKET, Bucket, Project, store_uri, tombstones
 use crate::kinds::{Kind, RecordOf, team};
 use crate::records::{RecordOwner, Records};
 
-/// Returns the project that owns the key `parts` under `pipelines/PIPELINE/`, or an empty string if
-/// no single project does. Runs outlive their pipeline, and another project may have reused its
-/// name.
-pub fn project_of_outputs(records: &Records, pipeline: &str, parts: &[&str]) -> String {
+/// Returns the project that owns the path `segments` under `pipelines/PIPELINE/`, or an empty
+/// string if no single project does. This is not always the pipeline's project: runs outlive their
+/// pipeline, and another project may have reused its name.
+pub fn project_of_outputs(records: &Records, pipeline: &str, segments: &[&str]) -> String {
     let project_of_run = |id: &str| {
         let (_, run) = records.read::<RecordOf<PipelineRun>>(KIND_PIPELINE_RUN, id).ok()??;
         (run.spec.pipeline.as_str() == pipeline).then(|| run.project().to_owned())
     };
-    if let ["runs", id, ..] = parts
+    if let ["runs", id, ..] = segments
         && let Some(project) = project_of_run(id)
     {
         return project;
     }
 
     // Every project that ever had this pipeline name may have entries in the cache.
-    if parts.first() == Some(&"cache") {
+    if segments.first() == Some(&"cache") {
         return String::new();
     }
 
     let owner = project_of(records, KIND_PIPELINE, pipeline).unwrap_or_default();
-    let spans_projects = matches!(parts, [] | ["runs"])
+    let spans_projects = matches!(segments, [] | ["runs"])
         && records
             .list(KIND_PIPELINE_RUN, "")
             .any(|(key, _)| project_of_run(&key.id).is_some_and(|it| it != owner));
     if spans_projects { String::new() } else { owner }
 }
 
-/// Extends a denial with the reason why nobody in `project` may use the URI, if that is more than a
-/// missing role.
+/// Adds an explanation to a denial if no role in `project` would give access, because the location
+/// is closed to all projects or the bucket has no owner.
 pub(super) fn explain_denial(
     records: &Records,
     uri: &str,
@@ -77,15 +77,16 @@ pub fn project_of_uri(records: &Records, uri: &str) -> String {
     }
 
     let store_uri = store_uri(records);
-    // The key can reach the store if it is a prefix of the store's keys, or if a reader drops empty
-    // path segments.
+    // A URI outside the store's prefix can still reach the store's objects. Its key may be a prefix
+    // of the store's, or it may contain `//`, which some readers collapse.
     let may_overlap_store = |prefix: &str| prefix.starts_with(key) || path.contains("//");
-    // With an S3 store, `cohort` is a real bucket on that server, and on AWS it may belong to a
-    // third party.
+    // With an S3 store, the built-in bucket name `cohort` refers to a real bucket on that server,
+    // which on AWS may belong to a third party.
     let is_other_s3_bucket =
         store_uri.starts_with("s3://") && relative_to(&store_uri, &bucket_uri(bucket)).is_none();
     let is_unclaimed = || records.get_live(Bucket::NAME, bucket).is_none();
 
+    // The key within the users' file area: the store's `files/` folder or the built-in bucket.
     let files_key = match relative_to(uri, &store_uri) {
         Some(store_key) => store_key.strip_prefix("files/"),
         None if relative_to(&store_uri, &bucket_uri(bucket)).is_some_and(may_overlap_store) => None,
@@ -110,12 +111,14 @@ pub fn project_of_uri(records: &Records, uri: &str) -> String {
         }
     };
 
-    // On a file system, `a//b` is the same as `a/b`.
+    // Exclude keys that could reach several projects: a prefix of `projects/`, or a key with a
+    // leading slash, because a file system treats `a//b` as `a/b`.
     let files_key = files_key.filter(|key| !key.starts_with('/') && !"projects/".starts_with(key));
     match files_key.map(|key| key.strip_prefix("projects/")) {
         Some(Some(rest)) => {
             let project = rest.split_once('/').map_or("", |(project, _)| project);
-            // A removed project's files are moved away only if they are inside the store.
+            // A removed project's files are moved away only if they are inside the store. Files
+            // outside it remain, and must not pass to a new project with the same name.
             let is_outside_store =
                 store_uri.starts_with("s3://") && relative_to(uri, &store_uri).is_none();
             let is_from_removed_project =

@@ -1,5 +1,6 @@
 //! The archive's manifest (its *head*), and the trait for reading archived records. Finished
-//! records leave Raft in numbered batches, which are stored in segment objects.
+//! records leave Raft in numbered batches, which are stored in segment objects. Each coordinator
+//! loads the segments into a local *index* for lookups.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -36,8 +37,8 @@ pub struct ArchiveHead {
     pub purged_through: u64,
     /// The kinds that have archived records.
     pub kinds: BTreeSet<String>,
-    /// Whether a user has abandoned a segment. If so, a name without a record may still have been
-    /// used.
+    /// Whether a user has given up on a lost segment. Its records are gone, so the absence of a
+    /// record no longer proves that a name was never used.
     #[serde(rename = "has_lost")]
     pub has_lost_segments: bool,
     /// How often the store has moved. An index that has seen fewer moves holds stale URIs, and must
@@ -99,13 +100,14 @@ impl ArchiveHead {
                 *sum += segment.bytes;
                 Some(*sum)
             });
-            let (last_offset, sum) =
+            let (last_offset, merged_bytes) =
                 cumulative_bytes.take_while(|sum| *sum <= MAX_MERGED_BYTES).enumerate().last()?;
 
             let range = start..start + last_offset + 1;
             let min_segments =
                 if range.end == self.segments.len() { MIN_TAIL_SEGMENTS_TO_MERGE } else { 2 };
-            (range.len() >= min_segments && 2 * self.segments[start].bytes <= sum).then_some(range)
+            (range.len() >= min_segments && 2 * self.segments[start].bytes <= merged_bytes)
+                .then_some(range)
         })
     }
 }

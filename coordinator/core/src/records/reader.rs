@@ -25,6 +25,7 @@ impl ArchiveUnavailable {
 #[derive(Debug, Default)]
 pub(super) struct ReadContext {
     pub(super) archive: Option<Arc<dyn Archive>>,
+    /// Whether to read only the records in Raft and ignore the archive.
     pub(super) is_live_only: bool,
     /// The projects whose records are visible. `None` means all projects.
     pub(super) visible_projects: Option<Arc<BTreeSet<String>>>,
@@ -40,6 +41,7 @@ impl Clone for ReadContext {
     }
 }
 
+/// All contexts are equal, so that comparing `Records` compares only the replicated state.
 impl PartialEq for ReadContext {
     fn eq(&self, _: &Self) -> bool {
         true

@@ -1,4 +1,5 @@
-//! Reads records from Raft, and from the archive if Raft lacks them.
+//! Reads records from the Raft state (*live* records), and falls back to the archive of finished
+//! records. Each coordinator reads the archive through its own local *index*.
 //!
 //! An entry in Raft always hides the archived copy. A record with empty content is a *tombstone*:
 //! it hides the archived copy of a deleted record until the tombstone itself is archived.
@@ -21,7 +22,8 @@ use crate::transaction::{RecordKey, RecordWrite};
 
 /// Maximum number of archived records that the leader deletes at once.
 pub(crate) const ARCHIVE_DELETE_BATCH_SIZE: usize = 128;
-/// How many archived records a listing reads at once. Other reads wait meanwhile.
+/// How many archived records a listing reads at once. Other archive reads are blocked during each
+/// page.
 const ARCHIVE_PAGE_SIZE: usize = 128;
 
 impl Records {
@@ -88,7 +90,7 @@ impl Records {
 
     /// Looks up a record in Raft or the archive.
     pub fn get(&self, kind: &str, id: &str) -> Option<VersionedRecord> {
-        self.unwrap_or_record_error(self.try_get(kind, id))
+        self.remember_error_or_unwrap(self.try_get(kind, id))
     }
 
     /// Looks up a record in Raft only.
@@ -113,7 +115,7 @@ impl Records {
     ) -> Result<Option<(u64, T)>, RecordError> {
         let record = self
             .try_get(kind, id)
-            .inspect_err(|archive_error| self.unwrap_or_record_error(Err(archive_error.clone())));
+            .inspect_err(|archive_error| self.remember_error_or_unwrap(Err(archive_error.clone())));
         let record = record.map_err(|archive_error| archive_error.into_record_error(kind, id))?;
         let Some(VersionedRecord { version, json }) = record else { return Ok(None) };
         let to_record_error =
@@ -141,7 +143,8 @@ impl Records {
             let result = self.query_archive(Some(&kind), |it| {
                 it.list(&kind, &id_prefix, &start_id, ARCHIVE_PAGE_SIZE)
             });
-            let page = self.unwrap_or_record_error(result);
+            let page = self.remember_error_or_unwrap(result);
+            // After a full page, continue at the smallest id that sorts after the last one.
             next_start_id = page.get(ARCHIVE_PAGE_SIZE - 1).map(|(key, _)| format!("{}\0", key.id));
             Some(page)
         });
@@ -175,7 +178,7 @@ impl Records {
         id_prefix: &str,
         limit: usize,
     ) -> Vec<(RecordKey, VersionedRecord)> {
-        let mut records = self.unwrap_or_record_error(
+        let mut records = self.remember_error_or_unwrap(
             self.query_archive(Some(kind), |it| it.list(kind, id_prefix, "", limit)),
         );
         records.retain(|(key, it)| self.is_only_archived(key, it));
@@ -213,7 +216,7 @@ impl Records {
     ) -> Vec<RecordKey> {
         let mut limit = ARCHIVE_DELETE_BATCH_SIZE;
         loop {
-            let mut keys = self.unwrap_or_record_error(
+            let mut keys = self.remember_error_or_unwrap(
                 self.query_archive(kind, |archive| fetch_keys(archive, limit)),
             );
             let is_exhausted = keys.len() < limit;
@@ -226,6 +229,7 @@ impl Records {
                 keys.truncate(ARCHIVE_DELETE_BATCH_SIZE);
                 return keys;
             }
+            // All fetched keys were filtered out, so fetch more.
             limit *= 4;
         }
     }
@@ -244,7 +248,7 @@ impl Records {
     /// # Errors
     /// Returns the first archive error.
     pub fn check_archive_available(&self) -> Result<(), ArchiveUnavailable> {
-        self.unwrap_or_record_error(self.query_archive(None, |_| Ok(())));
+        self.remember_error_or_unwrap(self.query_archive(None, |_| Ok(())));
         self.check_archive_reads()
     }
 
@@ -253,12 +257,13 @@ impl Records {
         lock(&self.reader.archive_error).take()
     }
 
-    /// Turns deletions into tombstones, unless no index can have a copy.
+    /// Replaces each deletion with a tombstone if any coordinator's index may hold an archived copy
+    /// of the record.
     pub(crate) fn convert_deletes_to_tombstones(&self, writes: &mut [RecordWrite]) {
         for write in writes {
             let RecordWrite::Delete { key } = write else { continue };
-            // Until the newest batch is evicted, other coordinators' indexes may hold more or fewer
-            // records than this one.
+            // A miss in this coordinator's index is conclusive only once the newest batch is
+            // evicted from Raft. Until then, other indexes may hold more or fewer records.
             let is_fully_evicted = self.head.evicted_through == self.head.last_batch();
             let archived_copy =
                 || self.query_archive(Some(&key.kind), |archive| archive.get(&key.kind, &key.id));
@@ -284,22 +289,27 @@ impl Records {
         kind: Option<&str>,
         query: impl FnOnce(&dyn Archive) -> Result<T, String>,
     ) -> Result<T, ArchiveUnavailable> {
-        let ArchiveHead { evicted_through: needed, kinds, .. } = &*self.head;
-        if self.reader.is_live_only || *needed == 0 || kind.is_some_and(|it| !kinds.contains(it)) {
+        let ArchiveHead { evicted_through: required_batch, kinds, .. } = &*self.head;
+        if self.reader.is_live_only
+            || *required_batch == 0
+            || kind.is_some_and(|it| !kinds.contains(it))
+        {
             return Ok(T::default());
         }
 
         let run_query = || {
             let archive = self.reader.archive.as_deref().ok_or("there is no index")?;
-            archive.check_loaded_through(*needed)?;
+            archive.check_loaded_through(*required_batch)?;
             let result = query(archive)?;
-            // A damaged index may have been emptied meanwhile.
-            archive.check_loaded_through(*needed).map(|()| result)
+            // Check again, because an index that was found to be damaged may have been emptied
+            // during the query.
+            archive.check_loaded_through(*required_batch).map(|()| result)
         };
         run_query().map_err(ArchiveUnavailable)
     }
 
-    fn unwrap_or_record_error<T: Default>(&self, result: Result<T, ArchiveUnavailable>) -> T {
+    /// Returns the value. On an error, stores it for `check_archive_reads` and returns the default.
+    fn remember_error_or_unwrap<T: Default>(&self, result: Result<T, ArchiveUnavailable>) -> T {
         result.unwrap_or_else(|archive_error| {
             lock(&self.reader.archive_error).get_or_insert(archive_error);
             T::default()

@@ -15,7 +15,7 @@ fn put_record(kind: &str, id: &str, record: &Value) -> RecordWrite {
     RecordWrite::Put { key: RecordKey::new(kind, id), json: record.to_string().into_bytes() }
 }
 
-fn model_fact(generation: u32) -> Value {
+fn model_artifact(generation: u32) -> Value {
     let key = format!("jobs/gpt/model/g{generation}");
     json!({ "key": key, "sha256": "ab", "bytes": 9, "step": 10, "metrics": {} })
 }
@@ -30,15 +30,15 @@ fn put_job(name: &str, phase: &str) -> RecordWrite {
     let cause = json!({ "cause": "signal", "signal": 9, "message": "" });
     let status = json!({
         "phase": phase, "generation": 2, "gang": [{ "rank": 0, "worker": "w1", "local_rank": 0 }],
-        "model": (phase == "succeeded").then(|| model_fact(2)),
+        "model": (phase == "succeeded").then(|| model_artifact(2)),
         "first_cause": { "generation": 1, "rank": 0, "worker": "w1", "cause": cause, "time_ms": 5 },
     });
     put_record(KIND_JOB, name, &json!({ "spec": spec, "status": status }))
 }
 
 fn put_model(generation: u32) -> RecordWrite {
-    let fact = model_fact(generation);
-    let record = json!({ "name": "gpt", "job": "gpt", "algorithm": "transformer", "fact": fact, "created_ms": 7 });
+    let artifact = model_artifact(generation);
+    let record = json!({ "name": "gpt", "job": "gpt", "algorithm": "transformer", "fact": artifact, "created_ms": 7 });
     put_record(KIND_MODEL, "gpt", &record)
 }
 
@@ -52,19 +52,19 @@ fn put_endpoint(name: &str, phase: &str, submitted_ms: u64) -> RecordWrite {
 }
 
 fn encode_entry(
-    request: &str,
+    request_id: &str,
     preconditions: Vec<Precondition>,
     writes: Vec<RecordWrite>,
 ) -> Vec<u8> {
     let mut bytes = vec![LEGACY_VERSION];
-    encode_into(&(request, preconditions, writes), &mut bytes);
+    encode_into(&(request_id, preconditions, writes), &mut bytes);
     bytes
 }
 
 fn legacy_log() -> Vec<Vec<u8>> {
     let single_write = |write| encode_entry("", vec![], vec![write]);
-    let fact = json!({ "step": 5, "generation": 1, "manifest_key": "k", "manifest_digest": "d", "bytes": 1 });
-    let checkpoint = json!({ "job": "gpt", "fact": fact, "committed_ms": 6 });
+    let checkpoint_info = json!({ "step": 5, "generation": 1, "manifest_key": "k", "manifest_digest": "d", "bytes": 1 });
+    let checkpoint = json!({ "job": "gpt", "fact": checkpoint_info, "committed_ms": 6 });
 
     let mut log = vec![
         encode_entry("first", vec![], vec![put_job("gpt", "queued")]),
@@ -165,11 +165,14 @@ fn snapshot_keeps_request_ids_and_rejects_truncation() {
     let RecordWrite::Put { key, json } = put_job("gpt", "stopped") else { unreachable!() };
     let requests = BTreeMap::from([("first", TransactionOutcome::Committed)]);
     let mut bytes = vec![LEGACY_VERSION];
+    // The header (applied index 9, one record, one request segment), the record at version 8, then
+    // the segment.
     encode_into(&((9_u64, 1_u64, 1_u64), key, 8_u64, json, requests), &mut bytes);
 
     let mut legacy = LegacyRecords::restore(&bytes).expect("valid");
     let records = legacy.translate().expect("valid");
     assert_eq!(records.get(KIND_JOB, "gpt").map(|job| job.version), Some(8));
+    // The log's first entry repeats the request id `first`, so it changes nothing.
     assert_eq!(legacy.apply(10, &legacy_log()[0]).expect("valid"), Transaction::default());
     assert!((0..bytes.len()).all(|length| LegacyRecords::restore(&bytes[..length]).is_err()));
 }

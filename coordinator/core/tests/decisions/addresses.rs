@@ -1,5 +1,6 @@
-//! Checks that every URI field declares its role through `api::spec::address`. An undeclared field
-//! would be checked only as a plain string, for read access.
+//! Checks that every URI field declares its role (such as read or written) through
+//! `api::spec::address`. The permission check would otherwise treat the field as a plain string and
+//! require only read access.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ const URI_FIELD_NAMES: [&str; 12] = [
 /// Phrases in a field's doc comment that suggest a URI.
 const URI_DOC_PHRASES: [&str; 5] =
     ["s3://", "file://", "The URI of", "The address of", "The folder "];
-/// The fields that need no type, and why.
+/// The fields that need not declare a role, as `(space-separated fields, reason)`.
 const EXCEPTIONS: [(&str, &str); 6] = [
     (
         "ImportInput.key ScanRequest.folder RemovedProjectFiles.folder CommandAssignment.outputs",
@@ -101,7 +102,7 @@ fn every_uri_field_declares_its_role() {
     );
 }
 
-/// The types in `api/job` are recognised by name, so renaming one would break the collection.
+/// `collect_addresses` recognises the types in `api/job` by name, so it would miss a renamed type.
 #[test]
 fn addresses_are_collected_by_their_types() {
     let command: CommandSpec = serde_json::from_value(json!({

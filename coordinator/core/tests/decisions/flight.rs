@@ -12,9 +12,11 @@ use coordinator_core::flight::{best_evidence, compare_logs, find_suspect};
 const CAPTURED_AT_NS: u64 = 100_000_000_000;
 const GENERATION: Generation = Generation(4);
 
-/// Builds a flight log call by call. Times are in tenths of a second before the log was captured.
+/// Builds a flight log call by call. Each call takes a process group name, a sequence number, the
+/// operation, and its start time in tenths of a second before the log was captured.
 struct FlightLogBuilder(FlightLog);
 
+/// Starts a rank's log. `tag` describes what the rank is doing.
 fn log_for(rank: u32, tag: &str) -> FlightLogBuilder {
     let rank = Rank(rank);
     let tag = tag.to_owned();
@@ -55,11 +57,11 @@ fn point_to_point(operation: &str, count: u64, detail: FlightDetail) -> FlightCa
 
 impl FlightLogBuilder {
     /// Declares a group and its members.
-    fn with_group(mut self, name: &str, members: &[u32]) -> Self {
+    fn with_group(mut self, group_name: &str, members: &[u32]) -> Self {
         let members = members.iter().copied().map(Rank).collect();
-        let name = name.to_owned();
+        let group_name = group_name.to_owned();
         self.0.groups.push(FlightGroup {
-            name,
+            name: group_name,
             generation: GENERATION,
             members,
             ..FlightGroup::default()
@@ -69,7 +71,7 @@ impl FlightLogBuilder {
 
     fn with_call(
         mut self,
-        name: &str,
+        group_name: &str,
         sequence: u64,
         call: FlightCall,
         state: FlightState,
@@ -78,7 +80,7 @@ impl FlightLogBuilder {
         let started_ns = CAPTURED_AT_NS - tenths_ago * 100_000_000;
         let ended_ns = (!state.is_pending()).then_some(started_ns);
         let entry = FlightEntry {
-            group: name.to_owned(),
+            group: group_name.to_owned(),
             generation: GENERATION,
             sequence,
             call,
@@ -92,11 +94,12 @@ impl FlightLogBuilder {
             error: None,
         };
 
-        if !self.0.groups.iter().any(|group| group.name == name) {
-            self = self.with_group(name, &[]);
+        if !self.0.groups.iter().any(|group| group.name == group_name) {
+            self = self.with_group(group_name, &[]);
         }
-        if !entry.is_message() {
-            let group = self.0.groups.iter_mut().find(|group| group.name == name).expect("joined");
+        if !entry.is_point_to_point() {
+            let group =
+                self.0.groups.iter_mut().find(|group| group.name == group_name).expect("joined");
             group.call_count = group.call_count.max(sequence + 1);
             if state == FlightState::Completed {
                 group.last_completed_sequence = Some(sequence);
@@ -110,27 +113,33 @@ impl FlightLogBuilder {
 
     fn with_completed_call(
         self,
-        name: &str,
+        group_name: &str,
         sequence: u64,
         call: FlightCall,
         tenths_ago: u64,
     ) -> Self {
-        self.with_call(name, sequence, call, FlightState::Completed, tenths_ago)
+        self.with_call(group_name, sequence, call, FlightState::Completed, tenths_ago)
     }
 
     fn with_pending_call(
         self,
-        name: &str,
+        group_name: &str,
         sequence: u64,
         call: FlightCall,
         tenths_ago: u64,
     ) -> Self {
-        self.with_call(name, sequence, call, FlightState::Started, tenths_ago)
+        self.with_call(group_name, sequence, call, FlightState::Started, tenths_ago)
     }
 
     /// Adds a call that failed half a second after it began.
-    fn with_failed_call(self, name: &str, sequence: u64, call: FlightCall, reason: &str) -> Self {
-        let mut log = self.with_call(name, sequence, call, FlightState::Failed, 5);
+    fn with_failed_call(
+        self,
+        group_name: &str,
+        sequence: u64,
+        call: FlightCall,
+        reason: &str,
+    ) -> Self {
+        let mut log = self.with_call(group_name, sequence, call, FlightState::Failed, 5);
         let entry = log.0.entries.last_mut().expect("just written");
         entry.ended_ns = Some(CAPTURED_AT_NS);
         log.0.exit_reason = Some(reason.to_owned());
@@ -143,6 +152,8 @@ impl FlightLogBuilder {
     }
 }
 
+/// Returns the findings as text. `logs` has one entry per rank: its log, or the reason why it is
+/// missing.
 fn diagnose(logs: Vec<Result<FlightLogBuilder, &str>>) -> Vec<String> {
     findings_for(logs).iter().map(ToString::to_string).collect()
 }
@@ -296,30 +307,27 @@ fn the_suspect_is_the_end_of_a_chain_of_waits() {
     let recv_call = point_to_point("recv", 6, FlightDetail::From(2));
 
     for hung_log in [log_for(3, ""), log_for(3, "").with_pending_call("stages", 0, recv_call, 40)] {
-        let results =
+        let findings =
             findings_for(vec![waiting_in_data(0), waiting_in_data(1), blocked_log(), Ok(hung_log)]);
-        assert_eq!(find_suspect(&results), Some(Rank(3)), "{results:?}");
-        let evidence_text = best_evidence(&results, Some(Rank(3))).expect("a finding").to_string();
+        assert_eq!(find_suspect(&findings), Some(Rank(3)), "{findings:?}");
+        let evidence_text = best_evidence(&findings, Some(Rank(3))).expect("a finding").to_string();
         assert!(evidence_text.contains("rank 3 is behind"), "{evidence_text}");
     }
 }
 
 #[test]
 fn reports_the_lagging_rank_when_ranks_are_in_different_calls() {
-    let first = log_for(0, "").with_completed_call("data", 4, barrier(), 9).with_pending_call(
+    let ahead_log = log_for(0, "").with_completed_call("data", 4, barrier(), 9).with_pending_call(
         "data",
         5,
         barrier(),
         8,
     );
-    let second = log_for(1, "").with_completed_call("data", 3, barrier(), 12).with_pending_call(
-        "data",
-        4,
-        barrier(),
-        11,
-    );
+    let lagging_log = log_for(1, "")
+        .with_completed_call("data", 3, barrier(), 12)
+        .with_pending_call("data", 4, barrier(), 11);
     assert_eq!(
-        diagnose(vec![Ok(first), Ok(second)]),
+        diagnose(vec![Ok(ahead_log), Ok(lagging_log)]),
         [
             "group `data`: rank 0 has waited in #5 barrier for 0.8 s; rank 1 is behind: it \
              completed #3 1.2 s ago and has been in `data` #4 barrier for 1.1 s",
@@ -384,6 +392,7 @@ fn distinguishes_unsent_from_in_flight_messages() {
 
 #[test]
 fn send_recv_mismatch_is_reported_with_global_ranks() {
+    // Peers are given as indexes into the group, so `To(1)` is global rank 3.
     let sender_log = log_for(1, "").with_group("pipeline", &[1, 3]);
     let sender_log = sender_log.with_pending_call(
         "pipeline",

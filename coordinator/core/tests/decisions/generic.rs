@@ -12,17 +12,18 @@ const ENGINE_KINDS: [&str; 6] = ["job", "command", "replicas", "model", "image",
 /// The files that implement kind-specific parts of the protocol, with the kinds that each may
 /// mention.
 const EXCEPTIONS: [(&str, &[&str]); 7] = [
-    // `Submit` of replicas, from older clients.
+    // Older clients deploy an endpoint by submitting a replicas workload.
     ("core/src/leader/deploy.rs", &["endpoint"]),
     // Any transaction can cause an event.
     ("core/src/leader/events.rs", &["trigger", "event"]),
-    // `Log`, `Measure` and `Experiment`.
+    // The `Log`, `Measure` and `Experiment` commands change runs and experiments.
     ("core/src/leader/tracking.rs", &["run", "experiment"]),
     ("src/leader/term/begin.rs", &["experiment"]),
     ("src/leader/tasks.rs", &["run"]),
-    // `Get` works on any run. A key's secret is not in its record.
+    // The `Get` command accepts any kind of run. An API key's secret needs special handling because
+    // it is not stored in the key's record.
     ("src/leader/commands.rs", &["run", "key"]),
-    // The task that erases a group's values.
+    // The leader loop starts the task that erases a feature group's values.
     ("src/leader/leader_loop.rs", &["feature-group"]),
 ];
 
@@ -37,6 +38,7 @@ const TYPE_NAMES: [(&str, &str); 5] = [
 
 /// Returns whether the code mentions a kind's constant, type, module or string literal.
 fn mentions_kind(source: &str, kind: &str) -> bool {
+    // Ignore unit tests and comments.
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let code: String = code.lines().flat_map(|it| it.split("//").take(1).chain([" "])).collect();
 
@@ -79,8 +81,8 @@ fn source_files(path: &Path) -> Vec<PathBuf> {
 fn leader_has_no_kind_specific_code() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the coordinator's folder");
     let mut violations = Vec::new();
-    for part in ["core/src/leader.rs", "core/src/leader", "src/leader"] {
-        for path in source_files(&root.join(part)) {
+    for leader_path in ["core/src/leader.rs", "core/src/leader", "src/leader"] {
+        for path in source_files(&root.join(leader_path)) {
             let source = fs::read_to_string(&path).expect("readable");
             let allowed_kinds = EXCEPTIONS.iter().find(|(file, _)| root.join(file) == path);
             let allowed_kinds = allowed_kinds.map_or(&[][..], |(_, kinds)| *kinds);

@@ -4,12 +4,17 @@
 //! A script is a sequence of blocks separated by blank lines. Each block has comments (`#`),
 //! commands, `---`, and the complete trace of the leader's decisions. `UPDATE_GOLDEN=1` rewrites
 //! the traces; read the diff before you commit it. `GOLDEN_ONLY=TEXT` runs only the scripts whose
-//! names contain `TEXT`. Commands:
+//! names contain `TEXT`.
+//!
+//! In the script commands below, `TASK` is a process such as `digits/g1/r0`: workload, generation
+//! (incarnation of its set of ranks, the gang) and rank. `TICKET` is the number of one of the
+//! leader's background tasks. `command` submits a workload that runs a user's program.
 //!
 //! ```text
 //! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [request=ID]
 //! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [spares=1] [hang_min=30s] [keep=1] [publishes] [app] [program=TEXT]     started TASK
-//! [priority=5] [fixed] (not preemptible) [zone=a] [kind=A100] with both; [gpus=1] with command; [zone=a] [kinds=A100,L4] with hello
+//! options of submit and command: [priority=5] [fixed] (not preemptible) [zone=a] [kind=A100]
+//! option of command: [gpus=1]; options of hello: [zone=a] [kinds=A100,L4]
 //! cost [REQUEST as JSON] | cleanup     prints spending and idle resources; previews the cleanup rules
 //! queue     prints the waiting workloads and their reasons
 //! stop NAME | stop-endpoint NAME | stop-command NAME | resume NAME
@@ -19,7 +24,8 @@
 //! apply KIND NAME [user=ann] JSON | halt KIND NAME | tag KIND NAME [KEY=VALUE …] [REMOVED …] | show KIND ID
 //! log JSON | measure JSON | experiment JSON     `$a` stands for an id of 32 times `a`; `$big` for a text of 900,000 bytes
 //! default-experiment | columns KIND ID | [experiment=TITLE] with submit and resume
-//! trials SEARCH | trial COMMAND [METRIC=VALUE …]     the latter starts, reports and succeeds
+//! trials SEARCH (prints the trials of a hyperparameter search)
+//! trial COMMAND [METRIC=VALUE …] (a trial starts, reports these metrics and succeeds)
 //! shares ENDPOINT    prints the traffic share of each variant
 //! steps RUN     prints a pipeline run's steps, with their attempts
 //! task TICKET JSON | task TICKET ERROR …     ends a task
@@ -28,13 +34,13 @@
 //! detach WORKER | heartbeat WORKER | staying WORKER
 //! leaving WORKER [scope=drains|avoided] [CAUSE …]
 //! drain WORKER [deadline=120000] [if-idle] | undrain WORKER
-//! checked WORKER [late] [WHAT FAILED …]     answers its last check order, or one that nobody waits for
+//! checked WORKER [late] [WHAT FAILED …] (health check result; `late` uses a wrong request id)
 //! listening TASK [on=WORKER] [fingerprint=F]    running TASK [STEP]
 //! step TASK 7 [compute=1.5]    measured TASK [requests=100]
 //! judged TASK [RULE=STATE …] [mark=3 [value=7]] [TEXT …]     [rule=stall:stop] with submit and command
-//! answered TASK RECORDS [sent=0] [last]     of a transform with 100 records
+//! answered TASK RECORDS [sent=0] [last] (progress of a batch transform with 100 records)
 //! busy TASK    broken TASK [STEP] [blames=r1]    paused TASK STEP    ready TASK [fingerprint=F] (a spare)
-//! [of=g1] with any report: the generation it was made in; else the newest its process is part of
+//! [of=g1] sets any report's generation (default: the newest that its process belongs to)
 //! checkpoint TASK 100 [generation=1] [digest=D] [loss=0.5] finished TASK 200 [type=CPUS/GPUS]    stopped TASK 150 [time]
 //! failed TASK [blames=r1] [fatal] MESSAGE …
 //! exit TASK completed|killed|signal=9|code=1|not-started [fatal] [saving=yes] [setup=failed|declined] [MESSAGE …]
@@ -43,7 +49,8 @@
 //! adopted NAME g1 [200 300 …]    diagnosed NAME g1 [suspect=r1] TEXT …
 //! tick [+MILLISECONDS] | wait +MILLISECONDS (with heartbeats and ticks) | new-leader | workers | record NAME | goodput NAME | timeline NAME
 //! archive [STEPS]    the archiver's three steps, or fewer: write a segment, record it, evict
-//! index behind|whole | retention MILLISECONDS (of the next leader)
+//! index behind|whole (whether the archive index lags)
+//! retention MILLISECONDS (record retention, from the next leader on)
 //! [as=USER | key=NUMBER, from 0 | job=TASK | as=nobody] [in=PROJECT] with any request: its caller, in place of the token
 //! request JSON     any command
 //! quiet COMMAND      runs a command without its trace, for setup that another script covers
@@ -223,6 +230,7 @@ impl<'a> ScriptArgs<'a> {
         self.positional.contains(&word)
     }
 
+    /// Joins the positional words from index `from` into free text, leaving out the `fatal` flag.
     fn join_from(&self, from: usize) -> String {
         let rest: Vec<&str> =
             self.positional.iter().skip(from).copied().filter(|word| *word != "fatal").collect();
@@ -250,9 +258,9 @@ impl ScriptRunner {
             return Vec::new();
         }
 
-        // The workload id of an additional endpoint variant contains a number that a script cannot
-        // know.
-        let mut variants = self.harness.endpoints();
+        // Replace endpoint variant names with their workload ids, which can contain a number that a
+        // script cannot predict.
+        let mut variants = self.harness.replicas_records();
         variants.sort_by_key(|it| it.status.phase.is_terminal());
         let variants = variants
             .into_iter()
@@ -447,7 +455,7 @@ impl ScriptRunner {
                 let steps = self.harness.feed(input, args.options.get("request").copied());
 
                 // While an endpoint changes its model, a new replica may share a slot with an old one.
-                let endpoints = self.harness.endpoints();
+                let endpoints = self.harness.replicas_records();
                 let is_changing_model = |replicas: &&ReplicasRecord| {
                     !replicas.status.gang.iter().all(|it| replicas.spec.matches_placement(it))
                 };
@@ -486,9 +494,9 @@ impl ScriptRunner {
         let mut remaining_ms = milliseconds;
         let mut lines = Vec::new();
         while remaining_ms > 0 {
-            let step = remaining_ms.min(1_000);
-            remaining_ms -= step;
-            self.harness.now = self.harness.now.plus(step);
+            let interval_ms = remaining_ms.min(1_000);
+            remaining_ms -= interval_ms;
+            self.harness.now = self.harness.now.plus(interval_ms);
             for session in self.worker_sessions.clone().into_values() {
                 let message = WorkerMessage::Heartbeat;
                 self.harness.feed(LeaderInput::WorkerMessage { session, message }, None);
@@ -506,8 +514,8 @@ impl ScriptRunner {
         match args.options.get("as").copied() {
             Some("nobody") => *caller = Caller::from_user_name("nobody"),
             Some(user) => {
-                let proof = AuthMethod::Session { since_ms: self.harness.now.0 };
-                *caller = Caller { auth_method: proof, ..Caller::from_user_name(user) };
+                let auth_method = AuthMethod::Session { since_ms: self.harness.now.0 };
+                *caller = Caller { auth_method, ..Caller::from_user_name(user) };
             }
             None => {}
         }
@@ -577,10 +585,10 @@ impl ScriptRunner {
             "adopted" => {
                 let generation = Generation(parse_number(args.arg(2)));
                 let steps = args.positional.iter().skip(3).map(|step| parse_number(step));
-                let facts = steps
+                let checkpoints = steps
                     .map(|step| test_checkpoint(args.arg(1), generation, step, "aa"))
                     .collect();
-                LeaderInput::Adopted { job: name(), generation, checkpoints: facts }
+                LeaderInput::Adopted { job: name(), generation, checkpoints }
             }
             "diagnosed" => LeaderInput::Diagnosed {
                 job: name(),
@@ -616,6 +624,7 @@ impl ScriptRunner {
             }
             "checked" => {
                 let session = self.worker_sessions[args.arg(1)];
+                // `late` changes the request id, so that the leader does not recognise the result.
                 let request_offset = u64::from(args.has_flag("late"));
                 let request =
                     self.last_check_requests.get(args.arg(1)).copied().unwrap_or_default()
@@ -700,7 +709,7 @@ impl ScriptRunner {
                 Some(rest) => (rest.to_owned(), true),
                 None => (text.to_owned(), false),
             };
-            let (rest, waits) = strip_flag(word, "+waits");
+            let (rest, awaits_regroup) = strip_flag(word, "+waits");
             let (rest, holds_state) = strip_flag(&rest, "+state");
             let (rest, has_peers) = strip_flag(&rest, "+peers");
             let (rest, generation) = match rest.split_once('~') {
@@ -717,7 +726,7 @@ impl ScriptRunner {
                 has_peers,
                 generation,
                 holds_state,
-                awaits_regroup: waits,
+                awaits_regroup,
                 resources: Default::default(),
             }
         };
@@ -747,13 +756,14 @@ impl ScriptRunner {
                     .get("kinds")
                     .map_or(GpuList::Count(gpus), parse_gpu_kinds)
                     .gpus(),
-                labels: parse_queueing(args).host_labels,
+                labels: parse_queue_options(args).host_labels,
                 endpoint_slots: args.numeric_option("endpoint_slots").unwrap_or_default() as u32,
                 ..HostResources::default()
             },
             price: parse_price(args),
             unhealthy_reason: args.options.get("unhealthy").map(|text| (*text).to_owned()),
             incarnation: args.numeric_option("incarnation").unwrap_or(1),
+            // The `release` option simulates a worker from an earlier release.
             supports_offloads: !args.options.contains_key("release"),
             buffers_metric_points: true,
             has_rank_sockets: !args.options.contains_key("release"),
@@ -797,8 +807,12 @@ impl ScriptRunner {
                 let checkpoint_at = |step| {
                     test_checkpoint(task.workload.as_str(), generation, parse_number(step), "aa")
                 };
-                let fact = args.positional.get(2).copied().map(checkpoint_at);
-                return self.task_message(args, task, TaskEvent::Saved { checkpoint: fact });
+                let saved_checkpoint = args.positional.get(2).copied().map(checkpoint_at);
+                return self.task_message(
+                    args,
+                    task,
+                    TaskEvent::Saved { checkpoint: saved_checkpoint },
+                );
             }
             "listening" => RankReport::Listening {
                 address: SocketAddr::from(([127, 0, 0, 1], 4_000 + task.rank.0 as u16)),
@@ -817,7 +831,7 @@ impl ScriptRunner {
                     .collect(),
             },
             "judged" => {
-                let verdict = |(rule, state)| {
+                let parse_verdict = |(rule, state)| {
                     let verdict = serde_json::json!({ "rule": rule, "state": state, "text": args.join_from(2) });
                     serde_json::from_value(verdict).ok()
                 };
@@ -825,7 +839,7 @@ impl ScriptRunner {
                 let mean = value;
                 let min_value = value;
                 let max_value = value;
-                let mark = |count| api::rules::Milestone {
+                let to_milestone = |count| api::rules::Milestone {
                     count,
                     value,
                     mean,
@@ -833,24 +847,24 @@ impl ScriptRunner {
                     max: max_value,
                 };
                 RankReport::RulesEvaluated {
-                    verdicts: args.options.iter().filter_map(verdict).collect(),
-                    milestones: args.numeric_option("mark").map(mark).into_iter().collect(),
+                    verdicts: args.options.iter().filter_map(parse_verdict).collect(),
+                    milestones: args.numeric_option("mark").map(to_milestone).into_iter().collect(),
                 }
             }
             "answered" => {
                 let records = parse_number(args.arg(2));
-                let is_last = args.positional.contains(&"last");
-                let sent = args.numeric_option("sent").unwrap_or(records);
+                let is_finished = args.positional.contains(&"last");
+                let records_sent = args.numeric_option("sent").unwrap_or(records);
                 let bytes = records;
-                let all_files = 1;
-                let all_bytes = 100;
+                let total_files = 1;
+                let total_bytes = 100;
                 RankReport::TransformProgress(TransformProgress {
                     records,
                     bytes,
-                    records_sent: sent,
-                    total_files: all_files,
-                    total_bytes: all_bytes,
-                    is_finished: is_last,
+                    records_sent,
+                    total_files,
+                    total_bytes,
+                    is_finished,
                 })
             }
             "busy" => RankReport::Busy { activity: "validation".into() },
@@ -880,12 +894,13 @@ impl ScriptRunner {
                 let generation = args.numeric_option("generation").map_or(generation, Generation);
                 let digest = args.options.get("digest").copied().unwrap_or("aa");
                 let job = task.workload.to_string();
-                let mut fact = test_checkpoint(&job, generation, parse_number(args.arg(2)), digest);
+                let mut checkpoint =
+                    test_checkpoint(&job, generation, parse_number(args.arg(2)), digest);
                 if let Some(loss) = args.options.get("loss") {
                     let loss = loss.parse().expect("a number");
-                    fact.metrics.insert("validation:loss".into(), loss);
+                    checkpoint.metrics.insert("validation:loss".into(), loss);
                 }
-                RankReport::Checkpoint(fact)
+                RankReport::Checkpoint(checkpoint)
             }
             "finished" => RankReport::Finished(ModelArtifact {
                 key: format!("models/{}/{}", task.workload, task.generation),
@@ -900,8 +915,8 @@ impl ScriptRunner {
                 program: args.options.get("type").map(|_| Box::new(command_spec("serve", args))),
             }),
             "stopped" => {
-                let by_time = args.has_flag("time").then_some(StopCause::MaxTime);
-                RankReport::Stopped { step: step(), cause: by_time.unwrap_or_default() }
+                let time_limit_cause = args.has_flag("time").then_some(StopCause::MaxTime);
+                RankReport::Stopped { step: step(), cause: time_limit_cause.unwrap_or_default() }
             }
             "failed" => RankReport::Failed {
                 message: args.join_from(2),
@@ -959,8 +974,8 @@ impl ScriptRunner {
     }
 
     fn task_message(&self, args: &ScriptArgs<'_>, task: TaskId, event: TaskEvent) -> LeaderInput {
-        let host = self.task_workers.get(&task).map(String::as_str);
-        let worker = args.options.get("on").copied().or(host);
+        let assigned_worker = self.task_workers.get(&task).map(String::as_str);
+        let worker = args.options.get("on").copied().or(assigned_worker);
         let worker = worker.unwrap_or_else(|| panic!("nobody was told to start {task}: say on=…"));
         let session = *self.worker_sessions.get(worker).unwrap_or(&SessionId(0));
         LeaderInput::WorkerMessage { session, message: WorkerMessage::Task { task, event } }
@@ -1194,7 +1209,7 @@ fn command_spec(name: &str, args: &ScriptArgs<'_>) -> CommandSpec {
     let spec = serde_json::json!({
         "name": name, "argv": argv, "ranks": ranks, "retries": retries, "instance": instance,
         "limits": limits, "rules": parse_rules(args), "app": args.has_flag("app"),
-        "queue": parse_queueing(args), "resources": { "gpus": args.numeric_option("gpus").unwrap_or(0) },
+        "queue": parse_queue_options(args), "resources": { "gpus": args.numeric_option("gpus").unwrap_or(0) },
     });
     let mut spec: CommandSpec = serde_json::from_value(spec).expect("a command");
 
@@ -1214,7 +1229,7 @@ fn command_spec(name: &str, args: &ScriptArgs<'_>) -> CommandSpec {
     if args.has_flag("publishes") { spec.with_request(request) } else { spec }
 }
 
-fn parse_queueing(args: &ScriptArgs<'_>) -> api::queue::QueueOptions {
+fn parse_queue_options(args: &ScriptArgs<'_>) -> api::queue::QueueOptions {
     let text = |key: &str| args.options.get(key).map(|text| (*text).to_owned());
     api::queue::QueueOptions {
         priority: text("priority").map_or(0, |text| text.parse().expect("a number")),
@@ -1248,7 +1263,7 @@ fn job_spec(args: &ScriptArgs<'_>) -> JobSpec {
         spec.recovery.wait_for_replacement = wait.parse().expect("a span");
     }
     spec.rules = parse_rules(args);
-    spec.queue = parse_queueing(args);
+    spec.queue = parse_queue_options(args);
     if args.has_flag("replace") {
         spec.recovery.stragglers = api::job::StragglerPolicy::Replace;
     }
@@ -1303,9 +1318,10 @@ fn job_spec(args: &ScriptArgs<'_>) -> JobSpec {
 /// Parses `spot=0.3/1.2` or `on_demand=1.2`. The default is an on-demand host without a price.
 fn parse_price(args: &ScriptArgs<'_>) -> HostPrice {
     let number = |text: &str| text.parse::<f64>().expect("a price");
-    if let Some((paid, on_demand)) = args.options.get("spot").and_then(|text| text.split_once('/'))
+    if let Some((spot_price, on_demand)) =
+        args.options.get("spot").and_then(|text| text.split_once('/'))
     {
-        let price = Some(number(paid));
+        let price = Some(number(spot_price));
         let on_demand = Some(number(on_demand));
         return HostPrice { market: Market::Spot, price, on_demand };
     }
@@ -1319,12 +1335,12 @@ fn parse_exit_cause(args: &ScriptArgs<'_>) -> ExitCause {
     }
     if let Some(code) = args.numeric_option("code") {
         let retryable = !args.has_flag("fatal");
-        let damaged = args.numeric_option("damaged").map(TrainStep);
+        let damaged_step = args.numeric_option("damaged").map(TrainStep);
         return ExitCause::Code {
             code: code as i32,
             message: args.join_from(2),
             retryable,
-            damaged_checkpoint: damaged,
+            damaged_checkpoint: damaged_step,
         };
     }
 
@@ -1351,7 +1367,7 @@ fn trace_write(write: &RecordWrite) -> String {
         KIND_JOB | KIND_COMMAND => {
             let job: Workload<IgnoredAny> = serde_json::from_slice(json).expect("a job");
             let status = job.status;
-            let checkpoint = status.checkpoint.map_or("-".into(), |fact| fact.step.to_string());
+            let checkpoint = status.checkpoint.map_or("-".into(), |info| info.step.to_string());
             let format_placement = |placement: &Placement| {
                 let survivor_marker = if placement.started_as.is_some() { "*" } else { "" };
                 format!("{}:{}{survivor_marker}", placement.rank, placement.worker)
@@ -1417,7 +1433,8 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                     assert!(train.secret.reveal().is_empty(), "the core knows no secret");
                     assert_eq!(train.spec.experiment, None, "no rank depends on the experiment");
                     let restore = train.restore.as_ref();
-                    let restore = restore.map_or("nothing".into(), |fact| fact.step.to_string());
+                    let restore =
+                        restore.map_or("nothing".into(), |checkpoint| checkpoint.step.to_string());
                     let spare = if train.spare { " as a spare" } else { "" };
                     format!(
                         "start {task}{spare} of {} local {}/{} restoring {restore} elapsed {}{}",
@@ -1452,8 +1469,8 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                         write!(text, " as {role}, local {local_rank}, sees GPUs {visible_gpus:?}")
                             .expect("memory");
                     }
-                    if let Some(fact) = &command.restore {
-                        write!(text, " restoring {}", fact.step).expect("memory");
+                    if let Some(checkpoint) = &command.restore {
+                        write!(text, " restoring {}", checkpoint.step).expect("memory");
                     }
                     text + &format_gpus(resources)
                 }
@@ -1462,8 +1479,9 @@ fn trace_message(message: &CoordinatorMessage) -> String {
         CoordinatorMessage::Deliver { task, order } => {
             let order = match order {
                 RankOrder::Peers { addresses, .. } => {
-                    let ports: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-                    format!("peers {}", ports.join(" "))
+                    let peer_addresses: Vec<String> =
+                        addresses.iter().map(ToString::to_string).collect();
+                    format!("peers {}", peer_addresses.join(" "))
                 }
                 RankOrder::Regroup(regroup) => {
                     assert!(regroup.secret.reveal().is_empty(), "the core knows no secret");
@@ -1499,7 +1517,7 @@ fn trace_event(event: &JobEvent) -> String {
         JobEvent::Status(status) => format!("status {}", status.phase),
         JobEvent::Step(metrics) => format!("step {}", metrics.step),
         JobEvent::Evaluation(evaluation) => format!("evaluation {}", evaluation.step),
-        JobEvent::Checkpoint(fact) => format!("checkpoint {}", fact.step),
+        JobEvent::Checkpoint(checkpoint) => format!("checkpoint {}", checkpoint.step),
         JobEvent::Note { generation, rank, text, .. } => {
             let rank = rank.map(|rank| format!(" {rank}")).unwrap_or_default();
             format!("note {generation}{rank}: {text}")
@@ -1522,5 +1540,6 @@ fn replicas_keep_a_short_history() {
     }
 
     let history = runner.harness.endpoint("web").expect("deployed").status.history;
+    // The history is capped at 64 entries and includes the newest generation.
     assert_eq!((history.len(), history[63].generation), (64, Generation(40)));
 }

@@ -26,6 +26,7 @@ fn collect_orders(harness: &mut LeaderHarness, input: LeaderInput) -> Vec<String
 fn hello_reconciles_reported_tasks_and_the_queue_and_tick_does_the_rest() {
     let mut harness = LeaderHarness::new();
     let attach = |session, hello| LeaderInput::WorkerHello { session: SessionId(session), hello };
+    // `w1` has 70 slots, so the last of the 71 workloads has to wait for `w2`.
     harness.feed(attach(1, worker_hello("w1", 70)), None);
 
     for number in 0..71 {
@@ -36,7 +37,8 @@ fn hello_reconciles_reported_tasks_and_the_queue_and_tick_does_the_rest() {
     assert!(harness.leader.has_many_workloads());
     assert_eq!(collect_orders(&mut harness, attach(2, worker_hello("w2", 1))), ["start c70"]);
 
-    // The worker has lost the start order, and runs another task.
+    // The worker reconnects without `c70`, as if the start order was lost, and reports an unknown
+    // task.
     let task = json!({ "workload": "unknown", "generation": 1, "rank": 0 });
     let view = serde_json::from_value::<TaskView>(json!({ "task": task, "has_peers": false }));
     let second_hello = WorkerHello { tasks: vec![view.expect("a task")], ..worker_hello("w2", 1) };
@@ -46,7 +48,8 @@ fn hello_reconciles_reported_tasks_and_the_queue_and_tick_does_the_rest() {
 
 #[test]
 fn one_tick_backfills_every_runnable_workload() {
-    // With more than 1,024 queued workloads, the waiting reasons of those ahead are recorded later.
+    // Also test more than 1,024 queued workloads. The leader then defers recording why the
+    // workloads ahead in the queue are waiting.
     [70, 1_100].into_iter().for_each(assert_backfills);
 }
 
@@ -59,6 +62,7 @@ fn assert_backfills(queue_length: u32) {
     );
 
     for number in 0..queue_length {
+        // Only the three single-rank workloads fit into the worker's 3 slots.
         let ranks = if (20..23).contains(&number) { 1 } else { 4 };
         let spec = json!({ "name": format!("c{number}"), "argv": ["a"], "ranks": ranks });
         let spec = serde_json::from_value(spec).expect("a command");

@@ -90,6 +90,7 @@ fn many_workloads() {
 
 fn run_benchmark(project_count: usize) {
     let records = Records::default();
+    // 2026-01-01 00:00 UTC.
     let now = Millis(1_767_225_600_000);
     let leader = leader_without_lease_expiry(&records, now);
     let mut cluster =
@@ -130,6 +131,7 @@ fn run_benchmark(project_count: usize) {
     let started_at = Instant::now();
     (0..ticks).for_each(|_| cluster.feed(LeaderInput::Tick));
     let seconds_per_tick = started_at.elapsed().as_secs_f64() / f64::from(ticks);
+    // The CPU share assumes five ticks per second.
     println!(
         "nothing changes: {:.1} ms a look, {:.1} % of a core",
         seconds_per_tick * 1e3,
@@ -155,9 +157,9 @@ fn run_benchmark(project_count: usize) {
 
     let elapsed_seconds = started_at.elapsed().as_secs_f64();
     assert_eq!(cluster.started_count, total_slots + MEASURED_PLACEMENTS);
-    let quotas = if project_count == 0 { "without" } else { "with" };
+    let quota_label = if project_count == 0 { "without" } else { "with" };
     println!(
-        "placements a second {quotas} quotas: {:.0}",
+        "placements a second {quota_label} quotas: {:.0}",
         MEASURED_PLACEMENTS as f64 / elapsed_seconds
     );
     println!("snapshot: {:.1} MiB", cluster.records.snapshot().len() as f64 / f64::from(1 << 20));
@@ -179,12 +181,16 @@ fn run_benchmark(project_count: usize) {
         });
     }
 
-    let index = Arc::new(MockArchiveIndex::default());
+    let archive_index = Arc::new(MockArchiveIndex::default());
     let mut archiver = MockArchiver::default();
-    cluster.records = cluster.records.with_archive(index.clone());
+    cluster.records = cluster.records.with_archive(archive_index.clone());
     let bytes_before = cluster.records.snapshot().len();
+    // Archiving takes three steps: write a segment, record it, and evict its records.
     for _ in 0..3 {
-        archiver.step(&cluster.records, &index).into_iter().for_each(|input| cluster.feed(input));
+        archiver
+            .step(&cluster.records, &archive_index)
+            .into_iter()
+            .for_each(|input| cluster.feed(input));
     }
 
     let bytes_after = cluster.records.snapshot().len();

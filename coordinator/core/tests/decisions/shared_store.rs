@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::support::LeaderHarness;
 
+/// The identifier of each cluster. Its first eight characters are the tag in the cluster's keys.
 const CLUSTER_MARKERS: [&str; 3] = ["aaaaaaaa00000000", "bbbbbbbb00000000", "1234567800000000"];
 const LONG_NAME: &str = "a-name-that-is-so-long-that-it-must-be-cut-to-make-an-id-of-it";
 const NAMES: [&str; 4] = ["a", "b", "a-7", LONG_NAME];
@@ -41,7 +42,7 @@ struct SharedStoreSimulation {
     /// The cluster that has claimed each name.
     claims: BTreeMap<Name, usize>,
     /// The first cluster that wrote or deleted in each folder.
-    folder_users: BTreeMap<String, usize>,
+    folder_owners: BTreeMap<String, usize>,
     rng: ChaCha8Rng,
     /// An injected fault: the store grants every claim.
     grants_all_claims: bool,
@@ -61,7 +62,7 @@ impl SharedStoreSimulation {
         Self {
             clusters: (0..CLUSTER_MARKERS.len()).map(start_cluster).collect(),
             claims: BTreeMap::new(),
-            folder_users: BTreeMap::new(),
+            folder_owners: BTreeMap::new(),
             rng: ChaCha8Rng::seed_from_u64(seed),
             grants_all_claims,
         }
@@ -146,7 +147,7 @@ impl SharedStoreSimulation {
             }
 
             for folder in folders {
-                if *self.folder_users.entry(folder.clone()).or_insert(cluster) != cluster {
+                if *self.folder_owners.entry(folder.clone()).or_insert(cluster) != cluster {
                     return Some(folder);
                 }
             }
@@ -161,7 +162,7 @@ fn no_cluster_writes_or_deletes_in_a_folder_of_another() {
     for seed in 0..20 {
         let mut simulation = SharedStoreSimulation::new(seed, false);
         assert_eq!(simulation.find_collision(), None, "seed {seed}");
-        used_folders.extend(simulation.folder_users);
+        used_folders.extend(simulation.folder_owners);
     }
 
     for cluster in 0..CLUSTER_MARKERS.len() {
@@ -181,20 +182,22 @@ fn no_cluster_writes_or_deletes_in_a_folder_of_another() {
 
 #[test]
 fn simulation_detects_a_store_without_conditional_writes() {
+    // `true` injects the fault: the store grants every claim.
     assert!((0..30).any(|seed| SharedStoreSimulation::new(seed, true).find_collision().is_some()));
 }
 
 #[test]
 fn shared_folders_are_partitioned_by_cluster_tag() {
-    let deleters = |key: &str| {
+    let clusters_allowed_to_delete = |key: &str| {
         Vec::from_iter((0..CLUSTER_MARKERS.len()).filter(|it| ownership(*it).may_delete(key)))
     };
-    assert_eq!(deleters("pipelines/p/cache/last/s.json"), [0]);
-    assert_eq!(deleters("pipelines/p/cache/clusters/bbbbbbbb/last/s.json"), [1]);
-    assert_eq!(deleters(&format!("imported/{}/model.json", "0".repeat(64))), [0]);
+    assert_eq!(clusters_allowed_to_delete("pipelines/p/cache/last/s.json"), [0]);
+    assert_eq!(clusters_allowed_to_delete("pipelines/p/cache/clusters/bbbbbbbb/last/s.json"), [1]);
+    assert_eq!(clusters_allowed_to_delete(&format!("imported/{}/model.json", "0".repeat(64))), [0]);
 
     let adopted_run_id = adopted_id(&LONG_NAME.parse().expect("a name"), CLUSTER_MARKERS[1], 7);
     assert!(has_tag(&format!("jobs/{adopted_run_id}/model/g1/model.json"), "bbbbbbbb"));
+    // Here `bbbbbbbb` is part of the user's name, and the tag is `12345678`.
     assert!(!has_tag("jobs/a-bbbbbbbb-7-12345678-9/logs/x", "bbbbbbbb"));
 }
 

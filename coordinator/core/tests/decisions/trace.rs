@@ -43,8 +43,8 @@ struct TraceConfig {
     jobs: usize,
     gpus: u32,
     seed: u64,
-    /// The time between ticks. A real leader uses 200 ms, so it finds backfill opportunities
-    /// sooner.
+    /// The time between ticks. A real leader ticks every 200 ms, so it finds backfill opportunities
+    /// sooner than this replay.
     tick_ms: u64,
 }
 
@@ -58,7 +58,8 @@ impl TraceConfig {
 struct TraceJob {
     project: usize,
     gpus: u32,
-    /// A program uses up to a whole host per process. A built-in job has one rank per GPU.
+    /// Whether this is a user's program, whose processes each use up to a whole host's GPUs. A
+    /// built-in job has one rank per GPU.
     is_program: bool,
     priority: i32,
     limit_ms: Option<u64>,
@@ -69,14 +70,16 @@ struct TraceJob {
     /// When the job started computing. `None` while it is not computing.
     computing_since: Option<u64>,
     is_stopping: bool,
-    /// Events scheduled in an earlier epoch are ignored.
-    epoch: u32,
+    /// Incremented to cancel the job's scheduled events, each of which carries the value that was
+    /// current when it was scheduled.
+    event_version: u32,
 }
 
 /// Generates batches of up to 20 same-sized jobs that arrive at random times. On average, their
 /// demand equals the cluster's GPU capacity.
 fn generate_trace(config: TraceConfig) -> Vec<TraceJob> {
     let mut rng = ChaCha8Rng::seed_from_u64(config.seed);
+    // A uniform sample in [0, 1), from the top 53 bits.
     let mut uniform = move || (rng.next_u64() >> 11) as f64 / (1_u64 << 53) as f64;
     let pick_weighted = |table: &[(u32, u32)], sample: f64| {
         let mut sum = 0.0;
@@ -88,10 +91,10 @@ fn generate_trace(config: TraceConfig) -> Vec<TraceJob> {
     };
 
     let mut jobs = Vec::new();
-    let mut times = Vec::new();
+    let mut arrival_fractions = Vec::new();
     while jobs.len() < config.jobs {
         let project = pick_weighted(&PROJECTS, uniform());
-        let time = uniform();
+        let arrival_fraction = uniform();
         let max_gpus = Some(config.quota(project)).filter(|it| *it > 0).unwrap_or(config.gpus / 4);
         let gpus = JOB_SIZES[pick_weighted(&JOB_SIZES, uniform())].0.min(1 << max_gpus.ilog2());
         let is_program = uniform() < 0.5;
@@ -100,6 +103,7 @@ fn generate_trace(config: TraceConfig) -> Vec<TraceJob> {
         for _ in 0..=(uniform() * 20.0) as usize {
             // From 5 minutes to 12 hours.
             let remaining_ms = (300_000.0 * 144_f64.powf(uniform())) as u64;
+            // The time limit is 1.2 to 3 times the real duration, plus 15 minutes.
             let limit_ms = (remaining_ms as f64 * (1.2 + 1.8 * uniform())) as u64 + 900_000;
             let limit_ms = has_limit.then_some(limit_ms);
             jobs.push(TraceJob {
@@ -111,14 +115,16 @@ fn generate_trace(config: TraceConfig) -> Vec<TraceJob> {
                 remaining_ms,
                 ..TraceJob::default()
             });
-            times.push(time);
+            arrival_fractions.push(arrival_fraction);
         }
     }
 
     jobs.truncate(config.jobs);
     let total_gpu_ms: u64 = jobs.iter().map(|job| job.remaining_ms * u64::from(job.gpus)).sum();
     let duration_ms = (total_gpu_ms / u64::from(config.gpus)) as f64;
-    jobs.iter_mut().zip(times).for_each(|(job, time)| job.arrival_ms = (time * duration_ms) as u64);
+    jobs.iter_mut()
+        .zip(arrival_fractions)
+        .for_each(|(job, time)| job.arrival_ms = (time * duration_ms) as u64);
     jobs.sort_by_key(|job| job.arrival_ms);
     jobs
 }
@@ -249,13 +255,18 @@ impl TraceCluster {
     }
 
     fn schedule_event(&mut self, job_index: usize, after_ms: u64, event: JobEvent) {
-        self.events.insert((self.now + after_ms, job_index, self.jobs[job_index].epoch, event));
+        self.events.insert((
+            self.now + after_ms,
+            job_index,
+            self.jobs[job_index].event_version,
+            event,
+        ));
     }
 
     /// Stops the job's computation, and cancels its scheduled events.
     fn pause(&mut self, job_index: usize) {
         let job = &mut self.jobs[job_index];
-        job.epoch += 1;
+        job.event_version += 1;
         if let Some(computing_since) = job.computing_since.take() {
             job.remaining_ms = job.remaining_ms.saturating_sub(self.now - computing_since);
             self.computing_gpus[job.project] -= job.gpus;
@@ -324,6 +335,7 @@ impl TraceCluster {
                     JobEvent::Finished => RankReport::Finished(ModelArtifact::default()),
                     _ => RankReport::Stopped { step: Step(0), cause: StopCause::Order },
                 };
+                // Rank 0 of a built-in job sends the report. A program sends none.
                 self.send_reports(job_index, usize::from(!is_program), Some(report));
                 // Remove all tasks at once, before the leader can restart the job.
                 let task_indices = 0..self.jobs[job_index].tasks.len();
@@ -331,7 +343,8 @@ impl TraceCluster {
                     .map(|_| self.exit_task(job_index, 0, ExitCause::Completed))
                     .collect();
                 exits.into_iter().for_each(|input| self.feed(input));
-                // A program that is preempted while its processes end has to start once more.
+                // Check the record too, because a program that is preempted while its processes are
+                // exiting is started again.
                 if event == JobEvent::Finished && self.record(job_index).status.phase.is_terminal()
                 {
                     self.requested_gpus[project] -= gpus;
@@ -421,7 +434,7 @@ fn replay_trace(config: TraceConfig, has_quotas: bool) -> TraceResult {
     let mut received_gpu_ms = [0.0; PROJECTS.len()];
     let mut entitled_gpu_ms = [0.0; PROJECTS.len()];
     let last_arrival = cluster.jobs.last().map_or(0, |job| job.arrival_ms);
-    while let Some((time, job_index, epoch, event)) = cluster.events.first().copied() {
+    while let Some((time, job_index, event_version, event)) = cluster.events.first().copied() {
         let next_ms = time.min(next_tick_ms);
         let elapsed_ms = (next_ms - cluster.now) as f64;
         cluster.now = next_ms;
@@ -443,8 +456,11 @@ fn replay_trace(config: TraceConfig, has_quotas: bool) -> TraceResult {
         if next_tick_ms <= time {
             let start_count = cluster.start_count;
             cluster.feed(LeaderInput::Tick);
+            // After a tick that started a job, tick again at the real leader's interval.
             next_tick_ms += if cluster.start_count > start_count { 200 } else { config.tick_ms };
-        } else if cluster.events.pop_first().is_some() && epoch == cluster.jobs[job_index].epoch {
+        } else if cluster.events.pop_first().is_some()
+            && event_version == cluster.jobs[job_index].event_version
+        {
             cluster.handle_event(job_index, event, has_quotas);
         }
     }

@@ -9,7 +9,7 @@ use rusqlite::{Connection, OptionalExtension, Row};
 use tokio::sync::RwLock;
 
 use super::{MAX_INLINE_RECORDS, ScanPage};
-use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::error::{FeatureStoreError, Result, run_on_thread_if};
 use crate::journal::OnlineEdit;
 
 const SETUP_SQL: &str = "
@@ -19,8 +19,9 @@ const SETUP_SQL: &str = "
     PRAGMA cache_size = -16384;
     CREATE TABLE records (id TEXT PRIMARY KEY, entry BLOB NOT NULL) WITHOUT ROWID;";
 
-/// An online store in SQLite. Long operations hold the outer lock exclusively, so the inner mutex
-/// never blocks a runtime thread for long.
+/// An online store in SQLite. Short operations run on a runtime thread and share the outer async
+/// lock. Long operations take that lock exclusively, so short ones wait asynchronously instead of
+/// blocking on the inner mutex.
 pub(crate) struct SqliteStore(Arc<RwLock<Mutex<Connection>>>);
 
 fn sqlite_error(error: impl std::fmt::Display) -> FeatureStoreError {
@@ -31,7 +32,8 @@ fn sqlite_error(error: impl std::fmt::Display) -> FeatureStoreError {
 
 impl SqliteStore {
     pub(super) async fn create(folder: PathBuf) -> Result<Self> {
-        offload_if(true, move || -> Result<Self> {
+        // `true`: always do this file I/O on a separate thread.
+        run_on_thread_if(true, move || -> Result<Self> {
             let path = folder.join(format!("features-{}.sqlite", store::nonce()));
             let open_result =
                 Connection::open(&path).and_then(|db| db.execute_batch(SETUP_SQL).map(|()| db));
@@ -56,7 +58,7 @@ impl SqliteStore {
         }
 
         let db = Arc::clone(&self.0).write_owned().await;
-        offload_if(true, move || work(&mut lock(&db)).map_err(sqlite_error)).await
+        run_on_thread_if(true, move || work(&mut lock(&db)).map_err(sqlite_error)).await
     }
 
     pub(super) async fn apply(&self, edits: Vec<OnlineEdit>) -> Result<()> {

@@ -103,7 +103,7 @@ impl RespClient {
 
     async fn call_with_reconnect(&self, arguments: &[&[u8]]) -> io::Result<RespReply> {
         let idle_connection = lock(&self.idle_connections).pop();
-        // The server may have closed the idle connection in the meantime.
+        // The server may have closed the idle connection, so retry on a new one after any error.
         if let Some(mut connection) = idle_connection
             && let Ok(reply) = send_command(&mut connection, arguments).await
         {
@@ -162,12 +162,15 @@ async fn read_reply(input: &mut (impl AsyncBufRead + Unpin)) -> io::Result<RespR
         let header = line.strip_suffix("\r\n").ok_or(ErrorKind::UnexpectedEof)?;
         let (kind, rest) = header.split_at_checked(1).ok_or_else(protocol_error)?;
 
+        // The first byte gives the type: `-` error, `+` simple string, `:` integer, `$` bulk
+        // string, `*` array. A length of -1 means null.
         match (kind, rest.parse::<u32>()) {
             ("-", _) => return Err(io::Error::other(rest.to_owned())),
             ("+" | ":", _) => reply.push(Some(rest.into())),
             ("$" | "*", _) if rest == "-1" => reply.push(None),
             ("*", Ok(count)) => remaining_elements += u64::from(count),
             ("$", Ok(length)) if u64::from(length) <= MAX_STRING_BYTES => {
+                // Also read the trailing CRLF.
                 let mut bytes = vec![0; length as usize + 2];
                 input.read_exact(&mut bytes).await?;
                 bytes.truncate(length as usize);

@@ -20,7 +20,9 @@ const CLAIM_SCRIPT: &str = "
 const CLEAR_SCRIPT: &str = "
     redis.call('UNLINK', KEYS[1])
     return redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'position', '0')";
-/// The arguments are the owner, the old and new positions, and field-value pairs.
+/// Applies edits. The arguments are the owner, the old and new positions, and field-value pairs,
+/// where an empty value deletes the field. Returns 1 on success, and 0 if the owner or position
+/// does not match.
 const APPLY_SCRIPT: &str = "
     local head = redis.call('HMGET', KEYS[1], 'owner', 'position')
     if head[1] ~= ARGV[1] or (head[2] ~= ARGV[2] and head[2] ~= ARGV[3]) then return 0 end
@@ -50,6 +52,7 @@ impl ValkeyStore {
     }
 
     async fn run_script(&self, script: &str, arguments: &[&[u8]]) -> Result<Option<u64>> {
+        // "1" is the number of keys.
         let eval_prefix = ["EVAL", script, "1", &self.key, &self.owner].map(str::as_bytes);
         Ok(parse_number(self.client.call(&[&eval_prefix[..], arguments].concat()).await?.first()))
     }
@@ -96,6 +99,7 @@ impl ValkeyStore {
         command.extend(fields.iter().map(String::as_bytes));
         let mut reply = self.client.call(&command).await?;
 
+        // The reply starts with the owner and the position.
         let is_current = reply.len() == 2 + ids.len()
             && reply[0].as_deref() == Some(self.owner.as_bytes())
             && parse_number(reply.get(1)) >= Some(min_position);

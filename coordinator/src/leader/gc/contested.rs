@@ -1,9 +1,9 @@
 //! Identifies this cluster's checkpoints in a *contested* folder: one that was written by an
 //! earlier release and may be shared with another cluster.
 //!
-//! A checkpoint does not name its cluster, so it counts as ours only if a collection in this
-//! process has seen it in the records. Some of our checkpoints are therefore never deleted:
-//! incomplete ones, and those dropped from the records before a collection saw them.
+//! A checkpoint does not name its cluster, so it counts as ours only if a garbage collection in
+//! this process has seen it in the records. Our checkpoints are therefore never deleted if they are
+//! incomplete, or if they left the records before a collection ran.
 
 use std::collections::{BTreeMap, BTreeSet};
 

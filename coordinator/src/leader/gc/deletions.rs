@@ -3,9 +3,10 @@
 //! The transaction that removes a record also writes a *deletion marker*, which is kept until the
 //! objects are gone. A deletion therefore survives leader changes and store outages.
 //!
-//! An imported model's folder is named after its content, so a client may upload to it during a
-//! deletion. Registration and deletion therefore lock the folder, and the client then checks that
-//! its files still exist ([`store::complete_import`]).
+//! An imported model's folder is named after its content. A client that imports the same model
+//! again may therefore upload to a folder that is being deleted. To handle this, registration and
+//! deletion both lock the folder, and after registering, the client checks that its files still
+//! exist ([`store::complete_import`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -66,13 +67,14 @@ pub(crate) fn deletion_marker_write(effect: &Effect) -> Option<RecordWrite> {
 }
 
 impl GarbageCollector {
-    /// Carries out an [`Effect::Delete`].
+    /// Carries out an [`Effect::Delete`]. `owner` is the key of the removed record.
     pub(crate) fn delete_objects(
         &self,
         owner: RecordKey,
         workload: Name,
         model_folder: Option<String>,
     ) {
+        // `false`: this is the first attempt.
         self.spawn_deletion(owner, workload, model_folder, false);
     }
 
@@ -84,7 +86,7 @@ impl GarbageCollector {
 
     /// Retries unfinished deletions and removes the markers of finished ones. Runs for the whole
     /// term.
-    pub(crate) async fn finish_deletions(self, leadership: LeaderHandle) {
+    pub(crate) async fn run_deletion_loop(self, leadership: LeaderHandle) {
         let tracker = &self.0.deletions;
         let mut retry_timer = tokio::time::interval(RETRY_INTERVAL);
         loop {
@@ -112,6 +114,7 @@ impl GarbageCollector {
             if !is_running
                 && let Ok((workload, model_folder)) = serde_json::from_slice(&marker.json)
             {
+                // `true`: this is a retry.
                 self.spawn_deletion(owner, workload, model_folder, true);
             }
         }
@@ -157,8 +160,8 @@ impl GarbageCollector {
 }
 
 impl CollectorState {
-    /// Returns whether a new record has taken the removed record's id, and with it its folders. The
-    /// folders are then deleted with the new record.
+    /// Returns whether a new record has the removed record's id. If so, the folders now belong to
+    /// the new record, and stay until that record is removed.
     async fn is_id_reused(&self, owner: &RecordKey) -> Result<bool, StoreRequestError> {
         let records = (self.records)();
         let owner = owner.clone();

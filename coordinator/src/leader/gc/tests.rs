@@ -1,4 +1,7 @@
 //! Tests when garbage collection runs and which files it keeps, using a store on disk.
+//!
+//! A *generation* is one start of a job's ranks. Pairs such as `(20, 2)` identify a checkpoint by
+//! step and generation.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -51,7 +54,7 @@ fn checkpoints_on_disk(root: &Path, job: &Name) -> Vec<(u64, u64)> {
 }
 
 /// Returns the recorded metadata for the checkpoint at this step and generation.
-fn checkpoint_fact(job: &Name, (step, generation): (u64, u64)) -> CheckpointInfo {
+fn checkpoint_info(job: &Name, (step, generation): (u64, u64)) -> CheckpointInfo {
     let step = Step(step);
     let generation = Generation(generation);
     let manifest_key = keys::manifest(job, step, generation);
@@ -66,24 +69,23 @@ fn checkpoint_fact(job: &Name, (step, generation): (u64, u64)) -> CheckpointInfo
     }
 }
 
-/// Builds the records of one job. `has_gang` says whether its ranks are placed on workers, and
-/// `recorded` lists its checkpoints by step and generation.
+/// Builds the records of one job. `recorded` lists its checkpoints by step and generation.
 fn job_records(
     job: &Name,
     phase: Phase,
     generation: u64,
-    has_gang: bool,
+    has_placed_ranks: bool,
     recorded: &[(u64, u64)],
 ) -> Records {
-    let fact_at = |position| checkpoint_fact(job, position);
+    let info_at = |step_and_generation| checkpoint_info(job, step_and_generation);
     let text = format!("name = \"{job}\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 9\n");
     let spec = JobSpec::parse(&text, "job.toml", Path::new("/"), &[]).expect("a job");
     let worker = "w1".parse().expect("a name");
     let status = JobStatus {
         phase,
         generation: Generation(generation),
-        gang: has_gang.then_some(Placement::new(Rank(0), worker, 0)).into_iter().collect(),
-        checkpoint: recorded.last().copied().map(fact_at),
+        gang: has_placed_ranks.then_some(Placement::new(Rank(0), worker, 0)).into_iter().collect(),
+        checkpoint: recorded.last().copied().map(info_at),
         ended_ms: phase.is_terminal().then_some(1),
         ..JobStatus::default()
     };
@@ -94,10 +96,10 @@ fn job_records(
     };
     let key = RecordKey::new(KIND_JOB, job.as_str());
     let mut writes = vec![put(key, serde_json::to_vec(&JobRecord::new(spec, status)))];
-    for fact in recorded.iter().copied().map(fact_at) {
-        let key = RecordKey::new(KIND_CHECKPOINT, CheckpointRecord::id(job, fact.step));
+    for info in recorded.iter().copied().map(info_at) {
+        let key = RecordKey::new(KIND_CHECKPOINT, CheckpointRecord::id(job, info.step));
         let record =
-            CheckpointRecord { job: job.clone(), fact, committed_ms: 1, damage_reason: None };
+            CheckpointRecord { job: job.clone(), fact: info, committed_ms: 1, damage_reason: None };
         writes.push(put(key, serde_json::to_vec(&record)));
     }
 
@@ -108,11 +110,11 @@ fn job_records(
 
 /// Updates the recorded digests to match the manifests on disk.
 fn with_digests_from_disk(root: &Path, mut records: Records) -> Records {
-    let with_digest = |fact: CheckpointInfo| match std::fs::read(root.join(&fact.manifest_key)) {
+    let with_digest = |info: CheckpointInfo| match std::fs::read(root.join(&info.manifest_key)) {
         Ok(bytes) => {
-            CheckpointInfo { manifest_digest: blake3::hash(&bytes).to_hex().to_string(), ..fact }
+            CheckpointInfo { manifest_digest: blake3::hash(&bytes).to_hex().to_string(), ..info }
         }
-        Err(_) => fact,
+        Err(_) => info,
     };
 
     let mut writes = Vec::new();
@@ -171,7 +173,7 @@ const CHECKPOINT_CASES: [(u64, u64, bool, &str); 14] = [
 
 #[tokio::test]
 async fn deletes_only_unneeded_checkpoints() {
-    for (letter, phase, has_gang, ended_generation) in [
+    for (letter, phase, has_placed_ranks, ended_generation) in [
         ('a', Phase::Running, true, None),
         // The previous ranks are stopping. The store will then be searched for checkpoints they
         // completed.
@@ -188,7 +190,7 @@ async fn deletes_only_unneeded_checkpoints() {
             write_checkpoint(folder.path(), &job_name(), step, generation, is_complete);
         }
 
-        let records = job_records(&job_name(), phase, 3, has_gang, &[(20, 2), (30, 3)]);
+        let records = job_records(&job_name(), phase, 3, has_placed_ranks, &[(20, 2), (30, 3)]);
         collect_garbage(folder.path(), records, ended_generation).await;
 
         let retained_checkpoints = CHECKPOINT_CASES
@@ -205,6 +207,7 @@ async fn legacy_job_keeps_its_files_while_the_store_is_shared() {
     let folder = tempfile::tempdir().expect("a folder");
     let root = folder.path();
     let store = open_store(root);
+    // This marker shows that a second cluster uses the store.
     store.put("clusters/bbbbbbbb", "".into()).await.expect("written");
     write_checkpoint(root, &job_name(), 10, 1, true);
     write_checkpoint(root, &job_name(), 30, 3, true);
@@ -270,7 +273,7 @@ async fn a_running_job_deletes_only_its_own_checkpoints_from_a_folder_that_may_b
         assert_eq!(steps_with_shards(root), [&[10, 25][..], referenced_steps, &[step]].concat());
     }
 
-    // The other cluster reaches a step that this one has deleted.
+    // The other cluster writes its own step 40, after this cluster has deleted that step.
     write_checkpoint(root, &job_name(), 40, 3, true);
     gc.0.collect_garbage(&job_name(), None).await.expect("collected");
     assert_eq!(steps_with_shards(root), [10, 25, 40, 50]);
@@ -315,7 +318,8 @@ async fn keeps_shards_referenced_by_retained_checkpoints() {
 
     let running_job_records =
         |recorded: &[(u64, u64)]| job_records(&job_name(), Phase::Running, 3, true, recorded);
-    // Pretend that the steps in between were recorded and dropped. The job keeps 3 checkpoints.
+    // The records hold the job's 3 retained checkpoints. Pretend that steps 10 to 30 were recorded
+    // earlier and have since been dropped.
     collect_garbage(root, running_job_records(&[(31, 3), (32, 3), (33, 3)]), None).await;
     assert_eq!(steps_with_shards(root), [10, 20, 40]);
 
@@ -334,8 +338,9 @@ async fn deletes_nothing_if_a_retained_manifest_is_unreadable() {
     let root = folder.path();
     write_checkpoint_with_references(root, 10, &[]);
     write_checkpoint_with_references(root, 40, &[10]);
-    let newer_manifest = root.join(keys::manifest(&job_name(), Step(40), Generation(3)));
-    std::fs::write(newer_manifest, r#"{"version": 4, "somewhere": "else"}"#).expect("written");
+    let future_format_manifest = root.join(keys::manifest(&job_name(), Step(40), Generation(3)));
+    std::fs::write(future_format_manifest, r#"{"version": 4, "somewhere": "else"}"#)
+        .expect("written");
 
     let recorded = [(38, 3), (39, 3), (40, 3)];
     collect_garbage(root, job_records(&job_name(), Phase::Running, 3, true, &recorded), None).await;
@@ -383,8 +388,9 @@ async fn failed_collection_still_caches_references() {
     write_checkpoint_with_references(root, 10, &[]);
     write_checkpoint_with_references(root, 39, &[10]);
     write_checkpoint(root, &job_name(), 40, 3, true);
-    let newer_manifest = root.join(keys::manifest(&job_name(), Step(40), Generation(3)));
-    std::fs::write(newer_manifest, r#"{"version": 4, "somewhere": "else"}"#).expect("written");
+    let future_format_manifest = root.join(keys::manifest(&job_name(), Step(40), Generation(3)));
+    std::fs::write(future_format_manifest, r#"{"version": 4, "somewhere": "else"}"#)
+        .expect("written");
 
     let recorded = [(38, 3), (39, 3), (40, 3)];
     let records =
@@ -436,12 +442,12 @@ async fn damaged_checkpoint_does_not_supersede_those_saved_after_rollback() {
     // The job rolled back from step 60 to step 20, then saved step 50 and stopped before that was
     // recorded.
     let mut records = job_records(&job_name(), Phase::Stopped, 4, true, &[(20, 2)]);
-    let damaged = Some("a shard is gone".to_owned());
+    let damage_reason = Some("a shard is gone".to_owned());
     let record = CheckpointRecord {
         job: job_name(),
-        fact: checkpoint_fact(&job_name(), (60, 3)),
+        fact: checkpoint_info(&job_name(), (60, 3)),
         committed_ms: 1,
-        damage_reason: damaged,
+        damage_reason,
     };
     let key = RecordKey::new(KIND_CHECKPOINT, CheckpointRecord::id(&job_name(), Step(60)));
     let json = serde_json::to_vec(&record).expect("serialises");
@@ -543,9 +549,9 @@ async fn models_of_earlier_generations_are_deleted() {
 #[tokio::test]
 async fn keeps_imported_files_used_by_another_model() {
     let folder = tempfile::tempdir().expect("a folder");
-    let fact =
+    let artifact =
         api::protocol::events::ModelArtifact { key: "imported/ab".into(), ..Default::default() };
-    let files = Some(model::ModelFiles { algorithm: String::new(), artifact: fact });
+    let files = Some(model::ModelFiles { algorithm: String::new(), artifact });
     let spec = model::ModelSpec { files, ..Default::default() };
     let other_model = api::records::Record::from_parts(
         "digits:2",

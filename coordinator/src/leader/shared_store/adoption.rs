@@ -37,7 +37,7 @@ pub(crate) struct RunAdoption {
 
 impl RunAdoption {
     /// Starts the adoption unless it has already started, and returns its progress.
-    pub(crate) fn poll(self) -> Result<AdoptProgress, Status> {
+    pub(crate) fn start_or_poll(self) -> Result<AdoptProgress, Status> {
         let adoptions = Arc::clone(&self.leadership.adoptions);
         let mut progress_by_request = lock(&adoptions.by_request_id);
         if let Some(progress) = progress_by_request.get(&self.request_id) {
@@ -46,8 +46,8 @@ impl RunAdoption {
 
         let progress = ProgressSender::new(Ok(AdoptProgress::Reading));
         progress_by_request.insert(self.request_id.clone(), progress.clone());
-        let term_end = self.leadership.term_ended.clone();
-        tokio::spawn(term_end.run_until_cancelled_owned(async move {
+        let term_ended = self.leadership.term_ended.clone();
+        tokio::spawn(term_ended.run_until_cancelled_owned(async move {
             let result = self.run(&progress).await;
             progress.send_modify(|state| *state = result);
         }));
@@ -55,11 +55,11 @@ impl RunAdoption {
     }
 
     async fn run(&self, progress: &ProgressSender) -> Result<AdoptProgress, Status> {
-        let base = StoreBase::from_records(&self.records)
-            .ok_or_else(|| self.rejection("the cluster is stopped"))?;
+        let store_base = StoreBase::from_records(&self.records)
+            .ok_or_else(|| self.cannot_resume_error("the cluster is stopped"))?;
         let key = keys::run_description(&self.request.name, &self.request.id);
-        let original = search::read_description(&self.store, &key, &base.uri).await;
-        let original = original.map_err(|error| self.rejection(error))?;
+        let original = search::read_description(&self.store, &key, &store_base.uri).await;
+        let original = original.map_err(|error| self.cannot_resume_error(error))?;
 
         if let Some(id) = self.id_adopted_by_previous_leader() {
             let step = original.step();
@@ -68,14 +68,18 @@ impl RunAdoption {
         }
         self.check_spec(&original)?;
 
-        if !original.state.is_terminal() && original.cluster != base.marker {
+        if !original.state.is_terminal() && original.cluster != store_base.marker {
             progress.send_modify(|state| *state = Ok(AdoptProgress::Watching));
             self.check_owner_is_dead(&original).await?;
         }
 
-        let id = self.choose_id(&base.marker).await.map_err(|error| self.rejection(error))?;
+        let id = self
+            .choose_id(&store_base.marker)
+            .await
+            .map_err(|error| self.cannot_resume_error(error))?;
         let result = self.copy_and_queue(original, &id, progress).await;
-        // After an `Unavailable` error, the record may still have been committed, so keep the copy.
+        // Delete the copy if the adoption failed. `Unavailable` is the exception, because the run's
+        // record may have been committed despite that error.
         if result.as_ref().is_err_and(|status| status.code() != Code::Unavailable)
             && let Err(error) = self.store.delete_prefix(&keys::workload(&id), |_| false).await
         {
@@ -84,7 +88,7 @@ impl RunAdoption {
         result
     }
 
-    fn rejection(&self, cause: impl std::fmt::Display) -> Status {
+    fn cannot_resume_error(&self, cause: impl std::fmt::Display) -> Status {
         Status::failed_precondition(format!("cannot resume `{}`: {cause}", self.request.name))
     }
 
@@ -96,7 +100,7 @@ impl RunAdoption {
     fn check_spec(&self, original: &StoredRun) -> Result<(), Status> {
         let kind = original.spec.kind();
         if self.request.spec.kind() != kind {
-            return Err(self.rejection(format!("the stored run is a {kind}")));
+            return Err(self.cannot_resume_error(format!("the stored run is a {kind}")));
         }
 
         if let WorkloadSpec::Job(job) = &self.request.spec
@@ -105,15 +109,15 @@ impl RunAdoption {
         {
             let cause =
                 format!("it has trained {} steps already, and stop.max_steps is {limit}", step.0);
-            return Err(self.rejection(cause));
+            return Err(self.cannot_resume_error(cause));
         }
         Ok(())
     }
 
     async fn check_owner_is_dead(&self, original: &StoredRun) -> Result<(), Status> {
         let is_alive = Heartbeat::is_alive(&self.store, &original.cluster).await;
-        if is_alive.map_err(|error| self.rejection(error))? {
-            return Err(self.rejection(format!(
+        if is_alive.map_err(|error| self.cannot_resume_error(error))? {
+            return Err(self.cannot_resume_error(format!(
                 "another cluster ({}) is still training it: stop it there first",
                 tag_from_marker(&original.cluster)
             )));
@@ -121,14 +125,14 @@ impl RunAdoption {
         Ok(())
     }
 
-    async fn choose_id(&self, cluster_mark: &str) -> Result<Name, StoreError> {
+    async fn choose_id(&self, cluster_marker: &str) -> Result<Name, StoreError> {
         loop {
             let number = {
                 let mut last_number = lock(&self.leadership.adoptions.last_number);
                 *last_number = self.records.applied_index().max(*last_number + 1);
                 *last_number
             };
-            let id = adopted_id(&self.request.name, cluster_mark, number);
+            let id = adopted_id(&self.request.name, cluster_marker, number);
             // A previous leader may have started a copy with this id.
             if !ownership::has_files(&self.store, &id).await? {
                 return Ok(id);
@@ -143,7 +147,7 @@ impl RunAdoption {
         progress: &ProgressSender,
     ) -> Result<AdoptProgress, Status> {
         let copy_result = copy_state(&self.store, &mut run, id, progress).await;
-        let warnings = copy_result.map_err(|error| self.rejection(error))?;
+        let warnings = copy_result.map_err(|error| self.cannot_resume_error(error))?;
 
         run.tags.insert(ADOPTED_FROM_TAG.to_owned(), run.id.to_string());
         run.id = id.clone();
@@ -193,7 +197,7 @@ async fn copy_state(
     let checkpoint_bytes: u64 = checkpoints.iter().rev().take(copy_count).map(|it| it.bytes).sum();
     let total = checkpoint_bytes + files.total_bytes();
     progress.send_modify(|state| *state = Ok(AdoptProgress::Copying { bytes: 0, total }));
-    let count_bytes = |copied_bytes: u64| {
+    let report_copied_bytes = |copied_bytes: u64| {
         progress.send_modify(|state| {
             if let Ok(AdoptProgress::Copying { bytes, .. }) = state {
                 *bytes += copied_bytes;
@@ -208,7 +212,7 @@ async fn copy_state(
         if run.checkpoints.len() == copy_count {
             break;
         }
-        match copy_checkpoint(store, checkpoint, id, &count_bytes).await {
+        match copy_checkpoint(store, checkpoint, id, &report_copied_bytes).await {
             Ok(copy) => run.checkpoints.insert(0, copy),
             Err(error @ (StoreError::Corrupt { .. } | StoreError::NotFound { .. })) => {
                 warnings
@@ -232,7 +236,7 @@ async fn copy_state(
     }
     if !files.entries.is_empty() {
         run.generation = run.generation.max(Generation(1));
-        files.copy_saved(store, id, run.generation, &count_bytes).await?;
+        files.copy_saved(store, id, run.generation, &report_copied_bytes).await?;
     }
     Ok(warnings)
 }

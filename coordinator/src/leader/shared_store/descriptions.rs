@@ -40,9 +40,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct RunDescriptionWriter {
     /// The runs whose description may be outdated, each with the number of its changes.
     pending_runs: watch::Sender<BTreeMap<RecordKey, u64>>,
-    /// The hash of each unfinished run's stored description. Saves writes, since most record
-    /// changes do not affect the description.
+    /// The hash of each unfinished run's stored description, used to skip redundant writes. Most
+    /// record changes do not affect the description.
     unfinished_run_hashes: Mutex<BTreeMap<RecordKey, blake3::Hash>>,
+    /// Whether the latest writes failed or timed out. While this is set, `flush` does not wait.
     is_failing: AtomicBool,
 }
 
@@ -63,6 +64,7 @@ pub(crate) fn description_deletion_for(records: &Records, effect: &Effect) -> Op
     stored_run::needs_description(&run.spec).then(|| Effect::Delete {
         owner: RecordKey::new(KIND_DESCRIPTION, &owner.id),
         workload: workload.clone(),
+        // `model` names the one folder to delete, which here is the description's folder.
         model: Some(keys::run_folder(&stored_run::stored_name(&run), &run.id)),
     })
 }
@@ -149,6 +151,7 @@ impl RunDescriptionWriter {
             None => drop(lock(&self.unfinished_run_hashes).remove(key)),
         }
 
+        // A run that changed again during the write stays pending.
         self.pending_runs.send_modify(|pending_runs| {
             if pending_runs.get(key) == Some(&change_count) {
                 pending_runs.remove(key);
@@ -205,7 +208,8 @@ fn build_description(
     raft: &RaftHandle,
     key: &RecordKey,
 ) -> Result<Option<StoredRun>, StoreRequestError> {
-    // Use a clone, so that the check below reports only archive errors from this call.
+    // `Records` remembers failed reads of archived records. A clone starts without such errors, so
+    // the check below reports only those from this call.
     let records = Records::clone(&raft.records());
     let record = records.read::<Workload<WorkloadSpec>>(&key.kind, &key.id)?;
     let run = record.and_then(|(_, run)| stored_run::describe_run(&records, run));

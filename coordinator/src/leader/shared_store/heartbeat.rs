@@ -43,7 +43,8 @@ pub(crate) async fn run(store: Store, raft: RaftHandle, descriptions: Arc<RunDes
     }
 }
 
-/// Writes a final heartbeat at shutdown, because a run has often ended just before.
+/// Writes a final heartbeat at shutdown. A run often ends just before, so the previous heartbeat
+/// may still show the cluster as busy.
 pub(crate) async fn write_final_heartbeat(
     store: &Store,
     records: &Records,

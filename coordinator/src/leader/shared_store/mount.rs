@@ -8,6 +8,7 @@ use store::Store;
 pub(crate) fn mount_point(store: &Store) -> Option<String> {
     let folder = store.folder()?;
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
+    // The fifth field is the mount point, in which the kernel escapes spaces as `\040`.
     let mount_points =
         mounts.lines().filter_map(|line| Some(line.split(' ').nth(4)?.replace("\\040", " ")));
     mount_points.filter(|point| folder.starts_with(point)).max_by_key(String::len)

@@ -20,7 +20,8 @@ use crate::leader::attempts::with_timeout;
 
 /// Time limit for determining ownership when a cluster first uses a store.
 const OWNERSHIP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time limit for claiming a name. After that, the workload gets a numbered id.
+/// Time limit for claiming a name as a workload id. On a timeout, the workload gets an id with a
+/// numeric suffix instead.
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Determines what this cluster owns in a store that is new to it. Returns `None` if that is
@@ -38,18 +39,18 @@ pub(crate) async fn determine_ownership(
         return None;
     }
 
-    let base = StoreBase::from_records(records)?;
+    let store_base = StoreBase::from_records(records)?;
     let has_history = records.count(KIND_NAME) > 0
         || KINDS.iter().any(|kind| kind.hooks().keeps_sources && records.count(kind.name()) > 0)
         || !records.archive_head().segments.is_empty();
     // A cluster that tags its ids cannot have written the untagged objects.
     let has_untagged_history = has_history
         && recorded_ownership.is_none_or(|recorded_ownership| recorded_ownership.is_first_cluster);
-    let has_written_here = has_untagged_history && base.uri == uri.trim_end_matches('/');
+    let has_written_here = has_untagged_history && store_base.uri == uri.trim_end_matches('/');
 
     match with_timeout(
         OWNERSHIP_TIMEOUT,
-        read_from_store(store, uri, &base.marker, has_written_here),
+        read_from_store(store, uri, &store_base.marker, has_written_here),
     )
     .await
     {
@@ -57,7 +58,7 @@ pub(crate) async fn determine_ownership(
         Err(error) => {
             warn!(%error, "cannot tell whether other clusters use the store; assuming that they do");
             Some(StoreOwnership {
-                marker: base.marker,
+                marker: store_base.marker,
                 has_unowned_objects: true,
                 ..StoreOwnership::default()
             })
@@ -126,6 +127,7 @@ pub(crate) async fn is_owned_by_other_cluster(
     cluster_ownership: Option<&StoreOwnership>,
     id: &str,
 ) -> Result<bool, StoreError> {
+    // Only plain names are claimed, so an id with a numeric suffix has no claim to check.
     let is_numbered = id.rsplit('-').next().is_some_and(|word| word.parse::<u64>().is_ok());
     let Some(cluster_ownership) = cluster_ownership.filter(|_| !is_numbered) else {
         return Ok(false);

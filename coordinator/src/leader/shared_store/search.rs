@@ -1,4 +1,5 @@
-//! Finds runs that are described in the store but have no record in this cluster.
+//! Finds runs that have a description (a JSON file from which they can be resumed) in the object
+//! store, but no record in this cluster.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -30,7 +31,9 @@ pub(crate) async fn find_stored_runs(
     permissions: &Permissions,
     filter: &RunFilter,
 ) -> Result<StoredRuns, StoreRequestError> {
-    let Some(base) = StoreBase::from_records(records) else { return Ok(StoredRuns::default()) };
+    let Some(store_base) = StoreBase::from_records(records) else {
+        return Ok(StoredRuns::default());
+    };
     let folder = match filter {
         RunFilter::Name(name) => keys::runs_named(name),
         RunFilter::All | RunFilter::Id(_) => keys::RUNS_FOLDER.to_owned(),
@@ -51,7 +54,7 @@ pub(crate) async fn find_stored_runs(
     unrecorded_keys.truncate(MAX_RUNS);
     for batch in unrecorded_keys.chunks(MAX_CONCURRENT_READS) {
         let reads: Vec<_> =
-            batch.iter().map(|key| read_description(store, key, &base.uri)).collect();
+            batch.iter().map(|key| read_description(store, key, &store_base.uri)).collect();
         for result in join_all(reads).await {
             match result {
                 Ok(run) => response.runs.push(run),
@@ -62,10 +65,11 @@ pub(crate) async fn find_stored_runs(
         }
     }
 
-    // Our own runs lack a record while they are being deleted, or if they are newer than the restored backup.
+    // Hide this cluster's own runs, which normally lack a record only while they are being deleted.
+    // After a restore, show them, because they may be newer than the backup.
     let is_restored = RaftMembership::from_records(records)
         .is_some_and(|members| !members.restored_from.is_empty());
-    response.runs.retain(|run| run.cluster != base.marker || is_restored);
+    response.runs.retain(|run| run.cluster != store_base.marker || is_restored);
     response.runs.retain(|run| permissions.has_role(Role::Viewer, &run.project));
     if !permissions.is_administrator && *filter == RunFilter::All {
         response.read_errors.clear();
@@ -95,7 +99,7 @@ async fn unrecorded_run_keys(
         listing.sort_by_key(|(_, written_ms)| Reverse(*written_ms));
         Ok(listing.into_iter().map(|(key, _)| key).collect())
     };
-    // Each id may need a blocking query of the index.
+    // Looking up an archived record blocks on the archive index, so stay off the async runtime.
     store::run_off_runtime(select).await
 }
 

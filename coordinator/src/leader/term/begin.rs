@@ -20,7 +20,7 @@ use crate::leader::shared_store::ownership;
 use crate::leader::tasks::TaskRunner;
 use crate::raft_node::{ProposeError, RaftHandle};
 
-/// The delay before the next term if a store that may have moved does not respond.
+/// The delay before the next term, if `store.uri` has changed and the new store cannot be used.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl LeaderTerm {
@@ -68,7 +68,7 @@ impl LeaderTerm {
 
         if options.is_active {
             options.gc.catch_up_after_election();
-            let deletions = options.gc.clone().finish_deletions(leadership.clone());
+            let deletions = options.gc.clone().run_deletion_loop(leadership.clone());
             tokio::spawn(leadership.term_ended.clone().run_until_cancelled_owned(deletions));
             options.audit_log.spawn_flusher(leadership.clone());
             tokio::spawn(options.archiver.clone().run(leadership.clone()));
@@ -83,13 +83,13 @@ impl LeaderTerm {
             status,
             raft_term,
             audit_appender: AuditAppender::new(&records),
-            audit_attempt: None,
+            audited_command: None,
             records,
             pending_commits: VecDeque::new(),
             transaction_count: 0,
-            records_shared_at: 0,
+            transaction_count_at_reuse: 0,
             lag: InputLag::new(now),
-            last_reason: String::new(),
+            last_logged_reason: String::new(),
             options,
             leadership,
             epoch,
@@ -114,8 +114,8 @@ async fn check_archive_index(options: &TermOptions, records: &Records) -> Result
     Ok(result.map(drop).map_err(|error| coordinator_core::ArchiveUnavailable(error.to_string()))?)
 }
 
-/// Updates the records for the configured store. Must run before any decision, so that none refers
-/// to a previous store.
+/// Updates the records for the configured store. Must run first, so that no decision refers to a
+/// previous store.
 async fn sync_with_configured_store(
     options: &TermOptions,
     leadership: &LeaderHandle,
@@ -123,20 +123,20 @@ async fn sync_with_configured_store(
 ) -> Result<(), TermEnded> {
     let store = &options.flight_logs.store;
     let uri = options.leader.store_uri.as_str();
-    let base = match StoreBase::from_records(records) {
-        Some(base) => base,
+    let store_base = match StoreBase::from_records(records) {
+        Some(store_base) => store_base,
         None => {
-            let base = StoreBase::initial(records, uri, store::nonce());
+            let store_base = StoreBase::initial(records, uri, store::nonce());
             let transaction =
-                Transaction { writes: vec![base.to_write()], ..Transaction::default() };
+                Transaction { writes: vec![store_base.to_write()], ..Transaction::default() };
             commit_at_startup(&options.raft, records, transaction).await?;
-            base
+            store_base
         }
     };
 
     let transactions = match crate::store_relocation::relocation_transactions(
         records,
-        base,
+        store_base,
         (store, uri),
         &leadership.term_ended,
     )

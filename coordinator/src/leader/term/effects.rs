@@ -1,4 +1,4 @@
-//! Executes the effects of committed decisions.
+//! Executes the *effects* of committed decisions: the I/O that the leader's state machine requests.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ use crate::leader::hub_tokens;
 use crate::leader::shared_store::ownership;
 use crate::rpc::identity;
 
-/// Returns whether the effect starts an asynchronous replica. Such a replica needs its queue
-/// folder, which must be assigned first.
+/// Returns whether the effect starts a replica for asynchronous inference. The store folder for its
+/// request queue must be assigned before it starts.
 pub(super) fn starts_async_replica(effect: &Effect) -> bool {
     let Effect::Send { message: CoordinatorMessage::Start { assignment, .. }, .. } = effect else {
         return false;
@@ -41,7 +41,8 @@ impl LeaderTerm {
                 }
             }
             Effect::Publish { job, event } => {
-                // Every command gets a secret, because its processes may turn out to be ranks.
+                // Drop the secrets of a workload that is no longer active. Even a user's own
+                // program has a secret, because its processes may turn out to be training ranks.
                 if let JobEvent::Status(status) = &event
                     && !status.phase.is_active()
                 {
@@ -54,8 +55,8 @@ impl LeaderTerm {
                 self.adopt_unrecorded_checkpoints(job, generation, after)
             }
             Effect::Diagnose { job, generation } => self.diagnose_hang(job, generation),
-            Effect::CollectGarbage { job, ended_generation: ended } => {
-                self.options.gc.request_collection(job, ended)
+            Effect::CollectGarbage { job, ended_generation } => {
+                self.options.gc.request_collection(job, ended_generation)
             }
             Effect::Delete { owner, workload, model } => {
                 self.options.gc.delete_objects(owner, workload, model)
@@ -69,8 +70,8 @@ impl LeaderTerm {
                 );
                 self.tasks.start(self.leadership.clone(), ticket, owner, task);
             }
-            Effect::PlaceTask { ticket, placement: place } => {
-                self.tasks.assign_placement(ticket, place, &self.sessions)
+            Effect::PlaceTask { ticket, placement } => {
+                self.tasks.assign_placement(ticket, placement, &self.sessions)
             }
             Effect::CancelTask { ticket } => self.tasks.cancel(ticket),
             Effect::ForgetSecret { job, generation } => self.secrets.remove_up_to(&job, generation),
@@ -78,7 +79,8 @@ impl LeaderTerm {
         Ok(())
     }
 
-    /// Fills in a message's tenant and secrets, and sends it to a worker.
+    /// Fills in a message's secrets and tenant (the task's project and its access), and sends it to
+    /// a worker.
     pub(super) fn send_to_worker(
         &mut self,
         session: SessionId,
@@ -144,8 +146,9 @@ impl LeaderTerm {
         Ok(())
     }
 
-    /// Claims the names that the last decision requested. The results come back as inputs.
-    pub(super) fn start_claims(&mut self) {
+    /// Reserves in the shared object store the workload names that the last decision requested. The
+    /// results come back as inputs.
+    pub(super) fn start_name_claims(&mut self) {
         for name in self.leader.take_claim_requests() {
             let store = self.options.flight_logs.store.clone();
             let records = self.options.raft.records();
@@ -167,7 +170,8 @@ impl LeaderTerm {
         });
     }
 
-    /// Compares the flight logs of a hanging job's ranks. The result comes back as an input.
+    /// Compares the flight logs (recent operations) of a hanging job's ranks, to find the stuck
+    /// rank. The result comes back as an input.
     fn diagnose_hang(&self, job: Name, generation: Generation) {
         let records = self.options.raft.records();
         let read_workload =
@@ -191,7 +195,8 @@ impl LeaderTerm {
                     Err(status) => (None, format!("no flight logs: {}", status.message())),
                 };
 
-            // Capture the suspect rank's stacks now, because it is killed afterwards.
+            // Capture the suspect rank's stacks now, because it is killed afterwards. `true` also
+            // saves them to the store.
             let dumps = match suspect {
                 None => Ok(Vec::new()),
                 suspect_rank => {
@@ -201,8 +206,8 @@ impl LeaderTerm {
                 }
             };
             let dumps = dumps.unwrap_or_default();
-            if let Some(innermost) = dumps.first().and_then(StackDump::summary) {
-                text = format!("{text}; its {innermost}");
+            if let Some(stack_summary) = dumps.first().and_then(StackDump::summary) {
+                text = format!("{text}; its {stack_summary}");
             }
 
             // If the term has ended, the next leader repeats the diagnosis.

@@ -1,6 +1,8 @@
-//! Measures how far the leader is behind its input queue. That time must not count against worker
-//! leases: heartbeats wait in the same queue, and expired workers reconnect, which makes the queue
-//! even longer.
+//! Measures how far the leader is behind its input queue.
+//!
+//! This lag must not count against worker leases, because heartbeats wait in the same queue.
+//! Healthy workers would otherwise lose their leases and reconnect, which would make the queue even
+//! longer.
 
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use coordinator_core::Millis;
 pub(super) const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 
 pub(super) struct InputLag {
-    /// All inputs before this time have been read, or their delay has been reported to the core.
+    /// All inputs before this time have been read, or their delay has been reported as a pause.
     caught_up_to: Millis,
     /// When the queue length was last sampled.
     sampled_at: Millis,
@@ -35,7 +37,8 @@ impl InputLag {
         }
     }
 
-    /// Returns the pause to report to the core before its next decision, and resets the lag.
+    /// Returns the pause in milliseconds that the leader must account for before its next decision,
+    /// and resets the lag.
     pub(super) fn take_pause(&mut self, now: Millis) -> Option<u64> {
         self.pause_ms(now).inspect(|_| self.caught_up_to = now)
     }

@@ -47,11 +47,16 @@ pub(super) struct CodeFilter {
 impl CodeFilter {
     /// `included` is the step's own `code` list. Paths mentioned in the step's action are always
     /// included.
-    pub(super) fn new(included: Option<&Vec<String>>, not_code: &[String], action: &Value) -> Self {
+    pub(super) fn new(
+        included: Option<&Vec<String>>,
+        non_code_paths: &[String],
+        action: &Value,
+    ) -> Self {
+        // `false`: the search starts outside any field that holds paths.
         let mentioned_paths = paths_in(action, false);
         let is_mentioned =
             |prefix: &&String| mentioned_paths.iter().any(|it| Path::new(it).starts_with(prefix));
-        let excluded = not_code.iter().filter(|it| !is_mentioned(it)).cloned().collect();
+        let excluded = non_code_paths.iter().filter(|it| !is_mentioned(it)).cloned().collect();
         Self {
             included: included.map(|included| [included.clone(), mentioned_paths].concat()),
             excluded,
@@ -85,8 +90,10 @@ impl SourceIndex {
         for (path, entry) in tree.entries.iter().chain(&resolved_tree.entries) {
             let digest = match entry {
                 TreeEntry::File(file) => {
-                    let is_script = path.ends_with(".py") && file.bytes > 0;
-                    index.python_files.extend(is_script.then(|| (path.clone(), file.key.clone())));
+                    let is_python_file = path.ends_with(".py") && file.bytes > 0;
+                    index
+                        .python_files
+                        .extend(is_python_file.then(|| (path.clone(), file.key.clone())));
 
                     let extension = Path::new(path).extension();
                     if (1..=MAX_TEXT_FILE_BYTES).contains(&file.bytes)
@@ -96,10 +103,13 @@ impl SourceIndex {
                     {
                         index.text_files.insert(path.clone(), file.key.clone());
                     }
+                    // The digest includes the executable bit.
                     format!("{} {}", file.hash(), file.mode & 0o100)
                 }
                 TreeEntry::Link { target } => target.clone(),
                 TreeEntry::Folder => {
+                    // Index only empty folders. `0` follows `/` in ASCII, so this range covers all
+                    // paths below the folder.
                     let children = tree.entries.range(format!("{path}/")..format!("{path}0"));
                     if children.count() > 0 {
                         continue;
@@ -192,7 +202,8 @@ impl SourceIndex {
     /// Adds the local modules that the script at `path` imports.
     fn add_modules(&self, path: &str, script: &str, included: &mut Vec<String>) {
         for module in imported_modules(script) {
-            // Any folder may be in the search path.
+            // Match the module name in every folder, since any of them may be on Python's search
+            // path.
             for candidate in self.python_files.keys() {
                 let is_imported = match module {
                     "" => Path::new(path)
@@ -226,10 +237,10 @@ fn imported_modules(script: &str) -> BTreeSet<&str> {
 
 /// Returns the words in a resolved action that may be source paths, as in `--config=a.yaml`,
 /// `sh -c './a.sh; ./b.sh'` or `python -m lib.train`.
-fn paths_in(value: &Value, has_paths: bool) -> Vec<String> {
+fn paths_in(value: &Value, is_in_path_field: bool) -> Vec<String> {
     const PATH_FIELDS: [&str; 5] = ["argv", "environment", "image", "python", "space"];
     match value {
-        Value::String(text) if has_paths => {
+        Value::String(text) if is_in_path_field => {
             let words = text.split(|it: char| it.is_whitespace() || "=,:;&|<>()'\"".contains(it));
             let words = words.chain([text.as_str()]).map(|word| word.trim_start_matches("./"));
             let candidate_paths = |word: &str| {
@@ -244,24 +255,27 @@ fn paths_in(value: &Value, has_paths: bool) -> Vec<String> {
             };
             words.flat_map(candidate_paths).filter(|word| !word.is_empty()).collect()
         }
-        Value::Array(items) => items.iter().flat_map(|it| paths_in(it, has_paths)).collect(),
+        Value::Array(items) => items.iter().flat_map(|it| paths_in(it, is_in_path_field)).collect(),
         Value::Object(fields) => fields
             .iter()
-            .flat_map(|(name, it)| paths_in(it, has_paths || PATH_FIELDS.contains(&name.as_str())))
+            .flat_map(|(name, it)| {
+                paths_in(it, is_in_path_field || PATH_FIELDS.contains(&name.as_str()))
+            })
             .collect(),
         _ => Vec::new(),
     }
 }
 
 /// Returns the packages, with versions, in the shell's active Python environment.
-pub(super) fn installed_packages(shell: &BTreeMap<String, String>) -> BTreeSet<String> {
+pub(super) fn installed_packages(shell_variables: &BTreeMap<String, String>) -> BTreeSet<String> {
     let list_dir = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
     let active_environments =
-        ACTIVE_ENVIRONMENT_VARIABLES.iter().filter_map(|name| shell.get(*name));
+        ACTIVE_ENVIRONMENT_VARIABLES.iter().filter_map(|name| shell_variables.get(*name));
     let python_dirs =
         active_environments.flat_map(|folder| list_dir(&Path::new(folder).join("lib")));
     let entries = python_dirs.flat_map(|python| list_dir(&python.path().join("site-packages")));
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    // Each package has a `.dist-info` or `.egg-info` entry, whose name includes its version.
     names.filter(|name| name.ends_with("-info")).collect()
 }
 

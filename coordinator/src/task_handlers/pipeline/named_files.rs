@@ -1,10 +1,12 @@
 //! Tracks a step's *named files*: those mentioned in its arguments, variables and scripts. We
 //! cannot know whether the step reads or writes them.
 //!
-//! Named files are therefore not part of the cache key. A result is cached only if the files that
-//! existed before the step are unchanged, and is reused only while they stay as the step left them.
-//! The exception is a log that the step appended to, which may keep growing. Any other file may
-//! have grown because a producer added rows.
+//! Named files are therefore not part of the cache key. Instead, a result is cached only if the
+//! step did not change any named file that already existed. It is reused only while the named files
+//! stay as the step left them.
+//!
+//! The exception is a log file that the step appended to, which may keep growing. Growth of any
+//! other file counts as a change, because it may be new input data.
 
 use std::fs::File;
 use std::io::Read;
@@ -22,10 +24,12 @@ const MAX_LOG_BYTES: u64 = 16 << 20;
 
 impl StepCache {
     /// Records the digests of the named files before the step runs.
-    pub(super) async fn digest_named_before_run(
+    pub(super) async fn digest_named_files_before_run(
         &self,
         inputs: &mut StepInputs,
     ) -> Result<(), String> {
+        // A step that reads a completion marker, such as `_SUCCESS`, also depends on the folder
+        // around it.
         let marker_folders = Vec::from_iter(inputs.data.iter().filter_map(folder_of_marker));
         marker_folders
             .into_iter()
@@ -39,7 +43,8 @@ impl StepCache {
                 return Err(format!("{} is not in a bucket or a folder of its project", file.uri));
             }
 
-            // The cluster's own files change all the time.
+            // Skip a guessed path (text that merely looks like a path) if it contains the cluster's
+            // store, whose files change all the time.
             let store = Path::new(&self.section.uri);
             if is_outside_project || (file.is_guess && store.starts_with(&file.uri)) {
                 inputs.mark_unchecked(display_path(&file.uri).to_owned());
@@ -68,7 +73,7 @@ impl StepCache {
 
     /// Records the digests of the named files after the step has run. The error explains why its
     /// result cannot be cached.
-    pub(super) async fn digest_named_after_run(
+    pub(super) async fn digest_named_files_after_run(
         &self,
         inputs: &mut StepInputs,
     ) -> Result<(), String> {
@@ -93,8 +98,8 @@ impl StepCache {
         cached_inputs: &mut StepInputs,
         current_inputs: &StepInputs,
     ) -> Result<Option<String>, String> {
-        // A newly named file counts as a change, such as the folder of a marker that an earlier
-        // step rewrote.
+        // A file that the cached run did not name counts as a change. For example, a folder is
+        // newly named when an earlier step has rewritten a completion marker in it.
         if let Some(new_file) = current_inputs
             .mentioned
             .iter()
@@ -151,7 +156,7 @@ fn display_path(uri: &str) -> &str {
 }
 
 /// If a file is a completion marker (empty, or named like `_SUCCESS`), returns its folder and
-/// whether that is a local path.
+/// whether that is a local path. Callers treat a local folder as a guessed path.
 fn folder_of_marker(
     DataLocation { uri, digest, is_guess, .. }: &DataLocation,
 ) -> Option<(String, bool)> {

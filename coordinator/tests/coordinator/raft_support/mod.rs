@@ -18,7 +18,8 @@ use tokio_stream::wrappers::TcpListenerStream;
 
 use crate::support::with_timeout;
 
-/// Returns a transaction that creates counter `number`, with a request id derived from it.
+/// Returns a transaction that creates a *counter*: a trivial test record that holds `number`. The
+/// request id is derived from the number.
 pub fn create_counter(number: u64) -> Transaction {
     let key = counter_key(number);
     Transaction {
@@ -96,8 +97,12 @@ impl RaftTestGroup {
         Self::start_some(count, &(0..count).collect::<Vec<_>>(), snapshot_entries).await
     }
 
-    /// Creates a group of `count` nodes, but starts only those in `started`.
-    pub async fn start_some(count: usize, started: &[usize], snapshot_entries: u64) -> Self {
+    /// Creates a group of `count` nodes, but starts only those in `started_indexes`.
+    pub async fn start_some(
+        count: usize,
+        started_indexes: &[usize],
+        snapshot_entries: u64,
+    ) -> Self {
         let root = tempfile::tempdir().expect("a folder");
         let mut listeners = Vec::new();
         let mut members = Vec::new();
@@ -114,7 +119,7 @@ impl RaftTestGroup {
         let nodes = (0..count).map(|_| None).collect();
         let mut group = Self { root, members, nodes, snapshot_entries };
         let listeners = listeners.into_iter().enumerate();
-        for (index, listener) in listeners.filter(|(index, _)| started.contains(index)) {
+        for (index, listener) in listeners.filter(|(index, _)| started_indexes.contains(index)) {
             group.start_on(index, listener).expect("starts");
         }
         group
@@ -188,8 +193,8 @@ impl RaftTestGroup {
         with_timeout("a commit", async {
             loop {
                 let leader = self.leader().await;
-                let deadline = Duration::from_secs(5);
-                match self.handle(leader).propose(transaction.clone(), deadline).await {
+                let timeout = Duration::from_secs(5);
+                match self.handle(leader).propose(transaction.clone(), timeout).await {
                     Ok(outcome) => return outcome,
                     Err(ProposeError::NotLeader { .. } | ProposeError::Timeout) => {
                         tokio::task::yield_now().await;

@@ -185,6 +185,7 @@ impl CoordinatorGroup {
     }
 }
 
+/// Builds a worker's first message. `tasks` are the tasks that it is already running.
 pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
     WorkerHello {
         supports_offloads: false,
@@ -213,7 +214,7 @@ pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
 
 /// The worker's end of a session.
 pub struct FakeWorker {
-    frames: mpsc::Sender<WorkerFrame>,
+    frame_tx: mpsc::Sender<WorkerFrame>,
     inbound: Streaming<CoordinatorFrame>,
     sequence: u64,
     acknowledged: u64,
@@ -237,14 +238,14 @@ impl FakeWorker {
         let channel =
             endpoint.connect().await.map_err(|error| Status::unavailable(error.to_string()))?;
 
-        let (frames, outbound) = mpsc::channel(64);
+        let (frame_tx, outbound) = mpsc::channel(64);
         let mut request = Request::new(ReceiverStream::new(outbound));
         let token = token_metadata(&Secret::new(token)).expect("a token");
         request.metadata_mut().insert(TOKEN_KEY, token);
         let inbound = WorkerSessionClient::new(channel).attach(request).await?.into_inner();
 
         let mut worker =
-            Self { frames, inbound, sequence: 0, acknowledged: 0, buffered_orders: Vec::new() };
+            Self { frame_tx, inbound, sequence: 0, acknowledged: 0, buffered_orders: Vec::new() };
         worker.send(WorkerMessage::Hello(Box::new(hello))).await;
         match worker.next_order().await? {
             CoordinatorMessage::Welcome { .. } => Ok(worker),
@@ -289,7 +290,7 @@ impl FakeWorker {
         self.sequence += 1;
         let frame = WorkerFrame { sequence: self.sequence, json };
         // If the session is closed, the next read reports it.
-        let _ = self.frames.send(frame).await;
+        let _ = self.frame_tx.send(frame).await;
         self.sequence
     }
 
@@ -373,8 +374,9 @@ impl FakeWorker {
         }
     }
 
-    /// Takes all of a job's ranks (its *gang*) from their start orders to running on this worker.
-    /// Returns the tasks in rank order, and the gang's secret.
+    /// Simulates the startup of all of a job's ranks (its *gang*) on this worker, until they are
+    /// running. Returns the tasks in rank order, and the secret with which the ranks authenticate
+    /// each other.
     pub async fn run_gang(&mut self, ranks: u32) -> (Vec<TaskId>, String) {
         let mut tasks = BTreeMap::new();
         let mut secrets = Vec::new();
@@ -480,7 +482,8 @@ pub fn folder_contains(folder: &Path, needle: &[u8]) -> bool {
     })
 }
 
-pub const GENERATION: Generation = Generation(1);
+/// The generation of a job whose ranks have never been restarted.
+pub const FIRST_GENERATION: Generation = Generation(1);
 
 pub type RawClient = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
 

@@ -1,11 +1,11 @@
 //! Reads and writes Parcae's spot traces, in which each line is an event that adds or removes named
 //! nodes.
 //!
-//! Each line of `aws/traces/*/trace_{hh,hl,lh,ll}_*.txt` of <https://github.com/JF-D/Parcae> is a
-//! JSON array `[milliseconds, operation, {"nodes": [names], "duration": milliseconds, …}]`. The
-//! operations `add` and `remove` change the set of nodes; `no-op` and `migration` do not. Lines that
-//! begin with `#` are ignored, as in its replayer, and so are other keys.
-//! The last line's `duration` ends the trace.
+//! The traces are in <https://github.com/JF-D/Parcae>, at `aws/traces/*/trace_{hh,hl,lh,ll}_*.txt`.
+//! Each line is a JSON array `[milliseconds, operation, {"nodes": [names], "duration":
+//! milliseconds, …}]`, in which other keys are ignored. The operations `add` and `remove` change
+//! the set of nodes; `no-op` and `migration` do not. Lines that begin with `#` are ignored, as in
+//! Parcae's own replayer. The trace ends once the last line's `duration` has elapsed.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::trace::{MAX_NODES, MAX_TRACE_MS, NodeCountChange, Trace, TraceError};
 
+/// One line of a trace. The first field is the event's time in milliseconds.
 #[derive(Deserialize, Serialize)]
 struct TraceEvent(u64, Operation, EventDetails);
 

@@ -110,14 +110,15 @@ fn sample_fault(kind: FaultKind, rng: &mut Random) -> Fault {
         FaultKind::FillDisk => (2_000, 8_000),
     };
 
-    // Draw both values for every kind, so that changing one kind does not change later faults.
+    // Draw both values even for kinds that do not use them. Every fault then consumes the same
+    // amount of randomness, so changing one kind does not change later faults.
     let duration = Duration::from_millis(rng.between(low_ms, high_ms));
-    let percent = rng.between(30, 80) as u8;
+    let stopped_percent = rng.between(30, 80) as u8;
     let is_throttling = matches!(kind, FaultKind::Slow | FaultKind::ThrottleStore);
     Fault {
         kind,
         duration: (high_ms > 0).then_some(duration),
-        stopped_percent: if is_throttling { percent } else { 0 },
+        stopped_percent: if is_throttling { stopped_percent } else { 0 },
     }
 }
 

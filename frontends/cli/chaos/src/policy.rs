@@ -1,4 +1,5 @@
-//! The recovery policies that the goodput simulator compares, and their time costs.
+//! The recovery policies that the simulator compares, and their time costs. Policies are compared
+//! by *goodput*: the fraction of the available node time that produces useful work.
 //!
 //! The times of other systems are published figures or assumptions. They were not measured here.
 
@@ -128,14 +129,15 @@ impl RecoveryPolicy {
 /// The step time of a large model.
 const STEP_TIME: Duration = seconds(5);
 
-/// Returns the policies of the comparison table: first the assumed ones, from slowest to fastest
-/// recovery, then the measured ones.
+/// Returns the policies to compare: first those with assumed times, from slowest to fastest
+/// recovery, and then those with measured times.
 pub fn reference_policies() -> Vec<RecoveryPolicy> {
     vec![
         RecoveryPolicy::restart_all(seconds(30 * 60)),
         RecoveryPolicy::restart_all(seconds(5 * 60)),
         RecoveryPolicy::replace_processes("replace in 90 s, lose one step", seconds(90)),
         RecoveryPolicy::replace_processes("migrate in 20 s, lose one step", seconds(20)),
+        // The argument is whether the policy uses preemption notices.
         RecoveryPolicy::cohort(false),
         RecoveryPolicy::cohort(true),
         RecoveryPolicy::cohort_measured(false),

@@ -1,7 +1,8 @@
 //! Generates synthetic spot traces from a seed, matching the statistics of published traces.
 //!
-//! The published files cannot be redistributed. The samples reproduce the factors that determine a
-//! job's goodput: how often nodes are lost, how many at a time, and how long no node is available.
+//! The published files cannot be redistributed. The samples reproduce the factors that determine
+//! how much useful work a job gets done: how often nodes are lost, how many at a time, and how long
+//! no node is available.
 
 use crate::random::Random;
 use crate::trace::{Trace, TraceError};
@@ -114,7 +115,9 @@ fn generate_probe_counts(rng: &mut Random) -> Vec<u32> {
     let mut counts = Vec::with_capacity(PROBE_COUNT);
     let mut availability = ZoneAvailability::None;
     while counts.len() < PROBE_COUNT {
-        // The published traces repeat each probe over three or four ticks, so no state is shorter.
+        // The published traces repeat each measurement for three or four ticks, so every state
+        // lasts at least three ticks.
+        // Each transition is the next state and its probability in percent.
         let (mean_dwell_ticks, transitions) = match availability {
             ZoneAvailability::None => {
                 (24.0, [(ZoneAvailability::All, 60), (ZoneAvailability::Some, 40)])
@@ -146,8 +149,8 @@ fn generate_probe_counts(rng: &mut Random) -> Vec<u32> {
 /// Generates the node count for each minute of an hour.
 fn generate_minute_counts(profile: &HourProfile, rng: &mut Random) -> Vec<u32> {
     let event_count = profile.shrink_events + profile.growth_events;
-    // Events fall on distinct minutes. The first five have none, since a job could not have started
-    // yet.
+    // Shuffle the minutes, so that each event gets its own. The first five minutes have no event,
+    // since a job could not have started yet.
     let mut minutes: Vec<usize> = (5..60).collect();
     for index in (1..minutes.len()).rev() {
         minutes.swap(index, rng.below(index as u64 + 1) as usize);

@@ -1,10 +1,15 @@
-//! Calculates the goodput of an elastic data-parallel job for a trace and a recovery policy.
+//! Calculates the *goodput* (the useful fraction of the available node time) of an elastic
+//! data-parallel job, for a spot availability trace and a recovery policy.
 //!
 //! Work is proportional to the number of nodes. Every change of that number stalls all nodes. If a
-//! change comes during a stall, the longer of the two stalls applies. Losing a node loses the current
-//! step, or all work since the last checkpoint if the policy restarts all ranks or no node is left.
-//! At the end of the trace, work counts if it is in a checkpoint or in the memory of a node. The
-//! model ignores differences between nodes, and that another batch size may train worse.
+//! change comes during a stall, the longer of the two stalls applies.
+//!
+//! Losing a node normally loses only the current step. If the policy restarts all ranks, or no node
+//! is left, it loses all work since the last checkpoint. At the end of the trace, work counts if it
+//! is in a checkpoint or in the memory of a node.
+//!
+//! The model ignores differences between nodes, and any effect of a changed batch size on training
+//! quality.
 
 use std::time::Duration;
 
@@ -110,6 +115,7 @@ impl SimulatedJob<'_> {
             }
             _ if nodes > previous_nodes => policy.grow_time,
             _ => policy.stall_with_notice.unwrap_or_else(|| {
+                // A job that is already stalled has no step in progress to lose.
                 if remaining_stall.is_zero() {
                     self.discard_recent_work(policy.step_time.as_secs_f64());
                 }

@@ -1,10 +1,10 @@
 //! Reads and writes SkyPilot's spot traces, which record how many instances of one type were
 //! available at each probe.
 //!
-//! One JSON object, as <https://github.com/skypilot-org/spot-traces> describes it:
-//! `{"metadata": {"gap_seconds": 300}, "data": [0, 3, 16]}`. Each number is the count at one probe and
-//! holds until the next. `data` may also be a list of such lists, one for each zone or node, which
-//! are added up. Other keys are ignored.
+//! A trace is one JSON object, as described at <https://github.com/skypilot-org/spot-traces>:
+//! `{"metadata": {"gap_seconds": 300}, "data": [0, 3, 16]}`. Each number is the count at one probe
+//! and holds until the next probe. `data` may also contain one such list per zone or node, in which
+//! case the lists are summed. Other keys are ignored.
 
 use std::fmt;
 
@@ -36,10 +36,10 @@ pub fn parse(text: &str) -> Result<Trace, TraceError> {
         .collect();
     let file: TraceFile = serde_json::from_str(&without_comments)
         .map_err(|error| TraceError::from_json_error(1, &error))?;
-    let ProbeInterval(gap_ms) = file.metadata.gap_seconds;
+    let ProbeInterval(probe_interval_ms) = file.metadata.gap_seconds;
     let NodeCounts(counts) = file.data;
 
-    let end_ms = (counts.len() as u64).saturating_mul(gap_ms);
+    let end_ms = (counts.len() as u64).saturating_mul(probe_interval_ms);
     if end_ms > MAX_TRACE_MS {
         let days = end_ms / 86_400_000;
         return Err(TraceError::new(
@@ -51,7 +51,7 @@ pub fn parse(text: &str) -> Result<Trace, TraceError> {
     let changes = counts
         .into_iter()
         .enumerate()
-        .map(|(index, nodes)| NodeCountChange { at_ms: index as u64 * gap_ms, nodes });
+        .map(|(index, nodes)| NodeCountChange { at_ms: index as u64 * probe_interval_ms, nodes });
     Ok(Trace::new(changes, end_ms))
 }
 

@@ -30,7 +30,8 @@ impl TraceError {
     /// Converts an error from parsing JSON that starts at `line` of the file.
     pub(crate) fn from_json_error(line: usize, error: &serde_json::Error) -> Self {
         let text = error.to_string();
-        // Drop serde's line number, which is wrong when the file is parsed one line at a time.
+        // Drop serde's line number from the message, because it is relative to the parsed text and
+        // not to the file.
         let message = text.split(" at line ").next().unwrap_or_default();
         let line = line + error.line().saturating_sub(1);
         Self::new(line, format!("column {}: {message}", error.column()))

@@ -1,4 +1,7 @@
 //! The flags of `cluster bench`.
+//!
+//! The operation `reduce_lanes` sums the gradients of *lanes*, the fixed slices into which a batch
+//! is split.
 
 use std::path::PathBuf;
 

@@ -1,5 +1,5 @@
-//! The measurement flags of `cluster bench collective`, and its retired flags, which have no
-//! effect.
+//! The measurement flags of `cluster bench collective`, and its *retired* flags: those of an
+//! earlier release, which are still accepted but have no effect.
 
 use std::path::PathBuf;
 

@@ -47,6 +47,7 @@ impl BudgetFlags {
     /// Updates `budget` with the flags that are set.
     pub fn apply_to(&self, budget: &mut Budget) {
         match self.budget {
+            // `--budget none` also resets the other budget settings.
             Some(None) => *budget = Budget::default(),
             Some(amount) => budget.amount = amount,
             None => {}
@@ -82,6 +83,7 @@ impl CleanupFlags {
         rules.delete_models_after = self.delete_models_after.unwrap_or(rules.delete_models_after);
         rules.move_after = self.move_after.unwrap_or(rules.move_after);
 
+        // A storage class only applies to a move rule, so removing that rule removes the class too.
         let previous_class = rules.storage_class.take().filter(|_| rules.move_after.is_some());
         rules.storage_class = self.storage_class.clone().or(previous_class);
     }

@@ -13,16 +13,17 @@ pub struct StartsOwnCluster(pub bool);
 
 impl FromArgMatches for StartsOwnCluster {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let starts_cluster = matches.subcommand().is_some_and(|(name, sub_matches)| {
-            // Subcommands such as `coordinator list` connect to a running cluster.
-            CLUSTER_STARTING_COMMANDS.contains(&name)
-                && (name != "coordinator" || sub_matches.subcommand().is_none())
-        });
+        let is_cluster_starting_command =
+            matches.subcommand().is_some_and(|(name, sub_matches)| {
+                // Subcommands such as `coordinator list` connect to a running cluster.
+                CLUSTER_STARTING_COMMANDS.contains(&name)
+                    && (name != "coordinator" || sub_matches.subcommand().is_none())
+            });
         let is_local = std::iter::successors(matches.subcommand(), |(_, sub_matches)| {
             sub_matches.subcommand()
         })
         .any(|(_, sub_matches)| matches!(sub_matches.try_get_one::<bool>("local"), Ok(Some(true))));
-        Ok(Self(starts_cluster || is_local))
+        Ok(Self(is_cluster_starting_command || is_local))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

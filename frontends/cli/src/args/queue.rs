@@ -39,6 +39,7 @@ impl QuotaFlags {
     pub fn apply_to(&self, quota: &mut Quota) {
         quota.gpus = self.gpus.map_or(quota.gpus, |OrNone(gpus)| gpus);
         quota.cpus = self.cpus.map_or(quota.cpus, |OrNone(cpus)| cpus);
+        // The defaults (borrowing allowed, weight 1) are stored as `None`.
         quota.borrow = self.borrow.or(quota.borrow).filter(|borrows| !borrows);
         quota.weight = self.weight.or(quota.weight).filter(|weight| weight.get() > 1);
         quota.priority_max = self.priority_max.map_or(quota.priority_max, |OrNone(max)| max);

@@ -1,5 +1,8 @@
 //! The arguments of `cluster chaos replay` and `cluster chaos sample`, which work with spot
 //! availability traces.
+//!
+//! `--scale true` is not a boolean. It means true scale: real worker processes instead of a
+//! simulation.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,5 @@
-//! The flags of `cluster run`.
+//! The flags of `cluster run`, which runs a user's program on the cluster. The help calls such a
+//! workload a "command". A "slot" is a worker's capacity for one process.
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;

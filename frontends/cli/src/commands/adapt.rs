@@ -64,10 +64,12 @@ pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
             .with_hint("give it a name with --name")
     })?;
 
-    let default_adapter = model.default_adapter().to_owned();
+    let original_default = model.default_adapter().to_owned();
     args.remove.iter().try_for_each(|name| model.remove(name))?;
     for (name, source) in &args.add {
         let adapter = load_adapter(global, &model, name, source).await?;
+        // `Ok(false)` means that the adapter's base model is unknown, and an error that it is a
+        // different model.
         match model.is_base_of(&adapter) {
             Ok(false) if !args.ignore_base => eprintln!(
                 "warning: the shapes of `{source}` fit, but nothing shows that it was trained on this model"
@@ -85,9 +87,9 @@ pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
     }
 
     // If the default adapter was replaced under the same name, its replacement is the default.
-    let default_adapter =
-        Some(&default_adapter).filter(|name| model.adapter_names().contains(name));
-    if let Some(name) = args.merge.as_ref().or(args.default.as_ref()).or(default_adapter) {
+    let surviving_default =
+        Some(&original_default).filter(|name| model.adapter_names().contains(name));
+    if let Some(name) = args.merge.as_ref().or(args.default.as_ref()).or(surviving_default) {
         model.set_default_adapter(name)?;
     }
 
@@ -102,22 +104,22 @@ pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
         Some(_) => format!("with the weights of `{selected_adapter}`, without adapters"),
     };
 
-    let folder = create_staging_dir(global, &access)?;
-    let weights_path = folder.path().join("model.safetensors");
+    let staging_dir = create_staging_dir(global, &access)?;
+    let weights_path = staging_dir.path().join("model.safetensors");
     let write_error = || format!("cannot write `{}`", weights_path.display());
     let mut file = std::fs::File::create(&weights_path).or_internal(write_error())?;
     let write_weights =
         if args.merge.is_some() { AdapterEditor::write_merged } else { AdapterEditor::write };
     let descriptor = write_weights(model, &mut file)?;
     let json = serde_json::to_vec_pretty(&descriptor).or_internal(write_error())?;
-    std::fs::write(folder.path().join(MODEL_DESCRIPTOR), json).or_internal(write_error())?;
+    std::fs::write(staging_dir.path().join(MODEL_DESCRIPTOR), json).or_internal(write_error())?;
 
     let cluster = RecordReader::open(global, &access).await?;
     let files =
-        import::upload_converted_model(&cluster, &store_config, &name, folder.path()).await?;
+        import::upload_converted_model(&cluster, &store_config, &name, staging_dir.path()).await?;
     let size = output::format_bytes(files.artifact.bytes);
     let record =
-        import::register_upload(&cluster, &store_config, name, files, folder.path()).await?;
+        import::register_upload(&cluster, &store_config, name, files, staging_dir.path()).await?;
 
     let message = format!("made `{}` ({size}) {adapter_summary}", record.id);
     output::print_result(global, &super::versions::version_to_json(&record, None), &message);

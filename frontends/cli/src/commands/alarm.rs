@@ -235,6 +235,7 @@ async fn create_alarm(client: &ClusterClient, args: &CreateAlarmArgs) -> Result<
     ];
     let threshold_flag =
         comparisons.into_iter().find_map(|(comparison, text)| Some((comparison, text.as_deref()?)));
+    // clap requires one of the threshold flags, so the fallback is never used.
     let (comparison, threshold_text) = threshold_flag.unwrap_or((Comparison::Above, ""));
 
     // Check the names, because an alarm on a misspelled endpoint or variant would never fire.
@@ -262,6 +263,8 @@ async fn create_alarm(client: &ClusterClient, args: &CreateAlarmArgs) -> Result<
         ignores_few_samples: false,
     };
 
+    // The record name is derived from the user's name for the alarm, which is kept as the title if
+    // the two differ.
     let name = name_from_title(&args.name);
     let description = args.description.clone().unwrap_or_default();
     let title = Some(args.name.clone()).filter(|title| title != name.as_str());
@@ -328,6 +331,7 @@ async fn show_alarm(global: &GlobalArgs, name: &str) -> Result<()> {
         output::print_line(&output::sanitize(&alarm.spec.description));
     }
     if let Some(AlarmRule { metric, .. }) = &alarm.spec.rule {
+        // Show only the last 12 periods.
         let recent_values = values[values.len().saturating_sub(12)..].iter();
         let recent_values = Vec::from_iter(
             recent_values.map(|value| value.map_or("-".to_owned(), |it| metric.format_value(it))),

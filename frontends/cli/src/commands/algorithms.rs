@@ -46,10 +46,12 @@ pub fn show_algorithms(global: &GlobalArgs, args: &AlgorithmsArgs) -> Result<()>
     Ok(())
 }
 
-/// Returns the algorithm's name. If two algorithms share it, adds the keys that select this one.
+/// Returns the algorithm's name. If two algorithms share the name, adds the settings whose presence
+/// selects this algorithm.
 fn display_name(schema: &AlgorithmSchema) -> String {
-    let library = LibraryAlgorithm::find_by_name(&schema.name).filter(|it| it.schema == *schema);
-    match library.map(|it| it.chosen_by.join(" or ")).unwrap_or_default() {
+    let library_algorithm =
+        LibraryAlgorithm::find_by_name(&schema.name).filter(|it| it.schema == *schema);
+    match library_algorithm.map(|it| it.chosen_by.join(" or ")).unwrap_or_default() {
         keys if keys.is_empty() => schema.name.clone(),
         keys => format!("{} with {keys}", schema.name),
     }

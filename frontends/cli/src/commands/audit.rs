@@ -75,6 +75,7 @@ pub async fn audit(global: &GlobalArgs, args: AuditArgs) -> Result<()> {
     let without_project = GlobalArgs { project: None, ..global.clone() };
     if args.verify {
         let client = RecordReader::find(&without_project).await?;
+        // A request without a filter verifies the whole log.
         let AuditPage { head, problems, entries: notes, .. } = client.audit(None).await?;
         let format_note =
             |AuditEntry { event, .. }: &AuditEntry| format!("`{}`: {}", event.target, event.detail);
@@ -99,7 +100,7 @@ pub async fn audit(global: &GlobalArgs, args: AuditArgs) -> Result<()> {
     }
 
     let limit = args.limit as usize;
-    let search = AuditFilter {
+    let filter = AuditFilter {
         user: args.user.unwrap_or_default(),
         project: global.project.as_ref().map(ToString::to_string).unwrap_or_default(),
         action: args.action.unwrap_or_default(),
@@ -114,13 +115,14 @@ pub async fn audit(global: &GlobalArgs, args: AuditArgs) -> Result<()> {
         limit: limit + 1,
     };
     let print_if_matching = |entry: &AuditEntry| {
-        if search.matches(entry) {
+        if filter.matches(entry) {
             output::print_result(global, entry, &output::sanitize(&format_row(entry).join("  ")));
         }
     };
 
     if args.follow {
-        // Require a running cluster: reading a stopped cluster's files would keep it from starting.
+        // Require a running cluster. Following a stopped cluster would keep its files open, so it
+        // could not start.
         let client = connect(&without_project).await?;
         if let Some(cursor) = &args.cursor {
             return AuditFollower::from_cursor_file(&client, cursor)?
@@ -135,7 +137,7 @@ pub async fn audit(global: &GlobalArgs, args: AuditArgs) -> Result<()> {
             .pop();
         let before = Some(newest_entry.as_ref().map_or(0, |it| it.number) + 1);
         let recent_page =
-            client.audit(Some(AuditFilter { before, limit, ..search.clone() })).await?;
+            client.audit(Some(AuditFilter { before, limit, ..filter.clone() })).await?;
         recent_page.entries.iter().rev().for_each(print_if_matching);
         check_integrity(&recent_page.problems)?;
         return AuditFollower::starting_after(&client, newest_entry)
@@ -148,7 +150,7 @@ pub async fn audit(global: &GlobalArgs, args: AuditArgs) -> Result<()> {
         return AuditFollower::from_cursor_file(&client, cursor)?.catch_up(print_if_matching).await;
     }
 
-    let AuditPage { mut entries, problems, .. } = client.audit(Some(search)).await?;
+    let AuditPage { mut entries, problems, .. } = client.audit(Some(filter)).await?;
     if entries.len() > limit {
         eprintln!("older entries match, too: raise --limit, or use --until");
     }

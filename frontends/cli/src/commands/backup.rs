@@ -58,13 +58,15 @@ pub async fn backup(global: &GlobalArgs, args: &BackupArgs) -> Result<()> {
         return Err(CliError::new(ExitClass::Conflict, message));
     }
 
+    // An empty project name means that no project is selected.
     let is_restricted = restrict_access(&client.in_project(""), &args.to).await?;
-    let key = StoreKey::load(&store_config.encryption)?;
+    let encryption_key = StoreKey::load(&store_config.encryption)?;
+    // An empty folder name selects the backup's whole copy of the store.
     let destination = folder.open_objects(&store_config, "")?;
     let CopyResult { reply, record_count, objects, buckets, missing } = copy::copy_store(
         &client,
         source,
-        key,
+        encryption_key,
         CopyDestination::Folder(destination),
         !args.without_store,
     )
@@ -154,31 +156,35 @@ fn open_destination(
     store_config: &api::config::StoreSection,
     store: &Store,
     store_uri: &str,
-    name: &str,
+    location_name: &str,
 ) -> Result<BackupFolder> {
-    let is_inside_store = match (BackupFolder::local_path(name), store.folder()) {
+    let is_inside_store = match (BackupFolder::local_path(location_name), store.folder()) {
         (Some(path), Some(root)) => {
-            let path = std::path::absolute(path).or_usage(name)?;
+            let path = std::path::absolute(path).or_usage(location_name)?;
             let existing_ancestor = path.ancestors().find_map(|folder| folder.canonicalize().ok());
             existing_ancestor.is_some_and(|folder| folder.starts_with(root))
         }
         // If the store is not in S3, the bucket `cohort` is a folder inside the store.
-        _ if is_outside_s3(store_uri) && Path::new(name).starts_with("s3://cohort") => true,
-        _ => Path::new(name).starts_with(store_uri),
+        _ if is_outside_s3(store_uri) && Path::new(location_name).starts_with("s3://cohort") => {
+            true
+        }
+        _ => Path::new(location_name).starts_with(store_uri),
     };
     if is_inside_store {
-        return Err(CliError::usage(format!("`{name}` is inside the store: choose another place")));
+        return Err(CliError::usage(format!(
+            "`{location_name}` is inside the store: choose another place"
+        )));
     }
 
-    BackupFolder::local_path(name).into_iter().try_for_each(create_private_folder)?;
-    BackupFolder::open(store_config, name)
+    BackupFolder::local_path(location_name).into_iter().try_for_each(create_private_folder)?;
+    BackupFolder::open(store_config, location_name)
 }
 
-async fn is_empty(location: &Store, name: &str) -> Result<bool> {
+async fn is_empty(location: &Store, location_name: &str) -> Result<bool> {
     Ok(match location.folder() {
         Some(path) => path
             .read_dir()
-            .or_usage(name)?
+            .or_usage(location_name)?
             .all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")),
         None => location.list("").await?.is_empty(),
     })

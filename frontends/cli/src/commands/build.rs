@@ -128,10 +128,10 @@ async fn build_image(
     let queue = args.queue.to_queue_settings().map_err(CliError::usage)?;
 
     let root = folder.clone();
-    let walk_rules = ignore_rules.clone();
+    let rules_for_walk = ignore_rules.clone();
     let should_visit = move |entry: &ignore::DirEntry| {
         entry.depth() == 0
-            || source::should_upload(entry) && !walk_rules.ignores_subtree(&root, entry.path())
+            || source::should_upload(entry) && !rules_for_walk.ignores_subtree(&root, entry.path())
     };
     let walk = WalkBuilder::new(&folder).standard_filters(false).filter_entry(should_visit).build();
     let mut tree = source::list_walked_files(&folder, walk, &source::cluster_key_folders(&access))?;
@@ -151,6 +151,7 @@ async fn build_image(
 
     let mut signals = Signals::new()?;
     let submission = SubmittedCommand::submit(&client, &spec).await?;
+    // `false`: Ctrl-C stops the build without asking for confirmation.
     let status = follow_output(global, &client, &submission, &mut signals, false).await?;
     if let Some(status) = status.as_ref().ok().filter(|it| it.phase == Phase::Failed) {
         if global.json {

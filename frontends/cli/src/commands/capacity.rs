@@ -114,16 +114,16 @@ impl CapacityArgs {
         usage_error
             .map_or_else(|| api::queue::check_labels(&host.labels).map_err(String::from), Err)
             .map_err(CliError::usage)?;
-        let idle_ms = self.idle.as_millis();
-        let start_ms = self.start_timeout.as_millis();
+        let idle_timeout_ms = self.idle.as_millis();
+        let start_timeout_ms = self.start_timeout.as_millis();
         Ok(MachinePool {
             name,
             min,
             max,
             slots: self.slots_per_machine(),
             host,
-            idle_timeout_ms: idle_ms,
-            start_timeout_ms: start_ms,
+            idle_timeout_ms,
+            start_timeout_ms,
         })
     }
 
@@ -165,13 +165,14 @@ impl CapacityArgs {
             // The pods of `cluster launch k8s` already have the cluster's settings, and need no
             // invitation.
             if program != "k8s" {
+                // With strict roles, the invitation can be used by only 1 host.
                 let invitation = create_invitation(access, self.start_timeout, None, 1).await?;
                 hook.env("COHORT_INVITATION", invitation.to_string());
             }
         }
 
-        // Capture the output in a file. A worker that the hook leaves running would keep a pipe
-        // open.
+        // Capture the output in a file instead of a pipe. A worker that the hook leaves running
+        // would inherit the pipe and keep it open, so reading it would never finish.
         let stdout_file = tempfile::NamedTempFile::new().or_internal("cannot create a file")?;
         hook.stdout(stdout_file.reopen().or_internal("cannot open a file")?);
         // Use a separate process group, so that Ctrl-C does not reach such a worker.
@@ -196,6 +197,8 @@ impl CapacityArgs {
 pub async fn run(global: &GlobalArgs, args: &CapacityArgs) -> Result<()> {
     let mut scaler = Autoscaler::new(args.to_pool()?);
     let (access, _) = ClusterAccess::find(global)?;
+    // Fail early without the cluster token, or without the certificate authority that invitations
+    // need.
     access.cluster_token()?;
     if args.hook[0] != "k8s" {
         super::join::load_authority(&access)?;
@@ -257,8 +260,9 @@ async fn reconcile_pool(
     let workers = client.workers().await.inspect_err(|_| scaler.record_leader_failure())?;
     let queued_work = client.queue().await?.waiting;
 
-    // A cloud can reclaim a machine at any time. Errors are ignored, because a leader running an
-    // older release has no worker identities.
+    // Revoke the credentials of machines that have disappeared, since a cloud can reclaim a machine
+    // at any time. Listing errors are ignored, because a leader running an older release has no
+    // worker identities.
     for identity in client.all_records::<WorkerIdentity>().await.unwrap_or_default() {
         let machine_exists = machines.contains(&identity.name)
             || workers.iter().any(|it| it.name == identity.name && it.is_connected);
@@ -270,9 +274,10 @@ async fn reconcile_pool(
     }
 
     let mut failure = None;
-    for step in scaler.decide(machines, &workers, &queued_work, Millis(api::now_ms())) {
-        let (event, name, reason, result) = match &step {
+    for action in scaler.decide(machines, &workers, &queued_work, Millis(api::now_ms())) {
+        let (event, name, reason, result) = match &action {
             ScalingAction::Start(name) => {
+                // After a failure, start no more machines in this round.
                 let result = match failure.take() {
                     Some(earlier_error) => Err(earlier_error),
                     None => args.call_hook(access, "start", name.as_str()).await.map(drop),

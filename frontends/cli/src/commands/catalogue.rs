@@ -46,21 +46,22 @@ async fn find_entry(global: &GlobalArgs, id: &str) -> Result<CatalogueEntry> {
         .map_err(|message| CliError::new(ExitClass::NotFound, message))
 }
 
-/// Resolves `catalogue://ID` to a hub model and, unless the model generates text, its task. Returns
-/// `None` if `uri` has a different scheme.
+/// Resolves `catalogue://ID` to a Hugging Face Hub model and its task. The task is `None` for a
+/// model that generates text. Returns `None` if `uri` has a different scheme.
 pub(super) async fn resolve_model(
     global: &GlobalArgs,
     uri: &str,
 ) -> Result<Option<(HubUri, Option<String>)>> {
     let Some(id) = uri.strip_prefix(SCHEME) else { return Ok(None) };
-    let CatalogueEntry { id, model, task, deploy, .. } = find_entry(global, id).await?;
-    if !deploy {
+    let CatalogueEntry { id, model, task, deploy: is_deployable, .. } =
+        find_entry(global, id).await?;
+    if !is_deployable {
         let hint = format!("`cluster catalogue {id}` says how");
         return Err(CliError::usage(untrained_model_message(&model)).with_hint(hint));
     }
 
     let task = Some(task).filter(|task| !task.ends_with("-generation"));
-    Ok(HubUri::parse(&format!("hf://{model}"))?.map(|address| (address, task)))
+    Ok(HubUri::parse(&format!("hf://{model}"))?.map(|hub_uri| (hub_uri, task)))
 }
 
 /// Lists entries, or describes one.
@@ -90,9 +91,9 @@ pub async fn show(global: &GlobalArgs, args: &args::CatalogueArgs) -> Result<()>
     Ok(())
 }
 
-fn describe_entry(global: &GlobalArgs, entry: &CatalogueEntry, wants_job: bool) -> Result<()> {
+fn describe_entry(global: &GlobalArgs, entry: &CatalogueEntry, print_job_file: bool) -> Result<()> {
     let id = &entry.id;
-    if wants_job {
+    if print_job_file {
         let job = entry
             .fine_tune_job_file()
             .ok_or_else(|| CliError::usage(format!("`{id}` cannot be fine-tuned")))?;

@@ -15,7 +15,8 @@ pub fn create_certificates(global: &GlobalArgs, args: &CertsArgs) -> Result<()> 
     }
 
     if args.renew {
-        // Fail if there is no authority, because no host would accept a new one's certificates.
+        // Fail if there is no certificate authority. `open` would create a new one, whose
+        // certificates no host would trust.
         read_authorities(&args.output)?;
     }
     let authority = CertificateAuthority::open(&args.output)?;

@@ -1,4 +1,5 @@
-//! `cluster check gpu`: tests the GPUs of this host or of a cluster, and prints a report. This process never loads CUDA.
+//! `cluster check gpu`: tests the GPUs of this host or of a cluster, and prints a report. Only
+//! subprocesses load CUDA, so that this process can report a driver crash or hang.
 
 mod hosts;
 mod rank;
@@ -99,10 +100,11 @@ pub async fn run(global: &GlobalArgs, CheckCommand::Gpu(args): CheckCommand) -> 
     let host = describe_host().await.map_err(|reason| CliError::internal(redact_user(&reason)))?;
     let gpu_indices = usable_gpus(&host);
     let nccl_error = host.nccl_error.clone();
-    // Strict determinism needs GPUs of one model.
+    // The training check compares results bit for bit, so it can use several GPUs only if they are
+    // the same model.
     let are_same_model = host.gpus.iter().all(|gpu| gpu.name == host.gpus[0].name);
     report.add_host(None, host, LockedMemory::raise_limit());
-    let single_gpu_reason = match gpu_indices.len() {
+    let multi_gpu_skip_reason = match gpu_indices.len() {
         0 | 1 => Some("this host has one usable GPU".to_owned()),
         _ => nccl_error,
     };
@@ -113,7 +115,7 @@ pub async fn run(global: &GlobalArgs, CheckCommand::Gpu(args): CheckCommand) -> 
         let skip_reason = match stage {
             _ if !args.only.is_empty() && !args.only.contains(stage) => Some("not in --only"),
             _ if gpu_indices.is_empty() => Some("no GPU is usable"),
-            CheckStageArg::AllReduce => single_gpu_reason.as_deref(),
+            CheckStageArg::AllReduce => multi_gpu_skip_reason.as_deref(),
             _ => None,
         };
         if let Some(reason) = skip_reason {
@@ -135,14 +137,14 @@ pub async fn run(global: &GlobalArgs, CheckCommand::Gpu(args): CheckCommand) -> 
                     stages::check_all_reduce(&mut report, &args, &gpu_indices).await
                 }
                 CheckStageArg::Training => {
-                    let single_gpu_reason = single_gpu_reason
+                    let multi_gpu_skip_reason = multi_gpu_skip_reason
                         .as_deref()
                         .or((!are_same_model).then_some("the GPUs are of several kinds"));
                     training::check_training(
                         &mut report,
                         global,
                         args.timeout.0,
-                        single_gpu_reason,
+                        multi_gpu_skip_reason,
                     )
                     .await;
                 }

@@ -47,8 +47,8 @@ pub async fn list(global: &GlobalArgs, job: &str) -> Result<()> {
     Ok(())
 }
 
-/// Points out that the checkpoint files of a command are not listed. Most programs save plain
-/// files, which the leader has no records of.
+/// Points out that checkpoint files are not listed if `job` is a command (a user's own program).
+/// Most programs save plain files, which the leader has no records of.
 async fn print_plain_files_hint(client: &ClusterClient, job: &str) {
     if find_workload(client, job)
         .await
@@ -107,7 +107,7 @@ enum VerifyOutcome {
     Report(VerifyReport),
     /// The leader deleted the checkpoint after it was listed.
     Deleted,
-    /// This host may not read the checkpoint, so its condition is unknown.
+    /// This host lacks permission to read the checkpoint, so its condition is unknown.
     Unreadable(CliError),
 }
 
@@ -159,7 +159,8 @@ async fn verify(global: &GlobalArgs, job: &str, step: Option<u64>) -> Result<()>
 }
 
 fn format_verdict(report: &VerifyReport) -> String {
-    let problems: String = report.problems.iter().map(|problem| format!("\n  {problem}")).collect();
+    let problems: String =
+        report.problems.iter().map(|problem_text| format!("\n  {problem_text}")).collect();
     format!(
         "{} ({}, {}, {}){problems}",
         if report.ok { "ok" } else { "DAMAGED" },
@@ -169,14 +170,14 @@ fn format_verdict(report: &VerifyReport) -> String {
     )
 }
 
-/// Lists the files that no manifest refers to. With `delete`, it deletes them, but only if the job
-/// has ended and none of its ranks can still be running.
+/// Lists the files that no manifest refers to. With `delete`, also deletes them, but only if the
+/// job has ended and none of its ranks can still be running.
 ///
-/// The files are deleted without the leader. This is safe, because only files of ended generations
-/// are deleted, and no rank writes these any more. If the job is resumed in the meantime, it writes
-/// files of a newer generation. It uses older files only if they belong to the checkpoint that it
-/// restored. If a rank without a connection to the leader still completes a checkpoint with a
-/// deleted file, the leader ignores this checkpoint.
+/// The leader does not coordinate the deletion. This is safe, because only files of ended
+/// generations (launches of the job's ranks) are deleted, and no rank writes these files any more.
+/// A job that is resumed in the meantime writes files of a newer generation, and uses only the
+/// older files of the checkpoint that it restored. A disconnected rank might still complete a
+/// checkpoint that includes a deleted file, but the leader ignores such a checkpoint.
 async fn collect_garbage(global: &GlobalArgs, job: &str, delete: bool) -> Result<()> {
     let (access, store_config) = ClusterAccess::find(global)?;
     let client = RecordReader::open(global, &access).await?;
@@ -206,6 +207,7 @@ async fn collect_garbage(global: &GlobalArgs, job: &str, delete: bool) -> Result
         false => Generation(status.generation.0.saturating_sub(1)),
     };
 
+    // The job's own model and the models registered from it do not count as unused.
     let models = client.models(None).await?;
     let models = models.iter().map(coordinator_core::kinds::model::to_flat_record);
     let registered_keys = models.filter(|model| model.job == name).map(|model| model.fact.key);
@@ -252,6 +254,7 @@ async fn collect_garbage(global: &GlobalArgs, job: &str, delete: bool) -> Result
     Ok(())
 }
 
+/// Returns whether another cluster may also use the job's folder in the store.
 async fn is_folder_contested(client: &ClusterClient, store: &Store, job: &Name) -> Result<bool> {
     let list = Command::List { kind: StoreOwnership::KIND.to_owned(), id_prefix: String::new() };
     let records: Vec<RecordWithVersion<StoreOwnership>> = client.execute(&list).await?;
@@ -268,8 +271,8 @@ fn describe_active_rank(job: &Name, status: &JobStatus, workers: &[WorkerView]) 
         if let Some(task) = worker.tasks.iter().find(|task| task.starts_with(&task_prefix)) {
             return Some(format!("its task {task} has not ended on worker `{name}`"));
         }
-        let hosted_rank = status.gang.iter().any(|placement| placement.worker == *name);
-        (hosted_rank && !worker.is_connected)
+        let has_hosted_rank = status.gang.iter().any(|placement| placement.worker == *name);
+        (has_hosted_rank && !worker.is_connected)
             .then(|| format!("worker `{name}`, which ran one of its ranks, is not connected"))
     })
 }
@@ -361,6 +364,8 @@ impl JobCheckpoints {
             Err(error) => return Err(error.into()),
         };
 
+        // Fetch the records again: a checkpoint that was deleted during the read only looks
+        // damaged.
         let is_same_checkpoint =
             |other: &CheckpointRecord| other.fact.manifest_key == fact.manifest_key;
         if !report.ok
@@ -451,13 +456,14 @@ mod tests {
             JobStatus { gang: vec![placement("w1"), placement("w2")], ..JobStatus::default() };
         let active_rank = |workers: &[WorkerView]| describe_active_rank(&job, &status, workers);
 
+        // Task names have the form JOB/gGENERATION/rRANK.
         let other_job_tasks = ["digits-2/g1/r0"];
         assert_eq!(
             active_rank(&[worker("w1", true, &other_job_tasks), worker("w2", true, &[])]),
             None
         );
 
-        // One worker is unknown to the leader, another one never had a rank of this job.
+        // `w2` is unknown to the leader. `w3` is disconnected, but never ran a rank of this job.
         assert_eq!(active_rank(&[worker("w1", true, &[]), worker("w3", false, &[])]), None);
 
         let exiting_task = active_rank(&[worker("w1", true, &["digits/g1/r0"])]).expect("it runs");

@@ -34,8 +34,8 @@ pub struct CombineArgs {
     direct: bool,
 }
 
-/// Registers the combined model. The source models' files are copied, so it does not depend on
-/// them.
+/// Registers the combined model. It gets copies of the source models' files, and so does not depend
+/// on those models.
 pub async fn combine(global: &GlobalArgs, args: &CombineArgs) -> Result<()> {
     let combination = ModelCombination { models: args.models.clone(), is_direct: args.direct };
     let containers = combination.containers().map_err(CliError::usage)?;
@@ -50,7 +50,7 @@ pub async fn combine(global: &GlobalArgs, args: &CombineArgs) -> Result<()> {
     }
 
     let store = Store::open(&store_config, &store_config.uri)?;
-    let names = chain.to_string();
+    let chain_description = chain.to_string();
     let key = keys::imported_model(&format!("{}-{}-{}", args.name, now_ms(), store::nonce()));
     let name = args.name.clone();
     let staging = import::create_staging_dir(global, &access)?;
@@ -59,18 +59,19 @@ pub async fn combine(global: &GlobalArgs, args: &CombineArgs) -> Result<()> {
     let record = client.register(args.name.clone(), "", model_info).await?;
 
     let id = &record.id;
-    let message = format!("combined `{id}`: {names}; serve it with: cluster deploy {id}");
+    let message =
+        format!("combined `{id}`: {chain_description}; serve it with: cluster deploy {id}");
     output::print_result(global, &versions::version_to_json(&record, None), &message);
     Ok(())
 }
 
 /// Parses a pipeline's `combine` step.
-pub(super) fn parse_step(origin: &str, mut keys: toml::Table) -> Result<ChildSpec> {
-    let models = keys.remove("models").and_then(|it| it.try_into::<Vec<String>>().ok());
+pub(super) fn parse_step(origin: &str, mut step_settings: toml::Table) -> Result<ChildSpec> {
+    let models = step_settings.remove("models").and_then(|it| it.try_into::<Vec<String>>().ok());
     let models =
         models.ok_or_else(|| CliError::usage("expected models = [\"FIRST\", \"SECOND\"]"))?;
     let CombineArgs { models, name, direct } =
-        table::parse_options(origin, "combine", &keys, models)?;
+        table::parse_options(origin, "combine", &step_settings, models)?;
 
     let combination = ModelCombination { models, is_direct: direct };
     combination.containers().map_err(CliError::usage)?;

@@ -38,47 +38,50 @@ pub async fn compare(global: &GlobalArgs, args: &CompareArgs) -> Result<()> {
         Ok(store) => read_packages(&store, runs.iter().filter_map(Run::packages_digest)).await,
         Err(_) => Default::default(),
     };
-    let mut lines = run::compare(&runs, &package_lists);
-    let total_lines = lines.len();
-    lines.retain(|line| line.differs || args.all || runs.len() == 1);
+    let mut comparisons = run::compare(&runs, &package_lists);
+    let total_comparisons = comparisons.len();
+    comparisons.retain(|comparison| comparison.differs || args.all || runs.len() == 1);
 
     if global.json {
         let run_json =
             |it: &Run| json!({ "id": it.id, "name": it.name, "kind": it.kind, "state": it.phase });
         output::print_json(
-            &json!({ "runs": Vec::from_iter(runs.iter().map(run_json)), "lines": lines }),
+            &json!({ "runs": Vec::from_iter(runs.iter().map(run_json)), "lines": comparisons }),
         );
         return Ok(());
     }
 
-    output::print_rows(build_table(&runs, &lines));
-    if lines.len() < total_lines {
-        let prefix = if lines.is_empty() { "nothing differs; " } else { "" };
-        let equal_values = output::format_count(total_lines - lines.len(), "equal value");
+    output::print_rows(build_table(&runs, &comparisons));
+    if comparisons.len() < total_comparisons {
+        let prefix = if comparisons.is_empty() { "nothing differs; " } else { "" };
+        let equal_values =
+            output::format_count(total_comparisons - comparisons.len(), "equal value");
         output::print_line(&format!("{prefix}--all also shows {equal_values}"));
     }
     Ok(())
 }
 
 /// Builds a table with a column for each run and a heading for each section.
-fn build_table(runs: &[Run], lines: &[ComparisonRow]) -> Vec<Vec<String>> {
-    let clip = |text: String| output::truncate(&text, MAX_VALUE_CHARS);
-    let row = |name: &str, cell: &dyn Fn(&Run) -> String| {
+fn build_table(runs: &[Run], comparisons: &[ComparisonRow]) -> Vec<Vec<String>> {
+    let truncate = |text: String| output::truncate(&text, MAX_VALUE_CHARS);
+    let build_row = |name: &str, cell: &dyn Fn(&Run) -> String| {
         [name.to_owned()].into_iter().chain(runs.iter().map(cell)).collect()
     };
 
-    let mut rows = vec![row("Run", &|run| clip(run.name.clone()))];
+    let mut rows = vec![build_row("Run", &|run| truncate(run.name.clone()))];
     if runs.iter().any(|run| run.id != run.name) {
-        rows.push(row("  id", &|run| run.id.clone()));
+        rows.push(build_row("  id", &|run| run.id.clone()));
     }
-    rows.push(row("  state", &|run| run.phase.to_string()));
+    rows.push(build_row("  state", &|run| run.phase.to_string()));
 
-    for section in lines.chunk_by(|line, next| line.section == next.section) {
+    for section in comparisons.chunk_by(|comparison, next| comparison.section == next.section) {
         rows.push(vec![section[0].section.title().to_owned()]);
-        for line in section {
-            let values =
-                line.shortened_values(clip).into_iter().map(|it| it.unwrap_or_else(|| "-".into()));
-            rows.push([format!("  {}", line.name)].into_iter().chain(values).collect());
+        for comparison in section {
+            let values = comparison
+                .shortened_values(truncate)
+                .into_iter()
+                .map(|it| it.unwrap_or_else(|| "-".into()));
+            rows.push([format!("  {}", comparison.name)].into_iter().chain(values).collect());
         }
     }
     rows

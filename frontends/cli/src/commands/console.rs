@@ -49,9 +49,10 @@ pub async fn open(global: &GlobalArgs, args: &ConsoleArgs) -> Result<()> {
     Ok(())
 }
 
-/// Opens `page` in a browser, and returns whether one was started. The page is passed in a private
-/// file, because all users can read a process's arguments.
-pub(super) fn open_in_browser(global: &GlobalArgs, name: &str, page: &[u8]) -> Result<bool> {
+/// Opens the HTML `page` in a browser, and returns whether a browser was started. The page can hold
+/// a sign-in link. It is passed in a private file, because all users can read a process's
+/// arguments.
+pub(super) fn open_in_browser(global: &GlobalArgs, file_name: &str, page: &[u8]) -> Result<bool> {
     let non_empty_env = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     let desktop_opener = || {
         non_empty_env("DISPLAY")
@@ -63,7 +64,7 @@ pub(super) fn open_in_browser(global: &GlobalArgs, name: &str, page: &[u8]) -> R
     let dir = cluster_dir(global);
     let dir = std::path::absolute(dir).or_usage("cannot find the current folder")?;
     create_private_folder(&dir)?;
-    let file = dir.join(name);
+    let file = dir.join(file_name);
     write_private(&file, page)?;
 
     let mut browser = Command::new(program);

@@ -1,4 +1,5 @@
-//! Shows what a job has cost, in time and in money.
+//! Shows what a job has cost, in time and in money. Time is in rank-seconds: the running time
+//! summed over all ranks.
 
 use api::cost::Cost;
 use api::display::format_money;
@@ -8,7 +9,7 @@ use serde_json::json;
 use crate::output;
 
 /// Returns the rank-milliseconds spent on recovery and on lost work.
-fn lost_ms(goodput: &Goodput) -> u64 {
+fn wasted_rank_ms(goodput: &Goodput) -> u64 {
     goodput.lost_ms + goodput.recovery_ms
 }
 
@@ -22,7 +23,7 @@ pub fn cost_json(status: &JobStatus) -> serde_json::Value {
         "rank_seconds": seconds(total.rank_ms),
         "spot_rank_seconds": seconds(cost.spot.rank_ms),
         "on_demand_rank_seconds": seconds(cost.on_demand.rank_ms),
-        "lost_rank_seconds": seconds(lost_ms(&status.goodput)),
+        "lost_rank_seconds": seconds(wasted_rank_ms(&status.goodput)),
         "unpriced_rank_seconds": seconds(cost.unpriced_ms()),
         "paid": is_priced.then_some(total.paid),
         "on_demand_price": is_priced.then_some(total.on_demand),
@@ -51,7 +52,7 @@ fn format_cost_lines(cost: &Cost, goodput: &Goodput) -> Vec<String> {
         seconds(total.rank_ms),
         seconds(cost.spot.rank_ms),
         seconds(cost.on_demand.rank_ms),
-        seconds(lost_ms(goodput)),
+        seconds(wasted_rank_ms(goodput)),
     )];
 
     if total.priced_ms > 0 {

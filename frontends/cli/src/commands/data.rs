@@ -21,9 +21,12 @@ use crate::error::{CliError, Result};
 use crate::output;
 
 /// Reads and checks a job's data as its ranks will. Returns `None` if any data is not on this host,
-/// exceeds `limit` bytes, or is read by a Python library.
-pub fn check_local_data(spec: &JobSpec, limit: Option<u64>) -> Result<Option<Vec<ChannelReport>>> {
-    // The files that a manifest lists can be anywhere.
+/// exceeds `max_bytes`, or is read by a Python library.
+pub fn check_local_data(
+    spec: &JobSpec,
+    max_bytes: Option<u64>,
+) -> Result<Option<Vec<ChannelReport>>> {
+    // A selection picks a channel's files with a manifest, and those files may not be on this host.
     if library::for_job(spec).is_some() || !spec.selections().is_empty() {
         return Ok(None);
     }
@@ -34,8 +37,8 @@ pub fn check_local_data(spec: &JobSpec, limit: Option<u64>) -> Result<Option<Vec
         local_channels.insert(name.clone(), path.into());
     }
 
-    let mut remaining_bytes = limit.unwrap_or(u64::MAX);
-    if limit.is_some()
+    let mut remaining_bytes = max_bytes.unwrap_or(u64::MAX);
+    if max_bytes.is_some()
         && !local_channels.values().all(|path| fits_in_budget(path, &mut remaining_bytes))
     {
         return Ok(None);
@@ -61,9 +64,9 @@ fn fits_in_budget(path: &Path, remaining_bytes: &mut u64) -> bool {
 
 fn open_channels(spec: &JobSpec, local_channels: &LocalChannels) -> Result<Vec<ChannelReport>> {
     let spinner = start_spinner();
-    let problem = algorithms::find_algorithm(&spec.algorithm)?.open(spec, local_channels);
+    let training_problem = algorithms::find_algorithm(&spec.algorithm)?.open(spec, local_channels);
     spinner.finish_and_clear();
-    Ok(problem?.reports())
+    Ok(training_problem?.reports())
 }
 
 /// Starts a "reading data" spinner on the terminal.
@@ -78,10 +81,10 @@ fn start_spinner() -> ProgressBar {
 
 /// Runs `cluster data check`.
 pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
-    // No cluster is needed. If there is one, URIs are resolved as they are for its jobs.
+    // No cluster is needed. If a cluster is found, its store settings are used to resolve URIs.
     let configured_store = load_config(global)?.store;
     let store = ClusterAccess::find(global).map_or(configured_store, |(_, store)| store);
-    let localize = |spec: &JobSpec| {
+    let resolve_local_paths = |spec: &JobSpec| {
         trainer::localize_channels(&spec.channel_uris(), &spec.selections(), &store)
     };
 
@@ -91,11 +94,12 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
             let mut spec = read_job(&global.for_local_run(), &file).await?;
             spec.allow_skipped |= args.allow_skipped;
             match library::for_job(&spec).map(|it| &it.schema.hyperparameters) {
-                None => open_channels(&spec, &localize(&spec)?)?,
+                None => open_channels(&spec, &resolve_local_paths(&spec)?)?,
+                // This hyperparameter identifies the boosted-trees libraries.
                 Some(hyperparameters)
                     if hyperparameters.iter().any(|it| it.name == "ignored_columns") =>
                 {
-                    check_tree_columns(&spec, &localize(&spec)?)?
+                    check_tree_columns(&spec, &resolve_local_paths(&spec)?)?
                 }
                 Some(_) => {
                     let message =
@@ -114,7 +118,7 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
                     _ => (if index == 0 { "train" } else { "validation" }, argument.as_str()),
                 };
                 let spec = JobSpec::from_channel(name, uri)?;
-                local_paths.extend(localize(&spec)?);
+                local_paths.extend(resolve_local_paths(&spec)?);
             }
 
             let channels: Vec<Channel<'_>> = local_paths
@@ -165,13 +169,15 @@ fn check_tree_columns(
     Ok(tables::check_channels(&Vec::from_iter(channels), &options)?)
 }
 
-/// Reads images or text, or else rows of features.
+/// Checks the channels as images or text, falling back to tabular rows. `force_rows` always checks
+/// them as rows.
 fn check_files(channels: &[Channel<'_>], force_rows: bool) -> Result<Vec<ChannelReport>> {
     let check_as_rows = || Ok(tables::check_channels(channels, &tables::TableOptions::default())?);
-    if force_rows || channels.iter().all(tables::holds_records) {
+    if force_rows || channels.iter().all(tables::has_table_only_format) {
         return check_as_rows();
     }
 
+    // A token count means that the folder was read as text, so no image of its manifest was found.
     let lacks_images = |(channel, report): (&Channel<'_>, &ChannelReport)| {
         channel.path.join(ManifestIndex::FILE).is_file() && report.tokens.is_some()
     };
@@ -191,9 +197,9 @@ fn check_files(channels: &[Channel<'_>], force_rows: bool) -> Result<Vec<Channel
 /// Packs text files into one file of tokens.
 pub fn pack(global: &GlobalArgs, args: &DataPackArgs) -> Result<()> {
     let mut inputs = args.inputs.clone();
-    if let (Some(list), Some(lock)) = (&args.crates, &args.lock) {
-        let names = read_crate_names(list)?;
-        inputs.extend(find_crate_sources(lock, None, &names)?);
+    if let (Some(crate_list_path), Some(lockfile_path)) = (&args.crates, &args.lock) {
+        let names = read_crate_names(crate_list_path)?;
+        inputs.extend(find_crate_sources(lockfile_path, None, &names)?);
     }
     if inputs.is_empty() {
         return Err(CliError::usage("nothing to pack: give files, folders or --crates"));

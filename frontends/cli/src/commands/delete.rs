@@ -20,8 +20,8 @@ use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::{output, waiting};
 
-/// How long to wait for a record's children to stop.
-const CHILDREN_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for an endpoint to stop, or for the records that a deleted record started.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Arguments of `cluster delete`.
 #[derive(Debug, Args)]
@@ -85,19 +85,20 @@ async fn resolve_target(
     name: &str,
     kind: Option<&str>,
 ) -> Result<(String, String)> {
+    // Without `--kind`, a name with a `:` or a non-leading `@` refers to a model version.
     if kind.map_or(name.contains(':') || name.find('@') > Some(0), |kind| kind == KIND_MODEL) {
         return Ok((KIND_MODEL.into(), models::version_to_delete(client, name).await?));
     }
 
     let default_kinds = BY_NAME.iter().filter(|(_, by_name)| *by_name == ByName::StopAndDelete);
     let mut default_kinds: Vec<&str> = default_kinds.map(|(kind, _)| *kind).collect();
-    // Try endpoints last: an endpoint is named after its model, and thus after the command that
-    // trained it.
+    // Try endpoints last, because names often collide: an endpoint is named after its model, which
+    // is named after the command that trained it.
     default_kinds.sort_by_key(|kind| [KIND_ENDPOINT, KIND_REPLICAS].contains(kind));
     let kinds =
         record_lookup::selected_kinds(kind, &record_lookup::with_run_kind(&default_kinds, name));
 
-    // `cluster stop` returns before an endpoint has stopped.
+    // `cluster stop` returns before an endpoint has stopped, so wait here if it is still stopping.
     let is_stopping = |entry: &ListEntry| {
         [KIND_ENDPOINT, KIND_REPLICAS].contains(&entry.kind.as_str())
             && entry.row.phase == Phase::Stopping
@@ -106,8 +107,7 @@ async fn resolve_target(
     let lookup = async {
         loop {
             let lookup_result = record_lookup::find_record(client, &kinds, name, |_| true).await;
-            if !lookup_result.as_ref().is_ok_and(is_stopping)
-                || started_at.elapsed() > CHILDREN_STOP_TIMEOUT
+            if !lookup_result.as_ref().is_ok_and(is_stopping) || started_at.elapsed() > STOP_TIMEOUT
             {
                 break lookup_result;
             }
@@ -158,12 +158,13 @@ async fn delete_one(
     let id = if deleted_id.is_empty() { id } else { &deleted_id };
 
     let mut is_deleted = true;
+    // Records of the other kinds may remain until everything that they started has stopped.
     if owned_data_note.is_empty() && kind != KIND_MODEL {
+        // The condition never holds, so this waits until the record is gone.
         let deletion = client.wait_until(kind, id, |_: &IgnoredAny| false);
         let deletion =
             waiting::announce_if_slow("the deletion of the records that it owns", deletion);
-        is_deleted =
-            tokio::time::timeout(CHILDREN_STOP_TIMEOUT, deletion).await.ok().transpose()?.is_some();
+        is_deleted = tokio::time::timeout(STOP_TIMEOUT, deletion).await.ok().transpose()?.is_some();
     }
 
     let kind = kind_display_name(kind);

@@ -11,13 +11,14 @@ use crate::output;
 const MAX_VALUE_CHARS: usize = 160;
 /// The maximum number of items to show from a list of objects.
 const MAX_ITEMS: usize = 10;
-/// Millisecond values from here on are timestamps (after 2001) rather than durations.
+/// Millisecond values at least this large are timestamps (after 2001) rather than durations.
 const MIN_TIMESTAMP_MS: u64 = 1_000_000_000_000;
 
 /// Prints `entry`, whose complete JSON is `record`.
 pub(super) fn print_record(entry: &ListEntry, record: &Value) {
     let ListEntry { kind, envelope, row, .. } = entry;
-    // A passive record, such as a user, always has the phase `Succeeded`, so omit its phase.
+    // A record that runs nothing, such as a user, always has the phase `Succeeded`. Omit that
+    // phase.
     let state = match kinds::by_name(kind).is_none_or(|kind| kind.is_reconciled()) {
         true => Some(crate::follow::format_status(row.phase, &row.reason)),
         false => Some(row.reason.clone()).filter(|reason| reason != "created"),
@@ -36,11 +37,11 @@ pub(super) fn print_record(entry: &ListEntry, record: &Value) {
     let present_fields = fields.into_iter().filter_map(|(name, text)| Some((name, text?)));
     super::runs::print_pairs(present_fields.filter(|(_, text)| !text.is_empty()));
 
-    for (title, part) in [("Settings:", "spec"), ("Status:", "status")] {
+    for (title, section_key) in [("Settings:", "spec"), ("Status:", "status")] {
         let mut rows = Vec::new();
-        flatten("", &record[part], &mut rows);
+        flatten("", &record[section_key], &mut rows);
         // The `state` line already shows these two fields.
-        rows.retain(|row| part == "spec" || !["phase", "reason"].contains(&row[0].as_str()));
+        rows.retain(|row| section_key == "spec" || !["phase", "reason"].contains(&row[0].as_str()));
         if !rows.is_empty() {
             output::print_line(&format!("\n{title}"));
             output::print_rows(rows);

@@ -41,18 +41,19 @@ pub async fn doctor(global: &GlobalArgs, args: &DoctorArgs) -> Result<()> {
     // Report a failure to write the bundle only after the findings have been printed.
     let write_result =
         args.bundle.as_deref().map(|path| bundle::write_bundle(path, facts, &redactor));
-    let bundle = args.bundle.as_deref().filter(|_| matches!(write_result, Some(Ok(()))));
+    let written_bundle_path =
+        args.bundle.as_deref().filter(|_| matches!(write_result, Some(Ok(()))));
 
     let failures =
         Vec::from_iter(findings.iter().filter(|finding| finding.state == CheckStatus::Failed));
     if global.json {
-        let bundle = bundle.map(|path| path.to_string_lossy());
+        let bundle = written_bundle_path.map(|path| path.to_string_lossy());
         output::print_json(
             &json!({ "passed": failures.is_empty(), "findings": findings, "bundle": bundle }),
         );
     } else {
         findings.iter().for_each(print_finding);
-        if let Some(path) = bundle {
+        if let Some(path) = written_bundle_path {
             output::print_line(&format!(
                 "wrote `{}`; it names your hosts and buckets",
                 path.display()

@@ -88,9 +88,11 @@ async fn find_cluster_pid(global: &GlobalArgs, dir: &Path) -> Result<Option<Pid>
 fn has_exited(pid: Pid) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+    // The state follows the parenthesized command name: Z is zombie, X is dead.
     stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']) && threads <= 1)
 }
 
+/// Returns whether the process has the cluster's lock file open.
 fn holds_lock(dir: &Path, pid: Pid) -> bool {
     let Ok(lock) = dir.join(LOCK_FILE).canonicalize() else { return false };
     let open_files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();

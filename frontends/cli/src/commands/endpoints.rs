@@ -91,7 +91,8 @@ pub fn parse_table(origin: &str, table: &toml::Table) -> Result<DeployArgs> {
     table::parse_options_with_model(origin, "deploy", table)
 }
 
-/// Converts the options into a child record for the leader to apply. The leader resolves the model.
+/// Converts the options into an endpoint record that the leader creates on behalf of a parent, such
+/// as a pipeline. The leader resolves the model.
 #[allow(clippy::unused_async, reason = "all tables have this signature")]
 pub async fn to_child_record(global: &GlobalArgs, args: &DeployArgs) -> Result<ChildSpec> {
     if args.many.many {
@@ -110,6 +111,7 @@ fn endpoint_name(args: &DeployArgs) -> Result<Name> {
     match &args.name {
         Some(name) => Ok(name.parse()?),
         None if args.many.many => multi_model::endpoint_name(&args.model),
+        // The model reference contains a placeholder that is filled in later.
         None if args.model.contains(['{', '$']) => Err(CliError::usage(format!(
             "the name of the endpoint cannot be taken from the model `{}`: give a `name`",
             args.model
@@ -118,7 +120,7 @@ fn endpoint_name(args: &DeployArgs) -> Result<Name> {
             hub::model_name_from_stem(&short_name(&args.model[SCHEME.len()..]))
         }
         None => match hub::HubUri::parse(&args.model)? {
-            Some(address) => hub::model_name_from_stem(address.stem()),
+            Some(hub_uri) => hub::model_name_from_stem(hub_uri.stem()),
             None => Ok(model::parse_name(&args.model)?),
         },
     }
@@ -155,6 +157,7 @@ pub async fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<()> {
     let model = if let Some(name) = name.as_ref().filter(|_| args.many.many) {
         args.many.register(&access, &store, &client, name, &args.model).await?
     } else {
+        // `true` is `is_cluster_running`.
         let model = models::resolve_ready_version(global, &client, &args.model, true).await?;
         args.many.check_limits_apply(&model.id(), &model.fact)?;
         model.id()
@@ -190,8 +193,8 @@ pub async fn rollback(global: &GlobalArgs, args: &RollbackArgs) -> Result<()> {
     wait_and_report(global, &access, &client, &args.endpoint, false).await
 }
 
-/// Waits until a change to the endpoint is complete and prints the result, or fails if the change
-/// does. `is_shadow` is true if the change deploys a shadow variant.
+/// Waits until a change to the endpoint is complete, and prints the result. Returns an error if the
+/// change fails. `is_shadow` is true if the change deploys a shadow variant.
 async fn wait_and_report(
     global: &GlobalArgs,
     access: &ClusterAccess,
@@ -242,7 +245,8 @@ async fn wait_and_report(
         return unavailable(status.reason.clone());
     };
 
-    // Even without a change, the replicas may have died, or be unknown to a new leader.
+    // Even when no change is in progress, the replicas may have died, or be unknown to a new
+    // leader.
     let replicas = if status.change.is_none() {
         wait_until_serving(client, replicas).await?
     } else {
@@ -258,6 +262,7 @@ async fn wait_and_report(
         .gang
         .iter()
         .filter(|it| replicas.status.ready_replicas().any(|rank| rank == it.rank));
+    // During a change, only a replica that already runs the new spec counts.
     if !is_serving(&replicas)
         || status.change.is_some()
             && !ready_placements
@@ -377,6 +382,7 @@ async fn wait_for_endpoint(
     let wait_until = |is_done| client.wait_until(KIND_ENDPOINT, name.as_str(), is_done);
     match timeout(DEPLOY_TIMEOUT, wait_until(is_done)).await {
         Ok(result) => Ok(result?),
+        // This condition always holds, so the current record is returned at once.
         Err(_) => Ok(wait_until(|_| true).await?),
     }
 }
@@ -406,7 +412,7 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
         }
     }
 
-    let endpoint_of = |workload: &ReplicasRecord| {
+    let find_active_variant = |workload: &ReplicasRecord| {
         let parent = workload.parent.as_ref().filter(|_| !workload.status.phase.is_terminal())?;
         let endpoint = endpoints.iter().find(|endpoint| endpoint.id == parent.id)?;
         Some((endpoint, endpoint.status.all_variants().find(|it| it.workload == workload.name)?))
@@ -424,7 +430,7 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
 
     if global.json {
         for workload in &workloads {
-            let mut document = variant_json(&client, workload, endpoint_of(workload)).await;
+            let mut document = variant_json(&client, workload, find_active_variant(workload)).await;
             if let Some(wait_reason) = wait_reason_of(workload) {
                 document["wait_reason"] = wait_reason.into();
             }
@@ -433,29 +439,29 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
         return Ok(());
     }
 
-    let owner_of = |workload: &ReplicasRecord| {
+    let find_parent_endpoint = |workload: &ReplicasRecord| {
         let parent = workload.parent.as_ref()?;
         endpoints.iter().find(|endpoint| endpoint.id == parent.id)
     };
     let is_replaced = |workload: &ReplicasRecord| {
-        let Some(endpoint) = owner_of(workload) else { return false };
+        let Some(endpoint) = find_parent_endpoint(workload) else { return false };
         // A later workload can take the name of one that has ended.
         let is_successor = |other: &ReplicasRecord| {
             other.name == workload.name && other.status.submitted_ms > workload.status.submitted_ms
         };
         let is_current = endpoint.status.all_variants().any(|it| it.workload == workload.name)
             && !workloads.iter().any(is_successor);
-        let is_served =
-            workloads.iter().filter_map(endpoint_of).any(|(it, _)| it.id == endpoint.id);
-        workload.status.phase.is_terminal() && is_served && !is_current
+        let endpoint_has_active_variant =
+            workloads.iter().filter_map(find_active_variant).any(|(it, _)| it.id == endpoint.id);
+        workload.status.phase.is_terminal() && endpoint_has_active_variant && !is_current
     };
     let visible_workloads: Vec<ReplicasRecord> =
         workloads.iter().filter(|workload| !is_replaced(workload)).cloned().collect();
 
     let format_row = |workload: &ReplicasRecord| {
-        let mut replicas =
+        let mut replica_summary =
             format!("{} of {}", workload.status.ready_replicas().count(), workload.spec.replicas());
-        let mut share = "-".to_owned();
+        let mut traffic_share = "-".to_owned();
         let mut reason = workload.status.reason.clone();
         match wait_reason_of(workload) {
             Some(wait_reason) if workload.status.phase == Phase::Queued => reason = wait_reason,
@@ -465,9 +471,9 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
             _ => {}
         }
 
-        if let Some((endpoint, variant)) = endpoint_of(workload) {
+        if let Some((endpoint, variant)) = find_active_variant(workload) {
             if let Some(range) = variant.scaling_summary(&endpoint.spec) {
-                replicas = format!("{replicas} ({range})");
+                replica_summary = format!("{replica_summary} ({range})");
             }
             if variant.spec.serving.serverless.is_some() {
                 reason = format!("{reason}; {}", VariantUsage::from_status(&workload.status));
@@ -476,7 +482,7 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
             let status = &endpoint.status;
             let is_this_variant =
                 |(candidate, _): &(&Variant, f64)| candidate.workload == workload.name;
-            share = match status.shadow_share().filter(is_this_variant) {
+            traffic_share = match status.shadow_share().filter(is_this_variant) {
                 Some((_, mirrored_fraction)) => {
                     format!("copies of {}", format_percent(mirrored_fraction))
                 }
@@ -501,13 +507,15 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
         let model = &workload.spec.model;
         let state = workload.status.phase.to_string();
         vec![
-            owner_of(workload).map_or(&workload.name, |endpoint| &endpoint.name).to_string(),
+            find_parent_endpoint(workload)
+                .map_or(&workload.name, |endpoint| &endpoint.name)
+                .to_string(),
             model.to_string(),
             state,
-            replicas,
+            replica_summary,
             variant.into(),
             workload.name.to_string(),
-            share,
+            traffic_share,
             reason,
         ]
     };
@@ -515,8 +523,9 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
     let header =
         ["name", "model", "state", "ready replicas", "variant", "workload", "requests", "reason"];
     let projects = visible_workloads.iter().map(|it| it.project());
-    let hosts = Vec::from_iter(endpoints.iter().filter(|it| it.spec.is_host()));
-    if !visible_workloads.is_empty() || hosts.is_empty() {
+    // A host here is not a machine, but an endpoint that has other endpoints as its components.
+    let component_hosts = Vec::from_iter(endpoints.iter().filter(|it| it.spec.is_host()));
+    if !visible_workloads.is_empty() || component_hosts.is_empty() {
         output::print_list_with_projects(
             global,
             &visible_workloads,
@@ -526,7 +535,7 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
             "no endpoints",
         );
     }
-    for host in hosts {
+    for host in component_hosts {
         output::print_line(&format!("endpoint `{}`: {}", host.id, host.status.reason));
     }
 

@@ -71,10 +71,11 @@ pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
             .push((TrackingIdentity::TOKEN_VARIABLE, credential.to_token().reveal().to_owned()));
     }
 
-    let current_value = |name| std::env::var(name).unwrap_or_default();
-    if !["", url.as_str()].contains(&current_value(TrackingIdentity::URI_VARIABLE).as_str())
-        && !current_value(TrackingIdentity::TOKEN_VARIABLE).starts_with(TrackingIdentity::PREFIX)
-        && Credential::parse(&current_value(TrackingIdentity::TOKEN_VARIABLE)).is_none()
+    // Warn if MLflow currently points at another server, with a token that is not from a cluster.
+    let read_env = |name| std::env::var(name).unwrap_or_default();
+    if !["", url.as_str()].contains(&read_env(TrackingIdentity::URI_VARIABLE).as_str())
+        && !read_env(TrackingIdentity::TOKEN_VARIABLE).starts_with(TrackingIdentity::PREFIX)
+        && Credential::parse(&read_env(TrackingIdentity::TOKEN_VARIABLE)).is_none()
     {
         // Do not print the old URI, which can contain a password.
         eprintln!(
@@ -88,8 +89,8 @@ pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
         None => client_variables(&store, &access.token()?, user, &url),
     };
     // Override the user's S3 endpoint, or clients would send the cluster's key to that server.
-    let is_direct = credential.is_none() && sagemaker::clients_use_s3_directly(&store);
-    if !is_direct && !current_value(S3_ENDPOINT_VARIABLE).is_empty() {
+    let uses_s3_directly = credential.is_none() && sagemaker::clients_use_s3_directly(&store);
+    if !uses_s3_directly && !read_env(S3_ENDPOINT_VARIABLE).is_empty() {
         variables.push((S3_ENDPOINT_VARIABLE, url.clone()));
     }
 
@@ -104,7 +105,7 @@ pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
 
     // On real S3, the SDK's default bucket `cohort` may belong to someone else.
     let needs_explicit_bucket =
-        credential.is_some() || (store.uri.starts_with("s3://") && !is_direct);
+        credential.is_some() || (store.uri.starts_with("s3://") && !uses_s3_directly);
     let files_uri =
         needs_explicit_bucket.then(|| default_uri(&store.uri, &project_folder(&project, "")));
     write_private(&settings_file, sdk_settings(files_uri.as_deref()).as_bytes())?;
@@ -119,8 +120,9 @@ pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
     let paths = std::env::join_paths([&*python_dir].into_iter().chain(paths));
     let paths = paths.or_usage("PYTHONPATH")?;
 
-    // Notebooks replace the SDK's user config with their own, so also set the admin config if there
-    // is none.
+    // The SageMaker SDK reads a user config and an admin config. Notebooks replace the user config,
+    // so also use our settings file as the admin config, unless the host already has an admin
+    // config.
     let has_admin_file = match std::env::var_os(SDK_ADMIN_VARIABLE) {
         Some(file) => !Path::new(&file).ends_with("sagemaker.yaml"),
         None => Path::new(SDK_ADMIN_FILE).exists(),
@@ -133,12 +135,12 @@ pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
         ("PYTHONPATH", paths.to_string_lossy().into_owned()),
     ]);
 
-    // Stop using a JumpStart folder from an earlier release, which lacks the catalogue. Keep a
-    // folder that the user chose.
-    let folder = std::env::var(jumpstart::FOLDER_VARIABLES[0]).unwrap_or_default();
-    let is_cohort_folder =
-        !folder.is_empty() && Path::new(&folder).with_file_name("sagemaker.yaml").exists();
-    if is_cohort_folder || (folder.is_empty() && !is_object_uri(&store.uri)) {
+    // Earlier releases pointed SageMaker JumpStart at a local folder that lacks the model
+    // catalogue. Clear that setting, but keep a folder that the user chose.
+    let jumpstart_folder = std::env::var(jumpstart::FOLDER_VARIABLES[0]).unwrap_or_default();
+    let is_cohort_folder = !jumpstart_folder.is_empty()
+        && Path::new(&jumpstart_folder).with_file_name("sagemaker.yaml").exists();
+    if is_cohort_folder || (jumpstart_folder.is_empty() && !is_object_uri(&store.uri)) {
         variables.extend(jumpstart::FOLDER_VARIABLES.map(|name| (name, String::new())));
         variables.push((jumpstart::BUCKET_VARIABLE.0, jumpstart::BUCKET_VARIABLE.1.into()));
     }
@@ -167,7 +169,7 @@ fn print_exports(variables: Vec<(&str, String)>) -> Result<()> {
 }
 
 /// Returns a PEM bundle with the cluster's certificate authority and the authorities that clients
-/// already trust, which they still need for S3.
+/// already trust. Clients still need the latter to reach S3.
 fn build_ca_bundle(ca: &Path) -> Result<String> {
     let cluster_ca =
         std::fs::read_to_string(ca).or_usage(format!("cannot read `{}`", ca.display()))?;

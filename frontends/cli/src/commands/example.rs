@@ -55,7 +55,8 @@ macro_rules! algorithm {
     };
 }
 
-// `rust-lm` is missing because it trains on the sources of the crates in the repository's Cargo.lock.
+// The `rust-lm` example is left out, because it needs a checkout: it trains on the sources of the
+// crates in the repository's Cargo.lock.
 const EXAMPLES: &[Example] = &[
     Example {
         name: "gpt",
@@ -168,6 +169,7 @@ const EXAMPLES: &[Example] = &[
     },
 ];
 
+/// The command that starts a cluster, as shown in an example's instructions.
 const UP: &str = "cluster up    # unless a cluster runs already; it keeps running, so use a second terminal in this folder";
 
 /// Writes the example, or lists all of them.

@@ -38,12 +38,12 @@ pub async fn export(global: &GlobalArgs, args: &ExportArgs) -> Result<()> {
     check_output(&destination)?;
 
     let located_model = models::locate_model(global, &args.model).await?;
-    let wants_files = args.format == ExportFormat::Files && args.adapter.is_none();
+    let wants_unconverted_files = args.format == ExportFormat::Files && args.adapter.is_none();
     if !located_model.is_built_in {
-        return copy_files(global, &located_model, wants_files, &destination).await;
+        return copy_files(global, &located_model, wants_unconverted_files, &destination).await;
     }
     let files = located_model.read_built_in_files().await?;
-    if wants_files {
+    if wants_unconverted_files {
         return export_classical_model(global, &args.model, &files, &destination);
     }
 
@@ -71,7 +71,7 @@ pub async fn export(global: &GlobalArgs, args: &ExportArgs) -> Result<()> {
     };
 
     let staging = StagedOutput::next_to(&destination)?;
-    contents.write(&staging.path).or_internal(write_error(&destination))?;
+    contents.write(&staging.path).or_internal(write_error_message(&destination))?;
     if args.format != ExportFormat::Peft
         && let Ok(model) = AdapterEditor::new(&descriptor, &weights)
     {
@@ -94,31 +94,31 @@ fn report_adapters(model: &AdapterEditor, has_adapter_flag: bool) {
     }
 }
 
-/// Copies the files of a model that is not built in. Such a model cannot be converted, so this
-/// fails unless the user passed `--format files` (`wants_files`).
+/// Copies the files of a model that is not built in. Such a model cannot be converted, so the user
+/// must have passed `--format files` (`wants_unconverted_files`).
 async fn copy_files(
     global: &GlobalArgs,
     model: &LocatedModel,
-    wants_files: bool,
+    wants_unconverted_files: bool,
     destination: &Path,
 ) -> Result<()> {
-    let LocatedModel { id, kind, info: fact, .. } = model;
-    if fact.chain.is_some() {
+    let LocatedModel { id, kind, info: artifact, .. } = model;
+    if artifact.chain.is_some() {
         let message = format!("model `{id}` has several containers ({kind})");
         return Err(CliError::usage(message).with_hint("export the models that it was made of"));
     }
-    if !wants_files {
+    if !wants_unconverted_files {
         return Err(CliError::usage(format!(
             "model `{id}` ({kind}) cannot be converted: `--format files` writes it as its library has saved it"
         )));
     }
 
     let staging = StagedOutput::next_to(destination)?;
-    model.download_files(fact, &staging.path).await?;
+    model.download_files(artifact, &staging.path).await?;
     let bytes = FileTree::scan_folder(&staging.path)?.total_bytes();
-    if bytes == 0 && fact.bytes > 0 {
+    if bytes == 0 && artifact.bytes > 0 {
         let message =
-            format!("the store does not have the files of model `{id}`, in `{}`", fact.key);
+            format!("the store does not have the files of model `{id}`, in `{}`", artifact.key);
         let hint = "check that `store.uri` is the store in which it was saved";
         return Err(CliError::new(ExitClass::NotFound, message).with_hint(hint));
     }
@@ -126,8 +126,8 @@ async fn copy_files(
     staging.publish(global, bytes)
 }
 
-/// Exports a built-in model that is not a neural network: in another library's format if it has
-/// one, and otherwise in Cohort's own.
+/// Exports a built-in model that is not a neural network. Uses another library's format if the
+/// algorithm supports that, and otherwise Cohort's own format.
 fn export_classical_model(
     global: &GlobalArgs,
     model: &str,
@@ -141,7 +141,7 @@ fn export_classical_model(
     }
 
     let staging = StagedOutput::next_to(destination)?;
-    fs::create_dir(&staging.path).or_internal(write_error(destination))?;
+    fs::create_dir(&staging.path).or_internal(write_error_message(destination))?;
     if algorithms::write_exports(descriptor, weights, &staging.path)?.is_empty() {
         algorithms::write_model(descriptor, weights, &staging.path)?;
     }
@@ -156,6 +156,7 @@ pub async fn download(global: &GlobalArgs, args: &DownloadArgs) -> Result<()> {
 
     let (access, store_config) = ClusterAccess::find(global)?;
     let client = RecordReader::open(global, &access).await?;
+    // Only a command (a user's own program) has saved files. Other runs have just logged artifacts.
     let (id, is_command): (Name, bool) = match client.workload(KIND_COMMAND, &args.name).await {
         Ok(command) => (command.id, true),
         Err(not_found) => {
@@ -175,7 +176,7 @@ pub async fn download(global: &GlobalArgs, args: &DownloadArgs) -> Result<()> {
     drop(client);
 
     let store = Store::open(&store_config, &store_config.uri)?;
-    let mut attempts = 1..MAX_DOWNLOAD_ATTEMPTS;
+    let mut remaining_retries = 1..MAX_DOWNLOAD_ATTEMPTS;
     loop {
         let tree =
             if is_command { FileTree::load_saved(&store, &id).await? } else { FileTree::default() };
@@ -190,7 +191,8 @@ pub async fn download(global: &GlobalArgs, args: &DownloadArgs) -> Result<()> {
         match write_files(global, &store, &tree, &logged_artifacts, &destination).await {
             // The program replaced a file during the download, and the store no longer has the old
             // one.
-            Err(error) if error.class() == ExitClass::NotFound && attempts.next().is_some() => {}
+            Err(error)
+                if error.class() == ExitClass::NotFound && remaining_retries.next().is_some() => {}
             result => return result,
         }
     }
@@ -208,6 +210,7 @@ async fn list_artifacts(artifacts: &ArtifactStore) -> Result<Vec<(String, artifa
     while let Some(folder) = folders.pop() {
         for entry in artifacts.list(&folder, None, usize::MAX).await.map_err(to_cli_error)?.entries
         {
+            // An entry without a size is a folder.
             if entry.bytes.is_none() {
                 folders.push(entry.path);
                 continue;
@@ -229,15 +232,18 @@ async fn write_files(
     destination: &Path,
 ) -> Result<()> {
     let staging = StagedOutput::next_to(destination)?;
+    // `false` is `keep_extra_files`.
     tree.restore(store, &staging.path, false).await?;
 
     for (path, file) in logged_artifacts {
         let path = staging.path.join(ARTIFACTS_FOLDER).join(path);
-        fs::create_dir_all(parent_or_current(&path)).or_internal(write_error(destination))?;
-        let mut output_file = File::create_new(&path).or_internal(write_error(destination))?;
+        fs::create_dir_all(parent_or_current(&path))
+            .or_internal(write_error_message(destination))?;
+        let mut output_file =
+            File::create_new(&path).or_internal(write_error_message(destination))?;
         let mut parts = file.read(0..file.bytes);
         while let Some(part) = parts.next().await {
-            output_file.write_all(&part?).or_internal(write_error(destination))?;
+            output_file.write_all(&part?).or_internal(write_error_message(destination))?;
         }
     }
 
@@ -258,12 +264,14 @@ impl<'a> StagedOutput<'a> {
     fn next_to(destination: &'a Path) -> Result<Self> {
         let folder =
             tempfile::Builder::new().prefix(".export-").tempdir_in(parent_or_current(destination));
-        let folder = folder.or_internal(write_error(destination))?;
+        let folder = folder.or_internal(write_error_message(destination))?;
         Ok(Self { path: folder.path().join("export"), destination, _folder: folder })
     }
 
+    /// Renames the output to its destination, and prints the result.
     fn publish(self, global: &GlobalArgs, bytes: u64) -> Result<()> {
-        fs::rename(&self.path, self.destination).or_internal(write_error(self.destination))?;
+        fs::rename(&self.path, self.destination)
+            .or_internal(write_error_message(self.destination))?;
         let document = serde_json::json!({ "output": self.destination, "bytes": bytes });
         let size = output::format_bytes(bytes);
         output::print_result(
@@ -275,7 +283,7 @@ impl<'a> StagedOutput<'a> {
     }
 }
 
-fn write_error(destination: &Path) -> String {
+fn write_error_message(destination: &Path) -> String {
     format!("cannot write `{}`", destination.display())
 }
 

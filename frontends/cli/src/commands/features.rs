@@ -229,15 +229,16 @@ async fn create_group(global: &GlobalArgs, args: &CreateGroupArgs) -> Result<()>
     let client = access.connect().await?;
     let name = name_from_title(&args.group);
     let tags = args.tag.iter().map(|text| parse_tag(text)).collect::<Result<_>>()?;
-    let uri = args
+    let offline_uri = args
         .offline
         .clone()
         .unwrap_or(crate::context::default_files_uri(global).await + "features");
     // Called for its side effect of creating the cluster's own bucket.
-    buckets_root_for(&uri, &store);
-    if !BucketBackend::for_uri(&store, &uri).can_write_to(&uri) {
-        let message =
-            format!("--offline {uri}: expected s3://BUCKET/PREFIX with a bucket that exists");
+    buckets_root_for(&offline_uri, &store);
+    if !BucketBackend::for_uri(&store, &offline_uri).can_write_to(&offline_uri) {
+        let message = format!(
+            "--offline {offline_uri}: expected s3://BUCKET/PREFIX with a bucket that exists"
+        );
         return Err(CliError::usage(message));
     }
 
@@ -248,12 +249,12 @@ async fn create_group(global: &GlobalArgs, args: &CreateGroupArgs) -> Result<()>
         event_time: args.time.clone(),
         features: args.feature.clone(),
         online: has_online,
-        offline: has_offline.then_some(uri),
+        offline: has_offline.then_some(offline_uri),
         ttl_seconds: args.ttl.and_then(ttl_seconds),
         request: None,
     };
 
-    let mut rows = None;
+    let mut loaded_table = None;
     if let Some(table) = &args.from {
         // Check for a name conflict before reading the table, which can take a long time.
         if client.for_name_check().feature_group(&args.group).await.is_ok() {
@@ -261,19 +262,20 @@ async fn create_group(global: &GlobalArgs, args: &CreateGroupArgs) -> Result<()>
             return Err(CliError::new(ExitClass::Conflict, message)
                 .with_hint("`cluster features load` writes a table to it"));
         }
+        // `true` is `is_new_group`: every column becomes a feature.
         let task_output = tables::read_table(global, &spec, table, &args.reading, true).await?;
         spec.features = serde_json::from_value(task_output.summary.details["features"].clone())
             .map_err(|error| CliError::internal(error.to_string()))?;
-        rows = Some(task_output);
+        loaded_table = Some(task_output);
     }
 
     let group = client.apply::<FeatureGroup>(name, &spec, tags, Precondition::Absent).await?;
     print_group(global, &group);
 
-    let Some(rows) = rows else { return Ok(()) };
+    let Some(loaded_table) = loaded_table else { return Ok(()) };
     let hint = format!("the group exists: `cluster features load {} TABLE` fills it", args.group);
     let write_result =
-        tables::write_records(global, &client, &args.group, group, &rows, None).await;
+        tables::write_records(global, &client, &args.group, group, &loaded_table, None).await;
     write_result.map_err(|error| error.with_hint(hint))
 }
 
@@ -446,20 +448,22 @@ fn current_event_time(spec: &FeatureGroupSpec) -> String {
     }
 }
 
-/// Returns whether a deletion is too early to remove the record. Malformed times give `false`,
-/// because the feature store rejects them anyway.
-fn is_too_early(deletion: &str, record: &str) -> bool {
+/// Returns whether a deletion is too early: it only takes effect if its event time is later than
+/// the record's. Malformed times give `false`, because the feature store rejects them anyway.
+fn is_too_early(deletion_time: &str, record_time: &str) -> bool {
     fn at_most<T: std::str::FromStr + PartialOrd>(first: &str, second: &str) -> bool {
         matches!((first.parse::<T>(), second.parse::<T>()), (Ok(first), Ok(second)) if first <= second)
     }
-    at_most::<f64>(deletion, record) || at_most::<jiff::Timestamp>(deletion, record)
+    at_most::<f64>(deletion_time, record_time)
+        || at_most::<jiff::Timestamp>(deletion_time, record_time)
 }
 
 async fn remove_records(
     global: &GlobalArgs,
     RemoveRecordsArgs { group, mut ids, time }: RemoveRecordsArgs,
 ) -> Result<()> {
-    // A duplicate id would be reported as a deletion that came too early.
+    // A second deletion of the same id has the same time as the first, so it would be reported as
+    // too early.
     ids.sort();
     ids.dedup();
 

@@ -22,12 +22,12 @@ pub async fn show(global: &GlobalArgs, args: &FlightArgs) -> Result<()> {
     let mut report =
         RecordReader::find(global).await?.flight_report(name, args.generation, args.stacks).await?;
     if let Some(rank) = args.rank {
-        let count = report.ranks.len();
+        let rank_count = report.ranks.len();
         report.ranks.retain(|flight| flight.rank.0 == rank);
         report.stacks.retain(|dump| dump.rank.0 == rank);
         if report.ranks.is_empty() {
             let message =
-                format!("job `{name}` has no rank {rank}: its ranks are 0 to {}", count - 1);
+                format!("job `{name}` has no rank {rank}: its ranks are 0 to {}", rank_count - 1);
             return Err(CliError::new(ExitClass::NotFound, message));
         }
     }
@@ -78,12 +78,12 @@ fn rank_row(flight: &RankFlight) -> Vec<String> {
         last_completed
             .map_or_else(|| "-".into(), |entry| format!("{} #{}", entry.group, entry.sequence)),
     );
-    let format_age = |time: u64| format_seconds(nanoseconds(log.elapsed_since(time)));
+    let format_age = |time: u64| format_seconds(to_nanoseconds(log.elapsed_since(time)));
     match log.current_operation() {
         Some(entry) => row.extend([
             format!("{} {entry}", entry.group),
             entry.state.to_string(),
-            format_age(entry.since_ns()),
+            format_age(entry.started_or_queued_ns()),
         ]),
         None => row.extend([
             "none".into(),
@@ -114,9 +114,9 @@ fn print_entries(log: &FlightLog) {
 }
 
 fn entry_row(log: &FlightLog, entry: &FlightEntry) -> Vec<String> {
-    let duration_ns = entry.ended_ns.map(|end| end.saturating_sub(entry.since_ns()));
+    let duration_ns = entry.ended_ns.map(|end| end.saturating_sub(entry.started_or_queued_ns()));
     vec![
-        format_seconds(nanoseconds(log.elapsed_since(entry.queued_ns))),
+        format_seconds(to_nanoseconds(log.elapsed_since(entry.queued_ns))),
         format!("{} {entry}", entry.group),
         entry.state.to_string(),
         duration_ns.map_or_else(|| "-".into(), |time| format!("{:.3} ms", time as f64 / 1e6)),
@@ -140,31 +140,30 @@ fn print_stacks(dump: &StackDump) {
         dump.generation.0,
         dump.host,
         dump.pid,
-        format_seconds(nanoseconds(age))
+        format_seconds(to_nanoseconds(age))
     ));
 
     let mut groups: Vec<Vec<&ThreadStack>> = Vec::new();
     for thread in &dump.threads {
-        let key = |thread: &ThreadStack| (thread.describe_state(), thread.frames.clone());
-        match groups
-            .iter_mut()
-            .find(|group| group.first().map(|thread| key(thread)) == Some(key(thread)))
-        {
+        let grouping_key = |thread: &ThreadStack| (thread.describe_state(), thread.frames.clone());
+        match groups.iter_mut().find(|group| {
+            group.first().map(|thread| grouping_key(thread)) == Some(grouping_key(thread))
+        }) {
             Some(group) => group.push(thread),
             None => groups.push(vec![thread]),
         }
     }
 
     for threads in groups {
-        let name = |thread: &&ThreadStack| {
+        let format_thread = |thread: &&ThreadStack| {
             format!("`{}` {} ({} ms)", thread.name, thread.id, thread.cpu_ms)
         };
-        let names: Vec<String> = threads.iter().map(name).collect();
+        let names: Vec<String> = threads.iter().map(format_thread).collect();
         output::print_line(&format!("  {}: {}", names.join(", "), threads[0].describe_state()));
         threads[0].frames.iter().for_each(|frame| output::print_line(&format!("    {frame}")));
     }
 }
 
-fn nanoseconds(time: Duration) -> u64 {
+fn to_nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }

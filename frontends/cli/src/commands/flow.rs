@@ -73,14 +73,15 @@ pub struct FlowRunArgs {
     local: bool,
 }
 
-/// A validated flow, converted to a command. Its secrets are not encrypted yet.
+/// A validated flow, converted to a command (a program that the cluster runs). Its secrets are not
+/// encrypted yet.
 pub struct ValidatedFlow {
     /// The command that runs the flow.
     pub command: CommandSpec,
     /// The name and value of each secret.
     pub secrets: Vec<(String, Secret)>,
     /// Whether the flow reads from a database server, whose changes a cache cannot detect.
-    pub reads_server: bool,
+    pub reads_database_server: bool,
 }
 
 /// Runs a `cluster flow` subcommand.
@@ -105,20 +106,21 @@ pub fn args_from_submit(args: &SubmitArgs) -> FlowRunArgs {
 
 /// Returns the flow as a workload for a schedule or a trigger to start.
 pub fn to_child_workload(args: &FlowRunArgs) -> Result<ChildSpec> {
+    // Validation fails if the flow needs a secret that `args` lacks. A pipeline step can supply it.
     let add_pipeline_hint =
         |error: CliError| error.with_hint("a flow can also be a step of a pipeline, with `secret`");
     Ok(ChildSpec::Workload(args.validate().map_err(add_pipeline_hint)?.command.into()))
 }
 
 /// Parses the `flow` table of a pipeline step.
-pub fn parse_step(origin: &str, mut keys: toml::Table) -> Result<ValidatedFlow> {
-    let Some(toml::Value::String(file)) = keys.remove("file") else {
+pub fn parse_step(origin: &str, mut step_settings: toml::Table) -> Result<ValidatedFlow> {
+    let Some(toml::Value::String(file)) = step_settings.remove("file") else {
         return Err(CliError::usage("expected file = \"flow.toml\""));
     };
-    if keys.contains_key("output") {
+    if step_settings.contains_key("output") {
         return Err(CliError::usage("remove `output`: a step has an output folder of its own"));
     }
-    table::parse_options::<FlowRunArgs>(origin, "flow run", &keys, vec![file])?.validate()
+    table::parse_options::<FlowRunArgs>(origin, "flow run", &step_settings, vec![file])?.validate()
 }
 
 /// Loads a flow file and makes its URIs absolute. `data` overrides them, as `TABLE=URI`.
@@ -152,7 +154,7 @@ impl FlowRunArgs {
             flow = document::from_table(table, &format!("{origin} with --set"))?;
         }
 
-        // Validate first, so that no other error message can reveal a password.
+        // Validate before the URIs are used, so that no later error message can reveal a password.
         flow.validate().map_err(|reason| CliError::usage(format!("`{origin}`: {reason}")))?;
         Ok(flow)
     }
@@ -176,12 +178,12 @@ impl FlowRunArgs {
         let names = Vec::from_iter(flow.sources().map(|(name, _)| name.to_owned()));
         let names = Vec::from_iter(names.iter().map(String::as_str));
         for (name, uri) in uris {
-            let keys = if name == SOURCE_CHANNEL {
+            let table_settings = if name == SOURCE_CHANNEL {
                 Some(&mut flow.source)
             } else {
                 flow.tables.get_mut(&name)
             };
-            let keys = keys.ok_or_else(|| {
+            let table_settings = table_settings.ok_or_else(|| {
                 CliError::usage(document::unknown_name_message("table", &name, &names))
             })?;
 
@@ -192,7 +194,7 @@ impl FlowRunArgs {
                 )));
             }
             let uri = if is_database_uri(&uri) { uri } else { absolute_uri(&name, &uri)? };
-            keys.insert("uri".into(), uri.into());
+            table_settings.insert("uri".into(), uri.into());
         }
         Ok(flow)
     }
@@ -219,8 +221,9 @@ impl FlowRunArgs {
             .extend(self.memory.map(|it| ("COHORT_MEMORY".to_owned(), it.0.to_string())));
 
         let secrets = resolve_secrets(&flow, &self.secret)?;
-        let reads_server = command.channels.len() < flow.sources().count();
-        Ok(ValidatedFlow { command, secrets, reads_server })
+        // Each file source has an input channel, but a database server has none.
+        let reads_database_server = command.channels.len() < flow.sources().count();
+        Ok(ValidatedFlow { command, secrets, reads_database_server })
     }
 }
 
@@ -239,6 +242,7 @@ pub async fn run_flow(global: &GlobalArgs, args: &FlowRunArgs) -> Result<()> {
     if args.local {
         command.channels.values().try_for_each(|uri| check_path_exists(uri))?;
         let dir = global.dir.clone().unwrap_or_else(|| context::free_run_folder(name));
+        // The local worker needs only one slot.
         let options = EmbeddedOptions::local(global, dir.clone(), load_config(global)?, 1);
         let work = async |access: ClusterAccess, client: ClusterClient, signals: &mut Signals| {
             submit_and_wait(global, &client, &with_encrypted_secrets(&access).await?, signals).await
@@ -268,8 +272,8 @@ pub async fn run_flow(global: &GlobalArgs, args: &FlowRunArgs) -> Result<()> {
     Ok(())
 }
 
-/// Submits the command, prints its output, and waits until its files are published. Returns its id,
-/// and its model if it has one.
+/// Submits the command, prints its output, and waits until its files have been copied to the output
+/// URI. Returns the command's id, and NAME:VERSION of its model, if any.
 async fn submit_and_wait(
     global: &GlobalArgs,
     client: &ClusterClient,
@@ -277,6 +281,7 @@ async fn submit_and_wait(
     signals: &mut Signals,
 ) -> Result<(String, Option<String>)> {
     let submission = SubmittedCommand::submit(client, command).await?;
+    // `false` is `can_detach`: Ctrl-C stops the flow without asking.
     let final_status = run::follow_output(global, client, &submission, signals, false).await?;
     let id = submission.id();
     let name = command.name.as_str();

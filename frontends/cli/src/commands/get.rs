@@ -40,16 +40,16 @@ pub async fn get(global: &GlobalArgs, args: &GetArgs) -> Result<()> {
         let name = name.unwrap_or_default();
 
         // An image name can contain characters that its record's name cannot.
-        let image = match args.kind.as_str() {
+        let image_record_id = match args.kind.as_str() {
             "image" => Some(super::images::find_repository(&client, name).await?.0.id),
             _ => None,
         };
-        let name = image.as_deref().unwrap_or(name);
+        let name = image_record_id.as_deref().unwrap_or(name);
 
         let lookup = record_lookup::find_record(&client, &[&args.kind], name, |_| true).await;
-        let is_default = args.kind == "project" && name == api::records::DEFAULT_PROJECT;
+        let is_default_project = args.kind == "project" && name == api::records::DEFAULT_PROJECT;
         let entry = lookup.map_err(|error| {
-            match is_default && error.class() == api::ExitClass::NotFound {
+            match is_default_project && error.class() == api::ExitClass::NotFound {
                 true => error.with_hint(
                     "`default` has no record until it is changed; `cluster project list` shows it",
                 ),

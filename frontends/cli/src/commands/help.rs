@@ -1,7 +1,7 @@
 //! The top-level `cluster --help`: first the everyday commands, then all commands by workflow
 //! stage.
 
-/// The commands of one stage. Every command is in exactly one group.
+/// The commands of one workflow stage. Every command is in exactly one group.
 struct CommandGroup {
     title: &'static str,
     /// The commands listed at the top of the help: an example without `cluster`, and a description.

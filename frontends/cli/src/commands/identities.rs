@@ -22,12 +22,14 @@ use crate::context::{ClusterAccess, connect};
 use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
-/// Creates the identities that are missing, or renews them.
+/// Creates an identity for each named worker that has none. With `--renew`, replaces the
+/// credentials of existing identities.
 pub async fn issue_identities(global: &GlobalArgs, args: &CertsArgs) -> Result<()> {
     let workers: Vec<Name> = args.workers.iter().map(|it| it.parse()).collect::<Result<_, _>>()?;
     let (access, _) = ClusterAccess::find(global)?;
     let authority =
         access.tls.is_enabled().then(|| open_cluster_authority(args, &access.tls)).transpose()?;
+    // The empty name selects no project.
     let client = access.connect().await?.in_project("");
     create_private_folder(&args.output)?;
 
@@ -53,7 +55,7 @@ pub async fn issue_identities(global: &GlobalArgs, args: &CertsArgs) -> Result<(
             let (key, key_text) = WorkerKey::create(worker).or_internal("cannot create a key")?;
             let new_certificate =
                 authority.as_ref().map(CertificateAuthority::issue_worker).transpose()?;
-            let certificate = new_certificate
+            let certificate_fingerprint = new_certificate
                 .as_ref()
                 .map(|(_, _, fingerprint)| fingerprint.clone())
                 .unwrap_or_default();
@@ -61,12 +63,12 @@ pub async fn issue_identities(global: &GlobalArgs, args: &CertsArgs) -> Result<(
             let precondition = existing_identity
                 .as_ref()
                 .map_or(Precondition::Absent, |it| Precondition::Revision(it.revision));
-            // The credentials that the worker is using stay valid until it has the new files, even
-            // after a second renewal.
+            // The worker's credentials must stay valid until it has the new files. If it has not
+            // picked up an earlier renewal yet, it still uses `previous`, so keep that.
             let previous_hashes =
                 existing_identity.map(|it| it.spec.previous.unwrap_or(it.spec.current));
             let spec = IdentitySpec {
-                current: CredentialHashes { key: key.hash, certificate },
+                current: CredentialHashes { key: key.hash, certificate: certificate_fingerprint },
                 previous: previous_hashes,
                 ..IdentitySpec::default()
             };
@@ -129,8 +131,8 @@ pub async fn revoke(global: &GlobalArgs, args: &WorkerNameArgs) -> Result<()> {
     let worker = args.worker.parse::<Name>()?;
     let client = connect(global).await?.in_project("");
 
-    // Cancel all open invitations first. The host may have seen any of them, and could rejoin at
-    // once.
+    // Cancel all open invitations first. The revoked host may have a copy of any invitation, and
+    // could use it to rejoin at once.
     let cancelled_ids = match client.record::<WorkerIdentity>(worker.as_str()).await {
         Ok(_) => cancel_invitations(&client).await?,
         // Let the revocation itself fail with these errors, so that the audit log records the

@@ -42,16 +42,17 @@ pub async fn find_repository(
 /// Deletes the tag or image that `name` selects, or else the whole repository. Returns the
 /// repository's record id.
 pub async fn delete(client: &ClusterClient, name: &str) -> Result<String> {
-    let (record, version) = find_repository(client, name).await?;
+    let (record, tag_or_digest) = find_repository(client, name).await?;
     let project = record.project().to_owned();
     let repository = record.spec.repository;
     let id = coordinator_core::kinds::image::record_name(&project, &repository)
         .map_err(CliError::usage)?;
 
     let client = client.as_caller(api::caller::Caller { project, ..client.caller().clone() });
-    match version {
-        Some(version) => {
-            let spec = RepositorySpec { repository, edit: Some(RepositoryEdit::Remove(version)) };
+    match tag_or_digest {
+        Some(tag_or_digest) => {
+            let spec =
+                RepositorySpec { repository, edit: Some(RepositoryEdit::Remove(tag_or_digest)) };
             client.apply::<Image>(id, &spec, Default::default(), Precondition::Any).await?;
         }
         None => drop(client.delete("image", id.as_str()).await?),

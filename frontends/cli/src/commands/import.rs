@@ -34,14 +34,15 @@ const SOURCE_TAG: &str = "imported-from";
 
 /// Runs `cluster import PATH`.
 pub async fn import(global: &GlobalArgs, args: &ImportArgs) -> Result<()> {
-    let new_dir = dir_without_cluster(global);
-    let existing_cluster = new_dir.is_none().then(|| ClusterAccess::find(global)).transpose()?;
+    let new_cluster_dir = dir_without_cluster(global);
+    let existing_cluster =
+        new_cluster_dir.is_none().then(|| ClusterAccess::find(global)).transpose()?;
     let (name, path, source) = match HubUri::parse(&args.path.to_string_lossy())? {
-        Some(address) => {
+        Some(hub_uri) => {
             let name =
-                args.name.clone().map_or_else(|| model_name_from_stem(address.stem()), Ok)?;
+                args.name.clone().map_or_else(|| model_name_from_stem(hub_uri.stem()), Ok)?;
             let hub = HuggingFaceHub::for_current_user()?;
-            let pinned_model = hub.pin(address).await?;
+            let pinned_model = hub.pin(hub_uri).await?;
             (name, hub.fetch(&pinned_model, false).await?.path, Some(pinned_model.source))
         }
         None => {
@@ -72,21 +73,22 @@ pub async fn import(global: &GlobalArgs, args: &ImportArgs) -> Result<()> {
 
     // Suppress the notice that the cluster is stopped, because `create_cluster` already explains
     // that.
-    let quiet_global = GlobalArgs { json: global.json || new_dir.is_some(), ..global.clone() };
-    if let Some(dir) = new_dir {
+    let quiet_global =
+        GlobalArgs { json: global.json || new_cluster_dir.is_some(), ..global.clone() };
+    if let Some(dir) = new_cluster_dir {
         create_cluster(global, dir).await?;
     }
 
     let (access, store_config) =
         existing_cluster.map_or_else(|| ClusterAccess::find(global), Ok)?;
-    let cluster = RecordReader::open(&quiet_global, &access).await?;
-    let files = upload_converted_model(&cluster, &store_config, &name, folder.path()).await?;
+    let client = RecordReader::open(&quiet_global, &access).await?;
+    let files = upload_converted_model(&client, &store_config, &name, folder.path()).await?;
     let size = output::format_bytes(files.artifact.bytes);
     let record =
-        register_and_tag(&cluster, &store_config, name, files, folder.path(), &conversion).await?;
+        register_and_tag(&client, &store_config, name, files, folder.path(), &conversion).await?;
 
     let id = &record.id;
-    let formats = format_names(&formats);
+    let formats = join_format_names(&formats);
     let message = format!("imported `{id}` ({size}, {formats}); serve it with: cluster serve {id}");
     output::print_result(global, &super::versions::version_to_json(&record, None), &message);
     Ok(())
@@ -99,10 +101,10 @@ fn dir_without_cluster(global: &GlobalArgs) -> Option<PathBuf> {
     let mut cluster_files =
         [CLIENT_FILE, LOGIN_FILE, "raft"].map(|it| dir.join(it)).into_iter().chain(login);
 
-    // A key or a project belongs to a cluster that exists somewhere.
+    // If the user has given a key or a project, they mean an existing cluster, so none is created.
     let has_key = std::env::var_os(KEY_VARIABLE).is_some_and(|key| !key.is_empty());
-    let names_cluster = global.config.is_some() || global.project.is_some() || has_key;
-    (!names_cluster && !cluster_files.any(|path| path.exists())).then_some(dir)
+    let is_cluster_specified = global.config.is_some() || global.project.is_some() || has_key;
+    (!is_cluster_specified && !cluster_files.any(|path| path.exists())).then_some(dir)
 }
 
 /// Initializes a stopped cluster in `dir`, so that it can hold models.
@@ -168,15 +170,15 @@ impl Conversion {
     /// Returns the value for [`SOURCE_TAG`]: the hub URI, followed by any options that changed the
     /// model.
     fn source_tag(&self) -> Option<String> {
-        let address = HubUri::from(self.source.as_ref()?);
+        let hub_uri = HubUri::from(self.source.as_ref()?);
         let format = self.format.map(|format| format!(" as {format}")).unwrap_or_default();
         let config_note =
             if self.ignores_generation_config { " without generation_config" } else { "" };
-        Some(format!("{address}{format}{config_note}"))
+        Some(format!("{hub_uri}{format}{config_note}"))
     }
 }
 
-fn format_names(formats: &[WeightFormat]) -> String {
+fn join_format_names(formats: &[WeightFormat]) -> String {
     Vec::from_iter(formats.iter().map(|format| format.name())).join(" and ")
 }
 
@@ -206,8 +208,8 @@ pub(super) async fn upload_converted_model(
     Ok(ModelFiles { algorithm, artifact: model_info? })
 }
 
-/// Copies the files of a model that a program serves to the store. Within a project, identical
-/// files get the same key.
+/// Uploads a model's files unconverted, for a model that is served by its own program. Within a
+/// project, identical files get the same store key.
 pub(super) async fn upload_files(
     client: &ClusterClient,
     store_config: &StoreSection,

@@ -23,15 +23,15 @@ pub async fn load_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec
 
 /// Like [`load_job`], but does not read the data.
 pub async fn read_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec> {
-    let runner = match file.path.extension().and_then(OsStr::to_str) {
+    let interpreter = match file.path.extension().and_then(OsStr::to_str) {
         Some("py") => Some("python3"),
         Some("sh") => Some("bash"),
         _ => None,
     };
-    if let Some(runner) = runner {
+    if let Some(interpreter) = interpreter {
         let path = file.path.display();
         return Err(CliError::usage(format!("`{path}` is a program, not a job file"))
-            .with_hint(format!("`cluster run -- {runner} {path}` runs it")));
+            .with_hint(format!("`cluster run -- {interpreter} {path}` runs it")));
     }
 
     let mut spec = finalize_job(resolve_job(global, file).await?)?;
@@ -51,8 +51,8 @@ pub(super) fn finalize_job(mut spec: JobSpec) -> Result<JobSpec> {
 
     for (name, channel) in &spec.channels {
         let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };
-        // A token file with a recipe next to it is built if it is missing, and rejected if it is
-        // out of date.
+        // A token file can have a recipe next to it, which says how to pack it from text. Such a
+        // token file is built if it is missing, and rejected if it is out of date.
         if ::data::build_pack_from_recipe(path, &mut pack_progress())? || path.exists() {
             continue;
         }

@@ -1,5 +1,8 @@
-//! `cluster jobs`, `job` and `follow`, which inspect workloads (jobs, commands and endpoint
-//! replicas), and `cluster status`, which inspects the cluster itself.
+//! `cluster jobs`, `job` and `follow`, which inspect workloads, and `cluster status`, which
+//! inspects the cluster itself.
+//!
+//! A workload is a job, a command (a user's own program) or an endpoint's replicas. Each launch of
+//! its ranks is a *generation*. `@ID` selects a workload by id instead of by name.
 
 pub(super) mod list;
 
@@ -47,7 +50,7 @@ pub(super) async fn find_workload(
 /// endpoint, prints how to select the job instead.
 pub(super) async fn note_shadowed_job(
     client: &ClusterClient,
-    verb: &str,
+    subcommand: &str,
     name: &str,
     resolved_spec: &WorkloadSpec,
 ) {
@@ -60,7 +63,7 @@ pub(super) async fn note_shadowed_job(
     {
         let id = entry.envelope.id;
         eprintln!(
-            "note: `{name}` means the endpoint; for the job with this name, run `cluster {verb} @{id}`"
+            "note: `{name}` means the endpoint; for the job with this name, run `cluster {subcommand} @{id}`"
         );
     }
 }
@@ -93,7 +96,7 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
     };
     let status = &job.status;
     let algorithm = library::algorithm_name(&job.spec);
-    // Only ranks report their steps.
+    // Jobs always report their training steps. Other workloads may report none.
     let has_steps = matches!(job.spec, WorkloadSpec::Job(_)) || status.goodput.steps > 0;
 
     if global.json {
@@ -160,13 +163,13 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
 
     if let outputs @ [_, ..] = job.spec.outputs() {
         fields.extend(outputs.iter().map(|output| ("output", output.uri.clone())));
-        let published = match &status.publish_outcome {
+        let publish_status = match &status.publish_outcome {
             Some(PublishOutcome { error: Some(error), .. }) => format!("failed: {error}"),
-            Some(published) => output::format_ago(published.time_ms),
+            Some(outcome) => output::format_ago(outcome.time_ms),
             None if status.phase.is_terminal() => "not yet".into(),
             None => "when it has ended".into(),
         };
-        fields.push(("published", published));
+        fields.push(("published", publish_status));
     }
 
     if let Some(failure) = &status.first_cause {
@@ -247,7 +250,8 @@ fn add_queued_time(status: &mut JobStatus, now_ms: u64) {
     }
 }
 
-/// Prints how the ranks have used their time, up to the last update of the record.
+/// Prints the goodput (the share of rank time spent on useful work) and a breakdown of the time, as
+/// of the record's last update.
 pub fn show_goodput(goodput: &Goodput) {
     let fraction = goodput.fraction();
     if fraction.is_none() && goodput.queued_ms == 0 {
@@ -313,6 +317,7 @@ pub async fn watch(global: &GlobalArgs, name: &str) -> Result<()> {
     {
         Err(not_found) if not_found.class() == ExitClass::NotFound => {
             let entry = record_lookup::find_other_kind(&client, &WorkloadSpec::KINDS, name).await?;
+            // Only records that report progress, in a `done` column, can be followed.
             let entry = entry.filter(|it| it.row.columns.contains_key("done")).ok_or(not_found)?;
             let kind = &entry.kind;
             let id = &entry.envelope.id;
@@ -365,10 +370,10 @@ pub async fn status(global: &GlobalArgs) -> Result<()> {
         return Ok(());
     }
 
-    let row = |node: &CoordinatorView| {
+    let format_row = |node: &CoordinatorView| {
         vec![node.node.to_string(), node.address.clone(), node.state.to_string()]
     };
-    let rows = status.coordinators.iter().map(row).collect();
+    let rows = status.coordinators.iter().map(format_row).collect();
     output::print_table(&["coordinator", "address", "state"], rows, "no coordinators");
     output::print_line(&status.to_string());
     Ok(())

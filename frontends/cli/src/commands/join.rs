@@ -33,8 +33,8 @@ pub async fn invite(global: &GlobalArgs, args: &InviteArgs) -> Result<()> {
     let (access, _) = ClusterAccess::find(global)?;
     let invitation = create_invitation(&access, args.valid, args.uses, DEFAULT_USES).await?;
 
-    let is_local = |address: &Address| address.ip().is_some_and(|ip| ip.is_loopback());
-    if invitation.coordinators.iter().all(is_local) {
+    let is_loopback = |address: &Address| address.ip().is_some_and(|ip| ip.is_loopback());
+    if invitation.coordinators.iter().all(is_loopback) {
         eprintln!(
             "only this machine can use the invitation: all coordinators have loopback addresses"
         );
@@ -71,8 +71,9 @@ pub(super) fn load_authority(
     Ok(Some((ca_pem, CertificateAuthority::open(folder)?)))
 }
 
-/// Creates an invitation, with a client certificate that expires along with it. With strict roles,
-/// `uses` defaults to `default_uses`.
+/// Creates an invitation, with a client certificate that expires at the same time. `uses` limits
+/// how many hosts can join. It defaults to `default_uses` under strict roles
+/// (`cluster roles on --strict`), and is otherwise unlimited.
 pub(super) async fn create_invitation(
     access: &ClusterAccess,
     validity: TimeSpan,
@@ -110,7 +111,7 @@ pub(super) async fn create_invitation(
             .ok_or_else(|| CliError::internal(NO_RANDOMNESS_ERROR))
     };
     let id_suffix = use_limit.as_ref().map(|_| format!(" {id}")).unwrap_or_default();
-    let passcode =
+    let join_token =
         Secret::new(encrypt(&token, EXPIRY_ENCRYPTION_LABEL, format!("{expires_ms}{id_suffix}"))?);
 
     if let Some((client, uses, gives_identity)) = use_limit {
@@ -119,7 +120,7 @@ pub(super) async fn create_invitation(
             for _ in 0..uses {
                 let (certificate, key, hash) = authority.issue_worker()?;
                 let ciphertext = encrypt(
-                    &passcode,
+                    &join_token,
                     CERTIFICATE_SECRET_NAME,
                     serde_json::json!([certificate, key]).to_string(),
                 )?;
@@ -143,7 +144,7 @@ pub(super) async fn create_invitation(
     });
     let coordinators = access.coordinators.clone();
     let tls = tls.transpose()?;
-    Ok(Invitation { coordinators, tls, expires_ms, join_token: passcode })
+    Ok(Invitation { coordinators, tls, expires_ms, join_token })
 }
 
 /// Fetches the settings of the cluster if this host does not have them, and runs a worker.
@@ -152,8 +153,8 @@ pub async fn join(global: &GlobalArgs, args: &JoinArgs) -> Result<()> {
     let dir = std::path::absolute(dir).or_usage("cannot find the current folder")?;
     let config_path = dir.join("cluster.toml");
 
-    // Make the invitation file private: it admits workers, and this host is about to run other
-    // people's programs.
+    // Make the invitation file private. This host is about to run other people's programs, which
+    // could otherwise read the invitation and add workers to the cluster.
     let file = match args.invitation.to_str() {
         Some("-") => Path::new("/proc/self/fd/0"),
         _ => args.invitation.as_path(),
@@ -186,6 +187,7 @@ pub async fn join(global: &GlobalArgs, args: &JoinArgs) -> Result<()> {
     roles::run_worker(&global, &args.worker).await
 }
 
+/// Redeems the invitation, and writes this host's credentials and settings to `dir`.
 async fn enrol(invitation: &Invitation, name: &Name, dir: &Path, config_path: &Path) -> Result<()> {
     if invitation.expires_ms < output::now_ms() {
         return Err(CliError::new(ExitClass::Denied, "the invitation has expired")
@@ -195,9 +197,11 @@ async fn enrol(invitation: &Invitation, name: &Name, dir: &Path, config_path: &P
     let temp_dir = tempfile::tempdir().or_internal("cannot create a folder")?;
     let tls = write_tls(temp_dir.path(), invitation.tls.as_ref())?;
     let (key, key_text) = WorkerKey::create(name).or_internal(NO_RANDOMNESS_ERROR)?;
-    // Create the folder first, because the request uses up the invitation.
+    // Create the folder before the request, so that a failure here does not waste a use of the
+    // invitation.
     create_private_folder(dir)?;
     let mut enrolment = client::join(invitation, &tls, &key).await?;
+    // Without a cluster token in the response, the worker authenticates with its own key.
     if enrolment.token.reveal().is_empty() {
         enrolment.token = key_text;
     }

@@ -231,7 +231,8 @@ pub async fn resume(
         return Err(CliError::new(ExitClass::Conflict, message));
     }
 
-    // If the job ended between two of its commands, applying its spec again is enough to resume it.
+    // A labeling job runs a sequence of commands. If it ended between two of them, applying its
+    // spec again resumes it. Otherwise the interrupted command must be resumed too.
     let current =
         client.apply::<Labeling>(name, &spec, Default::default(), Precondition::Any).await?;
     if let Some(command) = current.status.command.filter(|_| current.status.ended_ms.is_some()) {

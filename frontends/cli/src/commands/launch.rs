@@ -42,7 +42,7 @@ const PORT_FORWARD_COMMAND: &str = "kubectl port-forward service/cohort 7070 708
 /// Writes the launch script or manifests and, with `--apply`, runs them.
 pub fn launch(global: &GlobalArgs, args: &LaunchArgs) -> Result<()> {
     check_store(&args.place)?;
-    let (name, (text, client_config)) = match &args.place {
+    let (default_file_name, (text, client_config)) = match &args.place {
         LaunchTarget::Slurm { .. } => ("slurm.sh", (SLURM_SCRIPT.to_owned(), None)),
         LaunchTarget::Ssh { .. } => (
             "ssh.sh",
@@ -54,7 +54,7 @@ pub fn launch(global: &GlobalArgs, args: &LaunchArgs) -> Result<()> {
         target @ LaunchTarget::K8s { .. } => ("k8s.yaml", render_manifests(target)?),
     };
 
-    let file = args.output.clone().unwrap_or_else(|| name.into());
+    let file = args.output.clone().unwrap_or_else(|| default_file_name.into());
     let command = launch_command(&args.place, &file);
     write_launch_file(&file, &text)?;
     if let Some((path, client_config)) = client_config {
@@ -92,9 +92,11 @@ fn check_store(target: &LaunchTarget) -> Result<()> {
 
 /// Writes the launch file, but refuses to overwrite one that the user may have changed.
 fn write_launch_file(file: &Path, text: &str) -> Result<()> {
-    let is_released =
+    let is_unmodified_old_script =
         |contents: &str| RELEASED_SCRIPT_DIGESTS.contains(&&*api::hex(Sha256::digest(contents)));
-    if fs::read_to_string(file).is_ok_and(|contents| contents != text && !is_released(&contents)) {
+    if fs::read_to_string(file)
+        .is_ok_and(|contents| contents != text && !is_unmodified_old_script(&contents))
+    {
         let error = format!("`{}` exists and is different", file.display());
         return Err(CliError::usage(error).with_hint("delete it, or choose another with --output"));
     }
@@ -192,21 +194,23 @@ fn render_template(template: &str, values: &Value) -> Result<String> {
     let placeholder = placeholder.or_internal("cannot read the chart")?;
 
     let mut text = String::new();
-    let mut conditions = Vec::<bool>::new();
+    let mut open_conditions = Vec::<bool>::new();
     for line in template.lines() {
         match line.trim().strip_prefix("{{- ").and_then(|it| it.strip_suffix("}}")).map(str::trim) {
-            Some("else") => conditions.last_mut().into_iter().for_each(|it| *it = !*it),
-            Some("end") => conditions.truncate(conditions.len().saturating_sub(1)),
-            Some(action) => conditions.extend(action.strip_prefix("if ").map(|condition| {
+            Some("else") => open_conditions.last_mut().into_iter().for_each(|it| *it = !*it),
+            Some("end") => open_conditions.truncate(open_conditions.len().saturating_sub(1)),
+            Some(action) => open_conditions.extend(action.strip_prefix("if ").map(|condition| {
                 condition.strip_prefix(".Values.").is_some_and(|name| values.get(name).is_some())
             })),
-            None if conditions.contains(&false) => {}
+            None if open_conditions.contains(&false) => {}
             None => {
                 // A JSON string is also a valid string of YAML and TOML.
                 text +=
                     &placeholder.replace_all(line, |captures: &regex::Captures<'_>| match &values
                         [&captures[1]]
                     {
+                        // Group 3 is the `toJson` filter. Without it, a string is inserted
+                        // unquoted.
                         Value::String(string) if captures.get(3).is_none() => string.clone(),
                         other => other.to_string(),
                     });

@@ -1,5 +1,5 @@
-//! Submits job files whose algorithm is implemented by a Python library, such as XGBoost. These
-//! jobs run as command workloads.
+//! Submits job files whose algorithm is implemented by a Python library, such as XGBoost. The
+//! cluster runs these jobs like the programs of `cluster run`.
 
 use std::path::Path;
 
@@ -35,6 +35,7 @@ pub async fn submit(global: &GlobalArgs, args: &SubmitArgs, spec: &CommandSpec) 
             &client,
             &SubmittedCommand::from_launched(&record),
             signals,
+            // `can_detach`: Ctrl-C stops the job without asking.
             false,
         )
         .await?;

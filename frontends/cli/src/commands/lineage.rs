@@ -95,6 +95,7 @@ async fn resolve_start_node(
         Err(error) => {
             // A stopped endpoint has no record, but its models still link to it.
             let stopped_endpoint = LineageNode::record(KIND_ENDPOINT, name);
+            // A depth of 1 is enough to see whether such a link exists.
             match client.lineage(&stopped_endpoint, &[Direction::Up], 1).await?.edges.is_empty() {
                 false => Ok(stopped_endpoint),
                 true if kind.is_some() => Err(error),
@@ -129,12 +130,12 @@ fn append_tree<'a>(
     lines: &mut Vec<String>,
 ) {
     let neighbours = lineage.edges.iter().filter_map(|edge| {
-        let (near, far) = if direction == Direction::Up {
+        let (origin_key, neighbour_key) = if direction == Direction::Up {
             (&edge.to, &edge.from)
         } else {
             (&edge.from, &edge.to)
         };
-        Some((edge, lineage.vertex(far).filter(|_| near == key)?))
+        Some((edge, lineage.vertex(neighbour_key).filter(|_| origin_key == key)?))
     });
     let neighbours: Vec<_> = neighbours.collect();
 

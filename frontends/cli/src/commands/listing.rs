@@ -27,7 +27,7 @@ use crate::reader::RecordReader;
 /// The maximum number of ids in one query condition.
 pub const MAX_IDS_PER_CONDITION: usize = 500;
 
-/// The kind and the id of a record.
+/// The kind of a record (such as `job` or `model`) and its id.
 type RecordKey = (String, String);
 
 /// The flags that all list commands share.
@@ -102,6 +102,7 @@ impl ListFlags {
         let columns =
             kinds.iter().filter_map(|kind| kinds::by_name(kind)).flat_map(|kind| kind.columns());
         let known_fields: Vec<&str> = COMMON_FIELDS.iter().chain(columns).copied().collect();
+        // Treat an unknown sort key as a metric name, if these records have metrics.
         let order = match has_field(&known_fields, key) || !known_fields.contains(&"metrics.") {
             true => key.to_owned(),
             false => format!("metrics.{key}"),
@@ -114,8 +115,8 @@ impl ListFlags {
             descending,
             limit: self.limit,
             cursor: self.cursor.clone(),
-            // With --watch, allow unknown names, because the first record with a metric may be yet
-            // to come.
+            // With --watch, allow unknown names, because a metric may first appear in a later
+            // record.
             validate_names: !self.watch,
             ..Query::default()
         })
@@ -141,9 +142,9 @@ impl ListFlags {
             .map(|condition| &condition.field)
             .filter(|field| field.starts_with("metrics."));
         for field in query.order.iter().chain(metrics) {
-            let is_shown = ["kind", "id", "name", "state", "reason", "created", "text"]
+            let is_standard_column = ["kind", "id", "name", "state", "reason", "created", "text"]
                 .contains(&field.as_str());
-            fields.extend((!is_shown && !fields.contains(field)).then(|| field.clone()));
+            fields.extend((!is_standard_column && !fields.contains(field)).then(|| field.clone()));
         }
 
         let mut printer = ListPrinter {
@@ -179,8 +180,9 @@ struct ListPrinter<'a, L> {
 }
 
 impl<L: ListLayout> ListPrinter<'_, L> {
-    /// Prints all pages, and returns the version of the first, from which a watch can start. Later
-    /// pages may be newer, which at worst repeats some changes.
+    /// Prints all pages, and returns the version of the cluster state that the first page was read
+    /// at. A watch can start from that version. Later pages may be newer, so the watch may repeat
+    /// some changes, but misses none.
     async fn print_all_pages(&mut self) -> Result<u64> {
         let mut query = self.query.clone();
         let mut entries = Vec::new();
@@ -196,8 +198,8 @@ impl<L: ListLayout> ListPrinter<'_, L> {
 
             for ListedRecord { kind, record, .. } in page.records {
                 let mut entry = ListEntry::new(kind, record)?;
-                let may_wait = entry.row.ended_ms.is_none();
-                self.add_wait_reason(&mut entry, &mut wait_reasons, may_wait).await;
+                let may_be_queued = entry.row.ended_ms.is_none();
+                self.add_wait_reason(&mut entry, &mut wait_reasons, may_be_queued).await;
                 let line = self.summary_line(&entry);
                 if let Some(printed_lines) = &mut self.printed_lines {
                     printed_lines.insert((entry.kind.clone(), entry.envelope.id.clone()), line);
@@ -234,9 +236,9 @@ impl<L: ListLayout> ListPrinter<'_, L> {
         &self,
         entry: &mut ListEntry,
         wait_reasons: &mut Option<WaitReasons>,
-        may_wait: bool,
+        may_be_queued: bool,
     ) {
-        if may_wait && wait_reasons.is_none() {
+        if may_be_queued && wait_reasons.is_none() {
             *wait_reasons = Some(self.client.wait_reasons().await.unwrap_or_default());
         }
         if let Some(wait_reasons) = wait_reasons.as_ref().filter(|_| entry.row.ended_ms.is_none()) {
@@ -268,7 +270,8 @@ impl<L: ListLayout> ListPrinter<'_, L> {
         ))
     }
 
-    /// Prints the changes since version `after`. Returns when the records must be listed again.
+    /// Prints the changes since version `after`. Returns when the records must be listed again, as
+    /// when the cluster no longer has those changes (`Conflict`).
     async fn watch(&mut self, after: u64) -> Result<()> {
         let mut stream = match self
             .client
@@ -295,13 +298,14 @@ impl<L: ListLayout> ListPrinter<'_, L> {
         let mut matching_records = BTreeMap::from_iter(changed_records);
         let mut unmatched_records = BTreeMap::new();
 
-        // Ignore kind-specific conditions, which only keep the initial list short. Even a command
-        // that ends at once should be reported.
+        // Ignore kind-specific conditions. They only keep the initial list short, such as by hiding
+        // finished commands, and here they would hide a command that finishes at once.
         let filter =
             Vec::from_iter(self.query.filter.iter().filter(|it| it.kind.is_none()).cloned());
         if !filter.is_empty() {
-            // The filter runs on the current state, so print that state rather than the older one
-            // in the change, which could otherwise be the record's last line.
+            // The filter is evaluated on a record's current state, which may be newer than the
+            // change. Print the current state. Otherwise a record that leaves the list could end
+            // with an outdated line.
             let mut changed_keys = Vec::from_iter(matching_records.into_keys());
             matching_records = self.fetch_matching(&changed_keys, &filter).await?;
             let printed_lines = self.printed_lines.get_or_insert_default();
@@ -330,8 +334,8 @@ impl<L: ListLayout> ListPrinter<'_, L> {
 
             let mut entry = ListEntry::new(key.0.clone(), record)?;
             // Running records change too often to fetch the queue for each change.
-            let may_wait = entry.row.phase == Phase::Queued;
-            self.add_wait_reason(&mut entry, &mut wait_reasons, may_wait).await;
+            let may_be_queued = entry.row.phase == Phase::Queued;
+            self.add_wait_reason(&mut entry, &mut wait_reasons, may_be_queued).await;
 
             let line = self.summary_line(&entry);
             if self.global.json {

@@ -66,8 +66,8 @@ pub async fn save_login(
     key: &Secret,
 ) -> Result<()> {
     let key = crate::context::parse_api_key(key.reveal(), "the input")?;
-    let is_local = |address: &Address| address.resolve().is_ok_and(|it| it.ip().is_loopback());
-    if let Some(address) = coordinators.iter().find(|it| ca.is_none() && !is_local(it)) {
+    let is_loopback = |address: &Address| address.resolve().is_ok_and(|it| it.ip().is_loopback());
+    if let Some(address) = coordinators.iter().find(|it| ca.is_none() && !is_loopback(it)) {
         return Err(CliError::usage(format!(
             "without TLS, the key would be sent to `{address}` in the clear"
         ))
@@ -96,12 +96,14 @@ pub async fn save_login(
     let members = client.status().await?.coordinators;
     let http_url = http::url_among(&coordinators, &members).unwrap_or_default();
 
-    // Also save the other coordinators, so that one address is enough to log in. Skip this behind a
-    // forwarded port, where their own addresses would not work.
+    // Also save the other coordinators, so that one address is enough to log in. If the user gave
+    // none of the advertised addresses, the cluster is behind a forwarded port, and those addresses
+    // would not work from here.
     let mut other_addresses =
         Vec::from_iter(members.iter().flat_map(|it| it.address.parse::<Address>()));
     if other_addresses.iter().any(|member| coordinators.contains(member)) {
-        other_addresses.retain(|it| !coordinators.contains(it) && (ca.is_some() || is_local(it)));
+        other_addresses
+            .retain(|it| !coordinators.contains(it) && (ca.is_some() || is_loopback(it)));
         coordinators.extend(other_addresses);
     }
 

@@ -1,4 +1,7 @@
 //! `cluster logs` prints or searches the output of a job, an endpoint or a command.
+//!
+//! A *generation* is one launch of a job's ranks. A *variant* is one of the models behind an
+//! endpoint.
 
 use std::ops::RangeInclusive;
 
@@ -51,7 +54,7 @@ pub struct LogsArgs {
     #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
     grep: Vec<String>,
     /// Print only these lines of each process: `100..200`, `100..` or `..200`. The first line is 0.
-    #[arg(long, value_name = "FIRST..LAST", value_parser = parse_lines)]
+    #[arg(long, value_name = "FIRST..LAST", value_parser = parse_inclusive_range)]
     lines: Option<RangeInclusive<u64>>,
     /// Print the number of each line.
     #[arg(long)]
@@ -121,26 +124,28 @@ async fn find_log_sources(
     client: &ClusterClient,
     name: &str,
 ) -> Result<Vec<(Option<String>, Workload<WorkloadSpec>)>> {
-    let by_name = client.workload(KIND_WORKLOAD, name).await;
+    let workload_lookup = client.workload(KIND_WORKLOAD, name).await;
     let is_active_job = |workload: &Workload<WorkloadSpec>| {
         !workload.status.phase.is_terminal() && !matches!(workload.spec, WorkloadSpec::Replicas(_))
     };
 
     let mut sources: Vec<(_, Workload<WorkloadSpec>)> = Vec::new();
-    if !name.starts_with('@') && !by_name.as_ref().is_ok_and(is_active_job) {
+    if !name.starts_with('@') && !workload_lookup.as_ref().is_ok_and(is_active_job) {
         // Another project's endpoint must not hide the caller's own job.
-        let lookup_client = if by_name.is_ok() { client.for_name_check() } else { client.clone() };
+        let lookup_client =
+            if workload_lookup.is_ok() { client.for_name_check() } else { client.clone() };
         let endpoint = match lookup_client.record::<Endpoint>(name).await {
             Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => None,
             endpoint => Some(endpoint?),
         };
 
-        let is_rolling = endpoint.as_ref().is_some_and(|it| it.status.rollout().is_some());
+        let has_rollout = endpoint.as_ref().is_some_and(|it| it.status.rollout().is_some());
         for variant in endpoint.iter().flat_map(|endpoint| endpoint.status.all_variants()) {
             match client.workload(KIND_REPLICAS, variant.workload.as_str()).await {
                 Err(ClientError::NotFound(_)) => {}
-                // During a rollout, two variants have the same name.
-                workload if is_rolling => {
+                // During a rollout, two variants have the same name, so label each by its workload
+                // instead.
+                workload if has_rollout => {
                     sources.push((Some(variant.workload.to_string()), workload?))
                 }
                 workload => sources.push((Some(variant.spec.name.to_string()), workload?)),
@@ -152,7 +157,7 @@ async fn find_log_sources(
     sources.sort_by(|(_, a), (_, b)| a.id.cmp(&b.id));
     sources.dedup_by(|(_, a), (_, b)| a.id == b.id);
     match sources.as_mut_slice() {
-        [] => match by_name {
+        [] => match workload_lookup {
             Ok(workload) => sources.push((None, workload)),
             Err(not_found) => {
                 sources.push((None, find_by_run_name(client, name, not_found).await?))
@@ -196,7 +201,7 @@ fn check_rank_and_generation<'a>(
             WorkloadSpec::Replicas(endpoint) => endpoint.replicas(),
             WorkloadSpec::Command(command) => command.ranks.max(),
         };
-        // The logs of processes that started as spares are numbered after those of the ranks.
+        // Spares are standby processes. Their logs have rank numbers after those of the real ranks.
         rank_count =
             rank_count.max(ranks.max(status.peak_ranks).saturating_add(status.peak_spares));
         last_generation = last_generation.max(status.generation.0);
@@ -265,8 +270,8 @@ impl EndTime {
         Ok(Self { most_recent_ms: time, today_ms })
     }
 
-    /// Returns the end time in milliseconds. A time of day means yesterday only if the range starts
-    /// before that.
+    /// Returns the end time in milliseconds. A time of day means its most recent occurrence,
+    /// possibly yesterday, if `since` is earlier than that occurrence. Otherwise it means today.
     pub(super) fn resolve_ms(self, since: Option<u64>) -> u64 {
         if since.is_some_and(|since| since < self.most_recent_ms) {
             self.most_recent_ms
@@ -301,11 +306,12 @@ pub(super) fn parse_time(text: &str, now_ms: u64) -> Result<u64, &'static str> {
     Ok(now_ms.saturating_sub((now_ms + DAY_MS - ms_since_midnight) % DAY_MS))
 }
 
-pub(super) fn parse_lines(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
+pub(super) fn parse_inclusive_range(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
     let (first, last) = text.split_once("..").unwrap_or((text, text));
-    let number =
+    let parse_bound =
         |part: &str, default| if part.is_empty() { Some(default) } else { part.parse().ok() };
-    let lines = number(first, 0).zip(number(last, u64::MAX)).map(|(first, last)| first..=last);
+    let lines =
+        parse_bound(first, 0).zip(parse_bound(last, u64::MAX)).map(|(first, last)| first..=last);
     lines.filter(|lines| !lines.is_empty()).ok_or("expected FIRST..LAST, such as `100..200`")
 }
 
@@ -316,6 +322,7 @@ mod tests {
     #[test]
     fn times_and_ranges_are_parsed() {
         const HOUR: u64 = 3_600_000;
+        // The current time is 10:00 on 1970-01-02.
         let time = |text| parse_time(text, DAY_MS + 10 * HOUR).ok();
         assert_eq!(time("2h"), Some(DAY_MS + 8 * HOUR));
         assert_eq!(time("09:00:00.250"), Some(DAY_MS + 9 * HOUR + 250));
@@ -332,7 +339,8 @@ mod tests {
         assert_eq!(until("23:00", time("22:00")), Ok(23 * HOUR));
         assert_eq!(until("1970-01-01 03:00", None), Ok(3 * HOUR));
 
-        let lines = ["3..5", "7", "..2", "5..3", "-1..2"].map(|text| parse_lines(text).ok());
+        let lines =
+            ["3..5", "7", "..2", "5..3", "-1..2"].map(|text| parse_inclusive_range(text).ok());
         assert_eq!(lines, [Some(3..=5), Some(7..=7), Some(0..=2), None, None]);
     }
 }

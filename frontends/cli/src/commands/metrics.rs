@@ -17,7 +17,7 @@ use history::curves::{
     CurveDetail, CurveMessage, CurveSelection, MIN_THINNED_POINTS, RunCurves, matches_glob,
 };
 
-use super::logs::{EndTime, parse_lines, parse_time};
+use super::logs::{EndTime, parse_inclusive_range, parse_time};
 use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 use crate::output;
@@ -43,7 +43,7 @@ pub struct MetricsArgs {
     #[arg(long)]
     rank: Option<u32>,
     /// Only these steps, such as 100..200, 100.. or ..200.
-    #[arg(long, value_name = "FIRST..LAST", value_parser = parse_lines)]
+    #[arg(long, value_name = "FIRST..LAST", value_parser = parse_inclusive_range)]
     steps: Option<RangeInclusive<u64>>,
     /// Start at this time: `10m` (ago), `14:30` or `2026-03-01T14:30`. Without an offset it is UTC.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, api::now_ms()))]
@@ -125,14 +125,16 @@ pub async fn show(global: &GlobalArgs, args: &MetricsArgs) -> Result<()> {
         true => {
             let mut runs = Vec::<RunCurves>::new();
             let mut csv = formats::CsvPrinter::default();
-            let print_part = |mut part| {
-                if let (CurveMessage::Curve(curve), Some(run)) = (&mut part, runs.last()) {
+            let print_message = |mut curve_message| {
+                if let (CurveMessage::Curve(curve), Some(run)) = (&mut curve_message, runs.last()) {
                     csv.print(run, curve);
+                    // Drop the printed points to save memory. The rest of the curve is needed for
+                    // the warnings.
                     curve.points = Vec::new();
                 }
-                part.add_to(&mut runs);
+                curve_message.add_to(&mut runs);
             };
-            client.read_metrics(&selection, print_part).await?;
+            client.read_metrics(&selection, print_message).await?;
             check_selection_exists(args, &runs)?;
             csv.ensure_header();
             runs

@@ -95,7 +95,8 @@ pub use self::run::{exec, start_on_host};
 use crate::args::{self, DataCommand, GlobalArgs};
 use crate::error::Result;
 
-/// The commands that can find a record of a kind by its name alone, without `--kind`.
+/// Which of `cluster stop` and `cluster delete` search a record kind (such as `job`) when the user
+/// gives only a name, without `--kind`.
 #[derive(Clone, Copy, PartialEq)]
 enum ByName {
     Stop,
@@ -128,8 +129,8 @@ macro_rules! kinds {
     };
 }
 
-// Models and schedules are not listed, so that deleting a job twice cannot delete its model or its
-// schedule.
+// Models and schedules are not listed, because they can share a job's name. Repeating
+// `cluster delete NAME` would otherwise delete them once the job is gone.
 kinds! {
     "job": StopAndDelete;
     "notebook": Stop;

@@ -80,8 +80,9 @@ pub async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<()> {
     }
 
     let lookup = locate_model(global, &args.model).await;
-    let is_direct = |it: &LocatedModel| it.info.chain.as_ref().is_some_and(|chain| chain.is_direct);
-    if args.container.is_some() && !lookup.as_ref().is_ok_and(is_direct) {
+    let has_selectable_containers =
+        |it: &LocatedModel| it.info.chain.as_ref().is_some_and(|chain| chain.is_direct);
+    if args.container.is_some() && !lookup.as_ref().is_ok_and(has_selectable_containers) {
         return reject_option("--container");
     }
 
@@ -95,7 +96,7 @@ pub async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<()> {
         let request = learners::InferenceRequest::new(content_type, "application/json", &body);
         let response =
             model.handle_request(&request).map_err(|e| CliError::usage(e.to_string()))?;
-        print_remarks(&response.parse_notes);
+        print_parse_notes(&response.parse_notes);
         output::print_line(String::from_utf8_lossy(&response.body).trim_end());
         return Ok(());
     }
@@ -109,16 +110,17 @@ pub async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<()> {
     }
 
     let should_stream = args.stream && !global.json && requests.len() == 1;
-    if let Some(writer) = model.predictor.text_generator().filter(|_| should_stream) {
+    if let Some(text_generator) = model.predictor.text_generator().filter(|_| should_stream) {
         streaming::print_chunk(args.text.as_deref().unwrap_or_default().as_bytes());
         let responses = cuda::catch(|| {
-            writer.generate(requests, &mut |part| streaming::print_chunk(part.text.as_bytes()))
+            text_generator
+                .generate(requests, &mut |part| streaming::print_chunk(part.text.as_bytes()))
         });
         output::print_line("");
-        if let InferenceResponse::Text(generation) =
+        if let InferenceResponse::Text(completion) =
             responses.map_err(ServeError::Gpu)?.remove(0)?
         {
-            warn_about_dropped_tokens(generation.evicted_tokens.into());
+            warn_about_dropped_tokens(completion.evicted_tokens.into());
         }
         return Ok(());
     }
@@ -140,6 +142,7 @@ fn print_response(args: &PredictArgs, response: &InferenceResponse) {
             output::print_line(&format!("{label} ({:.1} %)", probability * 100.0));
             let mut ranked_classes = probabilities.clone();
             ranked_classes.sort_by(|a, b| b.1.total_cmp(&a.1));
+            // Also show the next two most likely classes.
             for (label, probability) in ranked_classes.iter().skip(1).take(2) {
                 output::print_line(&format!("  {label} ({:.1} %)", probability * 100.0));
             }
@@ -157,9 +160,9 @@ fn print_response(args: &PredictArgs, response: &InferenceResponse) {
 }
 
 /// Prints the model's notes and warnings about how it interpreted the request.
-fn print_remarks(remarks: &learners::ParseNotes) {
-    remarks.notes.iter().for_each(|note| eprintln!("note: {}", output::sanitize(note)));
-    remarks.warning().iter().for_each(|warning| eprintln!("warning: {warning}"));
+fn print_parse_notes(parse_notes: &learners::ParseNotes) {
+    parse_notes.notes.iter().for_each(|note| eprintln!("note: {}", output::sanitize(note)));
+    parse_notes.warning().iter().for_each(|warning| eprintln!("warning: {warning}"));
 }
 
 fn warn_about_dropped_tokens(tokens: u64) {
@@ -296,9 +299,9 @@ async fn error_for_status(
         _ => ExitClass::Unavailable,
     };
 
-    let id = response.headers().get(REQUEST_ID_KEY).filter(|_| status.is_server_error());
-    let id =
-        id.and_then(|id| Some(format!(" (request {})", worker::strip_escapes(id.to_str().ok()?))));
+    let request_id = response.headers().get(REQUEST_ID_KEY).filter(|_| status.is_server_error());
+    let request_id_note = request_id
+        .and_then(|id| Some(format!(" (request {})", worker::strip_escapes(id.to_str().ok()?))));
     let text =
         response.text().await.map_err(|error| http::no_response_error(server_name, &error))?;
     let error_body: Value = serde_json::from_str(&text).unwrap_or_default();
@@ -306,7 +309,7 @@ async fn error_for_status(
         worker::strip_escapes(streaming::error_message(&error_body).unwrap_or(text.trim()));
     Err(CliError::new(
         class,
-        format!("{server_name} answered {status}: {reason}{}", id.unwrap_or_default()),
+        format!("{server_name} answered {status}: {reason}{}", request_id_note.unwrap_or_default()),
     ))
 }
 
@@ -365,16 +368,17 @@ async fn send_and_print(
         (_, None) => request,
     });
 
-    // Explain the response only to a person, because scripts expect it unchanged. The explanation
-    // uses the output layout of the whole endpoint, so it does not apply to a single container or
-    // model.
+    // Explain a numeric response only to a person, because scripts expect unchanged output. The
+    // explanation comes from the endpoint's layout (its description of its outputs), which does not
+    // apply to a single container or target model.
     let is_interactive = !global.json && std::io::stderr().is_terminal();
     let targets_whole_endpoint = args.container.is_none() && args.target_model.is_none();
     let layout_request = request.try_clone().filter(|_| is_interactive && targets_whole_endpoint);
 
     let response = request.send().await.map_err(connection_error)?;
-    print_remarks(&serve::parse_remarks(response.headers()));
+    print_parse_notes(&serve::parse_remarks(response.headers()));
     let status = response.status();
+    // A response without a length is streamed.
     if status.is_success() && response.content_length().is_none() {
         return streaming::print_stream(global, args, response).await;
     }

@@ -116,6 +116,7 @@ async fn wait_for_monitor(
 async fn run_now(global: &GlobalArgs, name: &str, detach: bool) -> Result<()> {
     let client = connect(global).await?;
     let request_run = |spec: &mut MonitorSpec, was_stopped| {
+        // A stopped monitor becomes paused, so that this one run does not restart its schedule.
         (spec.runs_now, spec.paused) = (true, spec.paused || was_stopped);
     };
     let updated_monitor = starter::update_spec::<Monitor>(&client, name, request_run).await?;
@@ -124,10 +125,10 @@ async fn run_now(global: &GlobalArgs, name: &str, detach: bool) -> Result<()> {
         return Ok(());
     }
 
-    let has_run = |it: &RecordOf<Monitor>| {
+    let has_completed_run = |it: &RecordOf<Monitor>| {
         it.status.requests_completed >= updated_monitor.status.runs_requested
     };
-    let monitor = wait_for_monitor(&client, &updated_monitor.id, has_run).await?;
+    let monitor = wait_for_monitor(&client, &updated_monitor.id, has_completed_run).await?;
     let last_analysis = analysis::latest_analysis(&client, &monitor).await?;
     analysis::report_outcome(global, &last_analysis)?;
     if !global.json {

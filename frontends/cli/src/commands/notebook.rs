@@ -87,15 +87,16 @@ impl NotebookArgs {
         previous: NotebookSpec,
         access: &ClusterAccess,
     ) -> Result<NotebookSpec> {
-        let starts = previous.start_counter.wrapping_add(1);
-        // The store keeps the notebook's initial files only while the record refers to them.
+        let next_start_counter = previous.start_counter.wrapping_add(1);
+        // Keep `files` even with --defaults: the store retains the notebook's initial files only
+        // while the record refers to them.
         let base_spec = match self.defaults {
             true => NotebookSpec { files: previous.files, ..NotebookSpec::default() },
             false => previous,
         };
         let resources = self.resources.with_defaults(&base_spec.resources);
         let mut spec = NotebookSpec {
-            start_counter: starts,
+            start_counter: next_start_counter,
             resources,
             idle: self.idle.or(base_spec.idle),
             ..base_spec
@@ -106,6 +107,7 @@ impl NotebookArgs {
 
         let variables: Vec<_> =
             self.env.iter().map(|it| parse_variable(it)).collect::<Result<_>>()?;
+        // A name is either a variable or a secret. The new setting replaces the old.
         spec.secrets
             .retain(|name, _| variables.iter().all(|(variable_name, _)| variable_name != name));
         spec.environment.extend(variables);
@@ -162,7 +164,7 @@ pub async fn notebook(global: &GlobalArgs, args: &NotebookArgs) -> Result<()> {
         .apply::<Kind>(name.clone(), &spec, BTreeMap::new(), precondition)
         .await
     {
-        // The coordinators run an earlier release.
+        // Coordinators of an earlier release reject the `files` field, so retry without it.
         Err(ClientError::Invalid(reason)) if args.files.is_none() && reason.contains("`files`") => {
             spec.files = None;
             notice = format!("created notebook `{name}` without files");
@@ -202,10 +204,10 @@ pub async fn notebook(global: &GlobalArgs, args: &NotebookArgs) -> Result<()> {
     }
 
     let minutes = console::LINK_MINUTES;
-    let until_ms = api::now_ms() + minutes * 60_000;
+    let link_expires_ms = api::now_ms() + minutes * 60_000;
     let link = format!(
         "{url}{}",
-        store::app_link(&access.token()?, &record.id, client.caller(), until_ms)
+        store::app_link(&access.token()?, &record.id, client.caller(), link_expires_ms)
     );
 
     output::make_stdout_private();

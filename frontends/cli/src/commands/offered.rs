@@ -1,5 +1,6 @@
-//! Tests that the command-line interface matches tests/releases/offered.txt, which guards against
-//! removals, and docs/reference/commands.md.
+//! Tests that the command-line interface matches two files: docs/reference/commands.md, and
+//! tests/releases/offered.txt, which lists every command and flag so that none is removed by
+//! accident.
 
 #[path = "../../../../tests/cluster/offered/list.rs"]
 mod list;

@@ -138,7 +138,8 @@ pub async fn optimize(global: &GlobalArgs, args: &Optimize) -> Result<()> {
     watch(global, &client, &record.id).await
 }
 
-/// Returns whether `name` refers to an optimisation, and no later job or command has reused it.
+/// Returns whether `name` refers to an optimisation, and no later job or command has reused that
+/// name.
 pub async fn is_optimization_name(client: &ClusterClient, name: &str) -> Result<bool> {
     let Some(optimization) =
         record_lookup::none_unless_unavailable(client.record::<Optimization>(name).await)?

@@ -40,7 +40,8 @@ pub struct PackagesArgs {
 
 /// Downloads the packages into the folder. Fails if any package list is left incomplete.
 pub fn download_packages(global: &GlobalArgs, args: &PackagesArgs) -> Result<()> {
-    // If the configuration sets `offline`, only an index that the user has configured is queried.
+    // Called for its side effect of applying the `offline` setting. Offline, only a package index
+    // that the user has configured is queried.
     load_config(global)?;
 
     let temp_dir = tempfile::tempdir().or_internal("cannot create a temporary folder")?;
@@ -80,7 +81,8 @@ fn select_package_lists(args: &PackagesArgs, temp_dir: &Path) -> Result<Vec<(Str
         return Err(CliError::usage(format!("unknown list `{name}`; expected one of {expected}")));
     }
 
-    // vLLM is very large, and only of use with a GPU.
+    // Leave out `serving/hub/gpu` by default: it contains vLLM, which is very large and needs a
+    // GPU.
     let is_default = |name: &str| args.only.is_empty() && name != "serving/hub/gpu";
     let is_selected = |name: &str| is_default(name) || args.only.iter().any(|it| it == name);
     let mut lists = Vec::new();

@@ -38,7 +38,7 @@ use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 /// The number of runs that `cluster pipeline runs` lists.
 const MAX_SHOWN_RUNS: u32 = 50;
-/// The minimum number of slots in a local run's embedded cluster.
+/// The minimum number of slots (concurrent tasks) in the in-process cluster of a `--local` run.
 const MIN_LOCAL_SLOTS: u32 = 4;
 
 /// Subcommands of `cluster pipeline`.
@@ -203,8 +203,9 @@ pub async fn submit(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
     .await
 }
 
-/// Builds the child record that starts a pipeline run. `pipeline` is a saved pipeline's name, or a
-/// file, which is saved first. Each of `parameters` has the form `NAME=VALUE`.
+/// Builds the request with which a schedule, trigger or monitor starts a pipeline run. `pipeline`
+/// is a saved pipeline's name, or a file, which is saved first. Each of `parameters` has the form
+/// `NAME=VALUE`.
 pub async fn to_child_record(
     global: &GlobalArgs,
     pipeline: &str,
@@ -254,11 +255,11 @@ async fn save_pipeline(
 }
 
 fn parse_assignments(option: &str, assignments: &[String]) -> Result<BTreeMap<String, Value>> {
-    let pair = |text: &String| {
+    let parse_assignment = |text: &String| {
         let pair = text.split_once('=').map(|(name, value)| (name.to_owned(), value.into()));
         pair.ok_or_else(|| CliError::usage(format!("{option} {text}: expected NAME=VALUE")))
     };
-    assignments.iter().map(pair).collect()
+    assignments.iter().map(parse_assignment).collect()
 }
 
 /// Warns about parameters that name a file in the current folder, because steps resolve paths
@@ -333,7 +334,7 @@ async fn run_pipeline(global: &GlobalArgs, args: &PipelineRunArgs) -> Result<()>
 
 /// Saves a pipeline file and starts a run that bypasses the cache. Each of `parameters` has the
 /// form `NAME=VALUE`. Returns the run id.
-pub async fn start_fresh(
+pub async fn start_without_cache(
     global: &GlobalArgs,
     client: &ClusterClient,
     path: &Path,
@@ -367,7 +368,8 @@ async fn start_run(
         requirements::check_gpu_requirements(&Vec::from_iter(steps)).await?;
     }
 
-    let reuse = match &args.reuse {
+    let run_to_reuse = match &args.reuse {
+        // For --only without --reuse, pick the newest run in which all upstream steps succeeded.
         None if !args.only.is_empty() => {
             let recent_runs =
                 latest_runs(client, Some(pipeline.name.as_str()), MAX_SHOWN_RUNS).await?;
@@ -389,7 +391,7 @@ async fn start_run(
             }
             reusable_run
         }
-        reuse => reuse.clone(),
+        run_to_reuse => run_to_reuse.clone(),
     };
 
     let spec = PipelineRunSpec {
@@ -397,7 +399,7 @@ async fn start_run(
         parameters: parse_assignments("--param", &args.param)?,
         parallel: args.parallel,
         selected_steps: args.only.clone(),
-        source_run: reuse,
+        source_run: run_to_reuse,
         bypass_cache: args.fresh,
         ..PipelineRunSpec::new(pipeline.name)
     };
@@ -491,7 +493,7 @@ async fn list_pipelines(global: &GlobalArgs) -> Result<()> {
         }));
     }
 
-    let row =
+    let format_row =
         |it: &Value| format_cells(it, &["pipeline", "steps", "saved_ms", "last_run", "last_state"]);
     let empty_message = "no pipelines yet; `cluster pipeline run pipeline.toml` saves and runs one";
     let header = ["pipeline", "steps", "saved", "last run", "state"];
@@ -499,7 +501,7 @@ async fn list_pipelines(global: &GlobalArgs) -> Result<()> {
         global,
         &documents,
         &header,
-        row,
+        format_row,
         projects.iter().map(String::as_str),
         empty_message,
     );
@@ -519,7 +521,7 @@ async fn list_runs(global: &GlobalArgs, pipeline: Option<&str>) -> Result<()> {
         document
     }));
 
-    let row = |document: &Value| {
+    let format_row = |document: &Value| {
         // The reason is not truncated, because it ends with advice on what to do.
         let reason = pipeline::to_plain_string(&document["reason"]);
         [format_cells(document, &["run", "pipeline", "started_ms", "state"]), vec![reason]].concat()
@@ -528,7 +530,7 @@ async fn list_runs(global: &GlobalArgs, pipeline: Option<&str>) -> Result<()> {
         global,
         &documents,
         &["run", "pipeline", "started", "state", "reason"],
-        row,
+        format_row,
         entries.iter().map(|it| it.envelope.project()),
         "no runs yet",
     );
@@ -540,19 +542,23 @@ async fn list_runs(global: &GlobalArgs, pipeline: Option<&str>) -> Result<()> {
 }
 
 fn format_cells(document: &Value, keys: &[&str]) -> Vec<String> {
-    let cell = |key: &&str| match &document[*key] {
+    let format_cell = |key: &&str| match &document[*key] {
         Value::Null => String::new(),
         time if key.ends_with("_ms") => output::format_ago(time.as_u64().unwrap_or_default()),
         value => output::truncate(&pipeline::to_plain_string(value), 100),
     };
-    keys.iter().map(cell).collect()
+    keys.iter().map(format_cell).collect()
 }
 
 async fn answer_callback(global: &GlobalArgs, args: CallbackReplyArgs) -> Result<()> {
     let client = connect(global).await?;
-    let is_token = args.run.len() == 10 && args.run.bytes().all(|it| it.is_ascii_hexdigit());
+    // A callback token has 10 hexadecimal digits.
+    let looks_like_callback_token =
+        args.run.len() == 10 && args.run.bytes().all(|it| it.is_ascii_hexdigit());
     let token = match find_run(&client, &args.run).await {
-        Err(not_found) if is_token && not_found.class() == ExitClass::NotFound => args.run.clone(),
+        Err(not_found) if looks_like_callback_token && not_found.class() == ExitClass::NotFound => {
+            args.run.clone()
+        }
         result => callback_token(result?, args.step.as_deref())?,
     };
 
@@ -576,19 +582,22 @@ async fn answer_callback(global: &GlobalArgs, args: CallbackReplyArgs) -> Result
 
 fn callback_token(run: RecordOf<PipelineRun>, step: Option<&str>) -> Result<String> {
     let waiting_steps = run.status.steps.iter().filter(|(_, it)| it.state == StepState::Waiting);
-    let names = Vec::from_iter(waiting_steps.clone().map(|(name, _)| name.as_str())).join(", ");
+    let waiting_step_names =
+        Vec::from_iter(waiting_steps.clone().map(|(name, _)| name.as_str())).join(", ");
     let mut candidates = waiting_steps.filter(|(name, _)| step.is_none_or(|step| step == *name));
 
     let id = &run.id;
     Err(match (candidates.next(), candidates.next()) {
         (Some((_, step_status)), None) => return Ok(step_status.token.clone().unwrap_or_default()),
-        _ if names.is_empty() => {
+        _ if waiting_step_names.is_empty() => {
             let state = crate::follow::format_status(run.status.phase, &run.status.reason);
             CliError::new(
                 ExitClass::NotFound,
                 format!("no step of run `{id}` waits for an answer ({state})"),
             )
         }
-        _ => CliError::usage(format!("name one of the steps of run `{id}` that wait: {names}")),
+        _ => CliError::usage(format!(
+            "name one of the steps of run `{id}` that wait: {waiting_step_names}"
+        )),
     })
 }

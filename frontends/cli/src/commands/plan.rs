@@ -59,12 +59,14 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
             .map_err(|error| CliError::from(error).mark_reported_in_result());
     }
 
-    let samples = workload.microbatch_size * workload.microbatches_per_lane * workload.lanes;
+    // A batch is split into lanes, the units that are distributed over the data-parallel ranks.
+    let samples_per_step =
+        workload.microbatch_size * workload.microbatches_per_lane * workload.lanes;
     output::print_line(&format!(
         "{}: {} parameters, {} of {} tokens per step, {} on {}\n",
         spec.name,
         format_large_count(total_parameters(&workload.sizes)),
-        output::format_count(samples, "sample"),
+        output::format_count(samples_per_step, "sample"),
         workload.sizes.sequence_length,
         output::format_count(cluster.ranks(), "rank"),
         output::format_count(cluster.hosts, "host"),
@@ -196,13 +198,13 @@ fn format_job_sections(
 fn draw_schedule(plan: &ParallelPlan, microbatches: usize) {
     let pipeline = PipelineLayout::new(plan.mesh.schedule, plan.mesh.pipeline, microbatches);
     let stage_actions: Vec<_> = (0..pipeline.stages).map(|stage| pipeline.actions(stage)).collect();
-    let times = PassDurations {
+    let unit_durations = PassDurations {
         forward: 1.0,
         backward_input: 1.0,
         backward_weights: 1.0,
         communication: 0.0,
     };
-    let Ok(timeline) = simulate(&pipeline, &stage_actions, &times) else { return };
+    let Ok(timeline) = simulate(&pipeline, &stage_actions, &unit_durations) else { return };
 
     output::print_line("Stages and microbatches (F: forward pass, B: backward pass):\n");
     for line in timeline.to_string().lines() {

@@ -22,7 +22,7 @@ use crate::error::{CliError, Result};
 use crate::plot::{AxisScale, Chart, ChartLine, PlotTarget, Point};
 use crate::{follow, output};
 
-/// With fewer requests, the 99th percentile is the slowest one.
+/// With fewer requests than this, the 99th percentile is just the slowest request.
 const MIN_REQUESTS: u64 = 100;
 
 /// Arguments of `cluster recommend`.
@@ -137,14 +137,15 @@ pub async fn watch(
     let final_entry = follow::follow_record(client, Recommendation::NAME, id, global.json).await?;
     let RecordOf::<Recommendation> { spec, status, .. } =
         final_entry.record().map_err(|error| CliError::internal(error.to_string()))?;
-    let (costs, unit) = LoadTestResult::costs(&status.tests);
-    let command = status.best.map(|best| {
+    // Each entry of `costs` is `(test index, cost, measurement)`.
+    let (costs, cost_unit) = LoadTestResult::costs(&status.tests);
+    let deploy_command = status.best.map(|best| {
         format!("cluster deploy {} {}", spec.model, status.tests[best].setting.deploy_options())
     });
 
     if global.json {
         output::print_json(
-            &json!({ "name": id, "model": spec.model, "tests": status.tests, "best": status.best, "command": command }),
+            &json!({ "name": id, "model": spec.model, "tests": status.tests, "best": status.best, "command": deploy_command }),
         );
     } else if !costs.is_empty() {
         let rows = status.tests.iter().enumerate().map(|(index, test)| {
@@ -157,7 +158,7 @@ pub async fn watch(
         output::print_table(&header.each_ref().map(String::as_str), rows.collect(), "");
     }
     if !costs.is_empty() && (!global.json || plot_target.file().is_some()) {
-        plot_target.show(&[latency_chart(&spec, &status.tests, unit)])?;
+        plot_target.show(&[latency_chart(&spec, &status.tests, cost_unit)])?;
     }
 
     follow::record_outcome(&final_entry)?;
@@ -168,27 +169,29 @@ pub async fn watch(
     }
 
     let hint = "try more replicas, or `cluster optimize` for a faster model";
-    let command = command
+    let deploy_command = deploy_command
         .ok_or_else(|| CliError::new(ExitClass::JobFailed, status.reason).with_hint(hint))?;
     if !global.json {
-        output::print_line(&format!("\nThe cheapest setting that is good enough: {command}"));
+        output::print_line(&format!(
+            "\nThe cheapest setting that is good enough: {deploy_command}"
+        ));
     }
     Ok(())
 }
 
 /// Plots latency against cost, with one line per thread count and batch size, and one for the
 /// latency limit.
-fn latency_chart(spec: &RecommendationSpec, tests: &[LoadTestResult], unit: &str) -> Chart {
+fn latency_chart(spec: &RecommendationSpec, tests: &[LoadTestResult], cost_unit: &str) -> Chart {
     let mut lines = Vec::<ChartLine>::new();
     let mut costs = LoadTestResult::costs(tests).0;
-    let point = |x, y| Point { x, y, precedes_gap: false };
+    let new_point = |x, y| Point { x, y, precedes_gap: false };
     costs.sort_by(|(_, cost, _), (_, other_cost, _)| cost.total_cmp(other_cost));
     for (index, cost, measurement) in &costs {
         let DeploymentSetting { threads, batch_max, .. } = tests[*index].setting;
         let batch =
             batch_max.map(|batch_size| format!(", batches of {batch_size}")).unwrap_or_default();
         let label = format!("{}{batch}", api::format_count(threads, "thread"));
-        let point = point(*cost, measurement.p99_ms);
+        let point = new_point(*cost, measurement.p99_ms);
         match lines.iter_mut().find(|line| line.label == label) {
             Some(line) => line.points.push(point),
             None => lines.push(ChartLine { label, colour: lines.len(), points: vec![point] }),
@@ -196,12 +199,13 @@ fn latency_chart(spec: &RecommendationSpec, tests: &[LoadTestResult], unit: &str
     }
 
     if let Some(limit) = spec.p99 {
-        let extremes = costs.first().into_iter().chain(costs.last());
-        let points =
-            extremes.map(|(_, cost, _)| point(*cost, limit.0.as_secs_f64() * 1e3)).collect();
+        let cheapest_and_dearest = costs.first().into_iter().chain(costs.last());
+        let points = cheapest_and_dearest
+            .map(|(_, cost, _)| new_point(*cost, limit.0.as_secs_f64() * 1e3))
+            .collect();
         lines.push(ChartLine { label: "limit".into(), colour: lines.len(), points });
     }
 
     let title = "99th percentile of the latency, in ms".to_owned();
-    Chart::new(title, unit.into(), (AxisScale::Linear, AxisScale::Logarithmic), lines)
+    Chart::new(title, cost_unit.into(), (AxisScale::Linear, AxisScale::Logarithmic), lines)
 }

@@ -26,6 +26,7 @@ pub fn generate_name(model: &str, fallback_prefix: &str) -> Result<api::Name> {
     let model = hub_name.as_ref().map_or(model, api::Name::as_str);
     let model = model.split([':', '@']).next().unwrap_or_default();
 
+    // Keep at most 40 characters of the model's name.
     let candidate = format!("{}-{suffix}", format!("{model:.40}").trim_end_matches('-')).parse();
     Ok(candidate.or_else(|_| format!("{fallback_prefix}-{suffix}").parse())?)
 }
@@ -33,6 +34,7 @@ pub fn generate_name(model: &str, fallback_prefix: &str) -> Result<api::Name> {
 /// Returns all record kinds, in the order in which they are searched for a name.
 pub fn kinds_in_search_order() -> Vec<&'static str> {
     let mut kinds: Vec<&str> = KINDS.iter().map(|kind| kind.name()).collect();
+    // Lower numbers are searched first.
     kinds.sort_by_key(|kind| match *kind {
         KIND_JOB => 0,
         KIND_COMMAND => 1,
@@ -41,7 +43,7 @@ pub fn kinds_in_search_order() -> Vec<&'static str> {
         KIND_EXPERIMENT | KIND_RUN => 4,
         // A group shares its name with its models.
         "model-group" => 4,
-        // A pipeline copy is named after its run's id.
+        // A pipeline copy (the definition that a run uses) is named after that run's id.
         "pipeline-copy" => 4,
         _ if coordinator_core::kinds::team::is_access_control_kind(kind) => 5,
         _ => 2,
@@ -94,7 +96,8 @@ pub async fn find_record(
             Err(ClientError::NotFound(text)) => {
                 not_found_message = not_found_message.or(Some(text))
             }
-            // Keep searching: another project may have a record of another kind with this name.
+            // The name belongs to another project for this kind. Keep searching, because the caller
+            // may have a record of another kind with the same name.
             Err(error @ ClientError::Denied(_)) => denied_error = denied_error.or(Some(error)),
             Err(error) => return Err(error.into()),
         }

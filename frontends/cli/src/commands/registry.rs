@@ -96,6 +96,7 @@ pub fn to_step(args: &RegisterArgs) -> ChildSpec {
     ChildSpec::Record(register_request(args, args.model.clone(), true))
 }
 
+/// Builds the registration request. `is_automatic` is set when a pipeline step sends it.
 fn register_request(args: &RegisterArgs, source_model: String, is_automatic: bool) -> ApplyRequest {
     let edit = ModelEdit {
         is_automatic,
@@ -108,6 +109,7 @@ fn register_request(args: &RegisterArgs, source_model: String, is_automatic: boo
             .iter()
             .map(|(key, value)| (key.clone(), Some(value.clone())))
             .collect(),
+        // `true` sets an alias, and `false` would remove it.
         aliases: args.alias.iter().map(|alias| (alias.clone(), true)).collect(),
         requires_approval: args.require_approval,
         ..ModelEdit::default()

@@ -55,12 +55,12 @@ pub enum SigningKeyCommand {
 
 /// Runs a `cluster token` subcommand.
 pub async fn run_token_command(global: &GlobalArgs, command: TokenCommand) -> Result<()> {
-    let (step, file) = match command {
+    let (action, file) = match command {
         TokenCommand::List => (RenewalAction::List, None),
         TokenCommand::Renew { output } => (RenewalAction::Renew, output),
-        TokenCommand::Retire { force } => (retire_step(force), None),
+        TokenCommand::Retire { force } => (retire_action(force), None),
     };
-    run_rotation_step(global, SecretKind::Token, step, file).await
+    run_renewal_action(global, SecretKind::Token, action, file).await
 }
 
 /// Runs a `cluster signing-key` subcommand.
@@ -68,15 +68,15 @@ pub async fn run_signing_key_command(
     global: &GlobalArgs,
     command: SigningKeyCommand,
 ) -> Result<()> {
-    let step = match command {
+    let action = match command {
         SigningKeyCommand::List => RenewalAction::List,
         SigningKeyCommand::Renew => RenewalAction::Renew,
-        SigningKeyCommand::Retire { force } => retire_step(force),
+        SigningKeyCommand::Retire { force } => retire_action(force),
     };
-    run_rotation_step(global, SecretKind::SigningKey, step, None).await
+    run_renewal_action(global, SecretKind::SigningKey, action, None).await
 }
 
-fn retire_step(force: bool) -> RenewalAction {
+fn retire_action(force: bool) -> RenewalAction {
     if force { RenewalAction::ForceRetire } else { RenewalAction::Retire }
 }
 
@@ -86,10 +86,10 @@ fn format_row(secret: &NumberedSecret) -> Vec<String> {
     vec![secret.number.to_string(), state, since, secret.needed_by.join(", ")]
 }
 
-async fn run_rotation_step(
+async fn run_renewal_action(
     global: &GlobalArgs,
-    subject: SecretKind,
-    step: RenewalAction,
+    secret_kind: SecretKind,
+    action: RenewalAction,
     file: Option<PathBuf>,
 ) -> Result<()> {
     let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
@@ -97,10 +97,10 @@ async fn run_rotation_step(
     let previous_token = access.token()?;
     let client = client.in_project("");
     let RenewalResponse { versions: secrets, token, is_half_retired } =
-        client.execute(&Command::Renewal { subject, step }).await?;
+        client.execute(&Command::Renewal { subject: secret_kind, step: action }).await?;
 
-    let noun = subject.display_name();
-    let command = subject.subcommand_name();
+    let noun = secret_kind.display_name();
+    let command = secret_kind.subcommand_name();
     let current_number =
         secrets.iter().rfind(|it| it.state == SecretState::Current).map_or(0, |it| it.number);
     let mut saved_note = String::new();
@@ -121,7 +121,7 @@ async fn run_rotation_step(
         document["former_token_file"] = json!(previous_token_file.to_string_lossy());
     }
 
-    let message = match step {
+    let message = match action {
         RenewalAction::List => None,
         RenewalAction::Renew => Some(format!(
             "{noun} {current_number} is in use{saved_note}\n\
@@ -142,8 +142,10 @@ async fn run_rotation_step(
         ),
     }
 
+    // The first token doubles as signing key 0. "Half retired" means retired in only one of these
+    // roles.
     let is_first_retired = secrets.first().is_some_and(|it| it.state == SecretState::Retired);
-    match (is_half_retired, subject == SecretKind::Token, is_first_retired) {
+    match (is_half_retired, secret_kind == SecretKind::Token, is_first_retired) {
         (false, ..) => {}
         (true, true, true) | (true, false, false) => eprintln!(
             "warning: the first token is also signing key 0, so whoever has it can still forge users' keys: \

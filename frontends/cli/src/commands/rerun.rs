@@ -22,8 +22,8 @@ use crate::follow::follow_job;
 use crate::output;
 use crate::signals::Signals;
 
-/// How long the CLI spends checking the data for changes. The worker can take as long as the run
-/// lasts.
+/// How long the CLI spends checking the data for changes. The worker also checks the data, and has
+/// the whole run to do so.
 const DATA_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `cluster rerun`.
@@ -115,10 +115,9 @@ pub async fn rerun(global: &GlobalArgs, args: &RerunArgs) -> Result<()> {
         return submit::report_job_outcome(global, name, &status, &access).await;
     };
 
-    let can_continue = io::stdin().is_terminal() && io::stderr().is_terminal();
+    let can_detach = io::stdin().is_terminal() && io::stderr().is_terminal();
     let final_status =
-        run::follow_output(global, &client, &submission, &mut Signals::new()?, can_continue)
-            .await?;
+        run::follow_output(global, &client, &submission, &mut Signals::new()?, can_detach).await?;
     warnings.print_worker_findings(&client, &id).await?;
     run::report_outcome(global, spec.name(), None, final_status)
 }

@@ -12,7 +12,8 @@ use crate::error::Result;
 
 const CHARTS_FILE: &str = "pictures.json";
 const MAX_FILE_BYTES: u64 = 32 << 20;
-/// Limits the wait for the store, so that commands still work on a machine that cannot reach it.
+/// Limits the wait for the store, so that commands still work on a machine without access to the
+/// store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn parse_chart_fields(json: &[u8]) -> Map<String, Value> {

@@ -118,8 +118,8 @@ pub async fn run_worker(global: &GlobalArgs, args: &WorkerArgs) -> Result<()> {
     worker::keep_heap_small();
     let mut config = required_config(global, "worker")?;
     args.prices.apply_to(&mut config.worker);
-    // Only an explicit --project binds a worker. COHORT_PROJECT is meant for the user's own
-    // commands.
+    // Only an explicit --project dedicates a worker to a project. `global.project` can also come
+    // from COHORT_PROJECT, which is meant for the user's own commands, so check the arguments.
     if std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--project")) {
         config.worker.project.clone_from(&global.project);
     }
@@ -138,7 +138,8 @@ pub async fn run_worker(global: &GlobalArgs, args: &WorkerArgs) -> Result<()> {
     probe_data_plane(&config)?;
 
     let token = read_token(&config.cluster.token_file);
-    // A worker with short-lived store keys receives them only once it is running.
+    // Skip the check for a worker with short-lived store keys, which it receives only once it is
+    // running.
     if !token.as_ref().is_ok_and(|token| worker::has_issued_keys(token, &config.store.s3)) {
         check_store_key(&config).await?;
     }

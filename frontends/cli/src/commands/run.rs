@@ -63,6 +63,7 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
     let status = if args.local {
         spec.shell = shell_variables(args);
         let config = load_config(global)?;
+        // Spares are standby processes, which need slots too.
         let slots = args.ranks.max().saturating_add(args.spares);
         let options = EmbeddedOptions::local(global, dir.clone(), config, slots);
         let launch_and_follow = async |access: ClusterAccess,
@@ -78,6 +79,7 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
                 &client,
                 &SubmittedCommand::from_launched(&launched),
                 signals,
+                // `can_detach`: a local run cannot continue without this process.
                 false,
             )
             .await
@@ -110,8 +112,8 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
         .await?
     };
 
-    // Keep the folder as if --dir had named it, so that the next --resume sees that the run
-    // succeeded.
+    // `report_outcome` deletes the folder of a successful run without files, unless --dir named it.
+    // With --resume, act as if it had, so that the next --resume sees that the run succeeded.
     let global =
         &GlobalArgs { dir: resume.then(|| dir.clone()).or(global.dir.clone()), ..global.clone() };
     report_outcome(global, &spec.name, Some(&dir).filter(|_| args.local), status)
@@ -176,17 +178,19 @@ pub(super) fn report_outcome(
         local_dir.filter(|dir| global.dir.is_none() && succeeded_without_files(dir, &status))
     {
         let _ = std::fs::remove_dir_all(dir);
+        // Also remove its two parent folders, if they are now empty.
         let _ = dir.ancestors().skip(1).take(2).try_for_each(std::fs::remove_dir);
     }
 
-    // Print only the rules that could not be evaluated. The others' findings are in the log.
+    // Print only the run's rules that could not be evaluated. The findings of the other rules are
+    // in the log.
     for verdict in status.rules.iter().filter(|it| it.state == api::rules::RuleState::Unjudged) {
         if !global.json {
             eprintln!("{}", worker::strip_escapes(&verdict.to_string()));
         }
     }
 
-    // Ignore failures from earlier generations, because the command has restarted since.
+    // Each restart begins a new generation. Ignore failures from earlier generations.
     let last_failure = status.first_cause.filter(|failure| failure.generation == status.generation);
     let exit_code = match (status.phase, last_failure.map(|failure| failure.cause)) {
         (Phase::Succeeded, _) => return Ok(()),
@@ -205,6 +209,7 @@ pub(super) fn report_outcome(
 /// Returns whether a local run succeeded without saving any files.
 fn succeeded_without_files(dir: &Path, status: &JobStatus) -> bool {
     let list_dir = |path: PathBuf| path.read_dir().into_iter().flatten().flatten();
+    // `w1` is the only worker of a local run.
     let saved_folders =
         list_dir(dir.join("worker-w1/runs")).flat_map(|run| list_dir(run.path().join("saved")));
     status.phase == Phase::Succeeded
@@ -213,6 +218,7 @@ fn succeeded_without_files(dir: &Path, status: &JobStatus) -> bool {
 
 /// Returns the folder in which a local run's worker keeps the model with this store key.
 pub(super) fn model_folder(dir: &Path, key: &str) -> PathBuf {
+    // The key starts with `jobs/ID/`.
     let id = key.split('/').nth(1).unwrap_or_default();
     dir.join("worker-w1/runs").join(id).join("model")
 }
@@ -299,7 +305,8 @@ impl SubmittedCommand {
     /// the workload is not a command.
     pub(super) fn from_restarted(record: &Workload<WorkloadSpec>) -> Option<Self> {
         let WorkloadSpec::Command(spec) = &record.spec else { return None };
-        // A generation that was still running may have printed more since then.
+        // A generation that was still running may have printed more since the record was read, so
+        // it does not count as old.
         let running_generations = u64::from(!record.status.phase.is_terminal());
         Some(Self {
             name: record.name.clone(),
@@ -323,13 +330,14 @@ pub(super) async fn follow_output(
     can_detach: bool,
 ) -> Result<io::Result<JobStatus>> {
     let SubmittedCommand { name, id, is_single_rank, last_old_generation } = submitted_command;
+    // Follow the logs of all ranks.
     let mut lines = client.logs(id, None, true).await?;
     let mut is_stopping = false;
     let mut is_output_complete = true;
     let mut events_finished = false;
     let mut is_queued = false;
     let mut last_reason = String::new();
-    let mut generation = *last_old_generation;
+    let mut last_reported_generation = *last_old_generation;
     let mut report_queue_reason = |reason: String| {
         if reason != last_reason {
             eprintln!("`{name}` is queued: {reason}");
@@ -349,6 +357,7 @@ pub(super) async fn follow_output(
                     if line.generation <= *last_old_generation {
                         continue;
                     }
+                    // A `gap` line marks a place where output was lost.
                     is_output_complete &= line.stream != "gap";
                     if let Err(error) = print_log_line(global, *is_single_rank, &line) {
                         // As in a shell, the program is stopped if its output is no longer read.
@@ -367,8 +376,8 @@ pub(super) async fn follow_output(
                     let has_surviving_ranks = status.gang.iter().any(|member| member.started_as.is_some());
                     if is_queued && !is_just_submitted {
                         report_queue_reason(status.reason);
-                    } else if has_surviving_ranks && status.phase == Phase::Starting && status.generation.0 > generation {
-                        generation = status.generation.0;
+                    } else if has_surviving_ranks && status.phase == Phase::Starting && status.generation.0 > last_reported_generation {
+                        last_reported_generation = status.generation.0;
                         eprintln!("`{name}`: {}", status.reason);
                     }
                 }

@@ -56,6 +56,7 @@ pub struct ExperimentsArgs {
 fn add_filters(query: &mut Query, text: Option<&str>, discarded: bool) -> bool {
     query.filter.extend(text.map(|text| Condition::new("text", Operator::Contains, text)));
     let is_filtered = discarded || !query.filter.is_empty();
+    // "Discarded" means deleted through MLflow. Hide such records, unless the user filters on that.
     if discarded || query.filter.iter().all(|condition| condition.field != "discarded") {
         query.filter.push(Condition::new("discarded", Operator::Equal, discarded));
     }
@@ -123,6 +124,7 @@ impl ListLayout for RunTable {
             fields.extend(common_metrics(entries));
         }
 
+        // An id that a newer run has reused as its name is shown as `@ID`.
         let shadowed_ids = find_shadowed_ids(client, entries).await?;
         let mut varying_parameters = differing_hyperparameters(entries);
         varying_parameters.retain(|name| !fields.contains(name));
@@ -145,9 +147,10 @@ impl ListLayout for RunTable {
                 format!("{id_prefix}{}", envelope.id),
                 kind.clone(),
             ];
-            let id = entry.format_field("experiment");
+            let experiment_id = entry.format_field("experiment");
             cells.extend(
-                self.shows_experiment.then(|| clipped_cell(titles.get(&id).unwrap_or(&id))),
+                self.shows_experiment
+                    .then(|| clipped_cell(titles.get(&experiment_id).unwrap_or(&experiment_id))),
             );
             cells.push(row.phase.to_string());
             cells.extend(fields.iter().map(|field| clipped_cell(&entry.format_field(field))));

@@ -166,9 +166,9 @@ impl ScaleArgs {
         step_policy: Option<StepPolicy>,
     ) -> Result<()> {
         let variant = self.selected_variant(endpoint)?.clone();
-        let name = &variant.spec.name;
+        let variant_name = &variant.spec.name;
         let serving = &variant.spec.serving;
-        let existing_scaling = endpoint.spec.scaling.remove(name);
+        let existing_scaling = endpoint.spec.scaling.remove(variant_name);
         if self.off {
             return Ok(());
         }
@@ -217,7 +217,8 @@ impl ScaleArgs {
 
         if let Some((metric, target)) = self.track.as_ref().zip(self.target) {
             let title = endpoint.spec.title.as_ref().unwrap_or(&endpoint.id);
-            let mut policy = TargetPolicy::new(self.resolve_metric(metric, title, name)?, target);
+            let mut policy =
+                TargetPolicy::new(self.resolve_metric(metric, title, variant_name)?, target);
             policy.name = self.name.clone().unwrap_or(policy.name);
             policy.out_cooldown = self.cooldown_secs();
             policy.in_cooldown = self.cooldown_secs();
@@ -245,7 +246,7 @@ impl ScaleArgs {
             scaling.ensure_default_policy(serving);
         }
 
-        endpoint.spec.scaling.insert(name.clone(), scaling);
+        endpoint.spec.scaling.insert(variant_name.clone(), scaling);
         Ok(())
     }
 
@@ -297,7 +298,8 @@ impl ScaleArgs {
     async fn build_step_policy(&self, client: &ClusterClient, alarm: &str) -> Result<StepPolicy> {
         let alarm = client.record::<Alarm>(alarm::name_from_title(alarm).as_str()).await?;
         let comparison = alarm.spec.rule.map(|rule| rule.comparison);
-        let is_below = matches!(comparison, Some(Comparison::Below | Comparison::AtMost));
+        let fires_below_threshold =
+            matches!(comparison, Some(Comparison::Below | Comparison::AtMost));
 
         let mut sorted_steps = self.add.clone();
         sorted_steps.sort_by(|a, b| a.distance.total_cmp(&b.distance));
@@ -306,18 +308,23 @@ impl ScaleArgs {
             return Err(CliError::usage("--add has numbers and percentages: use only one of them"));
         }
 
-        let bound = |step_arg: &ScalingStepArg| {
-            (step_arg.distance > 0.0).then_some(if is_below {
+        // Step bounds are offsets from the alarm threshold. Each step ends where the next one
+        // begins.
+        let threshold_offset = |step_arg: &ScalingStepArg| {
+            (step_arg.distance > 0.0).then_some(if fires_below_threshold {
                 -step_arg.distance
             } else {
                 step_arg.distance
             })
         };
         let build_step = |(index, step_arg): (usize, &ScalingStepArg)| {
-            let near_bound = bound(step_arg);
-            let far_bound = sorted_steps.get(index + 1).and_then(bound);
-            let (lower, upper) =
-                if is_below { (far_bound, near_bound) } else { (near_bound, far_bound) };
+            let near_bound = threshold_offset(step_arg);
+            let far_bound = sorted_steps.get(index + 1).and_then(threshold_offset);
+            let (lower, upper) = if fires_below_threshold {
+                (far_bound, near_bound)
+            } else {
+                (near_bound, far_bound)
+            };
             StepAdjustment { lower, upper, amount: step_arg.amount }
         };
 
@@ -370,14 +377,14 @@ async fn print_scaling(
     let details = details.into_iter().map(|(name, text)| vec![name.to_lowercase(), text]);
     let rules = scaling.into_iter().flat_map(ScalingConfig::describe_rules);
     let rules = rules.map(|(name, text)| vec![format!("rule `{name}`"), text]);
-    let changes = variant.scaling_state.activities.iter().rev().take(5);
-    let changes = changes.map(|activity| {
+    let recent_changes = variant.scaling_state.activities.iter().rev().take(5);
+    let recent_changes = recent_changes.map(|activity| {
         vec![
             format_ago(activity.time_ms),
             format!("from {} to {}: {}", activity.from, activity.to, activity.cause),
         ]
     });
 
-    output::print_rows(details.chain(rules).chain(changes).collect());
+    output::print_rows(details.chain(rules).chain(recent_changes).collect());
     Ok(())
 }

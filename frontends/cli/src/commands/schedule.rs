@@ -152,6 +152,7 @@ pub async fn execute(global: &GlobalArgs, command: ScheduleCommand) -> Result<()
         ScheduleCommand::Trigger(NameArg { name }) => {
             let trigger = |spec: &mut ScheduleSpec, was_stopped| {
                 spec.triggers += 1;
+                // A stopped schedule becomes paused, so that only this extra run starts.
                 spec.paused |= was_stopped;
             };
             update_schedule(global, &name, trigger).await?;
@@ -216,6 +217,7 @@ async fn create_schedule(
     }
 }
 
+/// Applies `edit` to the spec. Its second argument says whether the schedule was stopped.
 async fn update_schedule(
     global: &GlobalArgs,
     name: &str,

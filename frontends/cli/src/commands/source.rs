@@ -92,9 +92,9 @@ pub(super) fn should_upload(entry: &DirEntry) -> bool {
     entry.file_name() != DEFAULT_DIR && !is_cluster_state(entry.path())
 }
 
-/// Lists all files except those that `.gitignore` and `.clusterignore` exclude. Owner-only files
-/// are also left out if they are in one of `key_folders`, or in a folder that `certs` or `login`
-/// wrote.
+/// Lists all files except those that `.gitignore` and `.clusterignore` exclude. Also leaves out
+/// likely keys: owner-only files in one of `key_folders`, or in a folder that `cluster certs` or
+/// `cluster login` wrote.
 fn list_files(folder: &Path, key_folders: &[PathBuf]) -> Result<FileTree> {
     list_walked_files(folder, source_files(folder, should_upload), key_folders)
 }
@@ -110,7 +110,8 @@ pub(super) fn list_walked_files(
         let entry = entry.map_err(walk_error)?;
         let path = entry.path();
         let is_secret = || {
-            // Previous tokens are kept in a subfolder of the key folder.
+            // Previous tokens are kept in a subfolder of the key folder, so skip that level to find
+            // the key folder.
             let mut parents = path.ancestors().skip(1);
             let parent =
                 parents.find(|it| *it != api::config::previous_tokens_dir(&it.with_extension("")));
@@ -118,7 +119,7 @@ pub(super) fn list_walked_files(
             let is_private = path.metadata().is_ok_and(|metadata| metadata.mode() & 0o077 == 0);
             is_private
                 && canonical_parent
-                    .is_some_and(|parent| key_folders.contains(&parent) || has_keys(&parent))
+                    .is_some_and(|parent| key_folders.contains(&parent) || is_key_folder(&parent))
         };
 
         if entry.depth() > 0 && !is_secret() {
@@ -128,7 +129,7 @@ pub(super) fn list_walked_files(
     Ok(tree)
 }
 
-fn has_keys(folder: &Path) -> bool {
+fn is_key_folder(folder: &Path) -> bool {
     let has_file = |name: &str| folder.join(name).is_file();
     has_file(LOGIN_FILE) || has_file("ca.pem") && (has_file("token") || has_file("ca.key"))
 }

@@ -49,7 +49,8 @@ const UNKNOWN_COMMAND_HINTS: &[(&str, &str)] = &[
     ("invoke infer", "`cluster predict MODEL --input FILE` sends a request"),
 ];
 
-/// Builds the complete clap command, including the added verbs and the help template.
+/// Builds the complete clap command, with the help template and the added verbs: aliases such as
+/// `monitor delete` that stand for other commands.
 pub fn build_command() -> clap::Command {
     Cli::command().mut_subcommands(verbs::add_missing_verbs).help_template(help::template())
 }
@@ -65,14 +66,16 @@ pub fn parse_command_line(words: Vec<OsString>) -> Result<(Cli, Option<String>),
     };
 
     let root = build_command();
-    let typed_words = |count: usize| [first, second][..count].join(" ");
-    if let Some((count, replacement)) = guess_command(&root, first, second) {
-        let note = format!("`cluster {}` is taken as `cluster {replacement}`", typed_words(count));
-        return Ok((line.replace(count, &replacement).parse()?, Some(note)));
+    let typed_words = |word_count: usize| [first, second][..word_count].join(" ");
+    if let Some((word_count, replacement)) = guess_command(&root, first, second) {
+        let note =
+            format!("`cluster {}` is taken as `cluster {replacement}`", typed_words(word_count));
+        return Ok((line.replace(word_count, &replacement).parse()?, Some(note)));
     }
 
-    let Some((count, hint)) = suggest_command(first, second) else { return Err(error) };
-    let message = format!("there is no command `cluster {}`\nhint: {hint}\n", typed_words(count));
+    let Some((word_count, hint)) = suggest_command(first, second) else { return Err(error) };
+    let message =
+        format!("there is no command `cluster {}`\nhint: {hint}\n", typed_words(word_count));
     Err(clap::Error::raw(ErrorKind::InvalidSubcommand, message))
 }
 
@@ -88,6 +91,7 @@ impl CommandLine {
         while let Some(word) = self.0.get(index).and_then(|word| word.to_str()) {
             match word.split('=').next().unwrap_or_default() {
                 flag if GLOBAL_FLAGS_WITH_VALUE.contains(&flag) => {
+                    // Skip the flag's value, unless it was attached with `=`.
                     index += usize::from(flag == word)
                 }
                 "--json" | "--verbose" => {}
@@ -107,12 +111,12 @@ impl CommandLine {
         (words.next().unwrap_or_default(), words.next().unwrap_or_default())
     }
 
-    /// Returns a copy with the first `count` command words replaced.
-    fn replace(&self, count: usize, replacement: &str) -> Self {
+    /// Returns a copy with the first `word_count` command words replaced.
+    fn replace(&self, word_count: usize, replacement: &str) -> Self {
         let mut words = Vec::new();
         let positions = self.command_word_positions();
         for (index, word) in self.0.iter().enumerate() {
-            match positions.iter().take(count).position(|position| *position == index) {
+            match positions.iter().take(word_count).position(|position| *position == index) {
                 Some(0) => words.extend(replacement.split(' ').map(OsString::from)),
                 Some(_) => {}
                 None => words.push(word.clone()),
@@ -128,8 +132,8 @@ impl CommandLine {
             // uses one of the added verbs.
             build_command().try_get_matches_from(&self.0)?;
             let (noun, verb) = self.command_words();
-            let meaning = verbs::resolve_alias(noun, verb).ok_or(error)?;
-            Cli::try_parse_from(self.replace(2, &meaning.target_command).0)
+            let alias = verbs::resolve_alias(noun, verb).ok_or(error)?;
+            Cli::try_parse_from(self.replace(2, &alias.target_command).0)
         })
     }
 }
@@ -184,14 +188,14 @@ fn guess_command(root: &clap::Command, first: &str, second: &str) -> Option<(usi
     };
 
     let is_command = root.find_subcommand(first).is_some();
-    let (count, replacement) = match (first, second) {
+    let (word_count, replacement) = match (first, second) {
         ("get", word) => (
             2,
             find_kind(word).map(|kind| format!("get {kind}")).or_else(|| list_command_for(word))?,
         ),
         ("list" | "ls", word) => (2, list_command_for(word)?),
         ("show" | "describe", word) => (2, show_command_for(word)?),
-        // Here the next word is a program, and the error is about something else.
+        // The word after `run` is the user's program, so it must not be corrected.
         ("run", _) => return None,
         (word, "list" | "ls") => (2, list_command_for(word)?),
         (word, "show" | "describe") => (2, show_command_for(word)?),
@@ -199,7 +203,7 @@ fn guess_command(root: &clap::Command, first: &str, second: &str) -> Option<(usi
         (word, _) if !is_command => (1, find_group(word)?.to_owned()),
         _ => return None,
     };
-    (replacement != [first, second][..count].join(" ")).then_some((count, replacement))
+    (replacement != [first, second][..word_count].join(" ")).then_some((word_count, replacement))
 }
 
 /// Suggests a command for a guess that is too ambiguous or destructive to run. Also returns how

@@ -36,7 +36,8 @@ pub fn overlap_parser() -> impl TypedValueParser<Value = OverlapPolicy> {
     enum_parser(&["skip", "wait", "replace", "allow"])
 }
 
-/// Parses the `NAME=FACT` values of `--pass`.
+/// Parses the `NAME=FACT` values of `--pass`. A fact describes why a run started, such as its
+/// scheduled time. It is passed to the run as parameter or variable NAME.
 pub fn parse_passed_values(values: &[String]) -> Result<ParameterBindings> {
     let parse_pair = |text: &String| {
         let pair = text.split_once('=').map(|(name, fact)| (name.to_owned(), fact.to_owned()));
@@ -75,7 +76,7 @@ pub fn print_status<K: Kind>(global: &GlobalArgs, record: &RecordOf<K>) {
     output::print_result(global, record, &text);
 }
 
-/// `stop NAME`.
+/// Runs the `stop NAME` subcommand.
 pub async fn stop<K: Kind>(global: &GlobalArgs, name: String) -> Result<()> {
     let command = Command::Stop { kind: K::NAME.into(), name };
     let response: RecordWithVersion<_> = connect(global).await?.execute(&command).await?;
@@ -83,7 +84,7 @@ pub async fn stop<K: Kind>(global: &GlobalArgs, name: String) -> Result<()> {
     Ok(())
 }
 
-/// `delete NAME`.
+/// Runs the `delete NAME` subcommand.
 pub async fn delete<K: Kind>(global: &GlobalArgs, name: String) -> Result<()> {
     super::delete::delete(global, &DeleteArgs { names: vec![name], kind: Some(K::NAME.into()) })
         .await
@@ -94,8 +95,8 @@ pub async fn fetch_all<K: Kind>(global: &GlobalArgs) -> Result<Vec<RecordOf<K>>>
     Ok(RecordReader::find(global).await?.records(K::NAME, Vec::new()).await?)
 }
 
-/// Prints all records of kind `K`. The last cell of each row must be the status reason, which is
-/// extended with why the record's work is waiting.
+/// Prints all records of kind `K`. The last cell of each row must be the status reason. If the
+/// record's work is queued, the cause of the wait is added to that cell.
 pub async fn list<K: Kind>(
     global: &GlobalArgs,
     header: &[&str],
@@ -104,12 +105,12 @@ pub async fn list<K: Kind>(
 ) -> Result<()> {
     let reader = RecordReader::find(global).await?;
     let records: Vec<RecordOf<K>> = reader.records(K::NAME, Vec::new()).await?;
-    let waits = reader.wait_reasons().await.unwrap_or_default();
+    let wait_reasons = reader.wait_reasons().await.unwrap_or_default();
 
     if global.json {
         for record in &records {
             let mut document = serde_json::json!(record);
-            waits.add_to_json(&mut document, K::NAME, &record.id);
+            wait_reasons.add_to_json(&mut document, K::NAME, &record.id);
             output::print_json(&document);
         }
         return Ok(());
@@ -118,7 +119,7 @@ pub async fn list<K: Kind>(
     let rows = records.iter().map(|record| {
         let mut cells = format_row(record);
         if let Some(reason) = cells.last_mut() {
-            *reason = waits.display_reason(K::NAME, &record.id, reason);
+            *reason = wait_reasons.display_reason(K::NAME, &record.id, reason);
         }
         cells
     });

@@ -1,4 +1,4 @@
-//! `cluster stop`: stops a record of any kind.
+//! `cluster stop`: stops a record of any kind, such as a job, an endpoint or a pipeline run.
 
 use api::protocol::command::{Command, RecordWithVersion};
 use api::records::{KIND_ENDPOINT, KIND_MODEL, Phase, RecordRef, kind_display_name};
@@ -68,7 +68,8 @@ pub async fn stop(global: &GlobalArgs, args: &StopArgs) -> Result<()> {
         kind: entry.kind.clone(),
         name: record_lookup::request_name(&entry, name).to_owned(),
     };
-    // An endpoint that has failed keeps its record until it is stopped.
+    // Send the stop request even for a failed endpoint, because it keeps its record until it is
+    // stopped.
     let phase = match is_active(&entry) || entry.kind == KIND_ENDPOINT {
         false => entry.row.phase,
         true => match client.execute(&command).await {

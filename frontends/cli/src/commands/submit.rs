@@ -23,8 +23,8 @@ use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::waiting::announce_if_slow;
 
-/// The most data to check up front with --local. Reading more twice would take longer than starting
-/// the job.
+/// The size limit for checking data up front with --local. The job reads the data again, and for
+/// more data the extra read would take longer than starting the job.
 const MAX_CHECKED_LOCAL_BYTES: u64 = 512 << 10;
 
 /// How often to check whether a job has stopped.
@@ -33,9 +33,9 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// `cluster submit`.
 pub async fn submit(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
     let global = &GlobalArgs { is_local: args.local, ..global.clone() };
-    let reject_resume = |file_contents: &str| match args.resume {
+    let reject_resume = |content_description: &str| match args.resume {
         true => Err(CliError::usage(format!(
-            "--resume is for jobs and commands, and this file has {file_contents}: leave it out"
+            "--resume is for jobs and commands, and this file has {content_description}: leave it out"
         ))),
         false => Ok(()),
     };
@@ -103,6 +103,7 @@ async fn submit_job(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
     if args.local {
         requirements::check_gpu_requirements(&spec).await?;
         let dir = local_run_folder(global, spec.name.as_str(), args.resume);
+        // Spares are standby processes, which need slots too.
         let slots = spec.resources.ranks.max().saturating_add(spec.recovery.spares);
         return run_local(
             global,
@@ -145,6 +146,7 @@ pub async fn resume(global: &GlobalArgs, args: &ResumeArgs) -> Result<()> {
     let name = args.name.as_str();
     if args.local {
         let dir = folder_to_resume_in(global, name)?;
+        // The job's rank count is not known yet, so offer a generous number of slots.
         return run_local(global, dir, api::job::MAX_LANES, LocalRunSource::Resume(args)).await;
     }
 
@@ -207,6 +209,7 @@ async fn follow_adopted(
         client,
         &run::SubmittedCommand::from_launched(adopted_run),
         &mut Signals::new()?,
+        // `can_detach`: Ctrl-C stops the command without asking.
         false,
     )
     .await?;
@@ -275,7 +278,7 @@ async fn run_local(
     let mut signals = Signals::new()?;
     let options = EmbeddedOptions::local(global, dir.clone(), config, slots);
 
-    let command_outcome =
+    let finished_command =
         EmbeddedCluster::run(options, &mut signals, async |access, client, signals| {
             let mut is_new = false;
             let name = &match source {
@@ -348,7 +351,7 @@ async fn run_local(
         })
         .await?;
 
-    match command_outcome {
+    match finished_command {
         Some((name, final_status)) => run::report_outcome(global, &name, Some(&dir), final_status),
         None => Ok(()),
     }
@@ -444,7 +447,7 @@ pub(super) async fn report_job_outcome(
         true => crate::context::store_and_project(global).await.0,
         false => access.store_uri.clone(),
     };
-    // The path of the weights file, or its URI on S3.
+    // The store's root, as a local path or an S3 URI.
     let store_root = store_uri.strip_prefix("file://").unwrap_or(store_uri).trim_end_matches('/');
     let folder = model_info.map(|model_info| format!("{store_root}/{}", model_info.key));
 

@@ -8,8 +8,10 @@ use python::flow::SOURCE_CHANNEL;
 /// The type of a submitted file. A file that only holds a command's options carries its parsed
 /// table. The other types have dedicated parsers, whose errors include line numbers.
 pub enum SubmittedFile {
+    /// Data preparation steps for a table.
     Flow,
     Pipeline,
+    /// A hyperparameter search.
     Search,
     Transform(toml::Table),
     Trigger(toml::Table),
@@ -27,7 +29,7 @@ impl SubmittedFile {
     }
 
     fn classify(file: toml::Table) -> Self {
-        // A flow has steps, too.
+        // Flows and pipelines both have `steps`, but only a flow has a `source` table.
         if file.get(SOURCE_CHANNEL).is_some_and(toml::Value::is_table) {
             Self::Flow
         } else if file.contains_key("steps") && !file.contains_key(SOURCE_CHANNEL) {

@@ -7,7 +7,8 @@ pub use requests::options::enum_parser;
 use crate::args::SubmitArgs;
 use crate::error::{CliError, Result};
 
-/// Options that belong to the command that reads the file, and are not allowed as keys.
+/// Options that are given on the command line of `cluster submit`, and are not allowed as keys in
+/// the file.
 const RESERVED_OPTIONS: [&str; 8] =
     ["config", "detach", "dir", "help", "json", "local", "project", "verbose"];
 

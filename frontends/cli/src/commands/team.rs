@@ -1,6 +1,8 @@
 //! The commands that manage a team: `cluster user`, `project`, `key` and `roles`.
 //!
-//! A *closed* location is a folder or URI that no project may access, such as a backup.
+//! A *closed* location is a folder or URI that no project may access, such as a backup. The
+//! `ClosedLocations` record holds the whole access policy: these locations, the `--strict` setting
+//! and the allowed webhook destinations.
 
 pub mod file;
 pub mod key;
@@ -69,6 +71,7 @@ pub async fn roles(global: &GlobalArgs, command: RolesCommand) -> Result<()> {
     let shows_locations = !matches!(command, RolesCommand::On { .. } | RolesCommand::Off);
     let spec = match command {
         RolesCommand::On { strict } => set_roles_enabled(&client, true, strict).await?,
+        // Turning roles off also clears `--strict`.
         RolesCommand::Off => set_roles_enabled(&client, false, Some(false)).await?,
         RolesCommand::AllowWebhooks { to } => set_webhook_rule(&client, &to, true).await?,
         RolesCommand::ForbidWebhooks { to } => set_webhook_rule(&client, &to, false).await?,
@@ -148,6 +151,7 @@ async fn update_access_policy(
             .apply::<ClosedLocations>(name, &spec, BTreeMap::new(), Precondition::Absent)
             .await
         {
+            // Another client created the policy first, so update it below.
             Err(ClientError::Exists(_)) => {}
             Err(ClientError::Invalid(reason)) if reason.starts_with("there is no kind") => {
                 let message = "the leader has an earlier release, which knows no closed places and no --strict";

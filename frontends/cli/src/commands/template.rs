@@ -45,7 +45,8 @@ pub async fn from_file(
         SubmittedFile::Transform(file) => {
             transform::build_child(global, &transform::args_from_file(args, file)?).await
         }
-        // A trigger cannot be scheduled, so `[trigger]` next to `[run]` is reported as a stray section.
+        // A trigger cannot be scheduled. Parse a file with both `[trigger]` and `[run]` as a
+        // command, so that the error names `[trigger]` as a stray section.
         SubmittedFile::Run(file) | SubmittedFile::Trigger(file) if file.contains_key("run") => {
             from_command(global, &run::args_from_file(args, file)?).await
         }

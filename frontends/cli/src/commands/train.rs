@@ -90,8 +90,8 @@ struct ClusterConnection {
     is_embedded: bool,
 }
 
-/// Trains on the existing cluster. If there is none, runs the `cluster up` cluster in this process
-/// for as long as it is needed.
+/// Trains on the existing cluster. If none is running, starts the local cluster of `cluster up`
+/// inside this process, for as long as it is needed.
 pub async fn train(global: &GlobalArgs, args: &TrainArgs) -> Result<()> {
     let plan = TrainingPlan::new(args)?;
     let mut signals = Signals::new()?;
@@ -116,8 +116,8 @@ pub async fn train(global: &GlobalArgs, args: &TrainArgs) -> Result<()> {
     let run_embedded = async |_, _, signals: &mut Signals| prepare_and_run(true, signals).await;
     let result = EmbeddedCluster::run(options, &mut signals, run_embedded).await;
 
-    // Remove an unused new cluster's folder. It holds no records, unless a failed draft run left
-    // one for its log.
+    // Remove the folder of a cluster that was created here but never trained. Keep it after a
+    // failed draft run, whose log the user may want to read.
     let has_no_records = result.as_ref().err().is_none_or(|it| it.class() != ExitClass::JobFailed);
     if is_new_cluster && !has_started_training && has_no_records && !is_running(&dir) {
         let _ = std::fs::remove_dir_all(&dir);
@@ -192,6 +192,7 @@ impl<'a> TrainingPlan<'a> {
             )));
         }
 
+        // Build the command only to validate the options.
         training.build_command(name.clone()).map_err(CliError::usage)?;
         let secrets = flow::resolve_secrets(
             &training.flow.clone().unwrap_or_default(),
@@ -267,12 +268,12 @@ impl<'a> TrainingPlan<'a> {
         let Self { name, folder, args, .. } = self;
         self.check_name_is_free(&cluster.client).await?;
 
-        let mut uploads = TableUploader::new(global, &cluster.store_config, name).await;
+        let mut uploader = TableUploader::new(global, &cluster.store_config, name).await;
         let mut training = self.training.clone();
         let mut tables = BTreeMap::new();
         let check_table = async {
             if !cluster.access.is_local() || cluster.client.whoami().await?.are_roles_on {
-                tables = signals.or_exit(upload_tables(&mut training, &mut uploads)).await?;
+                tables = signals.or_exit(upload_tables(&mut training, &mut uploader)).await?;
             }
             let draft = self.run_draft(cluster, &training, signals).await?;
             let time_limit_secs =
@@ -282,14 +283,17 @@ impl<'a> TrainingPlan<'a> {
         let (draft, time_limit_secs) = match check_table.await {
             Ok(draft_and_limit) => draft_and_limit,
             Err(error) => {
-                uploads.discard().await;
+                uploader.discard().await;
                 return Err(error);
             }
         };
 
-        let problem = report::describe_target(&draft.report);
-        let rows = report::describe_split(&draft.report);
-        eprintln!("{}", output::sanitize(&format!("predicting {problem}; {rows}")));
+        let target_description = report::describe_target(&draft.report);
+        let split_description = report::describe_split(&draft.report);
+        eprintln!(
+            "{}",
+            output::sanitize(&format!("predicting {target_description}; {split_description}"))
+        );
         for warning in report::warnings(&draft.report) {
             eprintln!("warning: {}", output::sanitize(&warning));
         }
@@ -375,6 +379,8 @@ impl<'a> TrainingPlan<'a> {
         };
 
         let elapsed = self.started_at.elapsed().saturating_sub(draft.wait_time);
+        // The overhead may overrun the limit by a tenth. Only the rest is taken from the job's
+        // time.
         let remaining = limit.saturating_sub(elapsed + JOB_OVERHEAD.saturating_sub(limit / 10));
         let min_job_time = draft.load_time + MIN_SEARCH_TIME;
         if remaining < min_job_time {
@@ -422,7 +428,7 @@ impl<'a> TrainingPlan<'a> {
         let client = &cluster.client;
         let file = self.folder.file_path(PIPELINE_FILE);
         let parameters = Vec::from_iter(time_limit_secs.map(|it| format!("seconds={it}")));
-        let id = pipeline::start_fresh(global, client, &file, parameters).await?;
+        let id = pipeline::start_without_cache(global, client, &file, parameters).await?;
         eprintln!("started run `{id}` of {}", output::sanitize(&file.to_string_lossy()));
 
         // Print progress as text even with --json, so that the result is the only JSON document.
@@ -453,9 +459,11 @@ impl<'a> TrainingPlan<'a> {
                 report::print_report(&document);
                 let failed_quality_check =
                     run.status.steps.get("refuse").is_some_and(|it| it.state == StepState::Failed);
-                // With the same time limit, the model comes from the pipeline cache.
+                // Repeat the same time limit, so that the rerun takes the model from the pipeline
+                // cache.
                 let time_flag =
                     time_limit_secs.map(|it| format!(" -p seconds={it}")).unwrap_or_default();
+                // `min_gain=-1` lets the model pass the quality check.
                 let force_deploy_command = failed_quality_check
                     .then(|| format!("{}{time_flag} -p min_gain=-1", self.folder.run_command()));
                 self.print_next_steps(cluster, &document, force_deploy_command).await?;
@@ -572,16 +580,21 @@ impl<'a> TrainingPlan<'a> {
             }
         }
 
-        let is_stopping = cluster.is_embedded && endpoint.is_null();
+        let will_cluster_stop = cluster.is_embedded && endpoint.is_null();
         // A forecast has no per-row prediction to join with the input.
         let join_flag = if self.training.horizon.is_none() { " --join" } else { "" };
+        // Each suggestion is `(whether it applies, command, purpose)`.
         let deploy_step = match force_deploy_command {
             Some(line) => (true, line, "deploy it anyway"),
             None => (endpoint.is_null(), format!("cluster deploy {name}"), "serve the model"),
         };
         let next_steps = [
             (true, format!("cluster predict {name} --input rows.csv"), "predict for new rows"),
-            (is_stopping, "cluster up".to_owned(), "start the cluster, for the commands below"),
+            (
+                will_cluster_stop,
+                "cluster up".to_owned(),
+                "start the cluster, for the commands below",
+            ),
             (
                 true,
                 format!("cluster transform {name} --data rows.csv --output scores.csv{join_flag}"),
@@ -610,10 +623,10 @@ impl<'a> TrainingPlan<'a> {
 /// the new URIs of the flow's additional tables, by name.
 async fn upload_tables(
     training: &mut AutoMlRequest,
-    uploads: &mut TableUploader<'_>,
+    uploader: &mut TableUploader<'_>,
 ) -> Result<BTreeMap<String, String>> {
     for uri in training.data_uri.iter_mut().chain(&mut training.test_uri) {
-        *uri = uploads.upload(uri).await?;
+        *uri = uploader.upload(uri).await?;
     }
 
     let mut copies = BTreeMap::new();
@@ -621,7 +634,7 @@ async fn upload_tables(
         if let Some(Value::String(uri)) = keys.get_mut("uri")
             && uri.starts_with("file://")
         {
-            *uri = uploads.upload(uri).await?;
+            *uri = uploader.upload(uri).await?;
             copies.insert(name.clone(), uri.clone());
         }
     }

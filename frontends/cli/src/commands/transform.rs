@@ -122,7 +122,8 @@ pub fn args_from_table(origin: &str, table: &toml::Table) -> Result<Transform> {
     table::parse_options_with_model(origin, "transform", table)
 }
 
-/// Converts a path to an absolute URI. A path that begins with a placeholder is left unchanged.
+/// Converts a path to an absolute URI. A path that begins with a placeholder, which is filled in
+/// later, is left unchanged.
 pub(super) fn absolute_uri(name: &str, text: &str) -> Result<String> {
     Ok(requests::options::absolute_uri(name, text)?)
 }
@@ -184,7 +185,8 @@ fn build_apply_request(args: Transform) -> Result<ApplyRequest> {
 pub async fn transform(global: &GlobalArgs, args: &Transform) -> Result<()> {
     let mut request = build_apply_request(args.clone())?;
     let client = connect(global).await?;
-    // Resolve the model now: one created through the SageMaker API may have changed in S3.
+    // Resolve the version now. For a model from the SageMaker API, this picks up changes to its
+    // data in S3.
     request.spec["model"] =
         json!(models::resolve_deployable_id(global, &client, &args.model).await?);
     let record = client.apply_request::<Kind>(request).await?;
@@ -248,6 +250,7 @@ pub async fn resume(client: &ClusterClient, record: RecordOf<Kind>) -> Result<()
         return Err(CliError::new(api::ExitClass::Conflict, message));
     };
 
+    // Applying the spec again clears the stop request.
     if desired == DesiredState::Stopped && status.phase.is_terminal() {
         client.apply::<Kind>(name, &spec, Default::default(), Precondition::Any).await?;
     }

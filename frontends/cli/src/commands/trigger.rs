@@ -191,7 +191,7 @@ fn build_source(
     args: &CreateTriggerArgs,
     passed_values: &ParameterBindings,
 ) -> Result<TriggerSource> {
-    // SageMaker clients identify a topic by its ARN.
+    // SageMaker clients identify a topic by its ARN, so keep only the name after the last `:`.
     if let Some(topic) = args.topic.as_ref().and_then(|topic| topic.rsplit(':').next()) {
         return Ok(TriggerSource::Topic(topic.to_owned()));
     }
@@ -213,8 +213,9 @@ fn build_source(
     };
 
     let uri = JobSpec::from_channel("objects", uri)?.channel_uris().into_values().collect();
-    let needs_single_object =
-        passed_values.values().any(|fact| ["uri", "key", "path"].contains(&fact.as_str()));
+    let needs_single_object = passed_values
+        .values()
+        .any(|event_field| ["uri", "key", "path"].contains(&event_field.as_str()));
     let batch = args.batch.unwrap_or(if needs_single_object { 1 } else { MAX_OBJECTS_PER_EVENT });
     let suffix = args.suffix.clone().unwrap_or_default();
     let existing = args.existing;
@@ -308,9 +309,11 @@ pub async fn create(global: &GlobalArgs, args: &CreateTriggerArgs) -> Result<()>
                 .unwrap_or(record);
     }
 
+    // `seen_list_key` is set by the first successful listing, so this one has never worked.
     if let Some(problem) =
         record.status.scan_error.as_ref().filter(|_| record.status.seen_list_key.is_none())
     {
+        // Revision 1 means that this command created the trigger, rather than updating it.
         if record.revision == 1 {
             client.delete(Trigger::NAME, name).await?;
         }
@@ -354,8 +357,8 @@ async fn show_trigger(global: &GlobalArgs, name: &str) -> Result<()> {
     print_field("trigger", &format!("{}: {}", record.name, status.reason));
     print_field("when", &spec.source.describe());
     let run_summary = match &spec.target {
-        TriggerTarget::Start { run, bindings: pass, overlap } => {
-            starter::print_run_template(run, pass);
+        TriggerTarget::Start { run, bindings: passed_values, overlap } => {
+            starter::print_run_template(run, passed_values);
             print_field("overlap", &format!("{overlap:?}").to_lowercase());
             format!(
                 "{}; left out: {} overlapping,",

@@ -51,6 +51,7 @@ pub async fn tune(global: &GlobalArgs, args: &TuneArgs) -> Result<()> {
     if let Some(name) = &args.show {
         let client = RecordReader::find(global).await?;
         let search = client.record::<Tuning>(name).await?;
+        // `usize::MAX` shows all trials.
         return report::print_search(global, &client, &search, usize::MAX).await;
     }
 
@@ -137,7 +138,8 @@ async fn follow_and_report(
     let ranking =
         Vec::from_iter(scored_trials.filter_map(|trial| Some(trial.run.as_ref()?.id.clone())));
 
-    // The workers have ranked the trials already, but do not see an objective that is logged with MLflow.
+    // Where several trials wrote the same file, keep the best trial's version. The workers already
+    // do so by their own ranking, but they cannot see an objective that is logged with MLflow.
     let current_dir = std::env::current_dir().unwrap_or_default();
     let overwritten_files = worker::keep_best_files(dir, &current_dir, name, &ranking);
 

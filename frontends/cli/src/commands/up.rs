@@ -17,8 +17,8 @@ const CONNECT_RETRIES: u32 = 10;
 /// How many times to check whether an HTTP port is open.
 const HTTP_ATTEMPTS: u32 = 20;
 const HTTP_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Without --slots, each worker has capacity for at least this many small replicas in addition to
-/// its slots.
+/// A slot runs one task. Without --slots, each worker also gets at least this many extra slots that
+/// are reserved for small endpoint replicas.
 const MIN_ENDPOINT_SLOTS: u32 = 8;
 /// How long to wait for the workers before announcing the cluster.
 const WORKERS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,7 +132,8 @@ async fn wait_until_ready(access: &ClusterAccess, workers: u32) -> Result<Option
     let client = client?;
     client.workers().await?;
 
-    // Workers check the store before they connect. A slow worker logs the reason itself.
+    // Workers check the store before they connect, which can be slow. Ignore a timeout, because a
+    // slow worker logs the reason itself.
     let _ = tokio::time::timeout(WORKERS_TIMEOUT, wait_for_workers(&client, workers)).await;
 
     for _ in 0..HTTP_ATTEMPTS {

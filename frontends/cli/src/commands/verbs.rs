@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn every_noun_has_list_show_and_delete() {
-        // These manage no records. Checkpoints belong to their job, and are deleted with it.
+        // These groups manage no records of their own. Checkpoints belong to their job, and are
+        // deleted with it.
         let exempt_groups = [
             "bench",
             "chaos",

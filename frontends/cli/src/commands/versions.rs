@@ -35,8 +35,8 @@ pub async fn list(global: &GlobalArgs, args: &ModelsArgs) -> Result<()> {
     let client = RecordReader::find(global).await?;
     let Some(reference) = &args.model else {
         let mut versions = client.models(None).await?;
-        // Logged models are opt-in with --json, because scripts expect every line to be usable as
-        // NAME:VERSION.
+        // Logged models (saved by MLflow's `log_model`) have no version. With --json they are
+        // opt-in, because scripts expect every line to be usable as NAME:VERSION.
         if args.logged || !global.json {
             let logged_models = client.unregistered_logged_models(&versions).await?;
             versions.extend(logged_models.iter().map(LoggedModelInfo::as_version_record));
@@ -93,7 +93,7 @@ fn version_aliases<'a>(version: &VersionRecord, group: Option<&'a GroupRecord>) 
 /// Formats the approval status, or returns an empty string if the version has neither an approval
 /// nor a group.
 fn format_approval(version: &VersionRecord, group: Option<&GroupRecord>) -> String {
-    let is_relevant = model::has_approval(version) || group.is_some();
+    let is_relevant = model::has_approval_status(version) || group.is_some();
     if is_relevant { model::approval(version).to_string() } else { String::new() }
 }
 
@@ -137,8 +137,8 @@ fn format_size(version: &VersionRecord) -> String {
     bytes.map_or_else(|| "-".into(), output::format_bytes)
 }
 
-/// Formats the metrics for a table cell. A `cluster train` model has each metric three times, which
-/// would not fit, so only its test metrics are shown.
+/// Formats the metrics for a table cell. A `cluster train` model has test, validation and baseline
+/// values of each metric. They would not all fit, so only the test values are shown.
 fn main_metrics(version: &VersionRecord) -> String {
     let mut metrics = model::metrics(version);
     let has_prefix = |prefix: &str| metrics.keys().any(|name| name.starts_with(prefix));
@@ -155,7 +155,7 @@ fn print_list(
     empty_message: &str,
 ) {
     let find_group =
-        |version: &VersionRecord| groups.iter().find(|find_group| find_group.name == version.name);
+        |version: &VersionRecord| groups.iter().find(|candidate| candidate.name == version.name);
     if global.json {
         return versions.iter().for_each(|version| {
             output::print_json(&version_to_json(version, find_group(version)))

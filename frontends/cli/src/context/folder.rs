@@ -8,11 +8,12 @@ use super::{CLIENT_FILE, ClusterAccess, DEFAULT_DIR, LOCK_FILE, LOGIN_FILE, logi
 use crate::args::GlobalArgs;
 use crate::output;
 
-/// Returns the cluster's folder: the --dir folder, or else `.cohort`. If `.cohort` has no cluster
-/// and nothing else selects one, the nearest `.cohort` in a parent folder is used. With --config,
-/// the one next to that file may be used.
+/// Returns the cluster's folder: the --dir folder, or else `./.cohort`. If `./.cohort` has no
+/// cluster and no login or --config applies, the nearest `.cohort` in a parent folder is used. With
+/// --config, the `.cohort` next to that file may be used.
 pub fn cluster_dir(global: &GlobalArgs) -> PathBuf {
     let search_parents = || {
+        // `own_cluster` is set for `cluster up` and `--local`, which start a cluster of their own.
         let is_already_selected = global.own_cluster.0
             || global.config.is_some()
             || has_cluster(Path::new(DEFAULT_DIR))
@@ -57,14 +58,15 @@ fn next_to_config(global: &GlobalArgs) -> Option<PathBuf> {
 }
 
 /// Returns whether `dir` holds a cluster, a login or a host's settings, rather than only local
-/// runs. An unreadable folder is assumed to.
+/// runs. Returns `true` for an unreadable folder.
 fn has_cluster(dir: &Path) -> bool {
     let marker_files = [CLIENT_FILE, LOGIN_FILE, LOCK_FILE, "raft", "cluster.toml"];
     dir.is_dir() && marker_files.iter().any(|name| dir.join(name).try_exists().unwrap_or(true))
 }
 
-/// Finds the nearest cluster folder in the parents of `start`. Returns it as an error if `uid` does
-/// not own it, because its owner would receive the user's code and secrets.
+/// Finds the nearest cluster folder in the parents of `start`. Returns the folder as `Err` if `uid`
+/// does not own it, because using another user's cluster would hand them this user's code and
+/// secrets.
 fn find_in_parents(start: &Path, uid: u32) -> Result<Option<PathBuf>, PathBuf> {
     // Jobs run inside their cluster's folder, and must not pick up the token of that cluster or an
     // enclosing one.

@@ -99,8 +99,8 @@ impl HubClient {
             CliError::usage("HF_ENDPOINT is not a URL, expected one such as https://huggingface.co")
         })?;
 
-        let is_noise = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
-        let token = token.map(|token| token.trim_matches(is_noise)).filter(|it| !it.is_empty());
+        let is_ignorable = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
+        let token = token.map(|token| token.trim_matches(is_ignorable)).filter(|it| !it.is_empty());
         let token = token.map(|token| HeaderValue::from_str(&format!("Bearer {token}")));
         let mut token = token.transpose().or_usage("HF_TOKEN is no token")?;
         token.iter_mut().for_each(|token| token.set_sensitive(true));
@@ -154,6 +154,7 @@ impl HubClient {
         repository: &str,
         is_cached: bool,
     ) -> Result<Response> {
+        // Starting the counter at its limit disables waiting.
         self.rate_limit_waits
             .store(if is_cached { MAX_RATE_LIMIT_WAITS } else { 0 }, Ordering::Relaxed);
         let mut backoff = Backoff::default();
@@ -170,23 +171,23 @@ impl HubClient {
         }
     }
 
-    /// Requests the bytes from `start` onwards, following redirects.
+    /// Requests the bytes from `start_offset` onwards, following redirects.
     pub(super) async fn send(
         &self,
         method: Method,
         mut url: Url,
-        start: u64,
+        start_offset: u64,
         repository: &str,
     ) -> Result<Response> {
         for _ in 0..MAX_REDIRECTS {
             self.check_host(&url)?;
-            let response = self.send_respecting_rate_limit(&method, &url, start).await?;
+            let response = self.send_respecting_rate_limit(&method, &url, start_offset).await?;
             let status = response.status();
             let has_linked_hash =
                 method == Method::HEAD && header(&response, LINKED_ETAG).is_some();
             if status.is_success()
                 || (status.is_redirection() && has_linked_hash)
-                || (status == StatusCode::RANGE_NOT_SATISFIABLE && start > 0)
+                || (status == StatusCode::RANGE_NOT_SATISFIABLE && start_offset > 0)
             {
                 self.rate_limit_waits.store(0, Ordering::Relaxed);
                 return Ok(response);
@@ -207,7 +208,7 @@ impl HubClient {
         &self,
         method: &Method,
         url: &Url,
-        start: u64,
+        start_offset: u64,
     ) -> Result<Response> {
         loop {
             let mut request = self.http.request(method.clone(), url.clone());
@@ -216,8 +217,8 @@ impl HubClient {
             {
                 request = request.header(AUTHORIZATION, token);
             }
-            if start > 0 {
-                request = request.header(RANGE, format!("bytes={start}-"));
+            if start_offset > 0 {
+                request = request.header(RANGE, format!("bytes={start_offset}-"));
             }
             let response = request.send().await.map_err(|error| self.connection_error(error))?;
 

@@ -21,7 +21,7 @@ use crate::output;
 const GIT_HASH_DIGITS: usize = 40;
 /// Without a terminal, a download of at least this size is announced with one line.
 const MIN_ANNOUNCED_BYTES: u64 = 16 << 20;
-const LOCK_INTERVAL: Duration = Duration::from_millis(100);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Downloads and verifies the file `name`, unless the cache folder `repository_dir` already has it.
 pub(super) async fn download_file(
@@ -53,6 +53,7 @@ pub(super) async fn download_file(
 
     let hash = header(&head, LINKED_ETAG).or(header(&head, "etag")).unwrap_or_default();
     let hash = hash.trim_start_matches("W/").trim_matches('"').to_lowercase();
+    // A SHA-256 has 64 hex digits.
     if ![GIT_HASH_DIGITS, 64].contains(&hash.len())
         || !hash.bytes().all(|it| it.is_ascii_hexdigit())
     {
@@ -133,7 +134,7 @@ async fn lock_blob(repository_dir: &Path, hash: &str) -> io::Result<File> {
             Ok(()) => return Ok(file),
             Err(TryLockError::Error(error)) => return Err(error),
             Err(TryLockError::WouldBlock) if has_announced_wait => {
-                tokio::time::sleep(LOCK_INTERVAL).await
+                tokio::time::sleep(LOCK_POLL_INTERVAL).await
             }
             Err(TryLockError::WouldBlock) => {
                 eprintln!("waiting for another process that downloads the same file");
@@ -184,6 +185,7 @@ impl Download<'_> {
             let Err(error) = self.download_remainder(file, &bar, write_error_context).await else {
                 break Ok(());
             };
+            // Progress resets the failure count.
             if bar.position() > max_position {
                 backoff = Backoff::default();
                 max_position = bar.position();
@@ -210,6 +212,7 @@ impl Download<'_> {
             // The caller's hash check decides whether the file is complete.
             StatusCode::RANGE_NOT_SATISFIABLE => return Ok(()),
             StatusCode::PARTIAL_CONTENT => {}
+            // The server sends the whole file, so start over.
             _ => {
                 file.set_len(0).or_usage(write_error_context)?;
                 start = 0;
@@ -217,13 +220,14 @@ impl Download<'_> {
         }
         let total_bytes = start.saturating_add(response.content_length().unwrap_or(0));
 
-        // Never fill the disk, because a coordinator keeps its records on it.
+        // Never fill the disk, because a coordinator may keep its records on the same disk.
         let disk = fstatvfs(&*file).or_usage(write_error_context)?;
-        let free = disk.blocks_available().saturating_mul(disk.fragment_size());
-        if total_bytes - start > free {
-            let [needed, free] = [total_bytes - start, free].map(output::format_bytes);
-            let text =
-                format!("{write_error_context}: `{name}` needs {needed}, and {free} are free");
+        let free_space = disk.blocks_available().saturating_mul(disk.fragment_size());
+        if total_bytes - start > free_space {
+            let [needed, free_space] = [total_bytes - start, free_space].map(output::format_bytes);
+            let text = format!(
+                "{write_error_context}: `{name}` needs {needed}, and {free_space} are free"
+            );
             return Err(CliError::usage(text));
         }
 

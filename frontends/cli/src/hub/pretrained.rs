@@ -33,11 +33,14 @@ pub(super) fn needs_python(folder: &Path, files: &BTreeSet<String>) -> bool {
     let config = python::hub::read_json(folder, "config.json");
     let is_model = config["model_type"].is_string() || config["pretrained_cfg"].is_object();
     let has_file = |name: &str| files.contains(name);
-    let is_other_task = has_file("modules.json")
+    // `modules.json` marks a sentence-transformers model.
+    let is_embedding_or_classifier = has_file("modules.json")
         || config["architectures"][0].as_str().is_some_and(|it| it.ends_with("Classification"));
+    // `METADATA_FILES[0]` is tokenizer.json.
     let is_complete =
         (has_file(WEIGHTS_FILE) || has_file(INDEX_FILE)) && has_file(METADATA_FILES[0]);
-    let is_built_in = is_complete && !is_other_task && import::check_config(&config).is_ok();
+    let is_built_in =
+        is_complete && !is_embedding_or_classifier && import::check_config(&config).is_ok();
     is_model
         && !is_built_in
         && required_files(files).any(|name| is_weights(name) && !name.contains('/'))

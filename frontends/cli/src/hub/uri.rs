@@ -37,6 +37,7 @@ impl HubUri {
         let is_file = text.ends_with(".gguf");
         let (repository, revision, file) = match text.split_once('@') {
             Some((repository, rest)) if is_file => {
+                // A revision such as `refs/pr/2` has three segments. Any other has one.
                 let (revision, file) =
                     split_after_segments(rest, if rest.starts_with("refs/") { 3 } else { 1 })?;
                 (repository, revision, Some(file))

@@ -46,21 +46,21 @@ pub fn render_svg(charts: &[Chart]) -> Result<String> {
 
 /// Renders the charts as a PNG file.
 pub fn render_png(charts: &[Chart]) -> Result<Vec<u8>> {
-    // Double the size, because small letters render unevenly. With many charts, that would need too
-    // much memory.
+    // Double the resolution, because small letters render unevenly. Skip this for more than six
+    // charts, where it would need too much memory.
     let zoom = if charts.len() <= 6 { 2 } else { 1 };
     let layout = Layout { is_bitmap: true, zoom, ..Layout::for_charts(charts)? };
     let (width, height) = layout.size();
 
     let mut pixels = vec![0; width as usize * height as usize * 3];
-    let mut file = Vec::new();
+    let mut png_bytes = Vec::new();
     let draw_result = layout.draw(BitMapBackend::with_buffer(&mut pixels, (width, height)));
     draw_result.or_internal("cannot draw the chart")?;
 
-    let encoder = PngEncoder::new(&mut file);
+    let encoder = PngEncoder::new(&mut png_bytes);
     let encode_result = encoder.write_image(&pixels, width, height, ExtendedColorType::Rgb8);
     encode_result.or_internal("cannot encode the chart")?;
-    Ok(file)
+    Ok(png_bytes)
 }
 
 /// A grid of equal panels.
@@ -96,11 +96,13 @@ impl<'a> Layout<'a> {
     }
 
     fn panel_height(&self) -> i32 {
-        let rows = |chart: &Chart| {
+        let legend_row_count = |chart: &Chart| {
             let legend = chart.traces.len().div_ceil(self.legend_columns(chart).0);
             legend as i32 + i32::from(!chart.marker_legend().is_empty())
         };
-        self.height + self.charts.iter().map(rows).max().unwrap_or(0) * LINE_HEIGHT + PADDING
+        self.height
+            + self.charts.iter().map(legend_row_count).max().unwrap_or(0) * LINE_HEIGHT
+            + PADDING
     }
 
     fn size(&self) -> (u32, u32) {
@@ -123,6 +125,7 @@ impl<'a> Layout<'a> {
     }
 
     fn draw_chart<B: DrawingBackend>(&self, chart: &Chart, panel: &Panel<B>) -> DrawResult<B> {
+        // One tick per 65 pixels of height. The x axis gets one per 120 pixels of width.
         let y_ticks = chart.y.ticks(self.height as usize / 65);
         let max_label_width = y_ticks.iter().map(|(_, label)| text_width(label, TEXT_SIZE)).max();
         let left = PADDING + max_label_width.unwrap_or(0).max(30) + 8;
@@ -168,13 +171,13 @@ impl<'a> Layout<'a> {
             }
 
             // Drop nearby markers of the same kind, which would overlap.
-            let mut marks = trace.markers.clone();
-            marks.dedup_by(|(next_x, next_marker), (last_x, last_marker)| {
+            let mut markers = trace.markers.clone();
+            markers.dedup_by(|(next_x, next_marker), (last_x, last_marker)| {
                 *next_marker == *last_marker && (x_at(*next_x) - x_at(*last_x)).abs() < 9.0
             });
-            for (x, mark) in marks {
+            for (x, marker) in markers {
                 let style = (TITLE_SIZE, HPos::Center, trace_colour(trace));
-                panel.draw_text(&mark.symbol().to_string(), (x_at(x) as i32, top - 9), style)?;
+                panel.draw_text(&marker.symbol().to_string(), (x_at(x) as i32, top - 9), style)?;
             }
         }
         Ok(())
@@ -277,6 +280,7 @@ fn text_width(text: &str, size: i32) -> i32 {
 
 /// Shortens `text` until it is at most `width` pixels wide.
 fn shorten_to_width(text: &str, size: i32, width: i32) -> String {
+    // Assume that no character is narrower than 3 pixels, to limit the lengths to try.
     let lengths = (1..=text.chars().count().min(width as usize / 3)).rev();
     lengths
         .map(|max| shorten(text, max))

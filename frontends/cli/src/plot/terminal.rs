@@ -3,7 +3,7 @@
 use super::{Chart, Trace, shorten};
 
 const ROWS: usize = 14;
-/// The columns reserved to the right of the plot for the lines' letters.
+/// The columns reserved to the right of the plot for the letter that identifies each line.
 const MARGIN: usize = 3;
 /// Indices into the 256-colour palette that are legible on both dark and light backgrounds.
 const COLOURS: [u8; 10] = [33, 208, 34, 196, 135, 130, 205, 245, 142, 37];
@@ -19,6 +19,7 @@ const EMPTY: Cell = (' ', None);
 pub fn draw(chart: &Chart, width: usize, is_coloured: bool) -> String {
     let y_ticks = chart.y.ticks(5);
     let indent = y_ticks.iter().map(|(_, label)| label.len()).max().unwrap_or(0);
+    // The 2 columns are the space and the axis after the y labels.
     let columns = width.saturating_sub(indent + 2 + MARGIN).max(10);
 
     let mut canvas = Canvas { cells: vec![vec![EMPTY; columns + MARGIN]; ROWS], columns };
@@ -49,6 +50,7 @@ pub fn draw(chart: &Chart, width: usize, is_coloured: bool) -> String {
 
     let mut edge = vec!['─'; columns];
     let mut labels = String::new();
+    // One tick per 12 columns.
     for (x, label) in chart.x.ticks(columns / 12) {
         let column = canvas.dot_position((x, 0.0)).0 / 2;
         let start = (indent + 2 + column).saturating_sub(label.len() / 2);
@@ -63,7 +65,10 @@ pub fn draw(chart: &Chart, width: usize, is_coloured: bool) -> String {
     lines.push(labels);
     lines.push(format!("{:indent$}  {:^columns$}", "", shorten(&chart.x_label, columns)));
     lines.extend(legend_rows(chart, width).iter().map(|row| render_row(row)));
-    lines.extend(Some(shorten(&chart.marker_legend(), width)).filter(|key| !key.is_empty()));
+    lines.extend(
+        Some(shorten(&chart.marker_legend(), width))
+            .filter(|marker_legend| !marker_legend.is_empty()),
+    );
     lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
 }
 
@@ -87,6 +92,7 @@ fn legend_rows(chart: &Chart, width: usize) -> Vec<Vec<Cell>> {
     };
     let entries: Vec<Vec<Cell>> = chart.traces.iter().map(entry).collect();
 
+    // Entries are separated by 3 spaces.
     let column_width = entries.iter().map(Vec::len).max().unwrap_or(0) + 3;
     let pad_entry =
         |entry: &Vec<Cell>| [&entry[..], &vec![EMPTY; column_width - entry.len()]].concat();

@@ -44,7 +44,7 @@ fn create_client(options: &ApiOptions) -> Result<ClusterClient, TaskError> {
         .map_err(TaskError::permanent)
 }
 
-/// The handler of [`GATHER`](coordinator_core::kinds::analysis::GATHER_INPUTS).
+/// The handler of [`GATHER_INPUTS`](coordinator_core::kinds::analysis::GATHER_INPUTS).
 pub async fn gather_inputs(
     options: ApiOptions,
     input: GatherRequest,
@@ -77,6 +77,7 @@ pub async fn gather_inputs(
         }
     }
 
+    // Give the analysis program the URL and credentials with which it calls the model.
     if let Some(user) = input.user.filter(|_| inputs.missing_data_reason.is_none()) {
         let status = create_client(&options)?.status().await.map_err(client_error_to_task_error)?;
         let url = http::url_among(&options.coordinators, &status.coordinators);
@@ -86,7 +87,8 @@ pub async fn gather_inputs(
         };
 
         let user = if user.is_empty() { "user" } else { &user };
-        // When roles are on, the worker supplies the job's own keys.
+        // With role-based access control, the worker supplies the job's own keys, so pass only the
+        // region.
         let job_has_own_keys = create_client(&options)?
             .whoami()
             .await

@@ -51,7 +51,7 @@ impl RequestSender {
     }
 }
 
-/// The handler of [`SEND_LOAD`](coordinator_core::kinds::recommendation::LOAD_TEST_TASK).
+/// The handler of [`LOAD_TEST_TASK`](coordinator_core::kinds::recommendation::LOAD_TEST_TASK).
 pub(super) async fn run_load_test(
     options: ApiOptions,
     spec: LoadTest,
@@ -122,7 +122,9 @@ async fn measure_capacity(sender: &Arc<RequestSender>, duration: Duration) -> f6
     f64::from(successes) / started_at.elapsed().as_secs_f64()
 }
 
-/// Sends requests at random times, however long earlier ones take. Returns the latencies, and the number of errors.
+/// Sends requests at random times, without waiting for earlier responses. Returns the latencies and
+/// the number of errors. A request that is skipped because too many are in flight counts as an
+/// error.
 async fn send_at_rate(
     sender: &Arc<RequestSender>,
     rate: f64,
@@ -152,8 +154,8 @@ async fn send_at_rate(
     (latencies, errors)
 }
 
-/// Returns sorted random arrival times for independent callers. The seed is fixed, so every setting
-/// gets the same sequence.
+/// Returns sorted random arrival times for independent callers. The seed is fixed, so every
+/// deployment setting under test gets the same sequence.
 fn arrival_times(rate: f64, duration: Duration) -> Vec<Duration> {
     // A linear congruential generator whose top 53 bits give a number in [0, 1).
     let mut state = 0_u64;

@@ -8,14 +8,14 @@ use gateway::MetricsReport;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Reads an alarm's datapoints. Errors are reported as permanent, because the caller shows them and
-/// asks again soon.
+/// Reads an alarm's datapoints. Errors are marked permanent so that the task is not retried: the
+/// caller shows them, and soon sends a new request anyway.
 pub async fn read_datapoints(
     client: ClusterClient,
-    ProjectMetricQuery { query: reading, project }: ProjectMetricQuery,
+    ProjectMetricQuery { query: metric_query, project }: ProjectMetricQuery,
 ) -> Result<Vec<Option<Datapoint>>, TaskError> {
     let client = client.as_caller(Caller::for_leader("", &project));
-    client.datapoints(&reading).await.map_err(TaskError::permanent)
+    client.datapoints(&metric_query).await.map_err(TaskError::permanent)
 }
 
 /// Spawns a task that adds the gateway's reports to their workloads' metric curves. Returns the

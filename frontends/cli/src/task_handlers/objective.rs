@@ -35,7 +35,8 @@ fn final_value(run: RunCurves, metric: &str) -> Result<FinalObjective, TaskError
     };
 
     match run.gaps.iter().find(|gap| gap.follows_point(curve, &last_point, None)) {
-        // Later points may be missing, so an earlier value would be mistaken for the result.
+        // A gap (an interval of lost points) follows the last point, so that point may not be the
+        // final value.
         Some(gap) => Err(TaskError::permanent(gap)),
         None => {
             Ok(FinalObjective { value: Some(Number(last_point.value)), metric_names: Vec::new() })

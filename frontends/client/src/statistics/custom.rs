@@ -109,10 +109,11 @@ impl ClusterClient {
             let value_point = unique_point(curve_name(metric), *time_ms, *value);
             // Log the count first, so that no reader sees the value without it.
             if *count != 1.0 {
-                let measured = Measurement { value: Number(*count), ..value_point.measurement };
+                let count_measurement =
+                    Measurement { value: Number(*count), ..value_point.measurement };
                 points.push(LoggedPoint {
                     metric: value_point.metric.clone() + COUNTS_SUFFIX,
-                    measurement: measured,
+                    measurement: count_measurement,
                 });
             }
             points.push(value_point);
@@ -132,9 +133,9 @@ impl ClusterClient {
         Ok(())
     }
 
-    /// Returns the id of the run that holds a metric's namespace. The id starts with the cluster's
-    /// tag, so that clusters that share a store do not mix their values, unless the run predates
-    /// the tag.
+    /// Returns the id of the run that holds a metric's namespace. The id starts with a tag that
+    /// identifies the cluster, so that clusters that share a store do not mix their values. A run
+    /// that already exists under the untagged id keeps that id.
     async fn namespace_run_id(&self, metric: &Metric, project: &str) -> Result<String> {
         let untagged_id = metric.run_id(project);
         let tag = self.whoami().await?.cluster_tag;
@@ -149,7 +150,7 @@ impl ClusterClient {
     }
 
     async fn create_namespace(&self, run: &str, namespace: &str) -> Result<()> {
-        let log = RunEdit {
+        let edit = RunEdit {
             run: run.to_owned(),
             create_run: true,
             title: Some(namespace.to_owned()),
@@ -157,7 +158,7 @@ impl ClusterClient {
             tags: [(NAMESPACE_TAG.to_owned(), Some(namespace.to_owned()))].into(),
             ..RunEdit::default()
         };
-        match self.log_run(log).await {
+        match self.log_run(edit).await {
             Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Ok(()),
             Err(error) => Err(error),
         }

@@ -18,8 +18,8 @@ use crate::error::{Optional, Result};
 /// How a metric's samples are computed from curves.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Formula {
-    /// Each event counted by the second set of curves is a sample: 1 if the first set also counts
-    /// it, and otherwise 0.
+    /// Holds the names of the `(matching, total)` counter curves. Each event in `total` is a
+    /// sample: 1 if it is also in `matching`, and otherwise 0.
     Fraction(&'static [&'static str], &'static [&'static str]),
     /// Each request is a sample: 1 divided by the number of replicas.
     PerInstance,
@@ -38,8 +38,8 @@ type MetricDefinition = (&'static str, &'static str, &'static str, Formula);
 const REQUESTS: &str = Metric::REQUESTS_NAMESPACE;
 const INSTANCES: &str = Metric::INSTANCES_NAMESPACE;
 const MICROS: &str = "Microseconds";
-/// Replicas count the requests that they receive, and gateways count the requests that they respond
-/// to themselves.
+/// The curves that add up to all requests. Replicas count the requests that they receive, and
+/// gateways count the error responses that they generate themselves.
 const ALL_REQUEST_CURVES: &[&str] = &["requests", "gateway:4xx", "gateway:5xx"];
 
 #[rustfmt::skip]
@@ -163,6 +163,7 @@ fn add_per_instance(runs: &[RunCurves], periods: &mut PeriodSeries) {
     }
 }
 
+/// Adds the latencies from the generations (launches of the replicas) that reported no histogram.
 fn add_legacy_latencies(run: &RunCurves, name: &str, periods: &mut PeriodSeries) {
     let histograms =
         run.curves.iter().filter(|it| Histogram::parse_statistic(name, &it.metric).is_some());
@@ -176,14 +177,16 @@ fn add_legacy_latencies(run: &RunCurves, name: &str, periods: &mut PeriodSeries)
     for ((_, generation, time_ms), report) in
         group_into_reports(run, |it| Histogram::parse_statistic(name, it).is_none())
     {
-        let get = |curve: &str| report.get(curve).copied();
-        let Some(mean) = get(&mean).filter(|_| !histogram_generations.contains(&generation)) else {
+        let reported_value = |curve: &str| report.get(curve).copied();
+        let Some(mean) =
+            reported_value(&mean).filter(|_| !histogram_generations.contains(&generation))
+        else {
             continue;
         };
         let weighted_latency = |(statistic, weight)| {
-            (get(&format!("{name}:{statistic}")).unwrap_or(mean) * 1e6, weight)
+            (reported_value(&format!("{name}:{statistic}")).unwrap_or(mean) * 1e6, weight)
         };
-        let requests = get("requests").unwrap_or_default();
+        let requests = reported_value("requests").unwrap_or_default();
         periods.period_at(time_ms).add_distribution(
             mean * 1e6,
             requests,
@@ -243,7 +246,7 @@ impl ClusterClient {
     /// Returns the metrics for which an endpoint has values.
     pub async fn endpoint_metrics(&self, name: &str) -> Result<BTreeSet<Metric>> {
         let (status, workloads) = self.endpoint_workloads(name).await?;
-        // No metric has an empty name, so no points are read.
+        // Select the empty name, which matches no metric, to get the names without any points.
         let selection =
             CurveSelection { metrics: vec![String::new()], ..CurveSelection::default() };
 

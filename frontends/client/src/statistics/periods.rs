@@ -101,10 +101,10 @@ pub struct PeriodSeries {
 
 impl PeriodSeries {
     /// Creates a series whose periods start at multiples of their length.
-    pub fn new(times_ms: Range<u64>, seconds: u64) -> Self {
+    pub fn new(times_ms: Range<u64>, period_seconds: u64) -> Self {
         let (by_start, gaps, non_finite_count, origin_ms) = Default::default();
         let unit = "None".to_owned();
-        let length_ms = seconds.max(1).saturating_mul(1_000);
+        let length_ms = period_seconds.max(1).saturating_mul(1_000);
         Self {
             times_ms,
             unit,
@@ -118,10 +118,10 @@ impl PeriodSeries {
     }
 
     /// Creates a series of `count` periods that ends at `end_ms`.
-    pub fn ending_at(end_ms: u64, seconds: u64, count: u32) -> Self {
-        let total_ms = seconds.saturating_mul(1_000).saturating_mul(count.into());
+    pub fn ending_at(end_ms: u64, period_seconds: u64, count: u32) -> Self {
+        let total_ms = period_seconds.saturating_mul(1_000).saturating_mul(count.into());
         let origin_ms = end_ms.saturating_sub(total_ms);
-        Self { origin_ms, ..Self::new(origin_ms..end_ms, seconds) }
+        Self { origin_ms, ..Self::new(origin_ms..end_ms, period_seconds) }
     }
 
     fn period_start(&self, time_ms: u64) -> u64 {
@@ -145,10 +145,10 @@ impl PeriodSeries {
     /// Adds the durations of a histogram, in microseconds.
     pub(super) fn add_histogram(&mut self, name: &str, curves: &[Curve]) {
         for curve in curves {
-            let Some(part) = Histogram::parse_statistic(name, &curve.metric) else { continue };
+            let Some(statistic) = Histogram::parse_statistic(name, &curve.metric) else { continue };
             for point in &curve.points {
                 let period = self.period_at(point.time_ms);
-                match part {
+                match statistic {
                     HistogramStatistic::Sum => period.sum += point.value * 1e6,
                     HistogramStatistic::Extreme => period.update_extremes(point.value * 1e6),
                     HistogramStatistic::Bucket(seconds) => {
@@ -160,8 +160,8 @@ impl PeriodSeries {
         }
     }
 
-    /// Returns each period's start and datapoint. A period without samples has only a sum or a
-    /// count, and only if replicas reported during it.
+    /// Returns each period's start and datapoint. A period without samples has no datapoint, with
+    /// one exception: if replicas reported during it, its sum and sample count are zero.
     pub fn datapoints(&mut self, statistic: Statistic) -> Vec<(u64, Option<Datapoint>)> {
         let is_total = matches!(statistic, Statistic::Sum | Statistic::SampleCount);
         let starts = self.period_start(self.times_ms.start)..self.times_ms.end;

@@ -1,5 +1,5 @@
-//! Reports how a shadow variant's responses compare with the production responses, from counts that
-//! the gateways record.
+//! Reports how the responses of a shadow variant, which receives copies of production requests,
+//! compare with the production responses. The gateways record the counts.
 
 use api::histogram::Histogram;
 use coordinator_core::kinds::alarm::Statistic;

@@ -53,7 +53,8 @@ pub(crate) async fn open_app(
     )
 }
 
-/// Handles `/open/NAME`. Signed links start here, because only the coordinator knows its apps port.
+/// Handles `/open/NAME`. Signed links point to this console route, which redirects them, because
+/// only the coordinator knows the number of its apps port.
 pub(crate) async fn follow_link(
     State(options): State<Arc<ConsoleOptions>>,
     request: Request,

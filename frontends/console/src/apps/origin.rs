@@ -45,7 +45,8 @@ pub(super) fn resolve(
     let is_local = ["localhost", "127.0.0.1", "::1"].contains(&&*host_name)
         || host_name.ends_with(LOCALHOST_SUFFIX);
 
-    // Not every client resolves `*.localhost`, so only strict roles force a separate host.
+    // Not every client resolves `*.localhost`, so a separate host is required only when roles are
+    // in strict mode, which isolates projects from each other.
     let is_strict = is_strict(records);
     let pattern = if url.contains('*') {
         url.to_owned()

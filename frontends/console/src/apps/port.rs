@@ -34,11 +34,12 @@ pub fn apps_router(options: ConsoleOptions) -> Router {
     Router::new().fallback(handle_request).with_state(Arc::new(options))
 }
 
-async fn handle_request(authenticator: UnauthenticatedRequest, request: Request) -> Response {
+async fn handle_request(auth_context: UnauthenticatedRequest, request: Request) -> Response {
     // The host and origin check also covers WebSockets.
-    let options = &*authenticator.options;
+    let options = &*auth_context.options;
     let host = [guard::request_host(&request).to_owned()];
     let is_app_host = origin::is_app_host(&options.apps.url, &host[0]);
+    // An app's own host name is not in the configured list, so allow it explicitly.
     let hosts = if is_app_host { &host[..] } else { &options.hosts[..] };
     if let Some(reason) = guard::rejection_reason(hosts, &request) {
         return message_page(StatusCode::FORBIDDEN, &reason);
@@ -51,12 +52,10 @@ async fn handle_request(authenticator: UnauthenticatedRequest, request: Request)
         return redirect_unprefixed(&request);
     };
 
-    let origin = origin::resolve(options, &authenticator.gate.records(), &request, name.as_str());
+    let origin = origin::resolve(options, &auth_context.gate.records(), &request, name.as_str());
     match origin {
-        AppOrigin::Current if is_link => {
-            start_session(&authenticator, name.as_str(), request.uri())
-        }
-        AppOrigin::Current => proxy_to_app(&authenticator, name.as_str(), request).await,
+        AppOrigin::Current if is_link => start_session(&auth_context, name.as_str(), request.uri()),
+        AppOrigin::Current => proxy_to_app(&auth_context, name.as_str(), request).await,
         AppOrigin::Redirect(origin) => {
             let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
             Redirect::temporary(&format!("{origin}{path}")).into_response()
@@ -78,8 +77,8 @@ fn app_from_path(path: &str) -> Option<Name> {
 }
 
 /// Exchanges a signed link for a session cookie.
-fn start_session(authenticator: &UnauthenticatedRequest, name: &str, uri: &Uri) -> Response {
-    let options = &*authenticator.options;
+fn start_session(auth_context: &UnauthenticatedRequest, name: &str, uri: &Uri) -> Response {
+    let options = &*auth_context.options;
     let query = FormFields::parse(uri.query().unwrap_or_default().as_bytes());
     let ticket = query.get("ticket").unwrap_or_default();
     let Some(caller) = TicketKind::AppLink(name).authenticate(&options.keys, ticket, now_ms())
@@ -87,7 +86,7 @@ fn start_session(authenticator: &UnauthenticatedRequest, name: &str, uri: &Uri) 
         let message = format!(
             "This link has expired, is incomplete, or is for another cluster. {OPEN_APP_HINT}"
         );
-        return rejection_page(&authenticator.reject(&message));
+        return rejection_page(&auth_context.reject(&message));
     };
 
     let prefix = path_prefix(name);
@@ -101,18 +100,18 @@ fn start_session(authenticator: &UnauthenticatedRequest, name: &str, uri: &Uri) 
 }
 
 async fn proxy_to_app(
-    authenticator: &UnauthenticatedRequest,
+    auth_context: &UnauthenticatedRequest,
     name: &str,
     mut request: Request,
 ) -> Response {
-    let options = &*authenticator.options;
+    let options = &*auth_context.options;
     let Some(caller) =
         session::session_caller(options, TicketKind::AppSession(name), request.headers())
     else {
         let message = format!("You are not signed in to `{name}`. {OPEN_APP_HINT}");
-        return rejection_page(&authenticator.reject(&message));
+        return rejection_page(&auth_context.reject(&message));
     };
-    let authorization = match authenticator.authorize(&caller).await {
+    let authorization = match auth_context.authorize(&caller).await {
         Ok(authorization) => authorization,
         Err(rejection) => return rejection_page(&rejection),
     };

@@ -31,17 +31,19 @@ fn decode_text(bytes: &[u8], is_complete: bool) -> Option<(String, Option<String
         let text = String::from_utf8_lossy(bytes).replace('\0', "\u{fffd}");
         let invalid_count = text.matches(|it| it == '\u{fffd}' || is_control(it)).count();
         let note = "Bytes that are not UTF-8 text are shown as \u{fffd}.".to_owned();
+        // Treat the content as binary if more than about 5 % of it is invalid.
         (invalid_count <= 1 + bytes.len() / 20)
             .then(|| (text.trim_start_matches('\u{feff}').to_owned(), Some(note)))
     };
 
-    // UTF-8 with a stray NUL could pass for UTF-16.
+    // Try UTF-8 first if there is a NUL byte, because encoding detection could mistake UTF-8 with a
+    // stray NUL for UTF-16.
     if let Some(decoded_text) = bytes.contains(&0).then(decode_lossy).flatten() {
         return Some(decoded_text);
     }
 
-    // A truncated file may end inside a character. Trimming after a byte below `b'0'` is safe,
-    // because only in UTF-16 can it be part of a longer character.
+    // A truncated file may end inside a character. First try cutting after the last byte below
+    // `b'0'`, which ends a character in every encoding but UTF-16. Then try dropping up to 3 bytes.
     let safe_trim = bytes.iter().rev().take(200).position(|byte| *byte < b'0');
     let trim_lengths =
         if is_complete { vec![0] } else { safe_trim.into_iter().chain(0..4).collect() };
@@ -107,6 +109,7 @@ fn render_table(text: &str, is_complete: bool) -> Result<Markup, String> {
         .rsplit_once('\n')
         .filter(|_| !is_complete)
         .map_or(text, |(complete_rows, _)| complete_rows);
+    // Read the header as an ordinary row, so that it is shown verbatim.
     let header = Some(false);
     let column_type = Some(ColumnType::Text);
     let limit = Some(1);

@@ -16,8 +16,9 @@ use crate::page::{PageError, Result};
 use crate::runs::columns::RunRow;
 
 const MAX_METRICS: usize = 24;
-/// The point budget of a chart, divided among its runs within the per-line bounds.
+/// The maximum number of points in a chart, which is divided equally among its runs.
 const POINTS_PER_CHART: usize = 10_000;
+/// The minimum and maximum number of points per line. These override the chart's limit.
 const POINTS_PER_LINE_BOUNDS: (usize, usize) = (40, 1_000);
 /// Points can reach the store up to this long after their run finishes.
 const LATE_POINTS_GRACE_MS: u64 = 15_000;
@@ -91,9 +92,10 @@ async fn build_response(context: &RequestContext) -> Result<Response> {
         .map(|(name, _)| (*name).to_owned())
         .collect();
     if !selection.metrics.is_empty() {
+        // Request every point that was not replaced after a restart.
         selection.detail = CurveDetail::Surviving;
         let mut runs_seen = 0;
-        let reduce = |part| match part {
+        let on_message = |message| match message {
             CurveMessage::Run(_) => runs_seen += 1,
             CurveMessage::Curve(curve) => {
                 if let Some(builder) = builders.get_mut(curve.metric.as_str()) {
@@ -102,7 +104,7 @@ async fn build_response(context: &RequestContext) -> Result<Response> {
             }
             CurveMessage::Gap(_) => {}
         };
-        context.client.read_metrics(&selection, reduce).await?;
+        context.client.read_metrics(&selection, on_message).await?;
     }
 
     let groups = group.map(|field| LegendEntry::for_groups(&rows, field));

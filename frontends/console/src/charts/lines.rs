@@ -10,7 +10,8 @@ use serde::Serialize;
 use crate::compare::distinct_values;
 use crate::runs::columns::{PARAMETER_PREFIX, RunRow};
 
-/// Maximum number of bins in an averaged line. A long line has at least half as many.
+/// Maximum number of bins in an averaged line. Bin widths are rounded up to a power of two, so a
+/// long line can have as few as half as many.
 const MAX_BINS: u64 = 600;
 
 /// A legend entry for a run or a group of runs.
@@ -161,7 +162,7 @@ impl<'a> ChartBuilder<'a> {
         // If every curve has a single point, keep one bin, so that they are averaged regardless of
         // their steps.
         if builder.curves.iter().any(|(_, curve)| curve.count > 1) {
-            let endpoints = builder.curves.iter().flat_map(|(run_index, curve)| {
+            let x_extremes = builder.curves.iter().flat_map(|(run_index, curve)| {
                 let origin = builder.time_origin(*run_index);
                 [curve.points.first(), curve.points.last()]
                     .into_iter()
@@ -169,7 +170,7 @@ impl<'a> ChartBuilder<'a> {
                     .map(move |it| x_value(it, origin))
             });
             let (first, last) =
-                endpoints.fold((i64::MAX, i64::MIN), |(low, high), x| (low.min(x), high.max(x)));
+                x_extremes.fold((i64::MAX, i64::MIN), |(low, high), x| (low.min(x), high.max(x)));
             builder.bin_width = (last.abs_diff(first) / MAX_BINS + 1).next_power_of_two() as i64;
         }
         builder

@@ -12,7 +12,8 @@ use crate::parts::record_path;
 const MAX_PARAMETERS: usize = 9;
 /// Maximum number of labels per axis.
 const MAX_LABELS: usize = 14;
-/// Numbers that span this factor get a logarithmic axis, if half of them would be in the lowest fifth of a linear one.
+/// The minimum ratio of the largest to the smallest value for a logarithmic axis. In addition, half
+/// of the values must be in the lowest fifth of the range.
 const MIN_LOG_SCALE_RATIO: f64 = 50.0;
 /// Above this value, an integer axis loses its padding to rounding and may end up with zero length.
 const MAX_INTEGER_SCALE_VALUE: f64 = 1e15;
@@ -67,11 +68,11 @@ impl ParallelAxis {
         let numbers = Vec::from_iter(values.iter().map(|it| parse_number(it.as_deref()?)));
         let axis = Self::from_numbers(name, &numbers);
 
-        // Numbers that differ only in their last digits, such as long seeds, would collapse to one
-        // position.
-        let is_spread =
+        // Numbers that differ only in their last digits, such as long seeds, collapse to one
+        // position, so that none is near the top of the axis. Treat them as categories instead.
+        let spans_axis =
             unique_values.len() <= 1 || axis.positions.iter().flatten().any(|it| *it > 0.9);
-        if is_spread && unique_values.iter().all(|text| parse_number(text).is_some()) {
+        if spans_axis && unique_values.iter().all(|text| parse_number(text).is_some()) {
             // With only a few values, label the values themselves if they fit.
             let to_label = |(index, text): (usize, &&str)| {
                 let position =
@@ -111,45 +112,50 @@ fn y_coordinate(position: Option<f64>) -> f64 {
     position.map_or(MISSING_VALUE_Y, |position| (BOTTOM_Y + (TOP_Y - BOTTOM_Y) * position).round())
 }
 
-/// Renders the plot's card. `lines` holds the differing parameters and all metrics. The query
+/// Renders the plot's card. `attributes` holds the differing parameters and all metrics. The query
 /// parameter `by` selects the metric.
 pub(super) fn parallel_card(
     runs: &[Run],
     labels: &[String],
-    lines: &[ComparisonRow],
+    attributes: &[ComparisonRow],
     fields: &FormFields,
 ) -> Markup {
-    let lines_in = |section| lines.iter().filter(move |line| line.section == section);
-    let value_count = |line: &ComparisonRow| line.values.iter().flatten().count();
-    let default_metric =
-        || lines_in(AttributeSection::Metrics).min_by_key(|line| runs.len() - value_count(line));
-    let metric = lines_in(AttributeSection::Metrics)
-        .find(|line| Some(line.name.as_str()) == fields.get("by"))
+    let attributes_in =
+        |section| attributes.iter().filter(move |attribute| attribute.section == section);
+    let value_count = |attribute: &ComparisonRow| attribute.values.iter().flatten().count();
+    let default_metric = || {
+        attributes_in(AttributeSection::Metrics)
+            .min_by_key(|attribute| runs.len() - value_count(attribute))
+    };
+    let metric = attributes_in(AttributeSection::Metrics)
+        .find(|attribute| Some(attribute.name.as_str()) == fields.get("by"))
         .or_else(default_metric);
 
     // Ignore a sweep's parent run. It has no result and no parameters, so it would make every
     // parameter appear to differ.
-    let differs = |line: &&ComparisonRow| {
-        let pairs = line.values.iter().zip(metric.iter().flat_map(|it| &it.values));
+    let differs = |attribute: &&ComparisonRow| {
+        let pairs = attribute.values.iter().zip(metric.iter().flat_map(|it| &it.values));
         let mut values =
             pairs.filter(|(value, result)| value.is_some() || result.is_some()).map(|it| it.0);
         values.next().is_some_and(|first| values.any(|value| value != first))
     };
-    let mut parameters: Vec<_> = lines_in(AttributeSection::Parameters).filter(differs).collect();
+    let mut parameters: Vec<_> =
+        attributes_in(AttributeSection::Parameters).filter(differs).collect();
 
-    // A few runs are coloured to match their curves. Larger sets are coloured by metric value.
+    // If the palette has a colour for each run, lines match the runs' metric curves. Otherwise,
+    // they are coloured by metric value.
     let uses_run_colours = runs.len() <= PALETTE_SIZE && fields.get("group").is_none();
     let Some(metric) = metric.filter(|_| !parameters.is_empty() && runs.len() > 2) else {
         return html! {};
     };
 
     // Sort uninformative parameters last, such as a path that is different in every run.
-    parameters.sort_by_cached_key(|line| {
-        let unique_values = distinct_values(&line.values).0;
+    parameters.sort_by_cached_key(|attribute| {
+        let unique_values = distinct_values(&attribute.values).0;
         (
             unique_values.len() == 1
                 || (unique_values.len() > MAX_LABELS && unique_values[0].parse::<f64>().is_err()),
-            runs.len() - value_count(line),
+            runs.len() - value_count(attribute),
         )
     });
 
@@ -168,7 +174,7 @@ pub(super) fn parallel_card(
                 label data-keep {
                     "Metric "
                     select name="by" data-reloads="parallel" {
-                        @for line in lines_in(AttributeSection::Metrics) { option value=(line.name) selected[line.name == metric.name] { (truncate(&line.name, 60)) } }
+                        @for attribute in attributes_in(AttributeSection::Metrics) { option value=(attribute.name) selected[attribute.name == metric.name] { (truncate(&attribute.name, 60)) } }
                     }
                 }
             }

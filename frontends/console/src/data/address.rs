@@ -59,7 +59,8 @@ impl DataUri {
     pub(super) fn upload_folder(context: &RequestContext) -> Result<Self> {
         let permissions = context.authorization.permissions();
         let project = current_project(context);
-        // A user with several projects may not have selected one.
+        // A user with several projects may not have selected one. If the user cannot view the
+        // current project, use their first project.
         let fallback_project = permissions
             .roles
             .keys()
@@ -128,14 +129,15 @@ impl DataUri {
         if name.parse::<api::Name>().is_ok() { name.to_owned() } else { "table".to_owned() }
     }
 
-    /// Appends `name` without validation. Use this only for links, because a server can list names
-    /// that are not valid URIs.
+    /// Appends `name` without validation, because an S3 listing can contain names that `parse`
+    /// would reject. Use the result only for links.
     pub(super) fn join(&self, name: &str) -> Self {
         Self(format!("{}{name}", self.0))
     }
 
     /// Returns the enclosing folders, starting with the bucket.
     pub(super) fn ancestors(&self) -> Vec<Self> {
+        // Skip the two slashes of `s3://`.
         let slashes = self.0.trim_end_matches('/').match_indices('/').skip(2);
         slashes.map(|(index, _)| Self(self.0[..=index].to_owned())).collect()
     }
@@ -165,7 +167,8 @@ impl DataUri {
             ));
         }
 
-        // On AWS, a bucket with the default name may belong to a stranger.
+        // AWS bucket names are global, so a bucket with the default name may belong to another
+        // account.
         let is_unclaimed_default_bucket = self.bucket() == DEFAULT_BUCKET
             && !files_root.starts_with(&format!("{SCHEME}{DEFAULT_BUCKET}/"))
             && context.authorization.records().get_live(Bucket::NAME, DEFAULT_BUCKET).is_none();

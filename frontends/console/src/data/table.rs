@@ -87,6 +87,7 @@ fn prepare_source(
     is_truncated: bool,
     path: Option<PathBuf>,
 ) -> Result<(TableSource, bool), PreviewError> {
+    // `PAR1` marks a Parquet file. Its metadata is at the end, so use the complete file.
     if let Some(path) = path.filter(|_| head.starts_with(b"PAR1")) {
         return Ok((TableSource::from_file(&path, &path), false));
     }
@@ -102,6 +103,7 @@ fn prepare_source(
     }
 
     let is_truncated = is_truncated || decompressed.len() > MAX_PREVIEW_BYTES;
+    // Parquet files and ZIP archives (such as .xlsx) cannot be parsed from their start alone.
     if is_truncated
         && (decompressed.starts_with(b"PAR1") || decompressed.starts_with(b"PK\x03\x04"))
     {

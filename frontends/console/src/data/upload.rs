@@ -20,8 +20,9 @@ use crate::context::RequestContext;
 use crate::page::{PageError, Result, parse_field};
 
 const MAX_UPLOAD_BYTES: u64 = 10 << 30;
-/// The limits of file systems and of S3.
+/// The file name length limit of common file systems.
 const MAX_NAME_BYTES: usize = 255;
+/// Stays within S3's key length limit.
 const MAX_URI_BYTES: usize = 1_000;
 /// An upload fails if no data arrives for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);

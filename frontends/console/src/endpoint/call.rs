@@ -1,8 +1,8 @@
 //! Shows an endpoint's URL and a `curl` command with an example request for its model.
 //!
-//! Only a replica knows the input columns of every kind of model, and querying one wakes an idle
-//! endpoint. The page therefore does not query by default. Its script refetches the page once with
-//! `?example=1`, when a replica is ready or the user requests it.
+//! In general, only a running replica knows a model's input columns (its *layout*). Querying a
+//! replica wakes an idle endpoint, so the page does not do so by default. The page's script
+//! refetches it once with `?example=1`, when a replica is ready or the user asks for the columns.
 
 use std::time::Duration;
 
@@ -64,12 +64,15 @@ pub(super) async fn section(
         version.as_ref().map(|it| it.algorithm.as_str()).filter(|it| !it.is_empty());
 
     let mut headers = Vec::new();
-    if let Some(fact) = version.as_ref().map(|it| &it.fact) {
+    if let Some(artifact) = version.as_ref().map(|it| &it.fact) {
         let first_container =
-            fact.chain.as_ref().filter(|it| it.is_direct).and_then(|it| it.containers.first());
+            artifact.chain.as_ref().filter(|it| it.is_direct).and_then(|it| it.containers.first());
         headers.extend(first_container.map(|it| format!("{TARGET_CONTAINER_HEADER}: {}", it.name)));
         headers.extend(
-            fact.multi_model_uris().next().map(|_| format!("{TARGET_MODEL_HEADER}: MODEL.tar.gz")),
+            artifact
+                .multi_model_uris()
+                .next()
+                .map(|_| format!("{TARGET_MODEL_HEADER}: MODEL.tar.gz")),
         );
     }
 

@@ -46,11 +46,11 @@ pub(super) fn traffic_share(status: &EndpointStatus, variant: &Variant) -> Strin
 }
 
 fn rollout_card(rollout: &Rollout) -> Markup {
-    let error_figure = |name: &str, tally: &RequestCounts| {
+    let error_tile = |name: &str, counts: &RequestCounts| {
         stat_tile(
             name,
-            tally.errors(),
-            &format!("in {}", api::format_count(tally.requests, "request")),
+            counts.errors(),
+            &format!("in {}", api::format_count(counts.requests, "request")),
         )
     };
     let activity = match rollout.bake_until_ms {
@@ -70,8 +70,8 @@ fn rollout_card(rollout: &Rollout) -> Markup {
         .figures {
             (stat_tile("Step", step, &activity))
             (stat_tile("New model", progress_bar, "of the requests"))
-            (error_figure("Errors of the new model", &rollout.new_counts))
-            (error_figure("Errors of the old model", &rollout.old_counts))
+            (error_tile("Errors of the new model", &rollout.new_counts))
+            (error_tile("Errors of the old model", &rollout.old_counts))
         }
         p.muted {
             "It is rolled back if its replicas do not start"

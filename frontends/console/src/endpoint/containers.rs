@@ -1,4 +1,5 @@
-//! Shows the containers of multi-container models.
+//! Shows the containers of multi-container models. In a container chain, each container's response
+//! goes to the next container. In a *direct* chain, each request names its container instead.
 
 use api::display;
 use api::records::KIND_MODEL;
@@ -41,17 +42,17 @@ pub(super) fn container_selector(chains: &[(String, ContainerChain)]) -> Markup 
 /// Renders a card with the containers of the model `id`.
 pub(crate) fn section(id: &str, chain: &ContainerChain) -> Markup {
     let rows = html! {
-        @for (index, member) in chain.containers.iter().enumerate() {
+        @for (index, container) in chain.containers.iter().enumerate() {
             tr {
-                th scope="row" { (member.name) }
+                th scope="row" { (container.name) }
                 td { @match index.checked_sub(1).filter(|_| !chain.is_direct) {
                     Some(previous) => { "the answer of " (chain.containers[previous].name) },
                     None if chain.is_direct => "requests that name it",
                     None => "the request",
                 } }
-                td { (describe_runtime(member)) }
-                td { @if let Some(from) = &member.source_version { a href=(record_path(KIND_MODEL, from)) { (from) } } @else { "data in S3" } }
-                td { (display::format_bytes(member.artifact.bytes)) }
+                td { (describe_runtime(container)) }
+                td { @if let Some(from) = &container.source_version { a href=(record_path(KIND_MODEL, from)) { (from) } } @else { "data in S3" } }
+                td { (display::format_bytes(container.artifact.bytes)) }
             }
         }
     };
@@ -60,8 +61,8 @@ pub(crate) fn section(id: &str, chain: &ContainerChain) -> Markup {
     card(&title, parts::table(&title, ["Container", "Gets", "Runs", "Copy of", "Size"], rows))
 }
 
-fn describe_runtime(member: &ChainContainer) -> &str {
-    let Some(program) = &member.artifact.program else { return "a built-in algorithm" };
+fn describe_runtime(container: &ChainContainer) -> &str {
+    let Some(program) = &container.artifact.program else { return "a built-in algorithm" };
     let image = program.image.as_ref().map(|image| &image.name);
     image.or(program.environment.get("COHORT_IMAGE")).map_or("Python functions", String::as_str)
 }

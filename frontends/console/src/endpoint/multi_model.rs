@@ -24,9 +24,10 @@ pub(super) async fn model_locations(
     for variant in endpoint.status.all_variants() {
         let version =
             context.client.record::<Model>(&variant.spec.model.to_string()).await.optional()?;
-        let Some(fact) = version.map(|it| model::to_flat_record(&it).fact) else { continue };
-        locations
-            .extend(fact.multi_model_uris().map(|it| it.trim_start_matches("file://").to_owned()));
+        let Some(artifact) = version.map(|it| model::to_flat_record(&it).fact) else { continue };
+        locations.extend(
+            artifact.multi_model_uris().map(|it| it.trim_start_matches("file://").to_owned()),
+        );
     }
 
     locations.dedup();
@@ -60,7 +61,8 @@ pub(super) async fn section(
     let curves = &run.curves;
     let [hits, misses, loads, unloads, waits] = ["hits", "misses", "loads", "unloads", "waits"]
         .map(|name| metric_values(curves, name).sum::<f64>() as u64);
-    // Each report has both a mean wait and a count, so the two series line up.
+    // `wait` is the mean wait and `waits` is the number of waits. Replicas always report both
+    // together, so the two series line up.
     let total_wait_seconds: f64 = metric_values(curves, "wait")
         .zip(metric_values(curves, "waits"))
         .map(|(mean_wait, wait_count)| mean_wait * wait_count)

@@ -1,5 +1,5 @@
-//! Renders the table after a flow step: errors and warnings, the first rows, and a profile of each
-//! column.
+//! Renders the table after one step of a flow (a series of data preparation steps): errors and
+//! warnings, the first rows, and a profile of each column.
 
 use api::{display, format_count};
 use maud::{Markup, html};

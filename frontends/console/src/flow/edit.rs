@@ -1,4 +1,5 @@
-//! Applies the flow editor's forms to a flow.
+//! Applies the flow editor's forms to a flow, which is a series of steps that prepare a table for
+//! training.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +18,14 @@ type Result<T> = std::result::Result<T, String>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FlowPart {
     Source,
+    /// An additional input table, by name.
     Table(String),
     NewTable,
     /// An existing step, numbered from 1.
     Step(usize),
     /// A step being added: the number of the preceding step, and the new step's type.
     NewStep(usize, String),
-    /// The target and the output.
+    /// The settings for the target column and the output files.
     Result,
 }
 
@@ -203,8 +205,8 @@ impl FlowDraft {
     }
 }
 
-/// Reads the settings of the source or of a table. If the form has a password, they refer to a
-/// secret.
+/// Reads the settings of the source or of a table. If the form has a password, the settings get the
+/// name of a secret instead of the password itself.
 fn read_source_form(table: Option<&str>, form: &FormFields) -> Result<FlowSection> {
     let mut values = form::read_values(&schema().source, form);
     make_absolute(&mut values)?;

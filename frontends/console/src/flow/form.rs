@@ -1,5 +1,5 @@
-//! Renders and parses the flow editor's forms from their field descriptions. Nothing here is
-//! specific to a step type.
+//! Renders and parses the editor's forms for a flow (a series of data preparation steps). The forms
+//! are generated from field schemas, so nothing here is specific to a step type.
 
 use std::sync::LazyLock;
 
@@ -122,7 +122,7 @@ pub(super) fn render(
     rejected_form: Option<&FormFields>,
 ) -> Markup {
     let flow = &draft.flow;
-    let source = schema().source.as_slice();
+    let source_fields = schema().source.as_slice();
     let columns_after = |number: usize| preview.stages.get(number).map(|stage| &stage.columns);
     let step_form = |title: String, name: &str, values: FlowSection, previous_step: usize| {
         let (help_text, fields) = find_step_type(name).map_or(("", &[][..]), |definition| {
@@ -139,12 +139,16 @@ pub(super) fn render(
     let table_help = "The steps `join` and `sql` can use it by its name.";
 
     let (title, help_text, fields, values, columns) = match part {
-        FlowPart::Source => ("Source".into(), "", source, flow.source.clone(), columns_after(0)),
+        FlowPart::Source => {
+            ("Source".into(), "", source_fields, flow.source.clone(), columns_after(0))
+        }
         FlowPart::Table(name) => {
             let values = flow.tables.get(name).cloned().unwrap_or_default();
-            (format!("Table {name}"), table_help, source, values, preview.tables.get(name))
+            (format!("Table {name}"), table_help, source_fields, values, preview.tables.get(name))
         }
-        FlowPart::NewTable => ("New table".into(), table_help, source, FlowSection::new(), None),
+        FlowPart::NewTable => {
+            ("New table".into(), table_help, source_fields, FlowSection::new(), None)
+        }
         FlowPart::Step(number) => {
             let step = &flow.steps[number - 1];
             step_form(format!("Step {number}"), step_type_name(step), step.clone(), number - 1)

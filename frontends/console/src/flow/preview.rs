@@ -1,5 +1,6 @@
-//! Requests a flow's preview from a helper app (`python/cohort/flows/editor.py`), which starts on
-//! demand and exits when idle.
+//! Requests the preview of a flow (a series of data preparation steps) from a helper app,
+//! `python/cohort/flows/editor.py`. The app is an HTTP server on a worker, which starts on demand
+//! and exits when idle.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,6 +40,7 @@ pub(super) struct FlowPreview {
     pub(super) step: Option<usize>,
     pub(super) is_sample: bool,
     pub(super) rows: Vec<Vec<Option<String>>>,
+    /// The number of rows in each split, such as `train`.
     pub(super) parts: BTreeMap<String, u64>,
     pub(super) profile: Vec<ColumnProfile>,
     pub(super) warnings: Vec<Warning>,
@@ -136,7 +138,8 @@ pub(crate) async fn stop_app(context: &RequestContext, flow: &Name) -> Result<()
     };
 
     match cleanup.await {
-        // Either another request deleted the app first, or a later one will.
+        // `NotFound`: another request deleted the app first. `Conflict`: the app is still running,
+        // and a later request will delete it.
         Ok(_) | Err(ClientError::NotFound(_) | ClientError::Conflict(_)) => Ok(()),
         Err(error) => Err(error.into()),
     }

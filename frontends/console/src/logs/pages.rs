@@ -18,12 +18,12 @@ use crate::page::{PageError, Result};
 
 const LINES_PER_PAGE: usize = 300;
 const MATCHES_PER_PAGE: usize = 100;
-/// A search responds this long after its first match, so that the user can read it while the rest
-/// is searched.
+/// A search returns its results at most this long after its first match, so that the user need not
+/// wait until the whole log is searched.
 const SEARCH_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
-/// The next line number for each generation and rank, defaulting to 0. The string form is
-/// `1.0.25,1.1.7`.
+/// The next line number for each generation (restart number) and rank, defaulting to 0. The string
+/// form is a list of `GENERATION.RANK.NUMBER`, such as `1.0.25,1.1.7`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct LogCursor(BTreeMap<(u64, u32), u64>);
 
@@ -90,6 +90,7 @@ pub(super) fn parse_position(text: &str) -> Result<LogPosition> {
     })
 }
 
+/// Returns whether `line` is a placeholder for missing lines.
 pub(super) fn is_gap(line: &LogLine) -> bool {
     line.stream == "gap"
 }

@@ -67,6 +67,7 @@ impl JsonWebKey {
                 ("RS384", "RSA", _) => verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA384),
                 ("RS512", "RSA", _) => verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA512),
                 ("PS256", "RSA", _) => verify_rsa(&signature::RSA_PSS_2048_8192_SHA256),
+                // The prefix 4 marks an uncompressed curve point.
                 ("ES256", "EC", "P-256") => verify_curve(&signature::ECDSA_P256_SHA256_FIXED, &[4]),
                 ("ES384", "EC", "P-384") => verify_curve(&signature::ECDSA_P384_SHA384_FIXED, &[4]),
                 ("EdDSA" | "Ed25519", "OKP", "Ed25519") => verify_curve(&signature::ED25519, &[]),
@@ -95,6 +96,7 @@ pub(super) fn verify(
     let algorithm = header.get("alg").and_then(Value::as_str).unwrap_or_default();
     let signing_input = format!("{encoded_header}.{encoded_claims}");
     let signature_bytes = decode_base64url(encoded_signature);
+    // `crit` lists extensions that a verifier must understand, and none is supported here.
     if header.contains_key("crit")
         || !keys.iter().any(|key| {
             key.verifies_signature(algorithm, signing_input.as_bytes(), &signature_bytes)

@@ -29,7 +29,8 @@ pub(super) struct OpenIdIdentity {
     name: String,
     display_name: String,
     groups: Vec<String>,
-    /// The email address that would act as the person's group if the provider had verified it.
+    /// With `groups_claim = "email"`, roles are granted by email address. This holds an address
+    /// that was ignored because the provider has not verified it.
     unverified_email: Option<String>,
 }
 
@@ -62,6 +63,7 @@ impl OpenIdIdentity {
         let string_claim =
             |name: &str| claims.get(name).and_then(Value::as_str).filter(|it| !it.is_empty());
         let groups_claim = config.groups_claim.as_str();
+        // `_claim_names` lists the claims that the provider did not include in the token.
         if !config.roles.is_empty()
             && find_claim(claims, &format!("_claim_names.{groups_claim}")).is_some()
         {

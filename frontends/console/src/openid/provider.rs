@@ -56,11 +56,12 @@ fn build_http_client(OpenIdSection { issuer, ca, .. }: &OpenIdSection) -> Result
         client = client
             .tls_certs_only(certificates.ok_or_else(|| ca_error("expected certificates in PEM"))?);
     } else if issuer.starts_with("http:") {
-        // A host may have no certificates at all.
+        // Plain HTTP needs no root certificates, so do not load the system's, which may be missing.
         client = client.tls_certs_only([]);
     }
 
-    // A proxy cannot reach this host's loopback address.
+    // A proxy cannot reach this host's loopback address. An `http:` URL counts as secure only on
+    // loopback, so `is_secure_url` detects that case.
     let is_loopback = OpenIdSection::is_secure_url(&issuer.replacen("https:", "http:", 1));
     let client = if is_loopback { client.no_proxy() } else { client };
     client.build().map_err(|error| format!("cannot call the provider: {}", root_cause(&error)))

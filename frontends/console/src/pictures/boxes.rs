@@ -13,7 +13,7 @@ const MAX_BOXES: usize = 500;
 /// With more detections than this, their scores would hide the image.
 const MAX_SCORE_LABELS: usize = 30;
 const MAX_LEGEND_ENTRIES: usize = 20;
-/// Orange stands out on more photos than blue.
+/// Start at palette index 1 (orange), which stands out on more photos than index 0 (blue).
 const FIRST_COLOUR: usize = 1;
 /// The length of the drawing's longer side, in SVG units.
 const LONG_SIDE_LENGTH: f32 = 300.0;

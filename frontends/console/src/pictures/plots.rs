@@ -100,6 +100,7 @@ pub(super) fn draw_residuals(pairs: &[[f32; 2]]) -> Markup {
         .into_iter()
         .map(|[predicted, actual]| [predicted, actual - predicted]);
     let points: Vec<Point> = errors.collect();
+    // An extra point that makes the y axis include zero. Its NaN leaves the x axis unaffected.
     let zero = [f64::NAN, 0.0];
     let scatter = fit_axes(AxisScale::Linear, HEIGHT, points.iter().chain([&zero]));
 
@@ -170,7 +171,7 @@ pub(super) fn draw_clusters(
         summary += &format!(" in {}", format_count(group_ids.len(), "group"));
     }
 
-    // Skip labels that would overlap an earlier one.
+    // Skip labels that would overlap an earlier one. Each entry is (left, right, y, text).
     let mut labels: Vec<(f64, f64, f64, String)> = Vec::new();
     for (name, point) in
         indices.iter().zip(&points).filter_map(|(index, it)| Some((names.get(*index)?, it)))
@@ -213,8 +214,9 @@ pub(super) fn draw_forecast(
     start: usize,
     quantiles: &[(f32, Vec<f32>)],
 ) -> Markup {
-    // Steps count from the last value before the forecast, and the end of a long series matters most.
+    // Keep the end of a long series, which is closest to the forecast.
     let skipped = values.len().saturating_sub(MAX_CHART_POINTS);
+    // Step 0 is the last value before the forecast.
     let step = |index: usize| index as f64 - start as f64 + 1.0;
     let actual = values.iter().enumerate().skip(skipped);
     let actual: Vec<Point> =
@@ -292,6 +294,8 @@ pub(super) fn draw_anomalies(
     };
     let (values, scores): (Vec<Point>, Vec<Point>) = rows.map(to_points).unzip();
 
+    // An extra point that makes the y axis include the threshold. Its NaN leaves the x axis
+    // unaffected.
     let threshold_point = [f64::NAN, f64::from(threshold)];
     let anomaly_indices =
         || (0..scores.len()).filter(|index| scores[*index][1] > threshold_point[1]);

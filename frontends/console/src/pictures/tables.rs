@@ -30,7 +30,8 @@ pub(super) fn draw_confusion_matrix(title: &str, labels: &[String], counts: &[Ve
             tr {
                 th scope="row" { (render_truncated(label, 24)) }
                 @for column in 0..classes.len() {
-                    // The square root makes rare misclassifications visible.
+                    // Shade by the square root of the row's fraction, so that rare
+                    // misclassifications are visible.
                     @let shade = ((cell(row, column) as f64 / row_total.max(1) as f64).sqrt() * SHADE_COUNT).ceil();
                     td class={ "heat" (shade) @if row == column { " right" } } { (cell(row, column)) }
                 }

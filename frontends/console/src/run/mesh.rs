@@ -18,8 +18,8 @@ use crate::parts::{self, card};
 const MAX_DETAILED_RANKS: usize = 64;
 
 /// Groups ranks by pipeline stage, then by tensor group. Returns `None` if the ranks do not divide
-/// evenly: the trainer then picks the stage count from the model's blocks, which the record does
-/// not include.
+/// evenly. In that case the trainer picks its own stage count from the model's number of blocks,
+/// and the job's record does not say which.
 fn group_ranks_by_stage(parallel: &ParallelConfig, ranks: u32) -> Option<Vec<Vec<Vec<u32>>>> {
     let ranks_per_replica = parallel.model_parallel_size();
     let tensor = parallel.tensor.get();
@@ -51,7 +51,8 @@ impl GangView<'_> {
         let rank = placement.rank;
         let process = placement.started_as.unwrap_or(InitialRank { generation, rank });
 
-        // Surviving ranks are renumbered, so any process newer than the survivors is a replacement.
+        // Surviving ranks are renumbered after a failure, so a replacement may not have the failed
+        // rank's number. Recognize it by being newer than the oldest process.
         let joined_later = self.oldest_generation < process.generation;
         let incident = self.incidents.iter().rev().find(|candidate| {
             let affects_rank = candidate

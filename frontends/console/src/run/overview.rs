@@ -42,7 +42,7 @@ pub(super) async fn fill_page(context: &RequestContext, run: &Run, page: &mut Pa
     let child_query =
         Query { filter, descending: true, limit: Some(MAX_NESTED_RUNS), ..Query::default() };
     let status = run.workload.as_ref().map(|(_, status)| status);
-    let model = status.and_then(|it| it.model.as_ref()).map_or("", |model| &model.key);
+    let model_key = status.and_then(|it| it.model.as_ref()).map_or("", |model_key| &model_key.key);
 
     let (child_result, checkpoint_records, cause, step, details, packages, plots) = tokio::join!(
         context.client.runs(&child_query),
@@ -51,17 +51,17 @@ pub(super) async fn fill_page(context: &RequestContext, run: &Run, page: &mut Pa
         read_latest_step(context, run),
         detail_rows(context, run),
         store::read_packages(&context.options.store, run.packages_digest()),
-        pictures::render_section(context, (run.kind, &run.id), model),
+        pictures::render_section(context, (run.kind, &run.id), model_key),
     );
     let (child_runs, next_page) = child_result?;
     let checkpoint_records = checkpoint_records?;
-    let facts = run.attributes(&packages);
+    let attributes = run.attributes(&packages);
 
     let cards = |sections: &[AttributeSection], max_visible| {
         let rows = |section| {
-            facts
+            attributes
                 .iter()
-                .filter(move |fact| fact.section == section)
+                .filter(move |attribute| attribute.section == section)
                 .map(|it| (it.name.clone(), it.display_value()))
         };
         html! { @for section in sections { (collapsible_card(section.title(), rows(*section).collect(), max_visible)) } }
@@ -107,8 +107,8 @@ pub(super) async fn fill_page(context: &RequestContext, run: &Run, page: &mut Pa
     Ok(())
 }
 
-/// Renders the same warnings as `cluster job`: changes detected by a rerun, the record's warning,
-/// and rule findings.
+/// Renders the same warnings as `cluster job`: how a rerun differs from its original, the warning
+/// in the job's status, and problems that the job's training rules found.
 fn render_warnings(run: &Run) -> Markup {
     let status_warning = run.workload.as_ref().and_then(|(_, status)| status.warning.clone());
     let findings = run.workload.iter().flat_map(|(_, status)| status.findings());
@@ -146,6 +146,8 @@ fn render_rules(spec: &WorkloadSpec, status: &JobStatus) -> Markup {
     html! { @if !status.rules.is_empty() { section.card #rules { h2 { "Rules" } (table) } } }
 }
 
+/// Renders the failure that happened first, as opposed to the failures that it caused in other
+/// ranks.
 async fn render_first_cause(context: &RequestContext, run: &Run) -> Markup {
     let Some((_, status)) = &run.workload else { return html! {} };
     let cause_and_incident = status.first_cause.as_ref().and_then(|cause| {
@@ -190,6 +192,7 @@ async fn read_latest_step(context: &RequestContext, run: &Run) -> Option<StepMet
     }
 
     let mut events = context.client.watch(format!("@{}", run.id)).await.ok()?;
+    // Skip the first event, which is the job's status.
     events.next().await?.ok()?;
 
     let deadline = Instant::now() + EVENT_READ_WINDOW;
@@ -233,7 +236,7 @@ fn render_progress(
     step: Option<&StepMetrics>,
     max_steps: Option<u64>,
 ) -> Markup {
-    let checkpoint_step = status.checkpoint.as_ref().map(|fact| fact.step.0);
+    let checkpoint_step = status.checkpoint.as_ref().map(|checkpoint| checkpoint.step.0);
     let (current_step, final_step, note) = match (step, &status.model) {
         (Some(metrics), _) => (
             metrics.step.0,
@@ -345,9 +348,9 @@ fn collapsible_card(title: &str, rows: Vec<(String, String)>, max_visible: usize
     }
 }
 
-fn render_goodput(accounting: &Goodput) -> Markup {
-    let total = accounting.total_ms();
-    let rows = accounting.breakdown().map(|(name, ms)| {
+fn render_goodput(goodput: &Goodput) -> Markup {
+    let total = goodput.total_ms();
+    let rows = goodput.breakdown().map(|(name, ms)| {
         let share = format!("{:.1} %", ms as f64 / total as f64 * 100.0);
         (name, html! { progress max=(total) value=(ms) aria-label=(name) {} " " (share) span.muted { " · " (format_duration(ms)) } })
     });

@@ -110,6 +110,7 @@ fn phase_events(
     let mut last_running_generation = 0;
     for (index, group) in groups.iter().enumerate() {
         let PhaseChange { time_ms, generation, phase, text } = &group[0];
+        // A start is a recovery if a failure has happened since the workload was last running.
         let is_recovery = incidents
             .iter()
             .any(|it| (last_running_generation..generation.0).contains(&it.generation.0));
@@ -122,7 +123,8 @@ fn phase_events(
             Phase::Stopped | Phase::Succeeded | Phase::Failed => EventKind::End,
         };
 
-        // A resume by the user does not count as a recovery.
+        // After the workload ends, ignore its earlier failures, so that a resume by the user does
+        // not count as a recovery.
         match kind {
             EventKind::Running => last_running_generation = generation.0,
             EventKind::End => last_running_generation = generation.0 + 1,
@@ -330,13 +332,13 @@ mod tests {
     use super::*;
 
     fn status(history: &[(u64, u64, Phase)]) -> JobStatus {
-        let moment = |&(time_ms, generation, phase)| PhaseChange {
+        let to_phase_change = |&(time_ms, generation, phase)| PhaseChange {
             time_ms,
             generation: Generation(generation),
             phase,
             text: String::new(),
         };
-        JobStatus { history: history.iter().map(moment).collect(), ..JobStatus::default() }
+        JobStatus { history: history.iter().map(to_phase_change).collect(), ..JobStatus::default() }
     }
 
     fn failure(time_ms: u64, generation: u64) -> GenerationFailure {
@@ -371,7 +373,7 @@ mod tests {
         status.first_cause = Some(failure(60, 3));
         status.timeline.add_checkpoint(30, Step(7));
 
-        let events = RunTimeline::from_status_at(&status, &[], 100);
+        let timeline = RunTimeline::from_status_at(&status, &[], 100);
         let summarize = |event: &TimelineEvent| {
             format!(
                 "{:?}{}",
@@ -380,12 +382,12 @@ mod tests {
             )
         };
         assert_eq!(
-            events.events.iter().map(summarize).collect::<Vec<_>>().join(" "),
+            timeline.events.iter().map(summarize).collect::<Vec<_>>().join(" "),
             "Queue:10 Start:10 Running:20 Note Checkpoint Failure Recovery:5 Running:5 Start:5 Running:5 Failure End Queue:10 Start:20"
         );
         assert!(EVENT_KINDS.iter().enumerate().all(|(index, (kind, ..))| *kind as usize == index));
 
-        let page = events.render_tab("a", Some("failure")).expect("a type").into_string();
+        let page = timeline.render_tab("a", Some("failure")).expect("a type").into_string();
         assert_eq!(
             (page.matches("<tr class=").count(), page.matches("<tr class=\"failure\"").count()),
             (2, 2)
@@ -403,10 +405,11 @@ mod tests {
         let mut status = status(&[(500, 9, Phase::Running)]);
         (0..1_000).for_each(|step| status.timeline.add_checkpoint(step, Step(step)));
         (1..100).for_each(|generation| status.add_failure(&failure(generation, generation)));
-        let events = RunTimeline::from_status_at(&status, &[], u64::from(u32::MAX));
-        assert_eq!(events.events.len(), 1 + 128 + 64);
+        let timeline = RunTimeline::from_status_at(&status, &[], u64::from(u32::MAX));
+        // One phase event, plus the 128 checkpoints and 64 failures that a record retains.
+        assert_eq!(timeline.events.len(), 1 + 128 + 64);
         let expected =
             "the earliest changes of its state, and 907 of the earliest checkpoints and failures";
-        assert!(events.render_chart().into_string().contains(expected));
+        assert!(timeline.render_chart().into_string().contains(expected));
     }
 }

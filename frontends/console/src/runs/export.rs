@@ -66,8 +66,9 @@ pub(crate) async fn export_csv(context: RequestContext) -> Result<Response> {
         LEADING_COLUMNS.map(str::to_owned).into_iter().chain(selected_columns).collect();
 
     let main_query = Query { limit: None, ..table.query };
-    // An active run's metrics can move it to a page that was already exported. Extra queries append
-    // such runs at the end.
+    // An active run's values can change during the export, and move it to a page that was already
+    // read. Two catch-up queries, for active and for recently ended runs, append any that were
+    // missed.
     let catch_up_query = |operator, value: Value| {
         let filter = [&main_query.filter[..], &[Condition::new("ended", operator, value)]].concat();
         Query { filter, order: None, ..main_query.clone() }

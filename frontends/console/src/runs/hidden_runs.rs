@@ -14,13 +14,14 @@ use crate::records::{self, KIND_TUNING, SHOW_TRIALS_PARAM};
 /// The URL parameter with the time of the first page. A cursor is only valid for one filter, so
 /// later pages must exclude the same parents as the first.
 pub(super) const AS_OF_PARAM: &str = "as-of";
-/// The kinds whose child runs are hidden. Kinds in one group share a query limit.
+/// The record kinds whose child runs are hidden. Each group is read with one query, so its kinds
+/// share that query's result limit.
 const PARENT_KINDS: [&[&str]; 2] = [&[KIND_TUNING], &["monitor", "analysis"]];
 
 /// The runs that a table omits.
 pub(crate) struct HiddenRuns {
-    /// The newest parents, as `kind/id`. They are listed because a filter cannot express "no parent
-    /// of this kind".
+    /// The newest parent records, as `kind/id`. The filter must name each parent, because it cannot
+    /// exclude parents by kind.
     parents: Vec<String>,
     is_enabled: bool,
     /// The table's URL parameters, for building links.

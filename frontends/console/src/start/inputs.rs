@@ -87,7 +87,8 @@ impl FormInput {
         Some(submitted_value.unwrap_or(&self.default)).filter(|it| *it != displayed_value.trim())
     }
 
-    /// Returns the change as a `--set` argument. `is_toml` is true for jobs and false for commands.
+    /// Returns the change as a `--set` argument. `is_toml` is true for training jobs, whose
+    /// overrides are parsed as TOML, and false for user commands, which take plain strings.
     pub(super) fn to_override(&self, form: &FormFields, is_toml: bool) -> Result<Option<String>> {
         let (key, Some(text)) = (&self.key, self.changed_value(form)) else { return Ok(None) };
         match text {

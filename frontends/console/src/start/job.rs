@@ -1,5 +1,8 @@
 //! The form for a new job or hyperparameter search. It starts from an algorithm, a pasted job file,
 //! or an earlier run.
+//!
+//! A *command* is a workload that runs a program. *Library* algorithms are implemented in Python,
+//! and run as commands.
 
 use std::collections::BTreeMap;
 
@@ -59,12 +62,12 @@ pub(crate) fn rerun_buttons(context: &RequestContext, run: &Run) -> Markup {
 fn can_tune(run: &Run) -> bool {
     match &run.workload {
         Some((WorkloadSpec::Job(job), _)) => job.requested.is_none(),
-        Some((WorkloadSpec::Command(command), _)) => library_of(command).is_some(),
+        Some((WorkloadSpec::Command(command), _)) => library_algorithm_of(command).is_some(),
         _ => false,
     }
 }
 
-fn library_of(command: &CommandSpec) -> Option<&'static LibraryAlgorithm> {
+fn library_algorithm_of(command: &CommandSpec) -> Option<&'static LibraryAlgorithm> {
     LibraryAlgorithm::from_command(command).filter(|_| command.request.is_none())
 }
 
@@ -126,6 +129,7 @@ impl JobForm {
         };
 
         let mut schemas = library::schemas_named(name)?;
+        // A built-in and a library algorithm can share a name. The library algorithm comes last.
         let schema =
             schemas.swap_remove(if query.get("library").is_some() { schemas.len() - 1 } else { 0 });
         let mut header_inputs = build_header_inputs(
@@ -179,7 +183,7 @@ impl JobForm {
         let mut settings = Vec::new();
         let (schema, values): (_, BTreeMap<String, String>) = match spec {
             WorkloadSpec::Command(command) => (
-                library_of(command).map(|it| it.schema.clone()),
+                library_algorithm_of(command).map(|it| it.schema.clone()),
                 workload::command_parameters(command),
             ),
             WorkloadSpec::Job(job) => {
@@ -225,6 +229,7 @@ impl JobForm {
         let mut form =
             inputs::initial_values(self.header_inputs.iter().chain(self.override_inputs()));
         form.0.extend(self.search.iter().flat_map(|search| search.initial_values().0));
+        // Preset the hyperparameter that selects the library algorithm over its built-in namesake.
         if let FormSource::Algorithm(schema) = &self.source
             && schema.engine == Engine::Library
             && let Some(name) =
@@ -371,6 +376,7 @@ impl JobForm {
                 JobSpec::parse(text, "job.toml", current_dir, &[])
             }
             FormSource::Run(original) => {
+                // Header input 1 holds the original run's experiment.
                 let experiment = experiment.unwrap_or_else(|| self.header_inputs[1].value.clone());
                 let rerun_request = RerunRequest {
                     original,
@@ -383,6 +389,7 @@ impl JobForm {
         };
 
         let mut job = parsed_job.map_err(requests::job::explain_parse_error)?;
+        // `true`: the base model still has to be looked up.
         resolve_defaults(context, &mut job, true).await?;
         finalize_job(context, job)
     }
@@ -413,8 +420,8 @@ impl JobForm {
             }
             WorkloadSpec::Command(command) => {
                 command.origin.repeats = None;
-                let library =
-                    library_of(command).ok_or_else(|| PageError::invalid("it has no schema"))?;
+                let library = library_algorithm_of(command)
+                    .ok_or_else(|| PageError::invalid("it has no schema"))?;
                 (library::job_from_command(library, command)?, command.clone().into())
             }
             WorkloadSpec::Replicas(_) => {
@@ -470,7 +477,7 @@ async fn build_rerun_spec(
                     &permitted_command,
                     status,
                     &context.options.store_config,
-                    context.is_on_one_host(),
+                    context.is_single_host_cluster(),
                 )
                 .await?;
 
@@ -489,8 +496,8 @@ async fn build_rerun_spec(
     }
 }
 
-/// Removes the trial tags, which would hide the new model from the models page. `cluster rerun`
-/// retains them for compatibility.
+/// Removes the tags that mark a run as a tuning trial, because the models page hides the models of
+/// trials. `cluster rerun` retains these tags for compatibility.
 fn remove_trial_tags(tags: &mut BTreeMap<String, String>) {
     if tags.contains_key(TUNING_TAG) && tags.remove(TRIAL_TAG).is_some() {
         tags.remove(TUNING_TAG);
@@ -504,9 +511,9 @@ async fn resolve_defaults(
     job: &mut JobSpec,
     needs_model_lookup: bool,
 ) -> Result<()> {
-    let takes_base = requests::job::accepts_base_model(job)?;
-    let mut base = None;
-    if let Some(section) = job.model.as_mut().filter(|_| takes_base && needs_model_lookup) {
+    let accepts_base_model = requests::job::accepts_base_model(job)?;
+    let mut base_model = None;
+    if let Some(section) = job.model.as_mut().filter(|_| accepts_base_model && needs_model_lookup) {
         if model::parse_name(&section.from).is_err() {
             return Err(PageError::invalid(format!(
                 "model.from = `{:.80}`: expected a model of the cluster; `cluster import` adds one",
@@ -520,13 +527,13 @@ async fn resolve_defaults(
         }
 
         let store = &context.options.store_config;
-        base = Some(
+        base_model = Some(
             requests::job::load_base_model(&model::to_flat_record(&version), store, &store.uri)
                 .await?,
         );
         section.from = version.id;
     }
-    Ok(requests::job::resolve(job, base)?)
+    Ok(requests::job::resolve(job, base_model)?)
 }
 
 fn finalize_job(context: &RequestContext, mut job: JobSpec) -> Result<(WorkloadSpec, Vec<String>)> {

@@ -191,12 +191,12 @@ impl MonitorForm {
             ..CreateMonitorArgs::default()
         };
 
-        let run = parse_field(form, "pipeline")?
+        let run_on_alarm = parse_field(form, "pipeline")?
             .map(|name| ChildSpec::Record(PipelineRunSpec::new(name).start_request()));
-        let request = requests::monitor::build_request(&options, &default_bucket_uri, run)
+        let request = requests::monitor::build_request(&options, &default_bucket_uri, run_on_alarm)
             .map_err(|error| {
-                let replace_flag = |text: String, (option, title): &(&str, &str)| {
-                    text.replace(option, &format!("`{title}`"))
+                let replace_flag = |text: String, (flag, label): &(&str, &str)| {
+                    text.replace(flag, &format!("`{label}`"))
                 };
                 PageError::invalid(FIELD_LABELS.iter().fold(error.message, replace_flag))
             })?;
@@ -234,7 +234,7 @@ impl MonitorForm {
             return Err(PageError::invalid(format!("capture: found {percent}, expected 1 to 100")));
         }
 
-        // A new deployment would abort a rollout in progress.
+        // Enabling capture redeploys the endpoint, which would abort a rollout in progress.
         let Some(first_variant) =
             status.newest_variants().first().filter(|_| status.rollout().is_none())
         else {

@@ -155,6 +155,7 @@ impl SearchInputs {
             ));
         }
 
+        // The first setting is the objective.
         let objective = form.get("objective").unwrap_or(&self.settings[0].default).to_owned();
         let metric = requests::library::schema_for_job(job)?
             .metrics
@@ -165,6 +166,7 @@ impl SearchInputs {
 
         let template = TrialTemplate::Workload(Box::new(workload.clone()));
         let definition = TrialDefinition { name: String::new(), objective, space, template };
+        // The trial count starts as 0, and is set below.
         let mut spec = TuningSpec {
             strategy: super::parse_choice(form, "strategy")?.unwrap_or_default(),
             parallel: parse_field(form, "parallel")?.unwrap_or(1),
@@ -175,6 +177,7 @@ impl SearchInputs {
             None => requests::search::default_trials(&spec)?,
         };
 
+        // 0 is the index of the only trial definition.
         requests::search::set_trial_template(&mut spec, 0, job, workload)?;
         tuning::validate_spec(&spec).map_err(PageError::invalid)?;
         Ok(ApplyRequest {
@@ -189,6 +192,7 @@ impl SearchInputs {
 fn suggest_range(kind: &HyperparameterKind, value: Option<f64>) -> String {
     let bounds = |factor: f64, fallback: [f64; 2], min: f64, max: f64| {
         let bounds = value.filter(|it| *it > 0.0).map_or(fallback, |it| [it / factor, it * factor]);
+        // Round to two significant digits, and clamp to the legal range.
         bounds.map(|it| format!("{it:.1e}").parse().unwrap_or(it).max(min).min(max))
     };
 

@@ -26,7 +26,7 @@ use crate::data::table;
 use crate::page::{Page, PageError, Result, parse_field};
 use crate::parts::{record_path, render_truncated};
 
-/// Startup and shutdown alone take several seconds.
+/// The shortest allowed time limit. The job's startup and shutdown alone take several seconds.
 const MIN_SEARCH_SECONDS: u64 = 10;
 /// Leaves room for the suffixes that runs, steps and monitors add to the name.
 const MAX_NAME_CHARS: usize = 40;
@@ -284,7 +284,8 @@ impl TrainForm {
             .map(|it| (FORM_TAG.to_owned(), it.to_owned()));
         let existing_pipeline =
             context.client.for_name_check().record::<Pipeline>(name.as_str()).await.ok();
-        // Another user may take the name in the meantime.
+        // If the name is free now, require it to stay free, because another user may take it
+        // meanwhile.
         let expected =
             if existing_pipeline.is_some() { Precondition::Any } else { Precondition::Absent };
         if form_tag

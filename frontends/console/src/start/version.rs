@@ -99,6 +99,7 @@ impl RegisterForm {
         let edit = ModelEdit {
             approval: form.get("approve").map(|_| Approval::Approved),
             description: form.get("description").map(str::to_owned),
+            // `true` assigns the alias instead of removing it.
             aliases: form.get("alias").map(|it| (it.trim().to_owned(), true)).into_iter().collect(),
             ..ModelEdit::default()
         };
@@ -115,6 +116,7 @@ impl RegisterForm {
     }
 }
 
+/// The record kind and ID in the URL.
 type ModelPath = Path<(String, String)>;
 
 pub(crate) async fn show_form(

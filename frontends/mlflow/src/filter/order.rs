@@ -153,7 +153,7 @@ pub(crate) fn paginate<T: Searchable>(
     limit: usize,
     token: Option<&str>,
 ) -> Result<(Vec<T>, Option<String>)> {
-    let mut pager = PageCollector::new(orders, limit, token)?;
-    items.into_iter().for_each(|item| pager.add(item));
-    Ok(pager.finish())
+    let mut collector = PageCollector::new(orders, limit, token)?;
+    items.into_iter().for_each(|item| collector.add(item));
+    Ok(collector.finish())
 }

@@ -141,6 +141,7 @@ impl SearchSchema {
             else {
                 return Err(lexer.expected("a comparator for numbers: =, !=, <, <=, >, >="));
             };
+            // Require a digit, because Rust would also parse `nan` and `inf`.
             let is_number =
                 |text: &&str| text.contains(|character: char| character.is_ascii_digit());
             let number = lexer.next_token()?.filter(is_number).and_then(|text| text.parse().ok());
@@ -188,6 +189,7 @@ fn quoted_length(text: &str) -> Option<usize> {
     let mut position = 1;
     let mut last_escaped_quote = None;
     while let Some(&byte) = bytes.get(position) {
+        // `bytes[0]` is the opening quote.
         if (byte == b'\\' || byte == bytes[0]) && bytes.get(position + 1) == Some(&bytes[0]) {
             position += 2;
             last_escaped_quote = (byte == b'\\').then_some(position).or(last_escaped_quote);

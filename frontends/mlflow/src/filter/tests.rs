@@ -134,6 +134,7 @@ fn like_matches_a_reference_implementation() {
 
 #[test]
 fn nan_and_absent_values_sort_last() {
+    /// An id and a metric value.
     struct TestItem(u8, Option<f64>);
     impl Searchable for TestItem {
         fn value(&self, field: &SearchField) -> FieldValue<'_> {

@@ -1,5 +1,5 @@
-//! Searches logged models. The index filters by experiment, name and run, and returns the newest
-//! first.
+//! Searches logged models. The cluster's record index filters by experiment, name and run, and
+//! returns the newest first. All other filters and orders are applied here.
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::tracking::KIND_LOGGED_MODEL;
@@ -74,6 +74,7 @@ struct ModelCandidate {
 impl ModelCandidate {
     fn metric(&self, name: &str, dataset: &DatasetFilter) -> FieldValue<'_> {
         let values = self.metrics.iter().filter(|it| it.name == name && dataset.matches(it));
+        // With a constant key, `latest_by_key` returns the single latest value.
         latest_by_key(values, |_| ())
             .get(&())
             .map_or(FieldValue::Absent, |it| FieldValue::Number(it.measurement.value.0))
@@ -86,7 +87,7 @@ impl Searchable for ModelCandidate {
         let spec = &self.model.spec;
         match field.parts() {
             (FieldEntity::Metric, name) => self.metric(name, &DatasetFilter::default()),
-            // See `parse_order`.
+            // A sort key from `parse_order`, which encodes a metric and its dataset as JSON.
             (FieldEntity::Dataset, metric_and_dataset) => {
                 serde_json::from_str::<(String, DatasetFilter)>(metric_and_dataset)
                     .map_or(FieldValue::Absent, |(name, dataset)| self.metric(&name, &dataset))
@@ -200,7 +201,8 @@ pub(super) async fn search(
         }
 
         query.cursor = page.cursor;
-        // Always call `is_final`, because it also drops items that cannot be on the page.
+        // Always call `is_final`, because it also drops items that cannot be on the page. The index
+        // sorts by only 1 field, the creation time.
         let is_final = pager.is_final(&last_scanned, 1) && uses_index_order;
         if query.cursor.is_none() || is_final {
             break;

@@ -74,12 +74,12 @@ async fn import(
     let temp_dir = tempfile::tempdir_in(staging_dir).map_err(local_io_error)?;
     download(store, &uri, temp_dir.path()).await?;
 
-    let fact =
+    let artifact =
         store::import_model(store, temp_dir.path(), key).await.map_err(ArtifactError::from)?;
-    let fingerprint = fact.sha256.clone();
+    let fingerprint = artifact.sha256.clone();
     let program = Some(logged_model_command(name).into());
-    let fact = ModelArtifact { program, ..fact };
-    Ok(ImportOutput { files: ModelFiles { algorithm: String::new(), artifact: fact }, fingerprint })
+    let artifact = ModelArtifact { program, ..artifact };
+    Ok(ImportOutput { files: ModelFiles { algorithm: String::new(), artifact }, fingerprint })
 }
 
 async fn download(store: &Store, uri: &str, target_dir: &Path) -> Result<()> {

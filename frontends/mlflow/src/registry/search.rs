@@ -69,8 +69,8 @@ impl Searchable for (&GroupRecord, &VersionRecord) {
     }
 }
 
-/// Parses the filter. Drops the clause that clients add to exclude prompts, because it must also
-/// match models without the tag.
+/// Parses the filter. Clients add a clause that excludes prompts by their tag. That clause would
+/// also exclude models without the tag, so it is dropped. The registry holds no prompts anyway.
 fn parse_clauses(schema: &SearchSchema, fields: &RequestFields) -> Result<Vec<FilterClause>> {
     let mut clauses = schema.parse_filter(fields.string("filter")?.unwrap_or_default())?;
     clauses.retain(|it| {
@@ -128,6 +128,7 @@ async fn read_candidates(
 }
 
 pub(super) async fn search_models(caller: MlflowCaller, fields: RequestFields) -> Result<Response> {
+    // The arguments are the default and the maximum page size.
     let limit = fields.max_results(100, 1_000)?;
     let clauses = parse_clauses(&GROUP_FILTER_SCHEMA, &fields)?;
     let orders = parse_orders(&GROUP_ORDER_SCHEMA, &fields.strings("order_by")?, &["name"])?;

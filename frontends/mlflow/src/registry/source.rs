@@ -16,7 +16,7 @@ const MAX_SOURCE_LENGTH: usize = 2_048;
 
 /// The resolved source of a new version.
 pub(super) struct VersionSource {
-    pub(super) metadata: ModelAnnotations,
+    pub(super) annotations: ModelAnnotations,
     /// The existing version whose files the new version shares.
     pub(super) source_version: Option<String>,
 }
@@ -93,6 +93,8 @@ pub(super) async fn resolve(
         (None, None) => Err(owner_mismatch("run_id")),
     };
 
+    // `source` is reported back to clients, `location` is where they download the files, and `uri`
+    // is where the cluster imports them from.
     let (mut source, mut location) = (source.to_owned(), source.to_owned());
     let mut run = run.map(str::to_owned);
     let mut source_version = None;
@@ -151,7 +153,7 @@ pub(super) async fn resolve(
     let run = run.unwrap_or_default();
     let details = [(DETAILS_KEY.to_owned(), details)].into();
     Ok(VersionSource {
-        metadata: ModelAnnotations { uri, run, details, ..ModelAnnotations::default() },
+        annotations: ModelAnnotations { uri, run, details, ..ModelAnnotations::default() },
         source_version,
     })
 }

@@ -196,7 +196,8 @@ async fn create(
 ) -> Result<Json<Value>> {
     let title = parse_model_name(&fields, "name")?;
     let tags = parse_tags(&fields)?;
-    let VersionSource { metadata, source_version } = source::resolve(&client, &fields).await?;
+    let VersionSource { annotations: metadata, source_version } =
+        source::resolve(&client, &fields).await?;
     let group = super::find(&client, title).await?;
 
     let description = fields.string("description")?.unwrap_or_default().to_owned();
@@ -238,7 +239,8 @@ async fn update_description(
     ))
 }
 
-/// Moves a version to a stage. Other versions are archived afterwards, so the stage is never empty.
+/// Moves a version to a stage. If requested, the stage's other versions are archived. That happens
+/// last, so that the stage always has a version.
 async fn transition_stage(
     MlflowCaller { client, .. }: MlflowCaller,
     fields: RequestFields,
@@ -253,6 +255,7 @@ async fn transition_stage(
     }
 
     let edit = |stage: &str| ModelEdit {
+        // The stage "None" is stored as an empty string.
         stage: Some(stage.replace(STAGES[0], "")),
         ..ModelEdit::default()
     };
@@ -275,7 +278,8 @@ async fn delete_version(
     fields: RequestFields,
 ) -> Result<Json<EmptyResponse>> {
     let (_, version) = find(&client, &fields).await?;
-    // The registered model outlives its last version.
+    // In MLflow, a registered model outlives its last version. A group without its own record would
+    // disappear with that version, so create the record first.
     super::ensure_group_record(&client, &fields).await?;
     client.delete(KIND_MODEL, &version.id).await?;
     Ok(empty_response())
@@ -284,9 +288,9 @@ async fn delete_version(
 async fn update_tag(
     MlflowCaller { client, .. }: MlflowCaller,
     fields: RequestFields,
-    is_set: bool,
+    is_set_request: bool,
 ) -> Result<Json<EmptyResponse>> {
-    let (tags_to_set, keys_to_remove) = parse_tag_change(&fields, is_set)?;
+    let (tags_to_set, keys_to_remove) = parse_tag_change(&fields, is_set_request)?;
     let (_, version) = find(&client, &fields).await?;
     client.tag(KIND_MODEL, &version.id, tags_to_set, keys_to_remove).await?;
     Ok(empty_response())
@@ -317,8 +321,8 @@ pub(super) async fn get_by_alias(
     Ok(version_response(&group, &version))
 }
 
-fn alias_edit(fields: &RequestFields, is_set: bool) -> Result<ModelEdit> {
-    let aliases = BTreeMap::from([(fields.required("alias")?.to_owned(), is_set)]);
+fn alias_edit(fields: &RequestFields, is_set_request: bool) -> Result<ModelEdit> {
+    let aliases = BTreeMap::from([(fields.required("alias")?.to_owned(), is_set_request)]);
     Ok(ModelEdit { aliases, ..ModelEdit::default() })
 }
 

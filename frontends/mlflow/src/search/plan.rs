@@ -1,9 +1,12 @@
 //! Translates a run search into queries on the cluster's record index.
 //!
 //! The index has its own comparison rules: `1e-3` equals `0.001`, and numeric strings sort as
-//! numbers. A query may therefore return more runs than the filter accepts, but never fewer, and
-//! the index is used to sort only numbers. The index holds a job's own state and end time, not
-//! those that its script set on the MLflow run.
+//! numbers. A query may therefore return more runs than the filter accepts, but never fewer. For
+//! the same reason, the index is used to sort only by numeric fields.
+//!
+//! For a job, the index holds the job's own state and end time, not those that its script set
+//! through MLflow. Conditions on these fields therefore apply only to runs outside the cluster
+//! (`KIND_RUN`).
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::tracking::{KIND_RUN, Number, RUN_KINDS};
@@ -14,7 +17,7 @@ use crate::filter::{
     Comparator, FieldEntity, FilterClause, Predicate, SearchField, SortKey, SortOrder,
 };
 
-/// These limits leave room within the query limits for the conditions that a scan adds.
+/// These limits are below the index's own, to leave room for the conditions that a scan adds.
 const MAX_CONDITIONS: usize = 24;
 const MAX_VALUES: usize = 3_900;
 
@@ -134,22 +137,24 @@ pub(super) fn plan_scans(
         )];
     }
 
+    // Sorting by a metric takes up to three scans: numbers, then NaN, then runs without the metric.
     let last_key = after.map(|keys| &keys[0]);
     let mut scans = Vec::new();
     if !matches!(last_key, Some(SortKey::NaN | SortKey::Absent)) {
         let lowest = json!(Number(f64::NEG_INFINITY));
         let any_number = || Condition::new(&column, Operator::GreaterOrEqual, lowest);
         // The index breaks ties by start time, in the same direction.
-        let fields = if is_start_time(1) && orders[1].descending == primary_order.descending {
-            2
-        } else {
-            1
-        };
+        let sorted_field_count =
+            if is_start_time(1) && orders[1].descending == primary_order.descending {
+                2
+            } else {
+                1
+            };
         scans.push(scan(
             vec![resume_condition(&column, 0).unwrap_or_else(any_number)],
             &column,
             primary_order.descending,
-            fields,
+            sorted_field_count,
         ));
     }
 

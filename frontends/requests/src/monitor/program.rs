@@ -46,8 +46,8 @@ impl AnalysisCommand {
     pub fn new(module: &str, name: &Name, source: Option<&str>) -> Result<Self> {
         let arguments =
             ["output_path=$CLUSTER_OUTPUT_DIR", "allow_no_data=true", "never_guess_label=true"];
-        let program = Self(CommandSpec::from_module(name.clone(), module, arguments));
-        program.with_channel("dataset_source", DATA_CHANNEL, source)
+        let analysis_command = Self(CommandSpec::from_module(name.clone(), module, arguments));
+        analysis_command.with_channel("dataset_source", DATA_CHANNEL, source)
     }
 
     /// Sets a variable, if there is a value.
@@ -62,8 +62,8 @@ impl AnalysisCommand {
             .with_env("answer_score", columns.score.as_ref())
     }
 
-    /// Sets `variable` to a channel's path. It is passed as an argument, because only arguments can
-    /// refer to that path.
+    /// Sets `variable` to the local path of an input channel. The assignment is passed as a
+    /// command-line argument, because `$CLUSTER_DATA_*` is expanded only in arguments.
     pub fn with_channel(
         mut self,
         variable: &str,
@@ -164,22 +164,24 @@ pub(super) fn build_monitor_commands(
             .with_env("analysis_config", Some(columns.clarify_config(&["shap"])?))
             .with_env("max_rows", Some(1_000))),
     };
-    let new_command =
-        |source| base_command(source).map(|program| program.with_response_fields(columns));
+    let new_command = |source| {
+        base_command(source).map(|analysis_command| analysis_command.with_response_fields(columns))
+    };
 
     let uses_analyzer = matches!(subject, MonitorSubject::Data | MonitorSubject::Quality);
     let label = columns.label.as_ref().filter(|_| uses_analyzer);
     let command = new_command(Some(data))?.with_env("ground_truth_attribute", label).into_spec();
 
-    let mut check =
+    let mut check_command =
         new_command(None)?.with_channel("baseline_constraints", BASELINE_CHANNEL, None)?;
     if subject == MonitorSubject::Data {
-        check = check.with_channel("baseline_statistics", BASELINE_CHANNEL, None)?;
+        check_command =
+            check_command.with_channel("baseline_statistics", BASELINE_CHANNEL, None)?;
     }
     if needs_labels(subject) {
-        check = check.with_channel("ground_truth_source", LABELS_CHANNEL, None)?;
+        check_command = check_command.with_channel("ground_truth_source", LABELS_CHANNEL, None)?;
     }
-    Ok((BaselineSpec { command, queries_model: subject != MonitorSubject::Data }, check))
+    Ok((BaselineSpec { command, queries_model: subject != MonitorSubject::Data }, check_command))
 }
 
 /// Returns whether a monitor compares predictions with ground truth.

@@ -1,4 +1,4 @@
-//! Applies `--set` overrides and a new name to a command.
+//! Applies `--set` overrides and a new name to a command (a workload that runs a user's program).
 
 use api::document::unknown_name_message;
 use api::spec::command::CommandSpec;
@@ -42,8 +42,8 @@ pub(super) fn apply_to_command(
     Ok((spec, warnings))
 }
 
-/// Rejects hyperparameter keys without their prefix. Jobs use the keys of the job file, whereas
-/// commands need no prefix.
+/// Rejects overrides that name a hyperparameter without the `hyperparameters.` prefix. The prefix
+/// is optional for commands, but a job's overrides must use the job file's full keys.
 pub(super) fn reject_unprefixed_keys(job: &JobSpec, overrides: &[String]) -> Result<()> {
     let is_unprefixed = |text: &&String| {
         text.split_once('=').is_some_and(|(key, _)| job.hyperparameters.contains_key(key))
@@ -55,6 +55,7 @@ pub(super) fn reject_unprefixed_keys(job: &JobSpec, overrides: &[String]) -> Res
     })
 }
 
+/// Applies one `KEY=VALUE` override. Returns a warning if it is ambiguous.
 fn apply_override(spec: &mut CommandSpec, text: &str) -> Result<Option<&'static str>, String> {
     let (key, value) =
         text.split_once('=').ok_or("expected KEY=VALUE, such as `--set epochs=10`")?;
@@ -62,10 +63,10 @@ fn apply_override(spec: &mut CommandSpec, text: &str) -> Result<Option<&'static 
     parameters
         .retain(|name, _| spec.request.is_none() || !sagemaker::is_reserved_hyperparameter(name));
     let name = key.strip_prefix(HYPERPARAMETER_PREFIX).unwrap_or(key);
-    let is_variable = key.starts_with(ENVIRONMENT_PREFIX);
+    let has_environment_prefix = key.starts_with(ENVIRONMENT_PREFIX);
 
-    if let Some(algorithm_library) =
-        LibraryAlgorithm::from_command(spec).filter(|_| spec.request.is_none() && !is_variable)
+    if let Some(algorithm_library) = LibraryAlgorithm::from_command(spec)
+        .filter(|_| spec.request.is_none() && !has_environment_prefix)
     {
         return library::set_hyperparameter(algorithm_library, spec, name, value).map(|()| None);
     }
@@ -78,8 +79,8 @@ fn apply_override(spec: &mut CommandSpec, text: &str) -> Result<Option<&'static 
         return Ok(None);
     }
 
-    let is_variable = |name: &&str| spec.environment.contains_key(*name);
-    let variable = key.strip_prefix(ENVIRONMENT_PREFIX).or(Some(key).filter(is_variable));
+    let is_existing_variable = |name: &&str| spec.environment.contains_key(*name);
+    let variable = key.strip_prefix(ENVIRONMENT_PREFIX).or(Some(key).filter(is_existing_variable));
     let Some(variable) = variable.filter(|name| !name.is_empty()) else {
         let valid_keys =
             Vec::from_iter(parameters.keys().chain(spec.environment.keys()).map(String::as_str));

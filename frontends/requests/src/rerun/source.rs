@@ -65,7 +65,7 @@ pub async fn restore(
     if let Some(id) = &mut spec.source {
         let (store, snapshot) = read_tree(id, "the copy of its folder").await?;
         copy_into_project(store, id, &snapshot, &project_prefix).await?;
-        // The original may be a rerun itself.
+        // The original may itself be a rerun, whose snapshot has symlinks into the user's folder.
         let is_linked = |folder: &&Path| {
             snapshot.entries.iter().any(|(name, entry)| {
                 matches!(entry, TreeEntry::Link { target } if Path::new(target) == folder.join(name))
@@ -79,7 +79,8 @@ pub async fn restore(
         return Ok(RestoreReport { warnings, has_links: true });
     }
 
-    // A rerun in place records the folder's current commit instead.
+    // Clear the Git state, because a rerun in the user's folder records that folder's current
+    // commit. The state is restored below if the rerun uses the snapshot.
     let mut original_git = git.take();
     let Some(folder) = spec.folder.clone() else { return Ok(RestoreReport::default()) };
     let folder_name = folder.display();
@@ -147,8 +148,9 @@ fn format_file_list(names: &[String]) -> String {
     }
 }
 
-/// Warns about changed Git-tracked files that the snapshot lacks. The Git state stays clean only if
-/// there are provably none.
+/// Returns a warning if Git-tracked files have changed and the snapshot has no copy of them. Also
+/// updates `git`, which keeps reporting a clean tree only if Git confirms that there are no such
+/// files.
 async fn check_uncopied_files(
     code: &FileTree,
     folder: &Path,
@@ -162,6 +164,7 @@ async fn check_uncopied_files(
     };
 
     names.retain(|name| !matches!(code.entries.get(name), Some(TreeEntry::File(_))));
+    // Return `None` if no such file remains.
     names.first()?;
 
     git.has_changes = Some(true);
@@ -186,8 +189,8 @@ async fn find_changed_files(code: &FileTree, folder: &Path) -> Result<Vec<String
     Ok(changed_files.map(|(name, _)| name.clone()).collect())
 }
 
-/// Copies a stored folder from another project into the rerun's project, because it would be
-/// deleted with its owner.
+/// Copies a stored folder from another project into the rerun's project. Otherwise, deleting the
+/// other project would delete the rerun's files.
 async fn copy_into_project(
     store: Store,
     id: &mut SourceId,

@@ -131,6 +131,8 @@ impl TrainingPipeline<'_> {
 /// Converts a built-in message with `{steps.…}` and `{parameters.…}` placeholders to a pipeline
 /// expression.
 fn message_expression(text: &str) -> Value {
+    // After splitting at braces, the odd parts are placeholders. Expressions capitalize their first
+    // word, as in `Steps.train`.
     let part = |(index, part): (usize, &str)| match index % 2 {
         0 => json!(part),
         _ => get_expr(&(part[..1].to_uppercase() + &part[1..])),

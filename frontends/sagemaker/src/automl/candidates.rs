@@ -65,7 +65,8 @@ impl<'a> AutoMlResults<'a> {
     /// Returns the SageMaker and native names of the metric that ranks the candidates.
     fn objective(&self) -> Option<(&'static str, &'static str)> {
         let native_name = match get_str(&self.report, "metric") {
-            // MSE ranks candidates as R² does, and user scripts sort by AWS's default objective.
+            // Report MSE, AWS's default objective, which user scripts sort by. It ranks candidates
+            // in the same order as R².
             "r2" if self.automl_request.objective().is_none() => "mse",
             "mae"
                 if self.problem() == "forecast"
@@ -78,7 +79,8 @@ impl<'a> AutoMlResults<'a> {
         objective::metrics_for(self.problem()).find(|(_, metric)| *metric == native_name)
     }
 
-    /// Returns the job's warnings about the data. The SDK does not show an AutoML job's log.
+    /// Returns the job's warnings about the data. They go into the describe response, because the
+    /// SDK does not show an AutoML job's log.
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
         array_items(&self.report["warnings"])
             .iter()
@@ -195,8 +197,8 @@ pub(crate) fn report_paths(description: &Value) -> Value {
     })
 }
 
-/// Handles `ListCandidatesForAutoMLJob`. All candidates share their times and status, so sorting by
-/// those puts the best first.
+/// Handles `ListCandidatesForAutoMLJob`. All candidates have the same times and status, so sorting
+/// by either keeps the original order, with the best candidate first.
 pub(super) fn list_page(request: &Value, candidates: Vec<Value>) -> Result<Value> {
     let by_value = request["SortBy"] == "FinalObjectiveMetricValue";
     let matches_filters = |entry: &Value| {
@@ -252,9 +254,9 @@ mod tests {
         );
 
         let names = |request: Value| {
-            let list_page = list_page(&request, candidates.clone()).expect("a page");
+            let page = list_page(&request, candidates.clone()).expect("a page");
             Value::from_iter(
-                array_items(&list_page["Candidates"]).iter().map(|it| it["CandidateName"].clone()),
+                array_items(&page["Candidates"]).iter().map(|it| it["CandidateName"].clone()),
             )
         };
         assert_eq!(names(json!({})), json!(["A-ensemble", "A-lightgbm-2", "A-linear-1"]));

@@ -1,6 +1,6 @@
-//! The inference containers of an AutoML candidate. One container does all the work. In
-//! `HYPERPARAMETER_TUNING` mode, user scripts expect two or three, so placeholders precede it. They
-//! are dropped when the model is imported.
+//! The inference containers of an AutoML candidate. A single container does all the work. In
+//! `HYPERPARAMETER_TUNING` mode, user scripts expect two or three containers, so the list starts
+//! with placeholders. The placeholders are dropped when the model is imported.
 
 use serde_json::{Value, json};
 
@@ -43,7 +43,8 @@ impl CandidateContainers<'_> {
         if let Some(member) = member {
             variables["COHORT_CANDIDATE"] = member.into();
         }
-        // As on AWS, `probability` means the positive class's probability in this mode.
+        // As on AWS, in `HYPERPARAMETER_TUNING` mode `probability` means the positive class's
+        // probability.
         if self.is_tuning && self.problem == "binary" {
             variables["COHORT_PROBABILITY"] = "positive".into();
         }

@@ -1,5 +1,5 @@
-//! Implements `ModelDeployConfig`. The API is stateless, so a pipeline runs the job and then
-//! deploys its model.
+//! Implements `ModelDeployConfig`. This frontend keeps no state, so it cannot wait for the job
+//! itself. Instead, it starts a pipeline that runs the job and then deploys the model.
 
 use api::protocol::command::Precondition;
 use api::records::Workload;
@@ -72,33 +72,32 @@ pub(super) async fn start(call: OperationCall<'_>, endpoint: &str) -> Result<()>
 }
 
 fn build_steps(operation: &str, request: &Value, endpoint: &str) -> Vec<PipelineStep> {
-    let get = |path: &str| json!({ "Get": format!("Steps.{path}") });
-    let step = |name: &str, operation: &str, member: Option<&str>, arguments: Value| {
+    let step_output = |path: &str| json!({ "Get": format!("Steps.{path}") });
+    let step = |name: &str, operation: &str, name_field_name: Option<&str>, arguments: Value| {
         let operation = operation.to_owned();
-        let name_member = member.map(str::to_owned);
+        let name_field = name_field_name.map(str::to_owned);
+        // The model, config and endpoint must outlive the pipeline run.
         let is_unowned = name != SEARCH_STEP;
-        let action =
-            StepAction::Request { operation, arguments, name_field: name_member, is_unowned };
+        let action = StepAction::Request { operation, arguments, name_field, is_unowned };
         PipelineStep::new(name.to_owned(), action)
     };
 
-    // With `name_member` set, a name is only a prefix, so the model and config never clash with the
-    // user's names.
+    // For steps with a `name_field`, the name in that field is only the prefix of a generated name.
+    // The model and config therefore never clash with the user's own.
     let model = json!({
         "ModelName": request[NAME_FIELD],
-        "Containers": get("search.BestCandidate.InferenceContainers"),
+        "Containers": step_output("search.BestCandidate.InferenceContainers"),
         "ExecutionRoleArn": request["RoleArn"],
     });
     let variant = json!({
         "VariantName": "AllTraffic",
-        "ModelName": get("model.ModelName"),
+        "ModelName": step_output("model.ModelName"),
         "InitialInstanceCount": 1,
         "InstanceType": instances::UNIVERSAL_INSTANCE_TYPE,
     });
     let config =
         json!({ "EndpointConfigName": request[NAME_FIELD], "ProductionVariants": [variant] });
-    let endpoint_request =
-        json!({ "EndpointName": endpoint, "EndpointConfigName": get("config.EndpointConfigName") });
+    let endpoint_request = json!({ "EndpointName": endpoint, "EndpointConfigName": step_output("config.EndpointConfigName") });
 
     vec![
         step(SEARCH_STEP, operation, None, request.clone()),

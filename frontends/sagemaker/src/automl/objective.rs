@@ -64,7 +64,8 @@ pub(super) fn resolve(
     let problem = problem.or_else(|| implied_entry().map(|it| it.2)).unwrap_or("regression");
     let metric = metrics_for(problem).find(|(name, _)| *name == objective);
 
-    // WAPE ranks models as MAE does, and equals the quantile loss at the median.
+    // The search optimizes MAE in place of these two metrics. WAPE ranks models as MAE does, and
+    // the weighted quantile loss at the median equals WAPE.
     let search_metric =
         |native_name| if ["wape", "wql"].contains(&native_name) { "mae" } else { native_name };
     metric.map(|(_, native_name)| (search_metric(native_name), problem)).ok_or_else(|| {

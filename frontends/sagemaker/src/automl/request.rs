@@ -40,6 +40,7 @@ pub(super) struct AutoMlRequest<'a> {
     /// The object that holds `SecurityConfig` and `DataSplitConfig`.
     job_config: &'a Value,
     is_forecast: bool,
+    /// Whether the job only generates candidate definitions, and trains no model.
     pub(super) is_definitions_only: bool,
 }
 
@@ -54,19 +55,20 @@ impl<'a> AutoMlRequest<'a> {
             (config, array_items(&request["AutoMLJobInputDataConfig"]), request)
         } else {
             let channels = array_items(&request["InputDataConfig"]);
-            let generation = &v1_config["CandidateGenerationConfig"];
-            let member = |name: &str| channels.iter().find_map(|it| it.get(name));
-            let algorithms = generation.get("AlgorithmsConfig");
+            let candidate_generation = &v1_config["CandidateGenerationConfig"];
+            let channel_field = |name: &str| channels.iter().find_map(|it| it.get(name));
+            let algorithms = candidate_generation.get("AlgorithmsConfig");
             let config = non_null_fields(json!({
                 "CandidateGenerationConfig": algorithms.map(|it| json!({ "AlgorithmsConfig": it })),
                 "CompletionCriteria": v1_config["CompletionCriteria"],
-                "FeatureSpecificationS3Uri": generation["FeatureSpecificationS3Uri"],
+                "FeatureSpecificationS3Uri": candidate_generation["FeatureSpecificationS3Uri"],
                 "GenerateCandidateDefinitionsOnly": request["GenerateCandidateDefinitionsOnly"],
-                // Scripts that specify no mode expect this mode's container layout.
+                // Scripts that specify no mode expect the container list of
+                // `HYPERPARAMETER_TUNING`.
                 "Mode": v1_config["Mode"].as_str().unwrap_or("HYPERPARAMETER_TUNING"),
                 "ProblemType": request["ProblemType"],
-                "SampleWeightAttributeName": member("SampleWeightAttributeName"),
-                "TargetAttributeName": member("TargetAttributeName"),
+                "SampleWeightAttributeName": channel_field("SampleWeightAttributeName"),
+                "TargetAttributeName": channel_field("TargetAttributeName"),
             }));
             (config.into(), channels, v1_config)
         };
@@ -128,7 +130,7 @@ impl<'a> AutoMlRequest<'a> {
         };
         let channels =
             |target| Value::from_iter(self.channels.iter().map(|it| channel(it, target)));
-        let (member, kind) = if self.is_forecast {
+        let (config_field, kind) = if self.is_forecast {
             (FORECAST_CONFIG, "TimeSeriesForecasting")
         } else {
             (TABULAR_CONFIG, "Tabular")
@@ -136,7 +138,7 @@ impl<'a> AutoMlRequest<'a> {
 
         let mut fields = non_null_fields(json!({
             "AutoMLJobInputDataConfig": channels(None),
-            "AutoMLProblemTypeConfig": { member: self.config },
+            "AutoMLProblemTypeConfig": { config_field: self.config },
             "AutoMLProblemTypeConfigName": kind,
             "DataSplitConfig": self.job_config["DataSplitConfig"],
             "GenerateCandidateDefinitionsOnly": self.is_definitions_only,
@@ -355,7 +357,8 @@ pub(crate) async fn build_workload(
             .chain(jobs::format_ignored_note(&automl_request.ignored_settings()));
         command.note = notes.reduce(|combined, note| format!("{combined}; {note}"));
 
-        // User scripts fetch the notebooks and reports as individual objects.
+        // Publish the output folder as individual objects rather than an archive, because user
+        // scripts fetch the notebooks and reports one by one.
         command
             .outputs
             .retain(|it| it.folder == SAVED_MODEL && !automl_request.is_definitions_only);

@@ -197,8 +197,9 @@ impl S3RequestContext {
             ));
         }
 
-        // Create the folder: with a default prefix, the SageMaker SDK fails on a missing bucket
-        // instead of creating it.
+        // `buckets_root_for` creates the shared bucket's folder as a side effect. When a default
+        // key prefix is configured, the SageMaker SDK fails on a missing bucket instead of creating
+        // it.
         if authorization.caller().auth_method != AuthMethod::Named
             && access.bucket == self.shared_bucket()
         {
@@ -274,8 +275,8 @@ impl S3RequestContext {
             }
         }
 
-        let is_shared = bucket == self.shared_bucket();
-        let (is_folder, is_missing) = match &self.api.options.buckets {
+        let is_shared_bucket = bucket == self.shared_bucket();
+        let (is_folder_backend, is_missing_bucket) = match &self.api.options.buckets {
             BucketBackend::Folder(root) => (true, key.is_empty() && !root.join(bucket).exists()),
             BucketBackend::Server(_) => (false, false),
         };
@@ -284,23 +285,23 @@ impl S3RequestContext {
             "ListBuckets" => authorization.authorize(AccessRequest::AnyUser).await,
             // Clients probe a bucket before they create it.
             "HeadBucket" | "GetBucketLocation" | "GetBucketVersioning"
-                if is_shared || is_missing =>
+                if is_shared_bucket || is_missing_bucket =>
             {
                 authorization.authorize(AccessRequest::AnyUser).await
             }
-            "CreateBucket" if is_shared => authorization.require_write_access().await,
+            "CreateBucket" if is_shared_bucket => authorization.require_write_access().await,
             "GetObject" | "HeadObject" if jumpstart::is_virtual_object(&uri) => {
                 authorization.authorize(AccessRequest::AnyUser).await
             }
             _ if is_read_only(operation) => authorize_read(authorization, store_uri, &uri).await,
             // The keys are in the body, and `AccessControl` checks each one.
-            "PostObject" | "DeleteObjects" if is_folder => {
+            "PostObject" | "DeleteObjects" if is_folder_backend => {
                 authorization.require_write_access().await
             }
-            // Here `authorize_delete` checks each key.
-            "DeleteObjects" if is_shared => authorization.require_write_access().await,
-            _ if !is_folder
-                && is_shared
+            // With an S3 backend, `authorize_delete` checks each key.
+            "DeleteObjects" if is_shared_bucket => authorization.require_write_access().await,
+            _ if !is_folder_backend
+                && is_shared_bucket
                 && (key.is_empty() || internal_key(store_uri, &uri).is_some()) =>
             {
                 let message = "this bucket has the cluster's store: only single objects among the files of projects can be changed";
@@ -349,8 +350,9 @@ impl S3RequestContext {
             .authorize(AccessRequest::InProject(Role::Member, project))
             .await
             .map_err(to_s3_error)?;
-        // Create the folder first: owning a name without a folder would let jobs read the AWS
-        // bucket of that name.
+        // Create the folder before the ownership record. A bucket without a local folder is looked
+        // up on AWS, so the record alone would let the project's jobs read the AWS bucket of that
+        // name.
         fs::create_dir(&folder).map_err(io_to_s3_error)?;
         let client = self.api.client.as_caller(authorization.caller().clone());
         match client.apply_request::<Bucket>(claim_bucket_request(access.bucket)).await {
@@ -402,6 +404,7 @@ impl S3RequestContext {
         {
             let client = self.api.client.as_caller(authorization.caller().clone());
             if let Err(error) = client.delete(Bucket::NAME, bucket).await {
+                // Restore the folder, so that no ownership record exists without one.
                 fs::create_dir_all(root.join(bucket))?;
                 return Err(error.into());
             }
@@ -436,7 +439,8 @@ impl S3Access for AccessControl {
         };
 
         let length = access.headers.get("content-length").and_then(|it| it.to_str().ok());
-        // s3s would respond with an internal error, which clients retry.
+        // Reject oversized XML here, because s3s would respond with an internal error, which
+        // clients retry.
         if matches!(access.operation, "DeleteObjects" | "CompleteMultipartUpload")
             && length.and_then(|it| it.parse::<usize>().ok()) > Some(MAX_XML_BYTES)
         {

@@ -1,6 +1,7 @@
-//! Proxies requests to the S3 server that backs the store, for which users and jobs have no keys.
-//! Each request is authorized here and forwarded with the cluster's keys. It is rebuilt from known
-//! parts only, so the server cannot act on anything that was not checked.
+//! Proxies requests to the S3 server that backs the store. Users and jobs have no credentials for
+//! that server, so each request is authorized here and forwarded with the cluster's credentials.
+//! The request is rebuilt from known parts only, so the server cannot act on anything that was not
+//! checked.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,6 +44,7 @@ const FORWARDED_HEADER_PREFIXES: &str = "accept-ranges cache-control content- et
 
 pub(super) struct S3Proxy {
     store_config: StoreSection,
+    /// A connection to the S3 server for each bucket.
     relays: Mutex<HashMap<String, Arc<S3Relay>>>,
     /// Whether the server was seen to have the bucket `cohort`.
     has_cohort_bucket: AtomicBool,
@@ -172,7 +174,7 @@ impl S3Proxy {
     }
 
     /// Allows a request for the bucket `cohort` only if it exists and the cluster's keys can access
-    /// it.
+    /// it. This is the default bucket of a folder store, so scripts may name it by mistake.
     async fn check_cohort_bucket(
         &self,
         context: &S3RequestContext,

@@ -73,7 +73,8 @@ impl S3Frontend {
     }
 
     pub(crate) async fn serve(self, request: Request) -> Response {
-        // Spawn deletions, so that a deleted bucket loses its owner even if the caller disconnects.
+        // Run deletions in their own task, so that a deleted bucket's ownership record is removed
+        // even if the caller disconnects.
         let result = match request.method() == Method::DELETE {
             true => tokio::spawn(self.dispatch(request).in_current_span())
                 .await
@@ -119,7 +120,8 @@ impl S3Frontend {
 /// Returns whether the request is signed with a key for the backing S3 server rather than for the
 /// cluster.
 fn uses_upstream_key(request: &Request) -> bool {
-    RequestSignature::from_headers(request.headers()).is_some_and(|scope| !scope.has_cluster_key())
+    RequestSignature::from_headers(request.headers())
+        .is_some_and(|signature| !signature.has_cluster_key())
 }
 
 /// Adds the request id that clients show with errors, and patches the XML body where needed.
@@ -158,8 +160,9 @@ fn finalize_response(response: Response<s3s::Body>) -> Response {
 struct SecretKeyProvider(SigningKeys);
 
 tokio::task_local! {
-    /// The cluster token from which a name-only access key was derived. Two tokens can be valid at
-    /// once, but s3s takes a single secret.
+    /// The cluster token behind the current request's signature, if its access key only names a
+    /// user. Such a key's secret is derived from a token. Two tokens can be valid at once, but s3s
+    /// checks only one secret, so the matching token is determined beforehand.
     static TOKEN: Option<api::Secret>;
 }
 

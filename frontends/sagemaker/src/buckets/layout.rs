@@ -1,8 +1,9 @@
 //! Defines which store keys a caller without the cluster token may read and write. All other keys
 //! are inaccessible.
 //!
-//! Source snapshots and imported models carry their project's [`prefix`]. Older clients upload them
-//! without one, which is rejected only in strict roles mode.
+//! The keys of source snapshots and imported models contain their project's [`prefix`]. Older
+//! clients upload them without a prefix. Such uploads are rejected only in strict roles mode, which
+//! isolates projects from each other. Source snapshots are grouped by week, for garbage collection.
 
 use api::caller::Role;
 use api::records::KIND_MODEL;
@@ -40,9 +41,11 @@ fn is_unguessable(text: &str) -> bool {
 }
 
 /// Returns the project prefix (possibly empty) of a key that the CLI writes, or `None` for any
-/// other key. Requiring an unguessable folder name excludes the leader's own imports.
+/// other key. An import's folder name must be unguessable. The leader's own imports have
+/// predictable names, so callers cannot write to them.
 fn writable_key_prefix(key: &str, this_week: u64) -> Option<&str> {
-    // Garbage collection would never reach a week further in the future.
+    // Allow at most next week, because files under a far-future week would escape garbage
+    // collection.
     let is_valid_week = |week: &str| week.parse().is_ok_and(|week: u64| week <= this_week + 1);
 
     match Vec::from_iter(key.split('/'))[..] {
@@ -192,7 +195,8 @@ fn authorize_folder_read(
     };
     let Err(denial) = permissions.authorize(records, action) else { return Ok(()) };
 
-    // Models outlive their jobs.
+    // A model outlives the job whose folder holds its files, so also allow anyone who may view the
+    // model.
     let has_model = is_valid_path(&key)
         && model_projects(records, &key).iter().any(|it| permissions.has_role(Role::Viewer, it));
     has_model.then_some(()).ok_or_else(|| denial.into())

@@ -144,7 +144,7 @@ impl LocalBuckets {
     }
 
     pub(super) fn list_v1(&self, input: ListObjectsInput) -> S3Result<ListObjectsOutput> {
-        // boto3 does not decode the prefix in this response.
+        // Return the prefix unencoded, because boto3 does not decode it in this response.
         let prefix = Some(input.prefix.clone().unwrap_or_default());
         let page = self.list(ListObjectsV2Input { fetch_owner: Some(true), ..input.into() })?;
         Ok(ListObjectsOutput {

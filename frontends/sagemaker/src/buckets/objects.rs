@@ -99,7 +99,7 @@ pub(super) struct OpenObject {
 pub(super) struct PendingObject {
     file: tokio::fs::File,
     path: TempPath,
-    sealer: FileEncryptor,
+    encryptor: FileEncryptor,
     pub(super) attributes: StoredAttributes,
 }
 
@@ -115,8 +115,8 @@ impl LocalBuckets {
         &self,
         work: impl FnOnce(Self) -> S3Result<T> + Send + 'static,
     ) -> S3Result<T> {
-        let objects = self.clone();
-        tokio::task::spawn_blocking(move || work(objects)).await.map_err(S3Error::internal_error)?
+        let buckets = self.clone();
+        tokio::task::spawn_blocking(move || work(buckets)).await.map_err(S3Error::internal_error)?
     }
 
     pub(super) fn bucket_path(&self, name: &str) -> S3Result<PathBuf> {
@@ -192,8 +192,8 @@ impl LocalBuckets {
         let version = self.version(path, &metadata);
         let attributes_json =
             fs::read(self.0.join(ATTRIBUTES_FOLDER).join(&version)).unwrap_or_default();
-        // Job results have no attributes file. The suffix tells clients that the ETag is not an MD5
-        // of the content.
+        // Job results have no attributes file. The `-1` suffix makes the ETag look like that of a
+        // multipart upload, so clients do not take it for an MD5 of the content.
         let fallback_attributes =
             |_| StoredAttributes { e_tag: format!("{version}-1"), ..StoredAttributes::default() };
         let attributes =
@@ -217,8 +217,8 @@ impl LocalBuckets {
             .permissions(Permissions::from_mode(0o666))
             .tempfile_in(self.0.join(UPLOADS_FOLDER));
         let (file, path) = temp_file.map_err(io_to_s3_error)?.into_parts();
-        let sealer = FileEncryptor::new(&self.0.join(UPLOADS_FOLDER)).map_err(io_to_s3_error)?;
-        Ok(PendingObject { file: file.into(), path, sealer, attributes })
+        let encryptor = FileEncryptor::new(&self.0.join(UPLOADS_FOLDER)).map_err(io_to_s3_error)?;
+        Ok(PendingObject { file: file.into(), path, encryptor, attributes })
     }
 
     /// Writes a request body and verifies its checksums. `extra_checksum` is the header name of one
@@ -238,11 +238,11 @@ impl LocalBuckets {
 
         let mut pending = self.create_pending(StoredAttributes::from_headers(&headers))?;
         let mut md5 = Md5::new();
-        let hash = |bytes: &[u8]| {
+        let update_hashes = |bytes: &[u8]| {
             md5.update(bytes);
             hasher.update(bytes);
         };
-        pending.append(body.ok_or_else(|| s3_error!(IncompleteBody))?, hash).await?;
+        pending.append(body.ok_or_else(|| s3_error!(IncompleteBody))?, update_hashes).await?;
         headers
             .extend(request.trailing_headers.as_ref().and_then(|it| it.take()).unwrap_or_default());
 
@@ -268,27 +268,30 @@ impl LocalBuckets {
         destination: &Path,
         conditions: WritePreconditions,
     ) -> S3Result<Option<ETag>> {
-        let PendingObject { mut file, path, sealer, attributes } = pending;
-        file.write_all(&sealer.finish().map_err(io_to_s3_error)?).await.map_err(io_to_s3_error)?;
+        let PendingObject { mut file, path, encryptor, attributes } = pending;
+        file.write_all(&encryptor.finish().map_err(io_to_s3_error)?)
+            .await
+            .map_err(io_to_s3_error)?;
         file.flush().await.map_err(io_to_s3_error)?;
         file.sync_all().await.map_err(io_to_s3_error)?;
 
         let file = file.into_std().await;
         let destination = destination.to_owned();
-        self.run_blocking(move |objects| {
-            let _lock = match objects.lock(&destination) {
+        self.run_blocking(move |buckets| {
+            let _lock = match buckets.lock(&destination) {
                 Err(error) if conditions.if_match.is_some() => {
                     return Err(s3_error!(NotImplemented, "If-Match needs file locks: {error}"));
                 }
                 // Other writes work on a file system without locks, too.
                 lock => lock,
             };
-            conditions.check(&objects, &destination)?;
+            conditions.check(&buckets, &destination)?;
 
-            // The file system's clock is too coarse to distinguish two versions.
+            // The modification time identifies the version, so set it explicitly. The file system's
+            // own clock is too coarse to distinguish two quick writes.
             file.set_modified(SystemTime::now()).map_err(io_to_s3_error)?;
             let must_not_exist = conditions.if_none_match.is_some_and(|it| it.is_any());
-            objects.rename(path, &destination, &attributes, must_not_exist)?;
+            buckets.rename(path, &destination, &attributes, must_not_exist)?;
             Ok(Some(ETag::Strong(attributes.e_tag)))
         })
         .await
@@ -366,12 +369,12 @@ impl WritePreconditions {
         Ok(Self { if_match: read("if-match")?, if_none_match: read("if-none-match")? })
     }
 
-    pub(super) fn check(&self, objects: &LocalBuckets, path: &Path) -> S3Result<()> {
+    pub(super) fn check(&self, buckets: &LocalBuckets, path: &Path) -> S3Result<()> {
         if self.if_match.is_none() && self.if_none_match.is_none() {
             return Ok(());
         }
 
-        let object = match objects.open(path) {
+        let object = match buckets.open(path) {
             Err(error) if *error.code() == S3ErrorCode::NoSuchKey && self.if_match.is_none() => {
                 return Ok(());
             }
@@ -438,12 +441,12 @@ impl PendingObject {
     pub(super) async fn append(
         &mut self,
         mut body: StreamingBlob,
-        mut hash: impl FnMut(&[u8]),
+        mut update_hashes: impl FnMut(&[u8]),
     ) -> S3Result<()> {
         while let Some(bytes) = body.next().await {
             let bytes = bytes.map_err(|error| s3_error!(IncompleteBody, "{error}"))?;
-            hash(&bytes);
-            let bytes = self.sealer.push(bytes).map_err(io_to_s3_error)?;
+            update_hashes(&bytes);
+            let bytes = self.encryptor.push(bytes).map_err(io_to_s3_error)?;
             self.file.write_all(&bytes).await.map_err(io_to_s3_error)?;
         }
         Ok(())

@@ -94,13 +94,13 @@ impl S3 for LocalBuckets {
         request: S3Request<DeleteBucketInput>,
     ) -> S3Reply<DeleteBucketOutput> {
         let bucket = request.input.bucket;
-        let delete = move |objects: Self| {
+        let delete = move |buckets: Self| {
             let mut uploads = Vec::new();
-            for (key, id) in objects.upload_ids(&bucket)? {
-                uploads.extend(objects.open_upload(&bucket, &key, &id).ok());
+            for (key, id) in buckets.upload_ids(&bucket)? {
+                uploads.extend(buckets.open_upload(&bucket, &key, &id).ok());
             }
-            objects.remove_bucket(&bucket)?;
-            uploads.iter().try_for_each(|upload| objects.remove_upload(upload))
+            buckets.remove_bucket(&bucket)?;
+            uploads.iter().try_for_each(|upload| buckets.remove_upload(upload))
         };
         self.run_blocking(delete).await.and_then(empty_reply)
     }
@@ -140,21 +140,21 @@ impl S3 for LocalBuckets {
         &self,
         request: S3Request<ListObjectsV2Input>,
     ) -> S3Reply<ListObjectsV2Output> {
-        self.run_blocking(move |objects| objects.list(request.input)).await.and_then(reply)
+        self.run_blocking(move |buckets| buckets.list(request.input)).await.and_then(reply)
     }
 
     async fn list_objects(
         &self,
         request: S3Request<ListObjectsInput>,
     ) -> S3Reply<ListObjectsOutput> {
-        self.run_blocking(move |objects| objects.list_v1(request.input)).await.and_then(reply)
+        self.run_blocking(move |buckets| buckets.list_v1(request.input)).await.and_then(reply)
     }
 
     async fn list_object_versions(
         &self,
         request: S3Request<ListObjectVersionsInput>,
     ) -> S3Reply<ListObjectVersionsOutput> {
-        self.run_blocking(move |objects| objects.list_versions(request.input)).await.and_then(reply)
+        self.run_blocking(move |buckets| buckets.list_versions(request.input)).await.and_then(reply)
     }
 
     /// Responds without a status, which means that versioning was never enabled.
@@ -385,7 +385,7 @@ impl S3 for LocalBuckets {
             last_modified_time: input.if_match_last_modified_time,
             size: input.if_match_size,
         };
-        self.run_blocking(move |objects| objects.delete_if_matches(&input.bucket, &identifier))
+        self.run_blocking(move |buckets| buckets.delete_if_matches(&input.bucket, &identifier))
             .await
             .and_then(empty_reply)
     }
@@ -397,11 +397,11 @@ impl S3 for LocalBuckets {
         let DeleteObjectsInput { bucket, delete, .. } = request.input;
         self.bucket_path(&bucket)?;
 
-        self.run_blocking(move |objects| {
+        self.run_blocking(move |buckets| {
             let mut deleted = Vec::new();
             let mut errors = Vec::new();
             for identifier in delete.objects {
-                let outcome = objects.delete_if_matches(&bucket, &identifier);
+                let outcome = buckets.delete_if_matches(&bucket, &identifier);
                 let key = Some(identifier.key);
                 let version_id = identifier.version_id;
                 match outcome {
@@ -482,11 +482,11 @@ impl S3 for LocalBuckets {
         &self,
         request: S3Request<ListMultipartUploadsInput>,
     ) -> S3Reply<ListMultipartUploadsOutput> {
-        self.run_blocking(move |objects| objects.list_uploads(request.input)).await.and_then(reply)
+        self.run_blocking(move |buckets| buckets.list_uploads(request.input)).await.and_then(reply)
     }
 
     async fn list_parts(&self, request: S3Request<ListPartsInput>) -> S3Reply<ListPartsOutput> {
-        self.run_blocking(move |objects| objects.list_upload_parts(request.input))
+        self.run_blocking(move |buckets| buckets.list_upload_parts(request.input))
             .await
             .and_then(reply)
     }
@@ -504,11 +504,12 @@ impl S3 for LocalBuckets {
     ) -> S3Reply<AbortMultipartUploadOutput> {
         let input = request.input;
         let upload = self.open_upload(&input.bucket, &input.key, &input.upload_id)?;
-        self.run_blocking(move |objects| objects.remove_upload(&upload)).await.and_then(empty_reply)
+        self.run_blocking(move |buckets| buckets.remove_upload(&upload)).await.and_then(empty_reply)
     }
 }
 
-/// Rejects other version ids, so that such a request cannot read or delete the only version.
+/// Rejects any version id other than `null`. Ignoring the id would make a request for an old
+/// version read or delete the current object.
 fn require_null_version(version: Option<&str>) -> S3Result<()> {
     match version {
         None | Some("" | NULL_VERSION) => Ok(()),

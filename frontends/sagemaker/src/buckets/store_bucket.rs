@@ -57,8 +57,8 @@ fn fixed_timestamp() -> Option<Timestamp> {
     Some(SystemTime::UNIX_EPOCH.into())
 }
 
-/// Returns the folder for an upload's parts. It is inside a week's source folder, so abandoned
-/// parts are deleted with it.
+/// Returns the folder for a multipart upload's parts. Sources are stored and garbage-collected by
+/// week. The parts go in that week's folder, so that abandoned parts are deleted with it.
 fn parts_folder(id: &str) -> S3Result<String> {
     let (week, secret) = id.split_once('-').unwrap_or_default();
     let is_valid_secret = secret.len() == 32 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -68,8 +68,9 @@ fn parts_folder(id: &str) -> S3Result<String> {
 }
 
 impl StoreBucket {
-    /// In strict roles mode, hides unprefixed source content unless a source folder visible to the
-    /// caller contains it.
+    /// Authorizes reading a source file that is stored without a project prefix. In strict roles
+    /// mode, the file appears to be missing unless it belongs to a source snapshot that the caller
+    /// may see.
     async fn authorize_content(
         &self,
         authorization: &AuthorizedRequest,
@@ -140,7 +141,8 @@ impl S3 for StoreBucket {
         let prefix = request.input.prefix.unwrap_or_default();
         let folder = prefix.trim_end_matches('/');
 
-        // A project sees only the unprefixed content that it uploaded itself.
+        // For content without a project prefix, list the project's upload receipts instead, so that
+        // it sees only the files that it uploaded itself.
         let listed_folder =
             match folder.strip_prefix("source/").and_then(|it| it.strip_suffix("/content")) {
                 Some(week) if !week.contains('/') => {

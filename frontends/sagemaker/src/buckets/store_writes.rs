@@ -19,8 +19,8 @@ fn rejection(key: &str, reason: &str) -> StoreError {
     StoreError::InvalidAddress(format!("`{key}` cannot be stored: {reason}"))
 }
 
-/// Returns the folder that records which unprefixed content the caller's project uploaded in
-/// `week`.
+/// Returns the folder of the caller's project's upload receipts for `week`. A receipt is an empty
+/// object that records that the project uploaded some content under a key with no project prefix.
 pub(super) fn upload_receipts_folder(week: &str, authorization: &AuthorizedRequest) -> String {
     format!("source/{week}/sent/{}", authorization.permissions().project())
 }
@@ -35,16 +35,18 @@ pub(super) async fn verify_and_store(
     mut content: ContentStream,
 ) -> Result<(), StoreError> {
     let (folder, name) = key.rsplit_once('/').unwrap_or_default();
-    let (parent, kind) = folder.rsplit_once('/').unwrap_or_default();
+    let (parent, folder_name) = folder.rsplit_once('/').unwrap_or_default();
+    // Source code is stored under `source/<week>/`. For any other key, `week` is `None`.
     let week = parent.strip_prefix("source/");
     let mut tree = None;
     let (project_prefix, expected_hash) = prefix::split(name.trim_end_matches(".json"));
 
-    if matches!(kind, "content" | "folders") {
+    if matches!(folder_name, "content" | "folders") {
         content = verify_hash(key, expected_hash, content);
     }
 
-    if kind == "folders" || name.starts_with("files-") {
+    // These keys hold trees.
+    if folder_name == "folders" || name.starts_with("files-") {
         let json = read_tree_bytes(key, content).await?;
         let parsed_tree: FileTree =
             serde_json::from_slice(&json).map_err(|it| rejection(key, &it.to_string()))?;
@@ -65,7 +67,7 @@ pub(super) async fn verify_and_store(
         }
 
         // Accept identical content, because the same model can be imported twice.
-        let is_same = match tree {
+        let matches_existing = match tree {
             Some(tree) => {
                 FileTree::read(store, key).await?.content_digest() == tree.content_digest()
             }
@@ -75,7 +77,7 @@ pub(super) async fn verify_and_store(
                     == hash_content(existing_object.read(0..existing_object.bytes)).await?
             }
         };
-        return is_same
+        return matches_existing
             .then_some(())
             .ok_or_else(|| rejection(key, "a model has another file there"));
     };
@@ -87,7 +89,8 @@ pub(super) async fn verify_and_store(
         Ok(_) => content.try_for_each(|_| std::future::ready(Ok(()))).await?,
     }
 
-    match kind {
+    match folder_name {
+        // A `/` in `week` means that a project prefix follows it, so no receipt is needed.
         "content" if !week.contains('/') => {
             store
                 .put(
@@ -145,8 +148,8 @@ fn verify_hash(key: &str, expected: &str, content: ContentStream) -> ContentStre
     verified_stream.boxed()
 }
 
-/// Fails with the first path at which restoring the tree would read foreign content or write
-/// outside the tree.
+/// Checks that the tree only references content under `content_prefix` and that restoring it writes
+/// nothing outside its root. The error is the first offending path.
 fn validate_tree<'a>(tree: &'a FileTree, content_prefix: &str) -> Result<(), &'a str> {
     for (path, entry) in &tree.entries {
         let mut ancestors =

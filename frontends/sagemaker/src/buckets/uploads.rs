@@ -19,8 +19,8 @@ use super::objects::{
 /// S3's limits: the number of parts, and the minimum size of every part but the last.
 const MAX_PARTS: i32 = 10_000;
 const MIN_PART_BYTES: u64 = 5 << 20;
-/// The object stored next to an upload's parts. It contains `bucket/key` and carries the final
-/// object's attributes.
+/// The name of the metadata file stored next to an upload's parts. It contains `bucket/key` and
+/// carries the final object's attributes.
 const HEAD_FILE: &str = "head";
 /// If joining the parts takes longer than this, the response is started so that the client does not
 /// time out. A later error can then no longer set the HTTP status.
@@ -125,6 +125,7 @@ impl LocalBuckets {
         self.bucket_path(&input.bucket)?;
         let query = ListingQuery::new(input.prefix, input.delimiter, input.encoding_type)?;
         let mut entries = self.upload_ids(&input.bucket)?;
+        // An entry with an empty id stands for a common prefix rather than an upload.
         for (key, id) in &mut entries {
             if let Some(length) = query.common_prefix_len(key) {
                 key.truncate(length);
@@ -132,11 +133,13 @@ impl LocalBuckets {
             }
         }
 
-        let after = input.key_marker.as_deref().unwrap_or_default();
-        let after_id = input.upload_id_marker.as_ref().filter(|id| !id.is_empty());
+        let key_marker = input.key_marker.as_deref().unwrap_or_default();
+        let upload_id_marker = input.upload_id_marker.as_ref().filter(|id| !id.is_empty());
         entries.retain(|(key, id)| {
-            let is_later = key == after && after_id.is_some_and(|after| id > after);
-            key.starts_with(&query.prefix) && (key.as_str() > after || is_later)
+            let is_later_upload_of_marker_key =
+                key == key_marker && upload_id_marker.is_some_and(|marker| id > marker);
+            key.starts_with(&query.prefix)
+                && (key.as_str() > key_marker || is_later_upload_of_marker_key)
         });
         entries.sort();
         entries.dedup();
@@ -314,18 +317,18 @@ impl LocalBuckets {
             Some(header) => header == name && upload.head.attributes.is_full_object_checksum,
             None => is_full_object && client_sums.contains_key(name),
         });
-        let objects = self.clone();
+        let buckets = self.clone();
         let mut pending = self.create_pending(attributes)?;
         let mut assembly = tokio::spawn(async move {
             for listed_part in &parts {
-                let part = objects.open_listed_part(&upload, listed_part)?.read(None)?;
+                let part = buckets.open_listed_part(&upload, listed_part)?.read(None)?;
                 pending.append(part, |bytes| hasher.update(bytes)).await?;
             }
             pending.attributes.checksums.extend(checksums_in!(hasher.finalize()));
             verify_checksums(&client_sums, &pending.attributes.checksums)?;
             let output = completion_output(input, &pending.attributes);
-            objects.commit(pending, &destination, conditions).await?;
-            objects.run_blocking(move |objects| objects.remove_upload(&upload)).await?;
+            buckets.commit(pending, &destination, conditions).await?;
+            buckets.run_blocking(move |buckets| buckets.remove_upload(&upload)).await?;
             Ok::<_, S3Error>(output)
         });
 

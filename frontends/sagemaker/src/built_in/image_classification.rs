@@ -13,7 +13,7 @@ use regex::Regex;
 use serde_json::Value as Json;
 
 use super::{at_least_one, input_channels, validation_error, values};
-use crate::channels::{check_image_attributes, manifest_type};
+use crate::channels::{check_image_attributes, manifest_content_type};
 use crate::error::Result;
 use crate::images::IMAGE_CLASSIFICATION;
 
@@ -46,8 +46,9 @@ const IGNORED_HYPERPARAMETERS: [&str; 12] = [
 
 /// Returns the schema of SageMaker's hyperparameters.
 fn sagemaker_schema() -> AlgorithmSchema {
-    // The native algorithm checks the real ranges.
-    let number = |name, default| float(name, default, (0.0, 10.0), false, "");
+    // The range is deliberately wide, because the native algorithm checks the real ranges.
+    let float_parameter = |name, default| float(name, default, (0.0, 10.0), false, "");
+    // `integer` takes the name, the default, the allowed range and a description.
     let mut hyperparameters = vec![
         integer("num_classes", 0, (1, 1 << 20), "").required(),
         integer("epochs", 30, (1, 1 << 40), ""),
@@ -57,11 +58,11 @@ fn sagemaker_schema() -> AlgorithmSchema {
         choice("optimizer", &["sgd", "adam"], ""),
         text("image_shape", "", ""),
         text("augmentation_type", "", ""),
-        number("learning_rate", 0.1),
-        number("weight_decay", 1e-4),
+        float_parameter("learning_rate", 0.1),
+        float_parameter("weight_decay", 1e-4),
     ];
     hyperparameters
-        .extend(["momentum", "beta_1", "beta_2", "eps"].map(|it| number(it, 0.0).auto()));
+        .extend(["momentum", "beta_1", "beta_2", "eps"].map(|it| float_parameter(it, 0.0).auto()));
     hyperparameters.extend(
         REDUNDANT_HYPERPARAMETERS
             .iter()
@@ -87,11 +88,11 @@ pub(super) fn translate(request: &Json, spec: &mut JobSpec) -> Result<Vec<String
             .partition(|(name, _)| schema.hyperparameters.iter().any(|it| it.name == *name));
     let resolved_values = schema.resolve(&known_values).map_err(validation_error)?;
 
-    let number = |name: &str| match resolved_values.get(name) {
+    let get_integer = |name: &str| match resolved_values.get(name) {
         Some(HyperparameterValue::Integer(number)) => Some(*number),
         _ => None,
     };
-    let string = |name: &str| {
+    let get_string = |name: &str| {
         resolved_values.get(name).map(HyperparameterValue::to_string).unwrap_or_default()
     };
     let mut set = |name: &str, value| drop(spec.hyperparameters.insert(name.to_owned(), value));
@@ -101,27 +102,29 @@ pub(super) fn translate(request: &Json, spec: &mut JobSpec) -> Result<Vec<String
             set(native_name, value.clone());
         }
     }
-    set("optimizer", HyperparameterValue::Text(string("optimizer").replace("adam", "adamw")));
+    set("optimizer", HyperparameterValue::Text(get_string("optimizer").replace("adam", "adamw")));
     set("schedule", HyperparameterValue::Text("constant".into()));
 
-    let size = longest_side(&string("image_shape"))?;
-    set("image_size", HyperparameterValue::Integer(size));
-    if let Some(layers) = number("num_layers") {
+    let image_size = longest_side(&get_string("image_shape"))?;
+    set("image_size", HyperparameterValue::Integer(image_size));
+    if let Some(layers) = get_integer("num_layers") {
         // Match SageMaker's ResNets, which have an extra stage for large images. Each block has two
         // layers.
-        let stages = if (1..=32).contains(&size) { 3 } else { 4 };
+        let stages = if (1..=32).contains(&image_size) { 3 } else { 4 };
         set("stages", HyperparameterValue::Integer(stages));
         set("blocks", HyperparameterValue::Integer(((layers - 2) / (2 * stages)).max(1)));
     }
 
-    let augments = HyperparameterValue::Bool(!string("augmentation_type").is_empty());
+    let augments = HyperparameterValue::Bool(!get_string("augmentation_type").is_empty());
     set("augment", augments.clone());
     set("flip", augments);
 
-    let batch = number("mini_batch_size").unwrap_or(1) as u32;
-    spec.batch.global = at_least_one(batch);
-    spec.batch.lanes = at_least_one(DEFAULT_LANES.min(1 << batch.trailing_zeros()));
-    spec.stop.max_epochs = number("epochs").map(i64::unsigned_abs);
+    let batch_size = get_integer("mini_batch_size").unwrap_or(1) as u32;
+    spec.batch.global = at_least_one(batch_size);
+    // A batch is split into equal parts, called lanes. Limit their number to the largest power of
+    // two that divides the batch size.
+    spec.batch.lanes = at_least_one(DEFAULT_LANES.min(1 << batch_size.trailing_zeros()));
+    spec.stop.max_epochs = get_integer("epochs").map(i64::unsigned_abs);
 
     let mut unused_names: Vec<&str> = unknown_values.keys().map(String::as_str).collect();
     unused_names
@@ -143,9 +146,11 @@ fn longest_side(shape: &str) -> Result<i64> {
     }
 }
 
+/// Validates the channels and removes those that training does not read. Returns a note that lists
+/// the removed channels, if any.
 fn select_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>> {
     let mut manifest_channels = Vec::new();
-    for channel in input_channels(request).filter(|it| manifest_type(it).is_some()) {
+    for channel in input_channels(request).filter(|it| manifest_content_type(it).is_some()) {
         check_image_attributes(channel)?;
         manifest_channels.push(crate::values::get_str(channel, "ChannelName"));
     }
@@ -170,7 +175,7 @@ fn select_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>>
 
     let has_validation =
         ["validation", "validation_lst"].iter().all(|it| spec.channels.contains_key(*it));
-    let is_read = |name: &str| match name {
+    let is_channel_used = |name: &str| match name {
         // Retain `model` so that the schema rejects it. Dropping it would silently start from
         // random weights.
         "train" | "model" => true,
@@ -183,8 +188,8 @@ fn select_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>>
     };
 
     let unused_channels: Vec<String> =
-        spec.channels.keys().filter(|it| !is_read(it)).cloned().collect();
-    spec.channels.retain(|name, _| is_read(name));
+        spec.channels.keys().filter(|it| !is_channel_used(it)).cloned().collect();
+    spec.channels.retain(|name, _| is_channel_used(name));
     Ok((!unused_channels.is_empty()).then(|| {
         format!(
             "these channels are not used: {} (images are read from train with train_lst, and from validation with \
@@ -202,8 +207,9 @@ pub(crate) fn user_metric_patterns(spec: &WorkloadSpec) -> impl Iterator<Item = 
     let request = spec.sagemaker_request().filter(|_| is_network);
     let definitions =
         request.and_then(|it| it["AlgorithmSpecification"]["MetricDefinitions"].as_array());
-    let pair = |it| (crate::values::get_str(it, "Name"), crate::values::get_str(it, "Regex"));
-    definitions.into_iter().flatten().map(pair)
+    let name_and_regex =
+        |it| (crate::values::get_str(it, "Name"), crate::values::get_str(it, "Regex"));
+    definitions.into_iter().flatten().map(name_and_regex)
 }
 
 /// Formats the latest metrics as log lines and returns the value that `pattern` captures.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use api::schema::{AlgorithmSchema, HyperparameterKind, HyperparameterValue};
 use serde_json::Value as Json;
 
-use crate::channels::manifest_type;
+use crate::channels::manifest_content_type;
 use crate::values::{OBJECTIVE_PARAMETER, RESERVED_HYPERPARAMETER_PREFIX, get_str};
 
 /// Content types that say nothing about the format, unless the algorithm lists them.
@@ -35,7 +35,7 @@ pub(super) fn parse_hyperparameters(
 ) -> BTreeMap<String, HyperparameterValue> {
     let algorithm_values =
         user_hyperparameters(request).filter(|(name, _)| !is_container_setting(schema, name));
-    let read = |(name, text): (&str, &str)| {
+    let parse_entry = |(name, text): (&str, &str)| {
         let definition = schema.hyperparameters.iter().find(|definition| definition.name == name);
         (
             name.to_owned(),
@@ -45,7 +45,7 @@ pub(super) fn parse_hyperparameters(
             ),
         )
     };
-    algorithm_values.map(read).collect()
+    algorithm_values.map(parse_entry).collect()
 }
 
 fn parse_value(kind: &HyperparameterKind, text: &str) -> HyperparameterValue {
@@ -82,14 +82,14 @@ fn parse_value(kind: &HyperparameterKind, text: &str) -> HyperparameterValue {
 
 /// Returns a channel's content type, or `None` to detect it from the files.
 pub(super) fn content_type(schema: &AlgorithmSchema, channel: &Json) -> Option<String> {
-    if let Some(kind) = manifest_type(channel) {
+    if let Some(kind) = manifest_content_type(channel) {
         return Some(kind);
     }
 
     let raw_type = get_str(channel, "ContentType");
-    let (essence, parameters) = raw_type.split_at(raw_type.find(';').unwrap_or(raw_type.len()));
-    let essence = essence.trim().to_lowercase();
-    let essence = essence.trim_end_matches(".gz");
+    let (media_type, parameters) = raw_type.split_at(raw_type.find(';').unwrap_or(raw_type.len()));
+    let media_type = media_type.trim().to_lowercase();
+    let media_type = media_type.trim_end_matches(".gz");
     let definition =
         schema.channels.iter().find(|definition| channel["ChannelName"] == *definition.name);
     let supported_types = definition.map_or(&[][..], |definition| &definition.content_types);
@@ -97,16 +97,16 @@ pub(super) fn content_type(schema: &AlgorithmSchema, channel: &Json) -> Option<S
     // People also write `csv`, `parquet`, or `text/x-libsvm` for `text/libsvm`.
     let short_name = |kind: &str| kind.rsplit(['/', '-']).next().unwrap_or_default().to_owned();
     let is_similar = |kind: &&String| {
-        short_name(kind) == short_name(essence)
-            || (short_name(kind) == "jsonlines" && short_name(essence) == "json")
+        short_name(kind) == short_name(media_type)
+            || (short_name(kind) == "jsonlines" && short_name(media_type) == "json")
     };
     match supported_types
         .iter()
-        .find(|kind| *kind == essence)
+        .find(|kind| *kind == media_type)
         .or_else(|| supported_types.iter().find(is_similar))
     {
         Some(kind) => Some(format!("{kind}{parameters}")),
-        None if GENERIC_CONTENT_TYPES.contains(&essence) => None,
+        None if GENERIC_CONTENT_TYPES.contains(&media_type) => None,
         None => Some(raw_type.to_owned()),
     }
 }
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn strings_are_parsed_to_schema_types() {
-        let read = |name: &str, text: &str| {
+        let parse_entry = |name: &str, text: &str| {
             let entries = json!({ name: text, "_kvstore": "auto", "sagemaker_region": "x" });
             let values = parse_hyperparameters(&schema(), &json!({ "HyperParameters": entries }));
             schema()
@@ -159,9 +159,9 @@ mod tests {
             ("i", "2.5", "hyperparameter `i` is `2.5`, expected a whole number from 0 to 1000"),
             ("f", "nan", "hyperparameter `f` is `nan`, expected a number from 0 to 1"),
         ] {
-            assert_eq!(read(name, text), expected);
+            assert_eq!(parse_entry(name, text), expected);
         }
-        assert!(read("other", "1").contains("unknown hyperparameter"));
+        assert!(parse_entry("other", "1").contains("unknown hyperparameter"));
     }
 
     #[test]

@@ -16,7 +16,8 @@ use crate::error::{ApiError, Result};
 use crate::resources::NOT_FOUND;
 use crate::values::{self, get_str, to_epoch_seconds};
 
-/// The size limit for one card's export list. The record must leave room for the card's content.
+/// The size limit for one card's export list. The list is stored in the same record as the card's
+/// content and must leave room for it.
 const MAX_EXPORTS_BYTES: usize = 128 << 10;
 
 pub(super) async fn answer(call: OperationCall<'_>) -> Result<Value> {
@@ -24,6 +25,7 @@ pub(super) async fn answer(call: OperationCall<'_>) -> Result<Value> {
     match operation {
         "CreateModelCardExportJob" => create(call).await,
         "DescribeModelCardExportJob" => {
+            // The ARN ends in `model-card/<card>/export-job/<job>`.
             let parts = Vec::from_iter(get_str(request, "ModelCardExportJobArn").split('/'));
             let part = |index: usize| parts.get(index).copied().unwrap_or_default();
             let card = CARD.find(api, caller, part(1)).await?;
@@ -37,6 +39,7 @@ pub(super) async fn answer(call: OperationCall<'_>) -> Result<Value> {
             response["ExportArtifacts"] = json!({ "S3ExportArtifacts": pdf_uri(&card, export) });
             Ok(response)
         }
+        // `ListModelCardExportJobs`.
         _ => {
             let card = find(call).await?;
             let name_filter = get_str(request, "ModelCardExportJobNameContains").to_lowercase();
@@ -49,6 +52,7 @@ pub(super) async fn answer(call: OperationCall<'_>) -> Result<Value> {
                     && matches_time_filter(request, export.created_ms)
             });
             let summaries = exports.map(|export| {
+                // The sort key is the time, then the name, so a constant time sorts by name.
                 let time = if request["SortBy"] == "Name" { 0 } else { export.created_ms };
                 (format!("{time:020} {}", export.name), summarize(caller, &card, export))
             });
@@ -59,6 +63,7 @@ pub(super) async fn answer(call: OperationCall<'_>) -> Result<Value> {
                 "ModelCardExportJobSummaries",
                 summaries.collect(),
                 is_ascending,
+                // The default page size.
                 100,
             )
         }

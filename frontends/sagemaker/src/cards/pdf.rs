@@ -8,6 +8,8 @@ const ROWS: usize = 62;
 pub(super) fn render(lines: &[String]) -> String {
     let rows = Vec::from_iter(lines.iter().flat_map(|line| wrap_line(line)));
     let page_count = rows.len().div_ceil(ROWS);
+    // Objects 1 to 3 are the catalog, the page tree and the font. Each page then adds two objects:
+    // the page and its content stream.
     let page_refs = Vec::from_iter((0..page_count).map(|page| format!("{} 0 R", 4 + 2 * page)));
     let mut objects = vec![
         "<< /Type /Catalog /Pages 2 0 R >>".to_owned(),
@@ -23,6 +25,7 @@ pub(super) fn render(lines: &[String]) -> String {
         ));
         let text_operators =
             Vec::from_iter(page.iter().map(|row| format!("<{}> '\n", api::hex(row))));
+        // Use a 9-point font with 12-point line spacing, starting at the top left margin.
         let stream = format!("BT /F 9 Tf 12 TL 54 798 Td\n{}ET", text_operators.concat());
         objects.push(format!("<< /Length {} >>\nstream\n{stream}\nendstream", stream.len()));
     }

@@ -27,25 +27,26 @@ const MAX_INLINE_BYTES: usize = 128_000;
 pub(crate) fn parse_settings(config: &Value) -> Option<AsyncInferenceConfig> {
     let config = Some(&config["AsyncInferenceConfig"]).filter(|config| config.is_object())?;
     let output = &config["OutputConfig"];
-    let client = &config["ClientConfig"];
+    let client_config = &config["ClientConfig"];
     let notifications = &output["NotificationConfig"];
-    let topic = |member: &str| {
+    let topic_name = |member: &str| {
         Some(get_str(notifications, member).rsplit(':').next()?.to_owned())
             .filter(|it| !it.is_empty())
     };
     let response_topics = notifications["IncludeInferenceResponseIn"].as_array();
     let [with_output, with_failure] = RESPONSE_TOPICS
         .map(|name| response_topics.is_some_and(|names| names.contains(&name.into())));
-    let concurrency =
-        client["MaxConcurrentInvocationsPerInstance"].as_u64().and_then(|it| it.try_into().ok());
+    let concurrency = client_config["MaxConcurrentInvocationsPerInstance"]
+        .as_u64()
+        .and_then(|it| it.try_into().ok());
 
     Some(AsyncInferenceConfig {
         output: get_str(output, "S3OutputPath").to_owned(),
         failures: Some(get_str(output, "S3FailurePath").to_owned()).filter(|uri| !uri.is_empty()),
         concurrency: concurrency.unwrap_or(AsyncInferenceConfig::DEFAULT_CONCURRENCY),
         topics: NotificationTopics {
-            success: topic("SuccessTopic"),
-            error: topic("ErrorTopic"),
+            success: topic_name("SuccessTopic"),
+            error: topic_name("ErrorTopic"),
             with_output,
             with_failure,
         },
@@ -134,8 +135,8 @@ pub(crate) async fn invoke(
     let request = request.extension(Region(caller.region.clone()));
     let mut request = request.body(Body::from(body)).unwrap_or_default();
     *request.headers_mut() = head.headers;
-    // A key restricted to one endpoint must not choose the output location, or it could overwrite
-    // another caller's output.
+    // `TrustedCaller` lets the caller choose the output location. A key restricted to one endpoint
+    // does not get it, because it could then overwrite another caller's output.
     if authorization.permissions().endpoint.is_none() {
         request.extensions_mut().insert(TrustedCaller);
     }

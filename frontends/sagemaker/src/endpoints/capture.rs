@@ -22,21 +22,22 @@ pub(crate) fn from_config(api: &ApiContext, config: &Value) -> Result<Option<Dat
     }
 
     let modes = || capture_config["CaptureOptions"].as_array().into_iter().flatten();
-    let captures = |side| modes().any(|mode| get_str(mode, "CaptureMode").contains(side));
+    let is_captured = |side| modes().any(|mode| get_str(mode, "CaptureMode").contains(side));
     let percent = capture_config["InitialSamplingPercentage"].as_u64().unwrap_or(0).min(100) as u32;
     let mut capture = DataCaptureConfig {
         uri,
         percent,
-        input: captures("Input"),
-        output: captures("Output"),
+        input: is_captured("Input"),
+        output: is_captured("Output"),
         ..DataCaptureConfig::default()
     };
 
     let types = &capture_config["CaptureContentTypeHeader"];
     if types.is_object() {
-        let list = |member| serde_json::from_value(types[member].clone()).unwrap_or_default();
-        capture.csv_types = list("CsvContentTypes");
-        capture.json_types = list("JsonContentTypes");
+        let parse_types =
+            |member| serde_json::from_value(types[member].clone()).unwrap_or_default();
+        capture.csv_types = parse_types("CsvContentTypes");
+        capture.json_types = parse_types("JsonContentTypes");
     }
     Ok(Some(capture))
 }

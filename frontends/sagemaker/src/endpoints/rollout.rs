@@ -57,7 +57,7 @@ pub(crate) fn parse_strategy(request: &Value) -> Result<Option<RolloutStrategy>>
         return Err(invalid("it cannot be given together with RetainDeploymentConfig"));
     }
 
-    let size = |section: &Value, member: &str| {
+    let parse_step_size = |section: &Value, member: &str| {
         let value = super::parse_count(&section[member]["Value"])
             .ok_or_else(|| invalid(&format!("expected a {member}")))?;
         let is_percent = section[member]["Type"] == "CAPACITY_PERCENT";
@@ -79,13 +79,14 @@ pub(crate) fn parse_strategy(request: &Value) -> Result<Option<RolloutStrategy>>
         (_, false) => (blue_green, &blue_green["TrafficRoutingConfiguration"]),
     };
 
+    // Baking is SageMaker's term for watching the alarms after a traffic shift.
     let bake_seconds = routing["WaitIntervalInSeconds"].as_u64().unwrap_or_default();
     let (shift, final_bake_seconds) = match get_str(routing, "Type") {
         _ if rolling.is_object() => {
-            (TrafficShift::Rolling(size(rolling, "MaximumBatchSize")?), bake_seconds)
+            (TrafficShift::Rolling(parse_step_size(rolling, "MaximumBatchSize")?), bake_seconds)
         }
-        "CANARY" => (TrafficShift::Canary(size(routing, "CanarySize")?), 0),
-        "LINEAR" => (TrafficShift::Linear(size(routing, "LinearStepSize")?), 0),
+        "CANARY" => (TrafficShift::Canary(parse_step_size(routing, "CanarySize")?), 0),
+        "LINEAR" => (TrafficShift::Linear(parse_step_size(routing, "LinearStepSize")?), 0),
         _ => (TrafficShift::AllAtOnce, bake_seconds),
     };
 
@@ -102,9 +103,12 @@ pub(crate) fn parse_strategy(request: &Value) -> Result<Option<RolloutStrategy>>
     }))
 }
 
-/// Returns whether a variant has replicas on record, but a new leader has not heard from any of
-/// them yet.
-pub(crate) async fn is_unconfirmed(api: &ApiContext, variant: &Variant) -> Result<bool> {
+/// Returns whether a variant has recorded replicas, but the newly elected coordinator leader has
+/// not heard from any of them yet.
+pub(crate) async fn has_only_unconfirmed_replicas(
+    api: &ApiContext,
+    variant: &Variant,
+) -> Result<bool> {
     let workload =
         api.client.workload(KIND_REPLICAS, variant.workload.as_str()).await.optional()?;
     Ok(workload.is_some_and(|it| {

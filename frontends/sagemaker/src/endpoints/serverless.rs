@@ -104,7 +104,7 @@ pub(super) fn describe(
     variant: &Variant,
     desired: &Variant,
 ) {
-    let config = |variant: &Variant| {
+    let serverless_config_json = |variant: &Variant| {
         let settings = variant.spec.serving.serverless.as_ref()?;
         let mut config = json!({ "MaxConcurrency": settings.max_concurrency });
         if let Some(size) = settings.memory {
@@ -119,13 +119,14 @@ pub(super) fn describe(
 
     let Some(fields) = summary.as_object_mut() else { return };
     for (prefix, variant) in [("Current", variant), ("Desired", desired)] {
-        if let Some(config) = config(variant) {
+        if let Some(config) = serverless_config_json(variant) {
             fields.remove(&format!("{prefix}InstanceCount"));
             fields.insert(format!("{prefix}{SERVERLESS_FIELD}"), config);
         }
     }
 
-    let scaling = spec.scaling.get(&variant.spec.name).filter(|_| config(variant).is_none());
+    let scaling =
+        spec.scaling.get(&variant.spec.name).filter(|_| serverless_config_json(variant).is_none());
     if let Some((min, max)) = scaling.map(|it| it.limits(&variant.scaling_state)) {
         let managed_scaling =
             json!({ "Status": "ENABLED", "MinInstanceCount": min, "MaxInstanceCount": max });

@@ -25,8 +25,8 @@ use crate::values::{
     self, get_str, non_null_fields, paginate_entries, to_epoch_seconds, to_record_name,
 };
 
-/// A run's associations with an artifact are stored in its details under this prefix plus the
-/// artifact id, as a JSON string so that they are indexed.
+/// A run's `details` map stores its associations with an artifact under this prefix plus the
+/// artifact id. The value is JSON encoded as a string, so that it is indexed.
 const ASSOCIATION_KEY_PREFIX: &str = "sagemaker.association.";
 
 pub(super) async fn answer(
@@ -84,6 +84,7 @@ pub(crate) async fn list_user_artifacts(
 ) -> Result<Vec<Map<String, Value>>> {
     let filter = uri.map(|it| Condition::new("title", Operator::Equal, it));
     let mut records = api.client.records(Artifact::NAME, Vec::from_iter(filter)).await?;
+    // Tracking servers and CodeBuild projects are stored as artifact records too.
     records
         .retain(|it| !crate::tracking_servers::is_server(it) && !crate::codebuild::is_project(it));
     Ok(records.into_iter().map(|it| describe(caller, it)).collect())
@@ -160,13 +161,13 @@ async fn set_association(api: &ApiContext, request: &Value, is_add: bool) -> Res
 
     let uri = get_str(&artifact_request["Source"], "SourceUri").to_owned();
     let has_links = !links.is_empty();
-    let log = RunEdit {
+    let run_edit = RunEdit {
         run: run.id,
         tags: [(format!("{ARTIFACT_TAG_PREFIX}{name}"), has_links.then_some(uri))].into(),
         details: [(key, has_links.then(|| json!(links).to_string()).into())].into(),
         ..RunEdit::default()
     };
-    api.client.log_run(log).await?;
+    api.client.log_run(run_edit).await?;
     Ok(json!({ "SourceArn": source, "DestinationArn": destination }))
 }
 
@@ -246,6 +247,7 @@ async fn list_associations(api: &ApiContext, caller: &ApiCaller, request: &Value
         "AssociationSummaries",
         keyed_summaries,
         request["SortOrder"] == "Ascending",
+        // The default page size.
         10,
     )
 }

@@ -21,8 +21,8 @@ impl ExperimentCatalog {
     pub(crate) async fn read(api: &ApiContext) -> Result<Self> {
         let mut experiments = api.client.experiments().await?;
         experiments.retain(|experiment| !experiment.is_discarded);
-        // A title that is already a valid name gets that name. Among duplicates, the oldest
-        // experiment wins.
+        // Names are assigned in this order: first the experiments whose title is already a valid
+        // name, and among those the oldest first.
         experiments.sort_by_cached_key(|experiment| {
             (sanitize_name(&experiment.title, "") != experiment.title, experiment.created_ms)
         });
@@ -31,7 +31,7 @@ impl ExperimentCatalog {
         let entries = experiments.into_iter().map(|experiment| {
             let mut name = sanitize_name(&experiment.title, EXPERIMENT_ARN_TYPE);
             if name != experiment.title || !used_names.insert(name.to_lowercase()) {
-                name = format!("{}-{}", stem(&name), experiment.id);
+                name = format!("{}-{}", truncate_to_stem(&name), experiment.id);
                 while !used_names.insert(name.to_lowercase()) {
                     name.push('x');
                 }
@@ -60,7 +60,7 @@ impl ExperimentCatalog {
     }
 
     /// Returns the experiments whose default run group is named `trial`.
-    pub(crate) fn with_default_group(
+    pub(crate) fn find_by_default_group(
         &self,
         trial: &str,
     ) -> impl Iterator<Item = (&str, &Experiment)> {
@@ -71,10 +71,10 @@ impl ExperimentCatalog {
 /// Returns the name of the trial in which the SDK puts an experiment's runs. Runs created by other
 /// clients are in it too.
 pub(super) fn default_group_name(experiment: &str) -> String {
-    format!("Default-Run-Group-{}", stem(experiment))
+    format!("Default-Run-Group-{}", truncate_to_stem(experiment))
 }
 
-fn stem(name: &str) -> &str {
+fn truncate_to_stem(name: &str) -> &str {
     name[..name.len().min(MAX_STEM_LENGTH)].trim_end_matches('-')
 }
 

@@ -14,7 +14,7 @@ use super::reserved::{
     INPUT_PREFIX, MESSAGE_KEY, MODIFIED_TIME_KEY, NAME_KEY, OUTPUT_PREFIX, PARAMETER_PREFIX,
     VERBATIM_FIELDS,
 };
-use super::runs::{component_name, job_kind, job_request};
+use super::runs::{component_name, job_request, job_type_and_suffix};
 use super::trials;
 use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
@@ -77,6 +77,7 @@ pub(crate) fn describe(
     })));
 
     let message = details.get(MESSAGE_KEY).and_then(Value::as_str);
+    // A component created through the SageMaker API has no status until the client sets one.
     if message.is_some() || !details.contains_key(NAME_KEY) {
         let status = jobs::STATUSES.iter().find(|(_, phases)| phases.contains(&run.phase));
         let message = if run.workload.is_some() { Some(run.reason.as_str()) } else { message };
@@ -116,20 +117,22 @@ fn add_job(
     job: &Workload<WorkloadSpec>,
     document: &mut Value,
 ) {
-    let (job_type, _) = job_kind(run);
-    let detail: Value = match job_type {
+    let (job_type, _) = job_type_and_suffix(run);
+    let job_description: Value = match job_type {
         "Training" => training::describe_job(api, caller, job),
         _ => jobs::common_description(job)
             .into_iter()
             .chain(jobs::summarize_job(caller, job, job_type))
             .collect(),
     };
-    let arn = &detail[format!("{job_type}JobArn")];
+    let arn = &job_description[format!("{job_type}JobArn")];
     document["Source"] =
         json!({ "SourceArn": arn, "SourceType": format!("SageMaker{job_type}Job") });
     document["Sources"] = json!([document["Source"]]);
 
-    let first_present = |a: &str, b: &str| detail.pointer(a).or(detail.pointer(b));
+    let first_present = |pointer: &str, fallback_pointer: &str| {
+        job_description.pointer(pointer).or(job_description.pointer(fallback_pointer))
+    };
     let image =
         first_present("/AlgorithmSpecification/TrainingImage", "/AppSpecification/ImageUri");
     let cluster_config = first_present("/ResourceConfig", "/ProcessingResources/ClusterConfig");
@@ -141,27 +144,33 @@ fn add_job(
         document["Parameters"][format!("SageMaker.{name}")] = json!({ kind: value });
     }
 
-    let lists = [
+    let artifact_lists = [
         ("Input", "/InputDataConfig", "ChannelName", "/DataSource/S3DataSource/S3Uri"),
         ("Input", "/ProcessingInputs", "InputName", "/S3Input/S3Uri"),
         ("Output", "/ProcessingOutputConfig/Outputs", "OutputName", "/S3Output/S3Uri"),
     ];
-    for (side, list, name, uri_pointer) in lists {
-        for entry in detail.pointer(list).and_then(Value::as_array).into_iter().flatten() {
-            document[format!("{side}Artifacts")][get_str(entry, name)] =
+    for (side, list_pointer, name_field, uri_pointer) in artifact_lists {
+        for entry in
+            job_description.pointer(list_pointer).and_then(Value::as_array).into_iter().flatten()
+        {
+            document[format!("{side}Artifacts")][get_str(entry, name_field)] =
                 json!({ "Value": entry.pointer(uri_pointer) });
         }
     }
 
     let results = [
-        ("SageMaker.ModelArtifact", get_str(&detail["ModelArtifacts"], "S3ModelArtifacts")),
-        ("SageMaker.Checkpoints", get_str(&detail["CheckpointConfig"], "S3Uri")),
+        (
+            "SageMaker.ModelArtifact",
+            get_str(&job_description["ModelArtifacts"], "S3ModelArtifacts"),
+        ),
+        ("SageMaker.Checkpoints", get_str(&job_description["CheckpointConfig"], "S3Uri")),
     ];
     for (name, uri) in results.into_iter().filter(|(_, uri)| !uri.is_empty()) {
         document["OutputArtifacts"][name] = json!({ "Value": uri });
     }
 
-    document["SourceDetail"] = json!({ "SourceArn": arn, format!("{job_type}Job"): detail });
+    document["SourceDetail"] =
+        json!({ "SourceArn": arn, format!("{job_type}Job"): job_description });
 }
 
 /// Adds the datasets and models logged through any frontend.
@@ -173,6 +182,7 @@ fn add_artifacts(run: &Run, document: &mut Value) {
     }
 
     for link in &run.tracking.models {
+        // Only a model that the run produced has a step.
         let member = if link.step.is_some() { "OutputArtifacts" } else { "InputArtifacts" };
         document[member][&link.model] = json!({ "Value": format!("models:/{}", link.model) });
     }

@@ -1,4 +1,5 @@
-//! The operations on trial components.
+//! The operations on SageMaker trial components. Each component is a run: either a job, or a run
+//! that a client logged.
 
 use api::now_ms;
 use api::records::Phase;
@@ -50,6 +51,7 @@ pub(super) async fn handle_operation(
             api.client.log_run(build_update(request, &current_document, Some(&run))?).await?;
         }
         "DeleteTrialComponent" => delete(api, catalog, name, run).await?,
+        // `AssociateTrialComponent` or `DisassociateTrialComponent`.
         _ => {
             let trial =
                 trials::find_including_empty(api, catalog, get_str(request, "TrialName")).await?;
@@ -62,17 +64,18 @@ pub(super) async fn handle_operation(
 }
 
 async fn create(api: &ApiContext, name: &str, request: &Value) -> Result<Run> {
-    if none_if_not_found(runs::find(&api.probing(), name).await)?.is_some() {
+    if none_if_not_found(runs::find(&api.for_name_check(), name).await)?.is_some() {
         return Err(already_exists(COMPONENT_ARN_TYPE, name));
     }
 
-    let mut log = build_update(request, &Value::Null, None)?;
-    log.details.insert(NAME_KEY.to_owned(), name.into());
-    log.tags.extend(values::parse_tags(request).into_iter().map(|(key, value)| (key, Some(value))));
-    let title = log.title.clone().or(Some(name.to_owned()));
+    let mut edit = build_update(request, &Value::Null, None)?;
+    edit.details.insert(NAME_KEY.to_owned(), name.into());
+    edit.tags
+        .extend(values::parse_tags(request).into_iter().map(|(key, value)| (key, Some(value))));
+    let title = edit.title.clone().or(Some(name.to_owned()));
     let alias = Some(runs::alias(name));
 
-    match api.client.log_run(RunEdit { create_run: true, alias, title, ..log }).await {
+    match api.client.log_run(RunEdit { create_run: true, alias, title, ..edit }).await {
         Err(conflict @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
             Err(match none_if_not_found(api.client.run(&runs::alias(name)).await)? {
                 Some(run) if run.tracking.is_discarded => ApiError::validation(format!(
@@ -101,13 +104,14 @@ async fn delete(api: &ApiContext, catalog: &ExperimentCatalog, name: &str, run: 
         return Ok(api.client.delete(KIND_RUN, &run.id).await.map(drop)?);
     }
 
-    let log = RunEdit {
+    // The run is a job, so keep it and only mark its component as deleted.
+    let edit = RunEdit {
         run: run.id,
         experiment: Some(DEFAULT_EXPERIMENT.to_owned()),
         details: [(DELETED_KEY.to_owned(), true.into())].into(),
         ..RunEdit::default()
     };
-    Ok(api.client.log_run(log).await.map(drop)?)
+    Ok(api.client.log_run(edit).await.map(drop)?)
 }
 
 async fn list(call: OperationCall<'_>, catalog: &ExperimentCatalog) -> Result<Value> {
@@ -138,7 +142,7 @@ fn build_update(request: &Value, current_document: &Value, run: Option<&Run>) ->
     let id = run.map_or("", |run| &run.id);
     let title =
         request["DisplayName"].as_str().filter(|title| current_document["DisplayName"] != *title);
-    let mut log = RunEdit {
+    let mut edit = RunEdit {
         run: id.to_owned(),
         title: title.map(str::to_owned),
         replaces_parameters: true,
@@ -146,9 +150,9 @@ fn build_update(request: &Value, current_document: &Value, run: Option<&Run>) ->
         ..RunEdit::default()
     };
 
-    let entries = |member: &str| request[member].as_object().into_iter().flatten();
-    let removed_names = |member: &str| {
-        let names = request[format!("{member}ToRemove")].as_array().into_iter().flatten();
+    let entries = |field: &str| request[field].as_object().into_iter().flatten();
+    let removed_names = |field: &str| {
+        let names = request[format!("{field}ToRemove")].as_array().into_iter().flatten();
         names.filter_map(Value::as_str)
     };
 
@@ -163,75 +167,76 @@ fn build_update(request: &Value, current_document: &Value, run: Option<&Run>) ->
             }
         };
         let previous_value = &current_document["Parameters"][name];
-        let is_same =
+        let is_same_number =
             |kind: &str| previous_value[kind].as_f64().is_some_and(|it| typed_value[kind] == it);
-        if *previous_value != typed_value && !is_same("NumberValue") {
+        if *previous_value != typed_value && !is_same_number("NumberValue") {
             let type_override = Some(typed_value)
                 .filter(|typed_value| *typed_value != component::infer_parameter(&text));
-            log.details.insert(format!("{PARAMETER_PREFIX}{name}"), type_override.into());
-            log.parameters.insert(name.clone(), text);
+            edit.details.insert(format!("{PARAMETER_PREFIX}{name}"), type_override.into());
+            edit.parameters.insert(name.clone(), text);
         }
     }
 
     for name in removed_names("Parameters") {
-        log.parameters.remove(name);
-        log.removed_parameters.push(name.to_owned());
-        log.details.insert(format!("{PARAMETER_PREFIX}{name}"), Value::Null);
+        edit.parameters.remove(name);
+        edit.removed_parameters.push(name.to_owned());
+        edit.details.insert(format!("{PARAMETER_PREFIX}{name}"), Value::Null);
     }
 
-    for (member, prefix) in [("InputArtifacts", INPUT_PREFIX), ("OutputArtifacts", OUTPUT_PREFIX)] {
+    for (field, prefix) in [("InputArtifacts", INPUT_PREFIX), ("OutputArtifacts", OUTPUT_PREFIX)] {
         let is_new = |(name, artifact): &(&String, &Value)| {
-            current_document[member][name] != **artifact
+            current_document[field][name] != **artifact
                 && artifact["Value"] != format!("runs:/{id}/{name}")
         };
         let new_artifacts =
-            entries(member).filter(is_new).map(|(name, artifact)| (name.as_str(), artifact));
+            entries(field).filter(is_new).map(|(name, artifact)| (name.as_str(), artifact));
         for (name, artifact) in
-            new_artifacts.chain(removed_names(member).map(|name| (name, &Value::Null)))
+            new_artifacts.chain(removed_names(field).map(|name| (name, &Value::Null)))
         {
-            log.tags
+            edit.tags
                 .insert(format!("{prefix}{name}"), artifact["Value"].as_str().map(str::to_owned));
-            log.details.insert(format!("{prefix}{name}"), artifact["MediaType"].clone());
+            edit.details.insert(format!("{prefix}{name}"), artifact["MediaType"].clone());
         }
     }
 
     // A job's state and times come from the cluster, never from the client.
     if run.is_none_or(|run| run.kind == KIND_RUN) {
-        apply_state_change(request, run, &mut log)?;
+        apply_state_change(request, run, &mut edit)?;
     }
-    Ok(log)
+    Ok(edit)
 }
 
-fn apply_state_change(request: &Value, run: Option<&Run>, log: &mut RunEdit) -> Result<()> {
+fn apply_state_change(request: &Value, run: Option<&Run>, edit: &mut RunEdit) -> Result<()> {
     let start = get_timestamp(request, "StartTime")?;
     let end = get_timestamp(request, "EndTime")?;
     let verbatim_values = [start.into(), end.into(), request["MetadataProperties"].clone()];
     let verbatim_values =
         VERBATIM_FIELDS.iter().zip(verbatim_values).filter(|(_, value)| !value.is_null());
-    log.details
-        .extend(verbatim_values.map(|(member, value)| (format!("sagemaker.{member}"), value)));
+    edit.details
+        .extend(verbatim_values.map(|(field, value)| (format!("sagemaker.{field}"), value)));
 
     let status =
         jobs::STATUSES.iter().find(|(name, _)| request["Status"]["PrimaryStatus"] == *name);
     if status.is_some() {
-        log.details.insert(MESSAGE_KEY.to_owned(), get_str(&request["Status"], "Message").into());
+        edit.details.insert(MESSAGE_KEY.to_owned(), get_str(&request["Status"], "Message").into());
     }
 
-    // A component without a status is only descriptive, and must not appear to run forever.
+    // A new component without a status only holds metadata. Mark it as succeeded, so that it does
+    // not appear to run forever.
     let phase = status.and_then(|(_, phases)| phases.last().copied());
     let phase = phase.unwrap_or(run.map_or(Phase::Succeeded, |run| run.phase));
 
     let now = now_ms();
     let [start, end] = [start, end].map(|time| time.map(|seconds| (seconds * 1e3) as u64));
-    // Runs are listed by start time, so ignore a start close to the creation time to keep the order
-    // stable.
+    // Runs are listed by start time, and the client's imprecise time could reorder them. Use it
+    // only if it is clearly earlier than the creation time.
     let created_ms = run.map_or(now, |run| run.created_ms);
-    log.started_ms = start.filter(|start| start.saturating_add(CLOCK_TOLERANCE_MS) < created_ms);
+    edit.started_ms = start.filter(|start| start.saturating_add(CLOCK_TOLERANCE_MS) < created_ms);
     let ended_ms = end.or(run.and_then(|run| run.ended_ms.filter(|_| run.phase == phase)));
-    log.ended_ms = phase
+    edit.ended_ms = phase
         .is_terminal()
-        .then(|| ended_ms.unwrap_or(now).max(log.started_ms.unwrap_or(created_ms)));
-    log.started_ms = log.started_ms.or(run.is_none().then_some(now));
-    log.phase = (status.is_some() || run.is_none()).then_some(phase);
+        .then(|| ended_ms.unwrap_or(now).max(edit.started_ms.unwrap_or(created_ms)));
+    edit.started_ms = edit.started_ms.or(run.is_none().then_some(now));
+    edit.phase = (status.is_some() || run.is_none()).then_some(phase);
     Ok(())
 }

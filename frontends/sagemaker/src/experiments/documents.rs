@@ -17,7 +17,7 @@ pub(crate) const TRIAL_ARN_TYPE: &str = "experiment-trial";
 
 pub(crate) const COMPONENT_ARN_TYPE: &str = "experiment-trial-component";
 
-/// The details key that holds an experiment's display name.
+/// The key of the display name in an experiment's free-form `details` map.
 pub(crate) const DISPLAY_NAME_KEY: &str = "sagemaker.display-name";
 
 /// Builds the experiment for `DescribeExperiment` and `Search`.
@@ -48,8 +48,8 @@ pub(crate) fn audit_fields(user: &str, created_ms: u64, modified_ms: u64) -> Map
 }
 
 /// Returns the name that error messages use for an ARN resource type.
-pub(crate) fn type_name(kind: &str) -> &str {
-    match kind {
+pub(crate) fn type_name(arn_type: &str) -> &str {
+    match arn_type {
         EXPERIMENT_ARN_TYPE => "Experiment",
         TRIAL_ARN_TYPE => "Trial",
         COMPONENT_ARN_TYPE => "TrialComponent",
@@ -58,14 +58,14 @@ pub(crate) fn type_name(kind: &str) -> &str {
     }
 }
 
-pub(crate) fn not_found(kind: &str, name: &str) -> ApiError {
-    ApiError::new("ResourceNotFound", format!("{} '{name}' does not exist.", type_name(kind)))
+pub(crate) fn not_found(arn_type: &str, name: &str) -> ApiError {
+    ApiError::new("ResourceNotFound", format!("{} '{name}' does not exist.", type_name(arn_type)))
 }
 
 /// Creates the error for a duplicate name. The SDK looks for "already exists" and then loads the
 /// resource.
-pub(crate) fn already_exists(kind: &str, name: &str) -> ApiError {
-    ApiError::validation(format!("{} with name ({name}) already exists.", type_name(kind)))
+pub(crate) fn already_exists(arn_type: &str, name: &str) -> ApiError {
+    ApiError::validation(format!("{} with name ({name}) already exists.", type_name(arn_type)))
 }
 
 /// Converts a `ResourceNotFound` error to `None`.

@@ -19,7 +19,8 @@ const MAX_POINTS: usize = 1_000;
 /// AWS's limit per `BatchGetMetrics` request.
 const MAX_QUERIES: usize = 100;
 const MAX_VALUES_PER_QUERY: usize = 10_000;
-/// The curve variant for explicitly logged points, when a worker also captured the same metric.
+/// A metric can have two curves: one that the user logged and one that a worker captured. This is
+/// the `variant` of the logged curve.
 const LOGGED_VARIANT: &str = "logged";
 
 /// Returns the operation that a URL path refers to, if it belongs to this service.
@@ -58,15 +59,16 @@ fn bounded_array<'a>(request: &'a Value, member: &str, max_len: usize) -> Result
 async fn put_metrics(api: &ApiContext, request: &Value) -> Result<Value> {
     let data = bounded_array(request, "MetricData", MAX_POINTS)?;
     let run = runs::find(api, get_str(request, "TrialComponentName")).await?;
-    let last = run.tracking.metrics.iter().map(|(name, last)| (name.as_str(), last.step));
-    let mut last_steps: BTreeMap<&str, i64> = last.collect();
+    let latest = run.tracking.metrics.iter().map(|(name, latest)| (name.as_str(), latest.step));
+    let mut last_steps: BTreeMap<&str, i64> = latest.collect();
 
     let mut points = Vec::new();
     let mut errors = Vec::new();
     for (index, datum) in data.iter().enumerate() {
         let metric = get_str(datum, "MetricName");
         let step = match &datum["Step"] {
-            // Timestamps are whole seconds, so assign the next step to keep the points in order.
+            // Timestamps are whole seconds, too coarse to order the points, so assign the next
+            // step.
             Value::Null => {
                 Some(last_steps.get(metric).map_or(0, |last_step| last_step.saturating_add(1)))
             }
@@ -88,8 +90,8 @@ async fn put_metrics(api: &ApiContext, request: &Value) -> Result<Value> {
             .entry(metric)
             .and_modify(|last_step| *last_step = step.max(*last_step))
             .or_insert(step);
-        let measured = Measurement { step, time_ms: (time * 1e3).round() as i64, value };
-        points.push(LoggedPoint { metric: metric.to_owned(), measurement: measured });
+        let measurement = Measurement { step, time_ms: (time * 1e3).round() as i64, value };
+        points.push(LoggedPoint { metric: metric.to_owned(), measurement });
     }
 
     if !points.is_empty() {
@@ -220,14 +222,15 @@ pub(super) async fn add_summaries(
         return Ok(());
     }
 
+    // Keyed by run id, metric name and whether the user logged the points explicitly.
     let mut summaries: BTreeMap<(String, String, bool), RunningStats> = BTreeMap::new();
-    let mut run = String::new();
+    let mut current_run_id = String::new();
     let selection =
         CurveSelection { runs, detail: CurveDetail::Surviving, ..CurveSelection::default() };
     let read = api.client.read_metrics(&selection, |part| match part {
-        CurveMessage::Run(next_run) => run = next_run.id,
+        CurveMessage::Run(next_run) => current_run_id = next_run.id,
         CurveMessage::Curve(curve) => {
-            let key = (run.clone(), curve.metric, curve.variant == LOGGED_VARIANT);
+            let key = (current_run_id.clone(), curve.metric, curve.variant == LOGGED_VARIANT);
             let summary = summaries.entry(key).or_default();
             for point in curve.points.iter().filter(|point| point.value.is_finite()) {
                 summary.add(point.value);

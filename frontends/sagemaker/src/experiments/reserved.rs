@@ -1,8 +1,8 @@
 //! The keys under which a run stores its SageMaker trial component data, in its tags and in its
 //! details (a free-form JSON map).
 
-/// Followed by an input artifact's name. The tag with this key holds the URI, and the detail holds
-/// the media type.
+/// The key prefix for an input artifact; the artifact's name follows. Under this key, the tags hold
+/// the URI and the details hold the media type.
 pub(super) const INPUT_PREFIX: &str = "sagemaker.input.";
 
 /// The equivalent of `INPUT_PREFIX` for output artifacts.
@@ -20,14 +20,15 @@ pub(super) const MODIFIED_TIME_KEY: &str = "sagemaker.changed";
 /// The details key that marks a job whose component was deleted.
 pub(super) const DELETED_KEY: &str = "sagemaker.deleted";
 
-/// Followed by a parameter's name. The detail holds the typed value if the type cannot be inferred
-/// from the string.
+/// The details key prefix for a parameter; the parameter's name follows. The entry holds the typed
+/// value, and exists only if the type cannot be inferred from the string.
 pub(super) const PARAMETER_PREFIX: &str = "sagemaker.parameter.";
 
 /// Request fields that are stored unchanged, each under the details key `sagemaker.FIELD`.
 pub(super) const VERBATIM_FIELDS: [&str; 3] = ["StartTime", "EndTime", "MetadataProperties"];
 
-/// Followed by an artifact's name. The tag exposes the artifact's URI to the other frontends.
+/// The key prefix of the tag that exposes an artifact's URI to the other frontends. The artifact's
+/// name follows.
 pub(super) const ARTIFACT_TAG_PREFIX: &str = "sagemaker.artifact.";
 
 /// The tag in which MLflow stores a description.

@@ -33,16 +33,17 @@ pub(crate) async fn find(api: &ApiContext, name: &str) -> Result<Run> {
     let job = JOB_TYPES
         .iter()
         .find_map(|(job_type, suffix)| Some((job_type, lowercase_name.strip_suffix(suffix)?)));
-    let mut keys = vec![alias(name)];
+    // Look the run up by alias first, then by id, which is written `@id`.
+    let mut lookup_keys = vec![alias(name)];
     match job {
         Some((job_type, job)) => {
-            keys.extend(find_job_id(api, job_type, job).await?.map(|id| format!("@{id}")))
+            lookup_keys.extend(find_job_id(api, job_type, job).await?.map(|id| format!("@{id}")))
         }
-        None if to_record_name(name).is_ok() => keys.push(format!("@{lowercase_name}")),
+        None if to_record_name(name).is_ok() => lookup_keys.push(format!("@{lowercase_name}")),
         None => {}
     }
 
-    for key in keys {
+    for key in lookup_keys {
         if let Some(run) = none_if_not_found(api.client.run(&key).await)?.filter(is_match) {
             return Ok(run);
         }
@@ -64,9 +65,10 @@ pub(crate) async fn find_job_id(
 
 /// Returns the component name for the ARN of a component or a job.
 pub(crate) fn component_name_from_arn(arn: &str) -> Option<String> {
-    let (kind, name) = arn.rsplit(':').next()?.split_once('/')?;
-    let job = JOB_TYPES.iter().find(|(_, suffix)| suffix.strip_prefix("-aws-") == Some(kind));
-    let suffix = job.map(|(_, suffix)| *suffix).or((kind == COMPONENT_ARN_TYPE).then_some(""))?;
+    let (arn_type, name) = arn.rsplit(':').next()?.split_once('/')?;
+    let job = JOB_TYPES.iter().find(|(_, suffix)| suffix.strip_prefix("-aws-") == Some(arn_type));
+    let suffix =
+        job.map(|(_, suffix)| *suffix).or((arn_type == COMPONENT_ARN_TYPE).then_some(""))?;
     Some(format!("{name}{suffix}"))
 }
 
@@ -89,7 +91,7 @@ pub(super) fn is_created_by_sagemaker(run: &Run) -> bool {
 }
 
 /// Returns a job's type and the suffix of its component's name.
-pub(crate) fn job_kind(run: &Run) -> (&'static str, &'static str) {
+pub(crate) fn job_type_and_suffix(run: &Run) -> (&'static str, &'static str) {
     JOB_TYPES[usize::from(job_request(run).is_some_and(|it| it["ProcessingJobName"].is_string()))]
 }
 
@@ -104,7 +106,7 @@ pub(crate) fn component_name(run: &Run) -> String {
             .to_owned();
     }
 
-    let (job_type, suffix) = job_kind(run);
+    let (job_type, suffix) = job_type_and_suffix(run);
     format!(
         "{}{suffix}",
         job_request(run).map_or(&*run.id, |it| get_str(it, &format!("{job_type}JobName")))

@@ -41,6 +41,7 @@ pub(super) async fn handle_operation(
                 .apply::<Trial>(trial.name, &trial.spec, BTreeMap::new(), Precondition::Any)
                 .await?
         }
+        // `DeleteTrial`.
         _ => {
             let trial = find_including_empty(api, catalog, name).await?;
             if !member_runs(api, catalog, &trial, 1).await?.is_empty() {

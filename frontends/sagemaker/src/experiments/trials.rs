@@ -1,8 +1,8 @@
 //! Trials and their member runs.
 //!
-//! A run lists its trials in its details, with one entry per experiment. A run that is in an
-//! experiment but in none of its trials belongs to the default run group, a trial that needs no
-//! record.
+//! A run lists its trials in its `details` (a free-form JSON map), with one entry per experiment. A
+//! run that is in an experiment but in none of its trials belongs to the default run group. That
+//! group is an implicit trial and needs no record.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,8 @@ use crate::error::{ApiError, Result};
 use crate::resources::without_tags;
 use crate::values::{self, get_str, non_null_fields, to_record_id};
 
-/// Followed by an experiment id. The detail lists the run's trials in that experiment, as `,a,b,`.
+/// The details key prefix for a run's trials in one experiment; the experiment id follows. The
+/// value lists the trial names as `,a,b,`.
 const TRIALS_KEY_PREFIX: &str = "sagemaker.trials.";
 /// AWS's limit on trials per trial component.
 const MAX_TRIALS: usize = 500;
@@ -59,6 +60,8 @@ pub(super) fn trial_name(trial: &TrialRecord) -> &str {
     get_str(&trial.spec.request, "TrialName")
 }
 
+/// Returns whether the trial has a record. A trial's `status` is its modification time, which is 0
+/// for an implicit default run group.
 pub(super) fn is_stored(trial: &TrialRecord) -> bool {
     trial.status != 0
 }
@@ -86,7 +89,7 @@ pub(super) async fn find_including_empty(
     let stored_trial = stored_trial.filter(|trial| catalog.get(&trial.spec.experiment).is_some());
 
     let implicit_group = || {
-        let (name, experiment) = catalog.with_default_group(name).next()?;
+        let (name, experiment) = catalog.find_by_default_group(name).next()?;
         let request = json!({ "TrialName": default_group_name(name) });
         let spec = TrialSpec { experiment: experiment.id.clone(), request };
         let owner = experiment.user.clone();
@@ -117,7 +120,7 @@ pub(crate) async fn list_all(
     {
         let group = default_group_name(name);
         if !trials_by_id.contains_key(to_record_id(&group)?.as_str()) {
-            let record = none_if_not_found(find(&api.probing(), catalog, &group).await)?;
+            let record = none_if_not_found(find(&api.for_name_check(), catalog, &group).await)?;
             trials_by_id.extend(record.map(|trial| (trial.id.clone(), trial)));
         }
     }
@@ -201,7 +204,7 @@ pub(crate) fn trial_filters(
     let field = format!("details.{TRIALS_KEY_PREFIX}{id}");
     let mut filters = vec![vec![Condition::new(&field, Operator::Contains, format!(",{name},"))]];
 
-    for (_, experiment) in catalog.with_default_group(name) {
+    for (_, experiment) in catalog.find_by_default_group(name) {
         let field = format!("details.{TRIALS_KEY_PREFIX}{}", experiment.id);
         filters.push(vec![
             Condition::new("experiment", Operator::Equal, experiment.id.as_str()),
@@ -248,12 +251,13 @@ pub(super) async fn set_association(
     is_joining: bool,
 ) -> Result<()> {
     let name = trial_name(trial);
-    let id = trial.spec.experiment.as_str();
-    let key = format!("{TRIALS_KEY_PREFIX}{id}");
+    let trial_experiment_id = trial.spec.experiment.as_str();
+    let key = format!("{TRIALS_KEY_PREFIX}{trial_experiment_id}");
 
     loop {
-        let other_trials = explicit_trials(&run)
-            .filter(|(experiment_id, it)| *experiment_id == id && !it.eq_ignore_ascii_case(name));
+        let other_trials = explicit_trials(&run).filter(|(experiment_id, it)| {
+            *experiment_id == trial_experiment_id && !it.eq_ignore_ascii_case(name)
+        });
         let names: Vec<&str> =
             other_trials.map(|(_, it)| it).chain(is_joining.then_some(name)).collect();
         if names.len() > MAX_TRIALS {
@@ -262,28 +266,32 @@ pub(super) async fn set_association(
         }
 
         let previous_value = run.tracking.details.get(&key).cloned().unwrap_or_default();
-        // A run that MLflow or `cluster` has put into the experiment returns to the default group.
-        let leaves_experiment = catalog.with_default_group(name).any(|(_, it)| it.id == id)
-            || (runs::is_created_by_sagemaker(&run) && !previous_value.is_null());
-        let experiment = if is_joining {
-            Some(id).filter(|_| run.experiment == DEFAULT_EXPERIMENT)
+        // Removing a run from its last trial can also remove it from the experiment. A run that
+        // MLflow or the CLI put into the experiment stays there instead, and returns to the default
+        // group.
+        let leaves_experiment =
+            catalog.find_by_default_group(name).any(|(_, it)| it.id == trial_experiment_id)
+                || (runs::is_created_by_sagemaker(&run) && !previous_value.is_null());
+        let new_experiment = if is_joining {
+            Some(trial_experiment_id).filter(|_| run.experiment == DEFAULT_EXPERIMENT)
         } else {
             let mut experiment_ids = explicit_trials(&run).map(|(other, _)| other);
-            let next_experiment =
-                experiment_ids.find(|other| *other != id && catalog.get(other).is_some());
-            Some(next_experiment.unwrap_or(DEFAULT_EXPERIMENT))
-                .filter(|_| leaves_experiment && names.is_empty() && run.experiment == id)
+            let next_experiment = experiment_ids
+                .find(|other| *other != trial_experiment_id && catalog.get(other).is_some());
+            Some(next_experiment.unwrap_or(DEFAULT_EXPERIMENT)).filter(|_| {
+                leaves_experiment && names.is_empty() && run.experiment == trial_experiment_id
+            })
         };
 
         let list = (!names.is_empty()).then(|| format!(",{},", names.join(",")));
-        let log = RunEdit {
+        let edit = RunEdit {
             run: run.id.clone(),
-            experiment: experiment.map(str::to_owned),
+            experiment: new_experiment.map(str::to_owned),
             expected_details: [(key.clone(), previous_value.clone())].into(),
             details: [(key.clone(), list.into())].into(),
             ..RunEdit::default()
         };
-        match api.client.log_run(log).await {
+        match api.client.log_run(edit).await {
             // Another request changed the list first, so reload and retry.
             Err(conflict @ ClientError::Conflict(_)) => {
                 run = api.client.run(&format!("@{}", run.id)).await?;
@@ -315,28 +323,29 @@ impl ExperimentAssignment {
         }
 
         let mut catalog = ExperimentCatalog::read(api).await?;
-        let mut id = None;
+        let mut experiment_id = None;
         if let Some(name) = config["ExperimentName"].as_str() {
             if catalog.find_by_name(name).is_err() {
                 let result = super::create(api, name, &Value::Null).await;
                 catalog = ExperimentCatalog::read(api).await?;
+                // Ignore the error if a concurrent request created the experiment.
                 result.or_else(|error| catalog.find_by_name(name).map(drop).map_err(|_| error))?;
             }
-            id = Some(catalog.find_by_name(name)?.1.id.clone());
+            experiment_id = Some(catalog.find_by_name(name)?.1.id.clone());
         }
 
         let mut run = None;
         if let Some(name) = config["RunName"].as_str() {
             run = none_if_not_found(runs::find(api, name).await)?;
-            id = id.or(run.as_ref().map(|run| run.experiment.clone()));
+            experiment_id = experiment_id.or(run.as_ref().map(|run| run.experiment.clone()));
         }
 
         let mut trial = None;
         if let Some(name) = config["TrialName"].as_str() {
-            if none_if_not_found(find_including_empty(&api.probing(), &catalog, name).await)?
+            if none_if_not_found(find_including_empty(&api.for_name_check(), &catalog, name).await)?
                 .is_none()
             {
-                let id = id.as_deref().unwrap_or(DEFAULT_EXPERIMENT);
+                let id = experiment_id.as_deref().unwrap_or(DEFAULT_EXPERIMENT);
                 let result = create(api, id, &json!({ "TrialName": name })).await;
                 result.map(drop).or_else(|error| {
                     if error == already_exists(TRIAL_ARN_TYPE, name) { Ok(()) } else { Err(error) }
@@ -345,14 +354,14 @@ impl ExperimentAssignment {
 
             let record = find_including_empty(api, &catalog, name).await?;
             if let Some(requested_experiment) = config["ExperimentName"].as_str()
-                && id.as_ref() != Some(&record.spec.experiment)
+                && experiment_id.as_ref() != Some(&record.spec.experiment)
             {
                 let message = format!(
                     "Trial '{name}' belongs to another experiment than '{requested_experiment}'."
                 );
                 return Err(ApiError::validation(message));
             }
-            id = Some(record.spec.experiment.clone());
+            experiment_id = Some(record.spec.experiment.clone());
             trial = Some(record);
         }
 
@@ -362,7 +371,11 @@ impl ExperimentAssignment {
                 .map(|(_, it)| it.title.clone())
                 .ok_or_else(|| not_found(EXPERIMENT_ARN_TYPE, &id))
         };
-        Ok(Self { experiment: id.map(title).transpose()?, run: run.map(|run| run.id), trial })
+        Ok(Self {
+            experiment: experiment_id.map(title).transpose()?,
+            run: run.map(|run| run.id),
+            trial,
+        })
     }
 
     /// Adds the job to the assigned trial, if there is one.

@@ -1,6 +1,6 @@
-//! The subset of Athena needed to query the feature store. A query runs as a command and writes its
-//! result as a CSV file to a bucket. The tables are the feature groups, plus tables defined by
-//! earlier queries.
+//! The subset of Athena needed to query the feature store. A query runs as a command (a program
+//! that the cluster runs on a worker) and writes its result as a CSV file to a bucket. The tables
+//! are the feature groups, plus tables defined by earlier queries.
 //!
 //! Follows botocore's `athena` service model.
 
@@ -134,6 +134,7 @@ async fn start_query(api: &ApiContext, caller: &ApiCaller, request: &Value) -> R
     rejection.map_or(Ok(()), |message| Err(ApiError::validation(message)))?;
 
     let response = json!({ "QueryExecutionId": id });
+    // A retried request finds the query that it already started.
     if find(api, &id).await.is_ok() {
         return Ok(response);
     }
@@ -141,22 +142,24 @@ async fn start_query(api: &ApiContext, caller: &ApiCaller, request: &Value) -> R
     let task =
         json!({ "do": "athena", "sql": sql, "file": format!("{id}.csv"), "request": request });
     let groups = api.client.feature_groups().await?;
-    let mut work = OfflineTask { task, output: Some(output.to_owned()), ..OfflineTask::default() };
+    let mut offline_task =
+        OfflineTask { task, output: Some(output.to_owned()), ..OfflineTask::default() };
     let mut tags = BTreeMap::new();
     if let Some((_, [name, location])) = CREATE_TABLE_REGEX.captures(sql).map(|it| it.extract()) {
         if !api.options.buckets.can_write_to(location) {
             let message = format!("LOCATION {location:.200}: there is no such bucket here");
             return Err(ApiError::validation(message));
         }
-        work.task["location"] = location.into();
+        offline_task.task["location"] = location.into();
         tags.insert(TABLE_TAG.to_owned(), name.to_lowercase());
     } else {
-        work.groups = groups_named_in_sql(sql, &groups);
-        work.task["tables"] = json!(find_table_definitions(api, sql, &mut work.channels).await?);
+        offline_task.groups = groups_named_in_sql(sql, &groups);
+        offline_task.task["tables"] =
+            json!(find_table_definitions(api, sql, &mut offline_task.channels).await?);
     }
 
     let name = to_record_name(&format!("query-{id}"))?;
-    let command = api.client.offline_command(&api.options.store, name, work).await?;
+    let command = api.client.offline_command(&api.options.store, name, offline_task).await?;
     match api.client.submit(&CommandSpec { tags, ..command }).await {
         Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Ok(response),
         Err(error) => Err(error.into()),
@@ -167,8 +170,8 @@ fn referenced_tables(sql: &str) -> BTreeSet<String> {
     TABLE_REFERENCE_REGEX.captures_iter(sql).map(|it| it[1].to_lowercase()).collect()
 }
 
-/// Returns the `CREATE` statements of the tables that `sql` uses, keyed by the channel that is
-/// added for each table's files.
+/// Looks up the tables that `sql` uses and adds an input channel for each table's files to
+/// `channels`. Returns the tables' `CREATE` statements, keyed by channel name.
 async fn find_table_definitions(
     api: &ApiContext,
     sql: &str,
@@ -214,7 +217,7 @@ async fn stop(api: &ApiContext, id: &str) -> Result<Value> {
     Ok(json!({}))
 }
 
-fn state_of(query: &Workload<WorkloadSpec>) -> &'static str {
+fn athena_state(query: &Workload<WorkloadSpec>) -> &'static str {
     match jobs::reported_phase(query) {
         Phase::Queued => "QUEUED",
         Phase::Succeeded => "SUCCEEDED",
@@ -224,11 +227,11 @@ fn state_of(query: &Workload<WorkloadSpec>) -> &'static str {
     }
 }
 
-/// Returns a page from the command's own copy of the result. The first row holds the column names,
-/// and the page token is a byte offset.
+/// Returns one page of the result. It is read from the command's saved files rather than from
+/// `OutputLocation`. The first row holds the column names, and the page token is a byte offset.
 async fn get_results(api: &ApiContext, id: &str, request: &Value) -> Result<Value> {
     let query = find(api, id).await?;
-    let state = state_of(&query);
+    let state = athena_state(&query);
     if state != "SUCCEEDED" {
         return Err(ApiError::validation(format!("The query has no results: it is {state}.")));
     }
@@ -248,7 +251,7 @@ async fn get_results(api: &ApiContext, id: &str, request: &Value) -> Result<Valu
         return Err(ApiError::validation("The result is only at the OutputLocation now."));
     };
 
-    let number = |name: &str, default: u64, max: u64| {
+    let parse_bounded_field = |name: &str, default: u64, max: u64| {
         let raw_value = &request[name];
         let value = raw_value.as_u64().or_else(|| raw_value.as_str()?.parse().ok());
         match value.filter(|number| (1..=max).contains(number)) {
@@ -259,15 +262,16 @@ async fn get_results(api: &ApiContext, id: &str, request: &Value) -> Result<Valu
             value => Ok(value.unwrap_or(default)),
         }
     };
-    let count = number("MaxResults", MAX_PAGE_ROWS, MAX_PAGE_ROWS)?;
-    let start = number("NextToken", 0, file.bytes.saturating_sub(1))?;
+    let max_rows = parse_bounded_field("MaxResults", MAX_PAGE_ROWS, MAX_PAGE_ROWS)?;
+    let start = parse_bounded_field("NextToken", 0, file.bytes.saturating_sub(1))?;
 
     let range = start..file.bytes.min(start + MAX_PAGE_BYTES);
     let (rows, bytes) = match range.is_empty() {
         true => (Vec::new(), 0),
-        false => {
-            rows::parse_page(&store.get_range(&file.key, range, file.bytes).await?, count as usize)
-        }
+        false => rows::parse_page(
+            &store.get_range(&file.key, range, file.bytes).await?,
+            max_rows as usize,
+        ),
     };
 
     let next_offset = start + bytes as u64;
@@ -297,28 +301,28 @@ async fn describe(api: &ApiContext, id: &str) -> Result<Value> {
     }
 
     let store = api.store()?;
-    let state = &query.status;
+    let workload_status = &query.status;
     let task = match &query.spec {
         WorkloadSpec::Command(command) => offline::read_task(&store, command).await?,
         _ => Value::Null,
     };
 
-    let state_name = state_of(&query);
-    let mut status =
-        json!({ "State": state_name, "SubmissionDateTime": to_epoch_seconds(state.submitted_ms) });
+    let state_name = athena_state(&query);
+    let mut status = json!({ "State": state_name, "SubmissionDateTime": to_epoch_seconds(workload_status.submitted_ms) });
     let mut statistics = json!({});
-    if let Some(end) = state.ended_ms.filter(|_| has_finished(&query)) {
+    if let Some(end) = workload_status.ended_ms.filter(|_| has_finished(&query)) {
         status["CompletionDateTime"] = to_epoch_seconds(end);
-        statistics["TotalExecutionTimeInMillis"] = end.saturating_sub(state.submitted_ms).into();
+        statistics["TotalExecutionTimeInMillis"] =
+            end.saturating_sub(workload_status.submitted_ms).into();
     }
     if state_name == "FAILED" {
         let saved_files = FileTree::load_saved(&store, &query.id).await?;
         let error = offline::read_summary(&store, &saved_files).await?.and_then(|it| it.error);
         let fallback_reason =
-            || format!("{}; `cluster logs {}` shows more", state.reason, query.name);
+            || format!("{}; `cluster logs {}` shows more", workload_status.reason, query.name);
         status["StateChangeReason"] = error.unwrap_or_else(fallback_reason).into();
     } else if state_name == "QUEUED" {
-        status["StateChangeReason"] = json!(state.reason);
+        status["StateChangeReason"] = json!(workload_status.reason);
     }
 
     let request = &task["request"];

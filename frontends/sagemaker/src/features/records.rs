@@ -72,9 +72,9 @@ async fn route(api: &ApiContext, head: &Parts, body: &[u8]) -> JsonResult {
         ("POST", "BatchWriteRecord") => return batch_write(api, &request, idempotency_key).await,
         ("POST", "ListRecords") => return list(api, group, &request).await,
         ("GET", "") => {
-            let names = query_values("FeatureName").into_iter().cloned().collect();
+            let feature_names = query_values("FeatureName").into_iter().cloned().collect();
             let with_expiry = query_value("ExpirationTimeResponse") == "Enabled";
-            let records = read_records(api, group, vec![id], names, with_expiry).await?;
+            let records = read_records(api, group, vec![id], feature_names, with_expiry).await?;
             return Ok(records.into_iter().flatten().next().unwrap_or_else(|| json!({})));
         }
         ("PUT", "") => parse_put(&request)?,
@@ -85,7 +85,7 @@ async fn route(api: &ApiContext, head: &Parts, body: &[u8]) -> JsonResult {
             if changes.insert(group.spec.identifier, id.clone()).is_some_and(|it| it != id) {
                 return Err(ApiError::validation("The identifier of a record cannot be changed."));
             }
-            WriteBatch { update: vec![changes], ..write_options(&request)? }
+            WriteBatch { update: vec![changes], ..empty_write_batch(&request)? }
         }
         ("DELETE", "") => {
             let hard = match query_value("DeletionMode").as_str() {
@@ -98,7 +98,7 @@ async fn route(api: &ApiContext, head: &Parts, body: &[u8]) -> JsonResult {
             let delete = vec![RecordDeletion { id, event_time: query_value("EventTime"), hard }];
             WriteBatch {
                 delete,
-                ..write_options(&json!({ "TargetStores": query_values("TargetStores") }))?
+                ..empty_write_batch(&json!({ "TargetStores": query_values("TargetStores") }))?
             }
         }
         (method, _) => {
@@ -121,7 +121,7 @@ fn invalid_value(member: &str, actual: &str, expected: &str) -> ApiError {
 }
 
 /// Returns an empty write batch with the request's target stores and TTL.
-fn write_options(request: &Value) -> Result<WriteBatch> {
+fn empty_write_batch(request: &Value) -> Result<WriteBatch> {
     let stores = array_items(&request["TargetStores"]);
     if let Some(other) = stores.iter().find(|it| *it != "OnlineStore" && *it != "OfflineStore") {
         let other = other.as_str().unwrap_or_default();
@@ -143,7 +143,7 @@ fn write_options(request: &Value) -> Result<WriteBatch> {
 fn parse_put(request: &Value) -> Result<WriteBatch> {
     let record = serde_json::value::to_raw_value(&parse_values(&request["Record"])?);
     let record = record.map_err(|error| ApiError::validation(error.to_string()))?;
-    Ok(WriteBatch { put: vec![record], ..write_options(request)? })
+    Ok(WriteBatch { put: vec![record], ..empty_write_batch(request)? })
 }
 
 fn parse_values(record: &Value) -> Result<FeatureValues> {
@@ -197,11 +197,12 @@ async fn read_records(
     api: &ApiContext,
     group: &str,
     ids: Vec<String>,
-    names: Vec<String>,
+    feature_names: Vec<String>,
     with_expiry: bool,
 ) -> Result<Vec<Option<Value>>> {
     let group = find(api, group).await?;
-    let stored_records = api.client.read_features(display_title(&group), ids, names).await?;
+    let stored_records =
+        api.client.read_features(display_title(&group), ids, feature_names).await?;
     Ok(stored_records
         .iter()
         .map(|stored_record| Some(record_response(&group, stored_record.as_ref()?, with_expiry)))
@@ -286,11 +287,11 @@ async fn batch_write(
     let mut errors = Vec::new();
 
     // Write sequentially, because the later write wins when event times are equal.
-    for (number, entry) in entries.iter().enumerate() {
+    for (index, entry) in entries.iter().enumerate() {
         let write = async {
             let writes = parse_put(entry)?;
             let idempotency_key =
-                idempotency_key.map(|idempotency_key| format!("{idempotency_key}-{number}"));
+                idempotency_key.map(|idempotency_key| format!("{idempotency_key}-{index}"));
             let ttl_seconds = writes.ttl_seconds.or(default_ttl);
             let group = name_from_arn(get_str(entry, "FeatureGroupName"));
             let writes = WriteBatch { idempotency_key, ttl_seconds, ..writes };

@@ -1,5 +1,6 @@
-//! Invokes a Lambda function for a client or a pipeline step. The invocation is a command workload
-//! that runs `python/cohort/function` and saves the response.
+//! Invokes a Lambda function for a client or a pipeline step. Each invocation is a command (a
+//! program that the cluster runs on a worker). It runs `python/cohort/function` and saves the
+//! response.
 
 use api::Name;
 use api::records::{Phase, Workload};

@@ -32,8 +32,8 @@ const MAX_PROPERTIES_BYTES: u64 = 1 << 20;
 const CUSTOM_IMAGE_HINT: &str =
     "or deploy an image of your own: see \"Other architectures\" in docs/guides/language-models.md";
 
-/// This list and the following ones each hold the aliases of one setting. The first alias that is
-/// set wins.
+/// The alternative variable names for the model ID. In this list and the alias lists below, the
+/// first variable that is set wins.
 const MODEL_VARIABLES: [&str; 3] = ["OPTION_MODEL_ID", "HF_MODEL_ID", "MODEL_ID"];
 const REVISION_VARIABLES: [&str; 4] =
     ["OPTION_REVISION", "HF_MODEL_REVISION", "HF_REVISION", "REVISION"];
@@ -76,7 +76,8 @@ const IGNORED_DJL_OPTIONS: &str = "ASYNC_MODE BLOCK_SIZE CPU_OFFLOAD_GB_PER_GPU 
 pub(super) struct TextGenerationSettings(BTreeMap<String, String>);
 
 impl TextGenerationSettings {
-    /// Returns `None` for any other image. A copy of the image outside ECR runs unmodified.
+    /// Returns `None` unless the container uses a TGI or DJL image from ECR. A copy of the image in
+    /// another registry runs unmodified.
     pub(super) fn from_container(container: &Value) -> Option<Self> {
         let (registry, name) = get_str(container, "Image").rsplit_once('/')?;
         let format =
@@ -104,7 +105,8 @@ impl TextGenerationSettings {
     /// Rejects unsupported settings and returns the requested weight type.
     fn validate(&self) -> Result<Option<&'static str>> {
         let unsupported_error = |name: &str, value: &str| {
-            // Any other value may be a secret, and messages reach logs.
+            // Show only the values of known variables. Other values may be secrets, and error
+            // messages are logged.
             let is_safe_to_log = [&RESTRICTED_VARIABLES[..], &QUANTIZE_VARIABLES, &DTYPE_VARIABLES]
                 .concat()
                 .contains(&name);
@@ -242,13 +244,13 @@ pub(super) fn model_s3_uri(container: &Value) -> Option<&str> {
     Some(get_str(&container["Environment"], name).trim()).filter(|uri| is_object_uri(uri))
 }
 
-/// Puts the plaintext Hub tokens into TGI and DJL containers. Other containers keep their tokens
-/// sealed, because their environment ends up in the model record.
+/// Puts the plaintext Hugging Face Hub tokens into TGI and DJL containers. Other containers keep
+/// their tokens sealed (encrypted), because their environment ends up in the model record.
 pub(super) fn unseal_hub_tokens(request: &mut Value, plaintext_tokens: &BTreeMap<String, Secret>) {
     let unseal = |container: &mut Value| {
         if TextGenerationSettings::from_container(container).is_some() {
-            hub_tokens::decrypt_all(container, |_, digits| {
-                Some(plaintext_tokens.get(digits)?.reveal().into())
+            hub_tokens::decrypt_all(container, |_, ciphertext| {
+                Some(plaintext_tokens.get(ciphertext)?.reveal().into())
             });
         }
     };
@@ -295,23 +297,24 @@ pub(super) async fn import_text_model(
         ["fetched", "converted"].map(|name| work_dir.path().join(name));
     [&download_dir, &output_dir].into_iter().try_for_each(fs::create_dir)?;
 
-    let id = settings.first_value(&MODEL_VARIABLES).unwrap_or(MODEL_FOLDER.into());
-    let source = if is_object_uri(&id) {
-        // The cluster reads buckets with its own permissions, and only the URIs in the request were
-        // authorized.
-        if requested_model_id.as_ref() != Some(&id) {
+    let model_id = settings.first_value(&MODEL_VARIABLES).unwrap_or(MODEL_FOLDER.into());
+    let source = if is_object_uri(&model_id) {
+        // Reject a URI that came from the properties file. Only the URIs in the request were
+        // authorized, and the cluster would read this one with its own permissions.
+        if requested_model_id.as_ref() != Some(&model_id) {
             return Err(ApiError::validation(format!(
                 "{PROPERTIES_FILE} names a model in S3: remove that line, and set HF_MODEL_ID to its URI"
             )));
         }
-        download_and_unpack(options, &id, &download_dir).await?;
+        download_and_unpack(options, &model_id, &download_dir).await?;
         reject_escaping_symlinks(&download_dir, &download_dir.canonicalize()?)?;
         LanguageModelSource::Folder(download_dir)
-    } else if id.starts_with('/') {
+    } else if model_id.starts_with('/') {
         let has_no_traversal = |relative_path: &&Path| {
             relative_path.components().all(|it| matches!(it, Component::Normal(_)))
         };
-        let relative_path = Path::new(&id).strip_prefix(MODEL_FOLDER).ok().filter(has_no_traversal);
+        let relative_path =
+            Path::new(&model_id).strip_prefix(MODEL_FOLDER).ok().filter(has_no_traversal);
         let path = relative_path
             .map(|relative_path| data_dir.join(relative_path).components().as_path().to_owned());
         let has_content = |path: &PathBuf| {
@@ -319,7 +322,7 @@ pub(super) async fn import_text_model(
         };
         LanguageModelSource::Folder(path.filter(has_content).ok_or_else(|| {
             ApiError::validation(format!(
-                "there is no model at `{id:.200}`: set HF_MODEL_ID to a name on the hub, to s3://BUCKET/PREFIX/, \
+                "there is no model at `{model_id:.200}`: set HF_MODEL_ID to a name on the hub, to s3://BUCKET/PREFIX/, \
                  or to {MODEL_FOLDER} with model data"
             ))
         })?)
@@ -330,7 +333,7 @@ pub(super) async fn import_text_model(
             let message = "the token of the hub is a secret of another project or cluster: give the token itself";
             return Err(ApiError::validation(message));
         }
-        LanguageModelSource::Hub { name: id, revision, token, cache: download_dir }
+        LanguageModelSource::Hub { name: model_id, revision, token, cache: download_dir }
     };
 
     let folder = match source {
@@ -372,19 +375,24 @@ pub(super) async fn import_text_model(
     environment.retain(|name, _| name == FORMAT_VARIABLE || FORWARDED_VARIABLES.contains(&&**name));
 
     if !folder.join(keys::MODEL_DESCRIPTOR).exists() {
+        // The built-in engine does not support this model, so serve it with Python. `true` marks it
+        // as generative.
         let mut program = python::hub::serving_command(name.clone(), true);
         environment.extend(weight_type.map(|it| ("COHORT_WEIGHTS".to_owned(), it.to_owned())));
         environment.extend(trust_remote_code.map(|it| ("HF_TRUST_REMOTE_CODE".to_owned(), it)));
         program.environment.extend(environment);
-        let fact = store::import_model(&store, &folder, key).await?;
+        let stored_artifact = store::import_model(&store, &folder, key).await?;
         return Ok(ModelFiles {
             algorithm: String::new(),
-            artifact: ModelArtifact { program: Some(program.into()), ..fact },
+            artifact: ModelArtifact { program: Some(program.into()), ..stored_artifact },
         });
     }
 
-    let fact = import_native_model(&store, name, key, &folder, ALGORITHM).await?;
-    Ok(ModelFiles { algorithm: ALGORITHM.into(), artifact: ModelArtifact { environment, ..fact } })
+    let stored_artifact = import_native_model(&store, name, key, &folder, ALGORITHM).await?;
+    Ok(ModelFiles {
+        algorithm: ALGORITHM.into(),
+        artifact: ModelArtifact { environment, ..stored_artifact },
+    })
 }
 
 /// Lists a folder's entries, skipping hidden files.

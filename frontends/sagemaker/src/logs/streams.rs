@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
 
-/// Each component and endpoint has its own log group, whereas jobs share groups.
+/// Each inference component and endpoint has its own log group, whereas jobs share groups.
 const COMPONENT_GROUP_PREFIX: &str = "/aws/sagemaker/InferenceComponents/";
 const ENDPOINT_GROUP_PREFIX: &str = "/aws/sagemaker/Endpoints/";
 /// The maximum number of jobs whose streams one request may cover.

@@ -28,6 +28,8 @@ const MISSING_DATA_TREATMENTS: [(&str, MissingDataPolicy); 4] = [
     ("breaching", MissingDataPolicy::Breaching),
     ("notBreaching", MissingDataPolicy::NotBreaching),
 ];
+/// The values of `EvaluateLowSampleCountPercentile`, and whether each ignores periods with few
+/// samples.
 const LOW_SAMPLE_COUNT_OPTIONS: [(&str, bool); 2] = [("evaluate", false), ("ignore", true)];
 /// The `PutMetricAlarm` fields that request unsupported alarm types.
 const UNSUPPORTED_FIELDS: [&str; 7] = [
@@ -167,13 +169,16 @@ fn build_alarm_spec(request: &Value) -> Result<AlarmSpec> {
         value.ok_or_else(|| missing_number(field))
     };
 
-    let name = match (request["Statistic"].as_str(), request["ExtendedStatistic"].as_str()) {
-        (Some(name), None) | (None, Some(name)) => name,
-        _ => return Err(ApiError::validation("expected either Statistic or ExtendedStatistic")),
-    };
+    let statistic_name =
+        match (request["Statistic"].as_str(), request["ExtendedStatistic"].as_str()) {
+            (Some(name), None) | (None, Some(name)) => name,
+            _ => {
+                return Err(ApiError::validation("expected either Statistic or ExtendedStatistic"));
+            }
+        };
     let rule = AlarmRule {
         metric: parse_metric(request, request),
-        statistic: parse_statistic(name)?,
+        statistic: parse_statistic(statistic_name)?,
         period_seconds: read_count("Period")?.into(),
         periods: read_count("EvaluationPeriods")?,
         breaches: request
@@ -255,7 +260,7 @@ fn describe_alarm(caller: &ApiCaller, alarm: &AlarmRecord) -> Value {
     let AlarmSpec { description, rule, actions, .. } = &alarm.spec;
     let status = &alarm.status;
     let mut response = rule.as_ref().map_or(json!({}), |rule| metric_to_json(&rule.metric));
-    let problem =
+    let read_error_suffix =
         status.read_error.as_ref().map(|reason| format!("; cannot read the metric: {reason}"));
     let mut fields = vec![
         ("AlarmName", json!(name)),
@@ -270,7 +275,10 @@ fn describe_alarm(caller: &ApiCaller, alarm: &AlarmRecord) -> Value {
         ("OKActions", json!(actions.ok)),
         ("InsufficientDataActions", json!(actions.insufficient_data)),
         ("StateValue", json!(status.state)),
-        ("StateReason", json!(format!("{}{}", status.reason, problem.unwrap_or_default()))),
+        (
+            "StateReason",
+            json!(format!("{}{}", status.reason, read_error_suffix.unwrap_or_default())),
+        ),
         ("StateUpdatedTimestamp", to_epoch_seconds(status.changed_ms)),
         ("StateTransitionedTimestamp", to_epoch_seconds(status.changed_ms)),
     ];

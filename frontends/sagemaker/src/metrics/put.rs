@@ -132,7 +132,8 @@ fn parse_samples(datum: &Value) -> Result<Vec<(f64, f64)>, String> {
                 );
             }
 
-            // Zero-weight points preserve the minimum and maximum.
+            // Add the minimum and maximum with a count of zero, so that they do not affect the sum
+            // or the sample count.
             Ok(vec![(mean.min(max).max(min), count), (min, 0.0), (max, 0.0)])
         }
         _ => Err("expected exactly one of Value, Values and StatisticValues".into()),

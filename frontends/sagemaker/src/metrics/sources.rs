@@ -52,16 +52,17 @@ pub(super) async fn fill_from_logs(
     metric: &str,
     periods: &mut PeriodSeries,
 ) -> Result<()> {
-    // Jobs from older releases recorded no points, and the cluster does not treat `step` as a
-    // metric.
+    // The log is the only source if the job has no time series, if it comes from an older release
+    // that recorded no points, if the metric is `step` (which is not recorded as a metric), or if
+    // only the user's regex defines the metric.
     let is_legacy_job = periods.gaps.iter().any(|gap| gap.rank.is_none() && gap.generation == 1);
     let job = try_find_job(api, Metric::JOB_DIMENSION, job).await?;
-    let is_only_logged = job.as_ref().is_some_and(|job| {
+    let is_only_in_logs = job.as_ref().is_some_and(|job| {
         built_in::user_metric_patterns(&job.spec).any(|(name, _)| name == metric)
             && !["train:loss", "train:accuracy", "validation:loss", "validation:accuracy"]
                 .contains(&metric)
     });
-    if periods.has_curves && !is_legacy_job && metric != "step" && !is_only_logged {
+    if periods.has_curves && !is_legacy_job && metric != "step" && !is_only_in_logs {
         return Ok(());
     }
     let Some((pattern, job)) = job.and_then(|job| Some((metric_regex(api, &job, metric)?, job)))
@@ -81,6 +82,7 @@ pub(super) async fn fill_from_logs(
         let capture =
             pattern.captures(&line.text).and_then(|captures| captures.get(1).or(captures.get(0)));
         let value = capture.and_then(|text| text.as_str().trim().parse().ok());
+        // A `gap` line is a placeholder for missing output, not something that the job printed.
         if let Some(value) = value.filter(|_| line.stream != "gap") {
             periods.add(line.time_ms, value);
         }
@@ -108,10 +110,10 @@ pub(super) async fn list_job_metrics(api: &ApiContext, name: &str) -> Result<Vec
     };
     let Some(job) = job else { return Ok(Vec::new()) };
 
-    let names = api.client.curve_names(name).await?;
+    let curve_names = api.client.curve_names(name).await?;
     let mut metric_names: Vec<_> =
-        names.iter().filter(|name| !name.starts_with("system:")).collect();
-    if names.is_empty() {
+        curve_names.iter().filter(|name| !name.starts_with("system:")).collect();
+    if curve_names.is_empty() {
         metric_names.extend(
             job.status.metrics.keys().filter(|name| metric_regex(api, &job, name).is_some()),
         );
@@ -123,7 +125,7 @@ pub(super) async fn list_job_metrics(api: &ApiContext, name: &str) -> Result<Vec
         .collect();
     for host_number in 1..=job.status.peak_ranks {
         let host = format!("{name}/algo-{host_number}");
-        let usage = usage_metrics_for_curves(&names).into_iter();
+        let usage = usage_metrics_for_curves(&curve_names).into_iter();
         metrics.extend(
             usage.map(|usage| Metric::new(namespace, usage, &[(Metric::HOST_DIMENSION, &host)])),
         );

@@ -46,6 +46,7 @@ pub(super) async fn handle_operation(
         }] }));
     }
 
+    // `UpdateMonitoringAlert`.
     if request[ALERT_NAME_FIELD] != name {
         return Err(not_found("Monitoring Alert", get_str(request, ALERT_NAME_FIELD)));
     }
@@ -95,6 +96,7 @@ async fn list_alert_history(api: &ApiContext, request: &Value) -> Result<Value> 
         "MonitoringAlertHistory",
         entries,
         request["SortOrder"] == "Ascending",
+        // The default page size.
         100,
     )
 }

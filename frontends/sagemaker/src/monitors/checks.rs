@@ -1,5 +1,5 @@
-//! Implements the `QualityCheck` and `ClarifyCheck` pipeline steps. Each runs as an analysis record
-//! whose command is the step's processing job.
+//! Implements the `QualityCheck` and `ClarifyCheck` pipeline steps. Each is stored as an analysis:
+//! a record that runs the step's processing job and holds its outcome.
 
 use api::protocol::command::ApplyRequest;
 use client::Optional;
@@ -110,7 +110,7 @@ pub(crate) async fn build_check_analysis(
         None => Value::Null,
     };
 
-    let output = get_str(&request["ProcessingOutputConfig"]["Outputs"][0]["S3Output"], "S3Uri")
+    let output_uri = get_str(&request["ProcessingOutputConfig"]["Outputs"][0]["S3Output"], "S3Uri")
         .trim_end_matches('/');
     let name = get_str(request, "ProcessingJobName");
     let mut properties = json!(non_null_fields(json!({
@@ -119,16 +119,17 @@ pub(crate) async fn build_check_analysis(
         "SkipCheck": skip_check,
         "RegisterNewBaseline": register_new_baseline,
         "CheckJobArn": caller.arn("processing-job", name),
-        "ViolationReport": (!skip_check).then(|| format!("{output}/constraint_violations.json")),
+        "ViolationReport": (!skip_check).then(|| format!("{output_uri}/constraint_violations.json")),
     })));
 
     for (baseline_kind, variable, folder) in BASELINE_FILES {
         let is_constraints = baseline_kind == "Constraints";
-        let file = baseline_kind.to_lowercase();
-        let file = match (is_clarify(check), is_constraints) {
+        let file_stem = baseline_kind.to_lowercase();
+        // Clarify writes no statistics, and its constraints are in `analysis.json`.
+        let file_stem = match (is_clarify(check), is_constraints) {
             (true, false) => continue,
             (true, true) => "analysis",
-            (false, _) => &file,
+            (false, _) => &file_stem,
         };
 
         let supplied_uri =
@@ -136,7 +137,7 @@ pub(crate) async fn build_check_analysis(
         let registered_baseline = &registered_baselines[baseline_section]
             [if is_constraints { constraints_field } else { baseline_kind }];
         let previous_uri = supplied_uri.or(registered_baseline["S3Uri"].as_str());
-        let new_uri = format!("{output}/{file}.json");
+        let new_uri = format!("{output_uri}/{file_stem}.json");
         match previous_uri {
             _ if skip_check => {}
             Some(uri) => add_input_file(&mut job, uri, variable, folder),

@@ -32,6 +32,7 @@ pub(super) async fn handle_operation(
 
     if operation.starts_with("Create") {
         JobDefinition::from_request(subject, request).validate_input()?;
+        // Job definitions reuse this spec type, which only wraps a request.
         let spec = EndpointConfigSpec { request: without_tags(request) };
         let creation = api.client.apply::<MonitorDefinition>(
             to_record_name(name)?,
@@ -55,7 +56,7 @@ pub(super) async fn handle_operation(
             }))
         };
         let summaries = |page: Vec<DefinitionRecord>| {
-            let entries = page.iter().filter(|it| has_subject(subject, it)).map(summarize);
+            let entries = page.iter().filter(|it| has_monitoring_type(subject, it)).map(summarize);
             std::future::ready(Ok(entries
                 .filter(|entry| matches_filters(request, entry))
                 .collect()))
@@ -81,7 +82,7 @@ pub(super) async fn handle_operation(
     Ok(response)
 }
 
-fn has_subject(subject: MonitorSubject, definition: &DefinitionRecord) -> bool {
+fn has_monitoring_type(subject: MonitorSubject, definition: &DefinitionRecord) -> bool {
     JobDefinition::from_request(subject, &definition.spec.request).app.is_object()
 }
 
@@ -92,5 +93,7 @@ pub(super) async fn find_definition(
 ) -> Result<DefinitionRecord> {
     let definition =
         api.client.record::<MonitorDefinition>(to_record_name(name)?.as_str()).await.optional()?;
-    definition.filter(|it| has_subject(subject, it)).ok_or_else(|| not_found(RESOURCE_LABEL, name))
+    definition
+        .filter(|it| has_monitoring_type(subject, it))
+        .ok_or_else(|| not_found(RESOURCE_LABEL, name))
 }

@@ -1,4 +1,5 @@
-//! Lists the executions of monitoring schedules. Each execution is a cluster analysis record.
+//! Lists the executions of monitoring schedules. Each execution is stored as an analysis: a record
+//! that runs a processing job and holds its outcome.
 
 use std::collections::BTreeMap;
 
@@ -104,8 +105,9 @@ pub(super) async fn list_executions(
         )
     };
 
-    // A schedule's executions are created in scheduled order. Sorting by creation time therefore
-    // avoids reading them all for one page.
+    // One schedule's executions are created in scheduled order, so sorting by creation time gives
+    // the same result. Unlike `ScheduledTime`, it does not require reading every execution for each
+    // page.
     let mut list_request = request.clone();
     if request[SCHEDULE_NAME_FIELD].is_string() && request["SortBy"] == "ScheduledTime" {
         list_request["SortBy"] = "CreationTime".into();

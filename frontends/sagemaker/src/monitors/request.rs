@@ -108,9 +108,9 @@ impl<'a> JobDefinition<'a> {
             ),
         ])?;
 
-        let names_prediction =
+        let has_prediction_attribute =
             ["InferenceAttribute", "ProbabilityAttribute"].iter().any(|it| source[*it].is_string());
-        if is_labeled_batch_input && !names_prediction {
+        if is_labeled_batch_input && !has_prediction_attribute {
             return Err(ApiError::validation(
                 "the output of a transform can contain its input: name the prediction with InferenceAttribute or ProbabilityAttribute",
             ));
@@ -170,15 +170,15 @@ pub(super) async fn build_monitor_spec(
     let config = &request["MonitoringScheduleConfig"];
     let definition_name = config["MonitoringJobDefinitionName"].as_str();
     let inline_definition = &config["MonitoringJobDefinition"];
-    let definition;
-    let job = match (
+    let stored_definition;
+    let job_definition = match (
         definition_name,
         parse_monitoring_type(get_str(config, "MonitoringType")),
         inline_definition,
     ) {
         (Some(name), Some(subject), Value::Null) => {
-            definition = definitions::find_definition(api, subject, name).await?;
-            JobDefinition::from_request(subject, &definition.spec.request)
+            stored_definition = definitions::find_definition(api, subject, name).await?;
+            JobDefinition::from_request(subject, &stored_definition.spec.request)
         }
         (None, _, Value::Object(_)) => JobDefinition::from_inline(inline_definition),
         _ => {
@@ -187,7 +187,7 @@ pub(super) async fn build_monitor_spec(
         }
     };
 
-    let source = job.validate_input()?;
+    let source = job_definition.validate_input()?;
     let schedule_config = &config["ScheduleConfig"];
     let input = match source["EndpointName"].as_str() {
         Some(name) => MonitorInput::Endpoint(to_record_name(name)?),
@@ -205,19 +205,25 @@ pub(super) async fn build_monitor_spec(
         ));
     }
 
-    let output = get_str(&job.output["MonitoringOutputs"][0]["S3Output"], "S3Uri").to_owned();
-    let command =
-        build_command_template(api, caller, get_str(request, SCHEDULE_NAME_FIELD), &job, source)
-            .await?;
+    let output =
+        get_str(&job_definition.output["MonitoringOutputs"][0]["S3Output"], "S3Uri").to_owned();
+    let command = build_command_template(
+        api,
+        caller,
+        get_str(request, SCHEDULE_NAME_FIELD),
+        &job_definition,
+        source,
+    )
+    .await?;
     Ok(MonitorSpec {
-        labels: job.input["GroundTruthS3Input"]["S3Uri"].as_str().map(str::to_owned),
+        labels: job_definition.input["GroundTruthS3Input"]["S3Uri"].as_str().map(str::to_owned),
         cron: (!runs_once)
             .then(|| wrap_hours_past_midnight(expression).unwrap_or_else(|| expression.into())),
         offsets,
         paused: runs_once,
         runs_now: runs_once,
         request: Some(without_tags(request)),
-        ..MonitorSpec::new(job.subject, input, command, output)
+        ..MonitorSpec::new(job_definition.subject, input, command, output)
     })
 }
 
@@ -237,15 +243,15 @@ async fn build_command_template(
     api: &ApiContext,
     caller: &ApiCaller,
     name: &str,
-    job: &JobDefinition<'_>,
+    job_definition: &JobDefinition<'_>,
     source: &Value,
 ) -> Result<CommandSpec> {
-    let JobDefinition { app, document, .. } = *job;
-    let mut output = job.output["MonitoringOutputs"][0]["S3Output"].clone();
+    let JobDefinition { app, document, .. } = *job_definition;
+    let mut output = job_definition.output["MonitoringOutputs"][0]["S3Output"].clone();
     let is_built_in_image = images::replacement_module(get_str(app, "ImageUri")).is_some();
     output["S3UploadMode"] = "EndOfJob".into();
 
-    let has_labels = job.input["GroundTruthS3Input"].is_object();
+    let has_labels = job_definition.input["GroundTruthS3Input"].is_object();
     let capture_format = json!({ "sagemakerCaptureJson": { "captureIndexNames": ["endpointInput", "endpointOutput"] } });
     // The built-in monitor detects whether inputs, outputs or both were captured.
     let format = source.get("DatasetFormat").or((!is_built_in_image).then_some(&capture_format));
@@ -256,7 +262,7 @@ async fn build_command_template(
         "publish_cloudwatch_metrics": "Enabled",
         "sagemaker_endpoint_name": source["EndpointName"],
         "sagemaker_monitoring_schedule_name": name,
-        "analysis_type": (job.subject == MonitorSubject::Quality).then_some("MODEL_QUALITY"),
+        "analysis_type": (job_definition.subject == MonitorSubject::Quality).then_some("MODEL_QUALITY"),
         "problem_type": app["ProblemType"],
         "ground_truth_source": has_labels.then(|| format!("{PROCESSING_ROOT}/groundtruth")),
         "dataset_has_ids": (is_built_in_image && has_labels && source["EndpointName"].is_null()).then_some("true"),
@@ -269,7 +275,7 @@ async fn build_command_template(
             coordinator_core::kinds::pipeline::to_plain_string(&source[field]).into(),
         );
     }
-    variables.extend(job.environment.as_object().cloned().unwrap_or_default());
+    variables.extend(job_definition.environment.as_object().cloned().unwrap_or_default());
 
     let app_specification = json!({
         "ImageUri": app["ImageUri"],
@@ -282,14 +288,14 @@ async fn build_command_template(
         "Environment": variables,
         "ProcessingInputs": [],
         "ProcessingOutputConfig": { "Outputs": [{ "OutputName": "result", "S3Output": output }] },
-        "ProcessingResources": job.resources,
+        "ProcessingResources": job_definition.resources,
         "RoleArn": document["RoleArn"],
         "StoppingCondition": document["StoppingCondition"],
         "NetworkConfig": document["NetworkConfig"],
     })));
 
     let baselines = BASELINE_FILES.map(|(baseline_kind, variable, folder)| {
-        (&job.baseline[format!("{baseline_kind}Resource")]["S3Uri"], variable, folder)
+        (&job_definition.baseline[format!("{baseline_kind}Resource")]["S3Uri"], variable, folder)
     });
     let app_files = APP_FILES.map(|(field, variable, folder)| (&app[field], variable, folder));
     for (uri, variable, folder) in baselines.into_iter().chain(app_files) {
@@ -306,14 +312,14 @@ async fn build_command_template(
     )];
     inputs.extend(has_labels.then(|| (LABELS_CHANNEL.to_owned(), "processing/groundtruth".into())));
 
-    if let Some(baseline_job_name) = job.baseline["BaseliningJobName"].as_str() {
+    if let Some(baseline_job_name) = job_definition.baseline["BaseliningJobName"].as_str() {
         // The baseline job may still be running, so do not check that its files exist.
         let baseline_job = jobs::find_job(api, "ProcessingJobName", baseline_job_name).await?;
         let baseline_output = jobs::original_request(&baseline_job)
             .map(|it| &it["ProcessingOutputConfig"]["Outputs"][0]["S3Output"]);
         let results_uri =
             baseline_output.map_or("", |it| get_str(it, "S3Uri")).trim_end_matches('/');
-        let files: &[&str] = match job.subject {
+        let files: &[&str] = match job_definition.subject {
             MonitorSubject::Data => &["constraints.json", "statistics.json"],
             MonitorSubject::Quality => &["constraints.json"],
             MonitorSubject::Bias | MonitorSubject::Attributions => &["analysis.json"],
@@ -323,6 +329,7 @@ async fn build_command_template(
             BucketBackend::Server(_) => None,
         };
 
+        // Reverse `BASELINE_FILES`, because `files` lists the constraints first.
         for (file, (field, variable, folder)) in files.iter().zip(BASELINE_FILES.into_iter().rev())
         {
             if !command.environment.contains_key(variable) {

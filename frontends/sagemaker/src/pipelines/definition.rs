@@ -261,7 +261,7 @@ impl TranslatedPipeline {
 
         let type_error = || unexpected_value("Arguments", arguments, "the members of a request");
         let mut fields = arguments.as_object().ok_or_else(type_error)?.clone();
-        let name = format!("{resource_name}Name");
+        let resource_name_field = format!("{resource_name}Name");
         let has_field = |field: &str| !arguments[field].is_null();
         if has_field("ModelDeployConfig") {
             return Err(
@@ -269,11 +269,14 @@ impl TranslatedPipeline {
             );
         }
 
-        let name_member = match kind {
-            "Endpoint" if has_field(&name) => None,
+        // The field that receives a generated name when the step runs, if any.
+        let generated_name_field = match kind {
+            "Endpoint" if has_field(&resource_name_field) => None,
             // A model package version takes its name from its group.
-            "RegisterModel" if has_field("ModelPackageGroupName") => fields.remove(&name).and(None),
-            _ => Some(name),
+            "RegisterModel" if has_field("ModelPackageGroupName") => {
+                fields.remove(&resource_name_field).and(None)
+            }
+            _ => Some(resource_name_field),
         };
         if let ("Training" | "Processing", Value::Object(names)) = (kind, &self.experiment_config) {
             let mut config = arguments["ExperimentConfig"].as_object().cloned().unwrap_or_default();
@@ -283,7 +286,12 @@ impl TranslatedPipeline {
 
         let operation = format!("Create{resource_name}");
         let arguments = fields.into();
-        Ok(StepAction::Request { operation, arguments, name_field: name_member, is_unowned })
+        Ok(StepAction::Request {
+            operation,
+            arguments,
+            name_field: generated_name_field,
+            is_unowned,
+        })
     }
 }
 
@@ -292,7 +300,8 @@ fn check_request(
     custom_instance_types: &BTreeMap<String, InstanceSize>,
     step: &PipelineStep,
 ) -> Result<(), String> {
-    let StepAction::Request { operation, arguments, name_field: name_member, .. } = &step.action
+    let StepAction::Request { operation, arguments, name_field: generated_name_field, .. } =
+        &step.action
     else {
         return Ok(());
     };
@@ -301,7 +310,8 @@ fn check_request(
     }
 
     let mut request = arguments.clone();
-    if let Some(field) = name_member {
+    // The real name is generated at run time, so validate with a placeholder.
+    if let Some(field) = generated_name_field {
         request[field] = "name".into();
     }
 
@@ -388,6 +398,7 @@ fn parse_retry_policies(policies: &[Value]) -> Result<Option<RetryPolicy>, Strin
         }
 
         let expire_ms = policy.expire_after_min.map(|minutes| minutes.saturating_mul(60_000));
+        // A policy with only a time limit retries until it expires.
         let retries =
             policy.max_attempts.or(expire_ms.and(Some(u32::MAX))).unwrap_or(DEFAULT_RETRIES);
         candidates.push(RetryPolicy {

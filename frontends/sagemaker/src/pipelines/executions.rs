@@ -66,6 +66,7 @@ pub(super) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
                 request,
                 "PipelineParameters",
                 parameters.collect(),
+                // Ascending order.
                 true,
                 super::DEFAULT_PAGE_SIZE,
             );
@@ -114,8 +115,8 @@ pub(super) async fn find_execution(api: &ApiContext, arn: &str) -> Result<RunRec
     }
 }
 
-/// Builds the `Apply` command for `StartPipelineExecution`. Without a `ClientRequestToken`, each
-/// application starts a new run.
+/// Builds the `Apply` command for `StartPipelineExecution`. Without a `ClientRequestToken`, the
+/// command starts a new run every time it is executed.
 pub(crate) async fn build_start_apply(
     api: &ApiContext,
     caller: &ApiCaller,
@@ -204,6 +205,7 @@ async fn retry_execution(
     request: &Value,
     run: &RunRecord,
 ) -> Result<()> {
+    // The same token means that the client resent a request that was already handled.
     if stored_request(run.spec.request.as_ref())["ClientRequestToken"]
         == request["ClientRequestToken"]
     {
@@ -253,7 +255,8 @@ async fn describe_execution(
     mut run: RunRecord,
     pipeline_snapshot: &PipelineSpec,
 ) -> Result<Value> {
-    // The SDK's `wait` method also uses a boto3 waiter.
+    // Long-poll only for boto3 waiters. This covers the SageMaker SDK, whose `wait` method uses
+    // one.
     if caller.polling == PollingStyle::Waiter && !run.status.phase.is_terminal() {
         let has_finished = |run: &AnyRecord| !run.status["ended_ms"].is_null();
         let completion = api.client.wait_until(KIND_PIPELINE_RUN, &run.id, has_finished);

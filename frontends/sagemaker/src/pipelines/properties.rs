@@ -57,8 +57,8 @@ fn created_resource(operation: &str) -> &str {
     operation.trim_start_matches("Create").trim_end_matches("V2")
 }
 
-/// Returns the name with which a step's record was requested. A model ID appends a version to the
-/// name, and a job ID may append a number.
+/// Returns the name that a step's request gave to its record. The record's ID can differ from this
+/// name: a model ID appends a version, and a job ID may append a number.
 pub(super) async fn requested_name(api: &ApiContext, record: &RecordRef) -> Result<String> {
     let id = &record.id;
     let has_number_suffix = id.trim_end_matches(|it: char| it.is_ascii_digit()).ends_with('-');
@@ -129,8 +129,9 @@ async fn describe_record(
     Ok(response)
 }
 
-/// Validates the step properties that `value` references against the service model. The engine
-/// validates step names, and the properties of steps that make no API request.
+/// Checks that each step property referenced in `value` exists in SageMaker's service model. The
+/// pipeline engine itself validates step names, and the properties of steps that make no API
+/// request.
 pub(super) fn validate_references(value: &Value, steps: &[PipelineStep]) -> Result<(), String> {
     for reference in references(value)?.iter().filter(|reference| reference.root == PathRoot::Steps)
     {

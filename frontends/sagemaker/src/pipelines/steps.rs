@@ -80,7 +80,8 @@ pub(super) async fn list_steps(
         steps.iter().zip(0..).map(|(step, index)| (step.name.as_str(), (step, index))).collect();
 
     let mut statuses = run.status.steps.clone();
-    // This API identifies its own jobs by name, and jobs from the `cluster` CLI by ID.
+    // The ARN of a job created through this API contains the job's name rather than its ID, so
+    // substitute the name.
     for step in steps.iter().filter(|step| matches!(step.action, StepAction::Request { .. })) {
         let record = statuses.get_mut(&step.name).and_then(|status| status.record.as_mut());
         if let Some(job) =
@@ -121,8 +122,8 @@ pub(super) async fn list_steps(
         Some((format!("{started_ms:020} {index:010} {name}"), fields.into()))
     });
 
-    // Default to a single page: the SDK reads only the first, even when it looks for a function's
-    // result.
+    // Default to a single page, because the SDK reads only the first page, even when it looks up a
+    // step's result.
     let is_ascending = request["SortOrder"] == "Ascending";
     let page_size = u32::MAX.into();
     values::paginate_entries(
@@ -153,7 +154,8 @@ fn build_metadata(
     status: &StepStatus,
 ) -> Value {
     let action_metadata = match &step.action {
-        // Only this ARN preserves the group name's capitalization.
+        // Prefer the ARN in the step's properties. Unlike one built from the record ID, it
+        // preserves the group name's capitalization.
         _ if status.properties["ModelPackageArn"].is_string() => {
             Some(json!({ "RegisterModel": { "Arn": status.properties["ModelPackageArn"] } }))
         }
@@ -193,7 +195,7 @@ fn build_metadata(
 /// Builds the metadata that links a step to its record. `operation` is the API operation that
 /// created the record, or empty.
 fn resource_metadata(caller: &ApiCaller, operation: &str, record: &RecordRef) -> Option<Value> {
-    let (field, kind, name) = match operation {
+    let (field, arn_type, name) = match operation {
         "CreateProcessingJob" => ("ProcessingJob", "processing-job", record.id.clone()),
         "CreateAutoMLJob" | "CreateAutoMLJobV2" => ("AutoMLJob", "automl-job", record.id.clone()),
         "CreateModel" => ("Model", "model", record.id.split(':').next()?.to_owned()),
@@ -202,5 +204,5 @@ fn resource_metadata(caller: &ApiCaller, operation: &str, record: &RecordRef) ->
             (*field, *kind, record.id.replace(':', "/"))
         }
     };
-    Some(json!({ field: { "Arn": caller.arn(kind, &name) } }))
+    Some(json!({ field: { "Arn": caller.arn(arn_type, &name) } }))
 }

@@ -57,6 +57,8 @@ pub(super) async fn handle_operation(
             Some(policy) => Ok(json!({ "ResourcePolicy": policy })),
             None => Err(ApiError::validation(format!("Cannot find resource policy for: {arn}"))),
         },
+        // `PutModelPackageGroupPolicy`, or `DeleteModelPackageGroupPolicy`, whose request has no
+        // policy.
         _ => {
             let policy = request.get("ResourcePolicy");
             let set_policy = |group: &mut GroupRecord| {

@@ -15,7 +15,8 @@ use crate::error::{ApiError, Result};
 use crate::values::{self, get_str, to_record_name};
 use crate::{hosting, models};
 
-/// Fields that only this API reads are stored in a version's `details` under this prefix.
+/// Request fields that only this API reads are stored in a version's `details` (a free-form JSON
+/// map) under this prefix.
 pub(super) const DETAIL_PREFIX: &str = "sagemaker:";
 pub(super) const CLIENT_TOKEN_FIELD: &str = "ClientToken";
 const INFERENCE_SPEC_FIELD: &str = "InferenceSpecification";
@@ -70,9 +71,9 @@ pub(crate) async fn build_package_apply(api: &ApiContext, request: &Value) -> Re
 
     let data_uri = request[INFERENCE_SPEC_FIELD]["Containers"][0]["ModelDataUrl"].as_str();
     let uri = data_uri.unwrap_or(get_str(request, "SourceUri")).to_owned();
-    let source = import_source(api, &name, &request[INFERENCE_SPEC_FIELD]).await?;
-    let about = ModelAnnotations { uri, ..ModelAnnotations::default() };
-    let spec = ModelSpec { source, is_unversioned, annotations: about, ..ModelSpec::default() };
+    let source = source_to_import(api, &name, &request[INFERENCE_SPEC_FIELD]).await?;
+    let annotations = ModelAnnotations { uri, ..ModelAnnotations::default() };
+    let spec = ModelSpec { source, is_unversioned, annotations, ..ModelSpec::default() };
     Ok(ApplyRequest { tags: values::parse_tags(request), ..edit.into_register_request(name, spec) })
 }
 
@@ -110,7 +111,7 @@ pub(super) async fn build_update(
                 version.id
             )));
         }
-        edit.source = import_source(api, &version.name, &request[INFERENCE_SPEC_FIELD]).await?;
+        edit.source = source_to_import(api, &version.name, &request[INFERENCE_SPEC_FIELD]).await?;
     }
     Ok(edit)
 }
@@ -138,8 +139,8 @@ fn build_common_edit(request: &Value) -> ModelEdit {
 }
 
 /// Builds a `CreateModel` request for a package's containers. Fails if they cannot be served.
-fn model_request(api: &ApiContext, name: &Name, inference: &Value) -> Result<Value> {
-    let request = json!({ "ModelName": name, "Containers": inference["Containers"] });
+fn model_request(api: &ApiContext, name: &Name, inference_spec: &Value) -> Result<Value> {
+    let request = json!({ "ModelName": name, "Containers": inference_spec["Containers"] });
     models::validate_containers(api, &request).map(|()| request)
 }
 
@@ -147,21 +148,21 @@ fn model_request(api: &ApiContext, name: &Name, inference: &Value) -> Result<Val
 pub(crate) fn ensure_servable(api: &ApiContext, version: &PackageRecord) -> Result<()> {
     match stored_field(version, INFERENCE_SPEC_FIELD) {
         Value::Null => Ok(()),
-        inference => model_request(api, &version.name, inference).map(drop),
+        inference_spec => model_request(api, &version.name, inference_spec).map(drop),
     }
 }
 
 /// Returns the data to import, or `None` if the package cannot be served. Such a package is still
 /// registered.
-async fn import_source(
+async fn source_to_import(
     api: &ApiContext,
     name: &Name,
-    inference: &Value,
+    inference_spec: &Value,
 ) -> Result<Option<SageMakerSource>> {
-    for container in inference["Containers"].as_array().into_iter().flatten() {
+    for container in inference_spec["Containers"].as_array().into_iter().flatten() {
         hosting::reject_empty_data(&api.options, container).await?;
     }
-    let Ok(request) = model_request(api, name, inference) else { return Ok(None) };
+    let Ok(request) = model_request(api, name, inference_spec) else { return Ok(None) };
     let fingerprint = Some(hosting::require_fingerprint(&api.options.buckets, &request).await?);
     Ok(Some(SageMakerSource { request, fingerprint, ..SageMakerSource::default() }))
 }

@@ -75,8 +75,9 @@ pub(super) fn put(
     }) {
         policy_type if policy_type == TARGET_TRACKING.0 => {
             let policy = parse_tracking_policy(target, name, &request[TARGET_TRACKING.1])?;
-            // Only policies created through this API conflict. A policy that was set along with the
-            // scaling limits is replaced.
+            // A metric can have only one policy. An existing policy created through this API is a
+            // conflict. Any other policy, such as one set along with the scaling limits, is
+            // replaced.
             let mut api_policies = scaling.policies.iter().filter(|it| it.request.is_some());
             if let Some(other) =
                 api_policies.find(|it| it.metric == policy.metric && it.name != name)
@@ -189,7 +190,7 @@ fn parse_custom_metric(target: &ScalableTarget<'_>, metric_spec: &Value) -> Resu
     let statistic: Statistic =
         get_str(metric_spec, "Statistic").parse().map_err(ApiError::validation)?;
 
-    let is_target_metric = metric.namespace == alarm::Metric::REQUESTS_NAMESPACE
+    let is_about_this_variant = metric.namespace == alarm::Metric::REQUESTS_NAMESPACE
         && metric
             .dimension(alarm::Metric::ENDPOINT_DIMENSION)
             .is_some_and(|it| it.eq_ignore_ascii_case(target.endpoint))
@@ -197,7 +198,7 @@ fn parse_custom_metric(target: &ScalableTarget<'_>, metric_spec: &Value) -> Resu
             .dimension(alarm::Metric::VARIANT_DIMENSION)
             .is_none_or(|it| it == target.variant.spec.name);
     let native_metric = NATIVE_METRICS.into_iter().find(|(_, _, name, native_statistic)| {
-        is_target_metric && *name == metric.name && *native_statistic == statistic
+        is_about_this_variant && *name == metric.name && *native_statistic == statistic
     });
     if native_metric.is_none() {
         client::statistics::validate_tracked_metric(&metric).map_err(ApiError::validation)?;

@@ -102,13 +102,18 @@ impl Expression {
         Ok(if is_any { Self::Any(parts) } else { Self::All(parts) })
     }
 
-    /// Returns whether a document matches. Unless `is_complete`, filters on expensive fields are
-    /// assumed to match.
-    pub(super) fn matches(&self, document: &Value, is_complete: bool) -> bool {
+    /// Returns whether a document matches. Expensive fields need store reads or extra queries, so
+    /// they may not be loaded yet. If `has_expensive_fields` is false, filters on them are assumed
+    /// to match.
+    pub(super) fn matches(&self, document: &Value, has_expensive_fields: bool) -> bool {
         match self {
-            Self::All(parts) => parts.iter().all(|part| part.matches(document, is_complete)),
-            Self::Any(parts) => parts.iter().any(|part| part.matches(document, is_complete)),
-            _ if !is_complete && self.is_expensive() => true,
+            Self::All(parts) => {
+                parts.iter().all(|part| part.matches(document, has_expensive_fields))
+            }
+            Self::Any(parts) => {
+                parts.iter().any(|part| part.matches(document, has_expensive_fields))
+            }
+            _ if !has_expensive_fields && self.is_expensive() => true,
             Self::Nested(list, filters) => {
                 let is_match =
                     |element: &Value| filters.iter().all(|filter| filter.matches(element));

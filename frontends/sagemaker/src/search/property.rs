@@ -52,7 +52,8 @@ pub(super) struct Property {
 }
 
 impl Property {
-    /// Parses a path into documents whose service model shape is `root_shape`.
+    /// Parses the property path `name`. `root_shape` is the shape (data type) of the searched
+    /// documents in the service model.
     pub(super) fn new(root_shape: &'static str, name: &str) -> Result<Self> {
         let mut rest =
             name.strip_prefix(root_shape).and_then(|it| it.strip_prefix('.')).unwrap_or(name);
@@ -67,6 +68,8 @@ impl Property {
                         continue;
                     }
 
+                    // Expand the shorthands `Tags.KEY`, `Parameters.KEY` and
+                    // `Metrics.NAME[.STATISTIC]`, which select a list element by name.
                     if matches!(last, Some(PathStep::Member("Tags" | "Parameters"))) {
                         steps.push(PathStep::Where("Key", rest.to_owned()));
                         rest = "Value";

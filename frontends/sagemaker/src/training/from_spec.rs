@@ -1,5 +1,5 @@
-//! Describes jobs and commands created with the `cluster` CLI. Settings with no SageMaker
-//! equivalent are omitted.
+//! Describes native training jobs and commands (external programs) created with the `cluster` CLI.
+//! Settings with no SageMaker equivalent are omitted.
 
 use std::collections::BTreeMap;
 

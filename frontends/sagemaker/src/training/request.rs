@@ -1,4 +1,5 @@
-//! Converts a `CreateTrainingJob` request into a cluster command.
+//! Converts a `CreateTrainingJob` request into a command: a program that the cluster runs on its
+//! workers.
 
 mod mpi;
 pub(super) mod script;
@@ -14,7 +15,7 @@ use regex::Regex;
 use serde_json::Value;
 
 use super::rules;
-use crate::channels::{InputChannels, check_image_attributes, manifest_type};
+use crate::channels::{InputChannels, check_image_attributes, manifest_content_type};
 use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
 use crate::jobs::{format_ignored_note, ignored_settings};
@@ -107,7 +108,7 @@ pub(crate) async fn build_command(
         .extend(predictor_type.map(|it| ("COHORT_PREDICTOR_TYPE".to_owned(), it.1.to_owned())));
 
     let mut channels = InputChannels::default();
-    let mut manifests = BTreeMap::new();
+    let mut manifest_content_types = BTreeMap::new();
     let mut is_from_hub = false;
     for channel in request["InputDataConfig"].as_array().into_iter().flatten() {
         let name = get_str(channel, "ChannelName");
@@ -119,21 +120,22 @@ pub(crate) async fn build_command(
         if is_built_in(get_str(source, "S3Uri")) {
             continue;
         }
-        if let Some(content_type) = manifest_type(channel) {
+        if let Some(content_type) = manifest_content_type(channel) {
             check_image_attributes(channel)?;
-            manifests.insert(name, content_type);
+            manifest_content_types.insert(name, content_type);
         }
         channels.add(api, name, source).await?;
     }
-    if !manifests.is_empty() {
-        let types = serde_json::json!(manifests).to_string();
+    if !manifest_content_types.is_empty() {
+        let types = serde_json::json!(manifest_content_types).to_string();
         environment.insert("COHORT_CONTENT_TYPES".to_owned(), types);
     }
 
     let mut command =
         images::build_command(image, runtime.as_ref(), id, argv).with_request(request.clone());
     command.image = command.image.filter(|_| !is_lora);
-    // Lifting network isolation is safe here, because only Cohort's own code runs.
+    // Downloading a model from the Hugging Face Hub needs the network. Lifting isolation is safe if
+    // the command is one of Cohort's own modules, because no user code runs.
     let needs_network = is_from_hub && command.network_isolation && command.module().is_some();
     command.network_isolation &= !needs_network;
 
@@ -191,7 +193,8 @@ fn pipe_channels(request: &Value) -> BTreeSet<String> {
     let mode = get_str(&request["AlgorithmSpecification"], "TrainingInputMode");
     let channels = request["InputDataConfig"].as_array().into_iter().flatten();
     let is_pipe = |channel: &&Value| {
-        channel["InputMode"].as_str().unwrap_or(mode) == "Pipe" && manifest_type(channel).is_none()
+        channel["InputMode"].as_str().unwrap_or(mode) == "Pipe"
+            && manifest_content_type(channel).is_none()
     };
     channels.filter(is_pipe).map(|channel| get_str(channel, "ChannelName").to_owned()).collect()
 }
@@ -225,7 +228,7 @@ fn reject_unsupported(request: &Value) -> Result<()> {
     let mut types =
         library.iter().flat_map(|it| &it.schema.channels).flat_map(|it| &it.content_types);
     let reads_manifests = types.any(|it| it == "image/*") && !built_in::has_entry_point(request);
-    let is_manifest = |it: &Value| manifest_type(it).is_some();
+    let is_manifest = |it: &Value| manifest_content_type(it).is_some();
 
     let unsupported_features = [
         (

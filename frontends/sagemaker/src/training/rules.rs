@@ -31,6 +31,7 @@ const MAX_DETAILS_CHARS: usize = 1_023;
 struct RequestedRule<'a> {
     /// The response field that reports this rule's status.
     status_field: &'static str,
+    /// The `RuleConfigurationName` from the request.
     title: &'a str,
     /// The rule's unique name in the command spec.
     name: String,
@@ -122,6 +123,7 @@ fn translate_rule(request: &Value, parameters: &Value) -> Result<(Rule, Vec<Stri
         "Overfit" => {
             rule.after = params.take_number("start_step", 0_u64)?.checked_sub(1);
             rule.patience = Some(params.take_number("patience", 1)?);
+            // Convert the ratio to a percentage, rounded to six decimal places.
             rule.percent =
                 Some((params.take_number("ratio_threshold", 0.1_f64)? * 1e8).round() / 1e6);
             RuleCheck::ValidationGap
@@ -151,10 +153,10 @@ fn translate_rule(request: &Value, parameters: &Value) -> Result<(Rule, Vec<Stri
         }
         "LowGPUUtilization" => {
             // `window` and `patience` both count profiler samples.
-            let count =
+            let sample_count =
                 params.take_number("window", 500_u64)?.max(params.take_number("patience", 1_000)?);
             let interval = request["ProfilerConfig"]["ProfilingIntervalInMilliseconds"].as_u64();
-            let time_ms = count.saturating_mul(interval.unwrap_or(500));
+            let time_ms = sample_count.saturating_mul(interval.unwrap_or(500));
             rule.time = Some(TimeSpan::seconds(time_ms.div_ceil(1_000)));
             rule.percent = Some(params.take_number("threshold_p95", 70.0)?);
             RuleCheck::IdleGpu

@@ -62,8 +62,9 @@ pub(super) async fn describe_job(
     let status = &tuning_job.status;
     let mut response = request_with_defaults(api, spec);
     for (field, value) in summarize_job(caller, tuning_job) {
-        let is_setting = ["Strategy", "ResourceLimits"].contains(&field.as_str());
-        (if is_setting { &mut response[CONFIG_FIELD] } else { &mut response })[field] = value;
+        let belongs_in_config = ["Strategy", "ResourceLimits"].contains(&field.as_str());
+        (if belongs_in_config { &mut response[CONFIG_FIELD] } else { &mut response })[field] =
+            value;
     }
 
     let best = status.best.as_ref().map(|best| summarize_trial(caller, tuning_job, best));
@@ -102,8 +103,8 @@ pub(super) async fn describe_job(
     Ok(non_null_fields(response).into())
 }
 
-/// Returns the stored request with the defaults that the SDK's `attach()` reads. A job from
-/// `cluster tune` has only the configuration section.
+/// Returns the stored request, plus the defaults that the SDK's `attach()` reads. A job from
+/// `cluster tune` has no stored request, so only the configuration section is built for it.
 fn request_with_defaults(api: &ApiContext, spec: &TuningSpec) -> Value {
     let mut response = spec.request.clone().unwrap_or_else(|| {
         let objective =
@@ -146,9 +147,9 @@ fn fill_definition_defaults(
 
     // The SDK sends `HyperParameterTuningResourceConfig` but reads back `ResourceConfig`.
     if let TrialTemplate::Request(request) = &definition.template
-        && let Some(instances) = request.arguments.get("ResourceConfig")
+        && let Some(resource_config) = request.arguments.get("ResourceConfig")
     {
-        definition_json["ResourceConfig"] = instances.clone();
+        definition_json["ResourceConfig"] = resource_config.clone();
     }
 
     let schema = match &definition.template {
@@ -172,29 +173,29 @@ fn fill_definition_defaults(
 pub(super) fn summarize_trial(
     caller: &ApiCaller,
     tuning_job: &TuningRecord,
-    record: &Trial,
+    trial: &Trial,
 ) -> Value {
-    let definition = tuning_job.spec.definitions.get(record.definition);
-    let objective = definition.zip(record.value()).map(|(definition, value)| {
+    let definition = tuning_job.spec.definitions.get(trial.definition);
+    let objective = definition.zip(trial.value()).map(|(definition, value)| {
         json!({ "Type": objective_type(&tuning_job.spec), "MetricName": definition.objective, "Value": value })
     });
-    let objective_status = match (&objective, record.ended_ms) {
+    let objective_status = match (&objective, trial.ended_ms) {
         (_, None) => "Pending",
         (Some(_), _) => "Succeeded",
         (None, _) => "Failed",
     };
 
     let summary = json!({
-        "TrainingJobName": record.name,
-        "TrainingJobArn": caller.arn("training-job", &record.name),
+        "TrainingJobName": trial.name,
+        "TrainingJobArn": caller.arn("training-job", &trial.name),
         "TrainingJobDefinitionName": definition.map(|it| &it.name).filter(|it| !it.is_empty()),
         "TuningJobName": job_name(tuning_job),
-        "CreationTime": to_epoch_seconds(record.created_ms),
-        "TrainingStartTime": record.started_ms.map(to_epoch_seconds),
-        "TrainingEndTime": record.ended_ms.map(to_epoch_seconds),
-        "TrainingJobStatus": status_for_phase(record.phase),
-        "TunedHyperParameters": record.parameters,
-        "FailureReason": (record.phase == Phase::Failed).then_some(&record.reason),
+        "CreationTime": to_epoch_seconds(trial.created_ms),
+        "TrainingStartTime": trial.started_ms.map(to_epoch_seconds),
+        "TrainingEndTime": trial.ended_ms.map(to_epoch_seconds),
+        "TrainingJobStatus": status_for_phase(trial.phase),
+        "TunedHyperParameters": trial.parameters,
+        "FailureReason": (trial.phase == Phase::Failed).then_some(&trial.reason),
         "FinalHyperParameterTuningJobObjectiveMetric": objective,
         "ObjectiveStatus": objective_status,
     });

@@ -131,7 +131,7 @@ fn parse_definition(
     let mut arguments = definition_json.as_object().cloned().unwrap_or_default();
     let mut take = |field: &str| arguments.remove(field).unwrap_or_default();
     let mut static_parameters = take("StaticHyperParameters");
-    let instances = take("HyperParameterTuningResourceConfig");
+    let resource_config = take("HyperParameterTuningResourceConfig");
     drop(["DefinitionName", "TuningObjective", "HyperParameterRanges"].map(take));
     if let Some(name) = space.ranges().keys().find(|name| !static_parameters[name].is_null()) {
         return Err(invalid_definition(format!(
@@ -144,9 +144,10 @@ fn parse_definition(
     arguments["HyperParameters"] = static_parameters;
     arguments["TrainingJobName"] = request[JOB_NAME_FIELD].clone();
     arguments["TuningJobArn"] = caller.arn(RESOURCE_TYPE, get_str(request, JOB_NAME_FIELD)).into();
-    if instances.is_object() {
-        // An instance type is only a preference here, so the first one is always available.
-        let first_config = instances["InstanceConfigs"].get(0).unwrap_or(&instances);
+    if resource_config.is_object() {
+        // The later instance configurations are fallbacks. They are never needed, because Cohort
+        // treats an instance type only as a preference.
+        let first_config = resource_config["InstanceConfigs"].get(0).unwrap_or(&resource_config);
         let fields = ["InstanceType", "InstanceCount", "VolumeSizeInGB"].into_iter();
         let fields = fields.filter_map(|field| Some((field, first_config.get(field)?.clone())));
         arguments["ResourceConfig"] = fields.collect();
@@ -163,8 +164,9 @@ fn parse_definition(
     Ok(TrialDefinition { name, objective, space, template: TrialTemplate::Request(template) })
 }
 
-/// Checks that a trial can report its objective. A built-in algorithm needs no metric definition,
-/// and a script that runs in its image is expected to log the metric in the same format.
+/// Ensures that a trial can report its objective metric. A built-in algorithm needs no metric
+/// definition. A user script in a built-in algorithm's image is given one that expects the
+/// algorithm's log format.
 fn define_objective(api: &ApiContext, trial: &mut Value, metric: &str) -> Result<(), String> {
     if let Some(schema) = built_in::native_schema(api, trial) {
         let names =
@@ -288,6 +290,7 @@ async fn check_trial(
 ) -> Result<()> {
     let TrialTemplate::Request(template) = &definition.template else { return Ok(()) };
     let mut trial = with_trial_checkpoint_uri(&template.arguments);
+    // Use the midpoint of each range as a sample value.
     for (name, range) in definition.space.ranges() {
         trial["HyperParameters"][name] = range.value_at(0.5).into();
     }

@@ -46,10 +46,10 @@ if TYPE_CHECKING:
 CHANCE_AUC = 0.55
 
 
-def log_dataset_summary(job: Job, rows: PreparedData) -> None:
-    report = rows.report
+def log_dataset_summary(job: Job, data: PreparedData) -> None:
+    report = data.report
     target_kind = (
-        f"{len(rows.classes)} classes: {format_list(rows.classes)}" if rows.classes else "numbers"
+        f"{len(data.classes)} classes: {format_list(data.classes)}" if data.classes else "numbers"
     )
     job.say(f"the target is {format_value(report['target'])}, with {target_kind}")
     job.say(
@@ -90,7 +90,7 @@ def compare_with_baseline(
     # Random guessing also beats the majority class on metrics such as recall, so check the AUC too.
     if "auc" in test:
         relative_gain = min(relative_gain, error_reduction("auc", test["auc"], CHANCE_AUC))
-    # A forecast this accurate can only lose to a perfect baseline through rounding.
+    # Do not report a negative gain for a nearly perfect forecast. It can trail the baseline only through rounding.
     if test.get("wape", 1) < 1e-4:
         relative_gain = max(relative_gain, 0.0)
 
@@ -176,6 +176,7 @@ def write(folder: Path, data: PreparedData) -> None:
 
 
 def train(job: Job, scratch: Path) -> None:
+    # A flow is a list of data preparation steps. With `draft_only`, the job generates the flow and trains nothing.
     generates_flow = job.settings["target"] and not job.settings["flow"] and "train" in job.channels
     autopilot = Autopilot(job, scratch) if job.is_requested and generates_flow else None
     settings = job.settings | {

@@ -69,6 +69,7 @@ class Autopilot:
         """Profiles the table, and converts the feature specification into job settings."""
         self.job = job
         self.source = job.channels["train"].folder
+        # A flow is a list of data preparation steps. This one has no steps, and only reads the table.
         settings, flow = job.settings, {"target": job.settings["target"], "source": {}}
         (scratch / "profile").mkdir()
 

@@ -30,7 +30,9 @@ def save(folder: Path, search: Search, identity: str, seconds: float) -> None:
 
 
 def restore(folder: Path, search: Search, identity: str) -> float:
-    """Restores the search and returns the seconds already spent, or 0 if no checkpoint matches."""
+    """Restores the search and returns the seconds already spent. Returns 0 unless a checkpoint was saved with the
+    same `identity`.
+    """
     if not (folder / CHECKPOINT_FILE).exists():
         return 0
 

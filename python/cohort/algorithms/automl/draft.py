@@ -39,8 +39,8 @@ def to_toml(value: object) -> str:
 def format_flow(flow: Settings, reasons: Sequence[str] = ()) -> str:
     """Formats a flow as TOML. `reasons` holds a comment for each step."""
 
-    def format_entries(keys: Settings) -> str:
-        return "".join(f"{key} = {to_toml(it)}\n" for key, it in keys.items())
+    def format_entries(entries: Settings) -> str:
+        return "".join(f"{key} = {to_toml(it)}\n" for key, it in entries.items())
 
     parts = [format_entries({key: flow[key] for key in ("target", "seed") if key in flow})]
     parts.append("[source]\n" + format_entries(flow.get("source") or {}))
@@ -89,13 +89,13 @@ class FlowDrafter:
                 f"{format_value(table.target)} is the target, so it cannot be left out"
             )
 
-    def add(self, reason: str, kind: str, **keys: Any) -> None:
+    def add(self, reason: str, kind: str, **step_settings: Any) -> None:
         """Appends and applies a step, unless its column list is empty.
 
         `reason` becomes a TOML comment, so it must not contain user input.
         """
-        if keys.get("columns") != []:
-            self.steps.append({"type": kind, **keys})
+        if step_settings.get("columns") != []:
+            self.steps.append({"type": kind, **step_settings})
             self.reasons.append(reason)
             list(StepRunner(self.table, self.steps[-1:]))
 
@@ -112,6 +112,7 @@ class FlowDrafter:
     def aggregate_sample(self, sql: Callable[[str], str], names: Sequence[str]) -> dict[str, Any]:
         """Evaluates an SQL aggregate for each named column over the table's first rows."""
         values = ", ".join(sql(self.table.columns[it].sql) for it in names)
+        # `place` is a row's position in the table.
         rows = f"(FROM {self.table.sql} ORDER BY place LIMIT {SAMPLE_ROWS})"
         return dict(
             zip(names, names and self.table.db.one(f"SELECT {values} FROM {rows}"), strict=True)
@@ -142,7 +143,8 @@ class FlowDrafter:
             return
 
         distinct = self.aggregate_sample(lambda it: f"count(DISTINCT {it})", list(table.columns))
-        # Unless some column is mostly unique, distinct records may have equal rows by chance.
+        # If some column is mostly unique, equal rows are probably copies. Otherwise, different records may be equal
+        # by chance.
         if 2 * max(distinct.values()) >= min(table.rows, SAMPLE_ROWS):
             self.add("A copy of a row could be in the training and in the test.", "duplicates")
             self.warnings.append(
@@ -161,6 +163,7 @@ class FlowDrafter:
             name = column["name"]
             majority_type = column.get("usual")
             is_used = name not in self.ignored_columns or name == self.time
+            # `doubt` is the reader's explanation of why the column's type is uncertain.
             if not (column.get("doubt") and is_used and name in self.features("text")):
                 continue
 
@@ -270,11 +273,14 @@ class FlowDrafter:
         self.add(reason, "drop", columns=columns_to_drop["leak"])
 
     def split(self, target: Target) -> None:
-        keys = {"method": "stratified" if target.has_classes else "random"}
+        step_settings = {"method": "stratified" if target.has_classes else "random"}
         if self.time or self.group:
-            keys = {"method": "time" if self.time else "group", "column": self.time or self.group}
+            step_settings = {
+                "method": "time" if self.time else "group",
+                "column": self.time or self.group,
+            }
         reason = "The search never sees the rows for the test. Its folds are made in the same way."
-        self.add(reason, "split", **keys, test=self.settings["test_fraction"])
+        self.add(reason, "split", **step_settings, test=self.settings["test_fraction"])
 
         self.add("New rows have other groups.", "drop", columns=[self.group] if self.group else [])
         self.add(
@@ -348,4 +354,5 @@ class FlowDrafter:
         self.drop_misleading_columns(text_columns)
         self.split(target)
         self.add_feature_steps(text_columns)
+        # List leaks first.
         self.warnings.sort(key=lambda it: it["kind"] != "leak")

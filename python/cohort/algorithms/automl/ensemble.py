@@ -19,7 +19,8 @@ from .features import DenseEncoder, FeatureEncoder
 
 ENSEMBLE_FILE = "ensemble.json"
 MEMBERS_DIR = "members"
-# Returns one column for regression or binary classification (the second class), and otherwise one column per class.
+# A predictor returns one column for regression, one for binary classification (the second class's probability), and
+# otherwise one column per class.
 Predictor = Callable[["Batch"], Any]
 
 
@@ -30,6 +31,7 @@ class Batch:
         self.features = features
         self.scaling = dense
         self.threads = threads
+        # A column's size is its number of categories, or 0 for a numeric column.
         self.categorical = [index for index, size in enumerate(dense.sizes) if size]
         self.made: dict[Any, Any] = {}
 
@@ -44,6 +46,7 @@ class Batch:
     def for_xgboost(self, labels: numpy.ndarray | None = None) -> Any:
         import xgboost
 
+        # XGBoost's codes for categorical and numeric (quantitative) features.
         feature_types = ["c" if size else "q" for size in self.scaling.sizes]
         return xgboost.DMatrix(
             self.features,

@@ -39,7 +39,7 @@ MIN_ROUNDS = 20
 class Fold:
     train: Batch
     labels: Any
-    # None when training on all rows, in which case `rounds` sets the training length.
+    # The validation rows. None when training on all rows, in which case `rounds` sets the training length.
     held: Batch | None
     held_labels: Any
     # The number of classes, or 0 for regression.
@@ -69,14 +69,15 @@ def row_losses(outputs: numpy.ndarray, labels: numpy.ndarray, has_classes: bool)
     return -numpy.log(true_class_probability(outputs, labels))
 
 
-def early_stopping_patience(rate: float) -> int:
-    return int(10 + 1.5 / rate)
+def early_stopping_patience(learning_rate: float) -> int:
+    return int(10 + 1.5 / learning_rate)
 
 
 def fit_lightgbm(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     def check_early_stopping(env: CallbackEnv) -> None:
         # LightGBM's built-in early stopping does not report the best round when the deadline ends training.
         results = env.evaluation_result_list
+        # `results[0][2]` is the validation loss.
         if not results or results[0][2] < best_loss_and_round[0]:
             best_loss_and_round[:] = results[0][2] if results else 0, env.iteration + 1
         is_past_deadline = fold.is_past_deadline and env.iteration >= MIN_ROUNDS
@@ -127,6 +128,7 @@ def fit_xgboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
 
     for round_number in range(1, 1 + fold.max_rounds):
         model.update(rows, round_number - 1)
+        # Without validation rows, each round counts as better than the last.
         loss = -round_number
         if validation:
             outputs = model.predict(validation, validate_features=False).reshape(
@@ -187,10 +189,12 @@ def saved(layers: list[tuple[Any, Any]], pieces: int) -> bytes:
 
 
 def fit_linear(fold: Fold, settings: Settings) -> tuple[bytes, int]:
+    # `pieces` is the number of segments in the piecewise linear encoding of each numeric column.
     rows = fold.train.dense(settings["pieces"])
     penalty = settings["penalty"]
     if fold.classes:
         model = linear_model.LogisticRegression(C=1 / penalty, max_iter=50, warm_start=True)
+        # Fit 50 iterations at a time, so that the deadline can be checked in between.
         for _ in range(6):
             if model.fit(rows, fold.labels).n_iter_[0] < 50 or fold.is_past_deadline:
                 break
@@ -209,13 +213,13 @@ def fit_network(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     model_class = neural_network.MLPClassifier if fold.classes else neural_network.MLPRegressor
     batch_size = int(numpy.clip(len(rows) // 32, 8, 256))
     rng = numpy.random.RandomState(fold.seed)
-    layers = [settings["width"]] * settings["depth"]
-    rate = settings["rate"]
+    hidden_sizes = [settings["width"]] * settings["depth"]
+    learning_rate = settings["rate"]
     model = model_class(
-        hidden_layer_sizes=layers,
+        hidden_layer_sizes=hidden_sizes,
         alpha=settings["penalty"],
         batch_size=batch_size,
-        learning_rate_init=rate,
+        learning_rate_init=learning_rate,
         random_state=rng,
     )
     labels = fold.labels if fold.classes else fold.labels.astype("float32")
@@ -244,6 +248,7 @@ def fit_network(fold: Fold, settings: Settings) -> tuple[bytes, int]:
             )
         )
 
+        # Without validation rows, each epoch counts as better than the last.
         loss = -epoch
         if fold.held:
             outputs = forward(fold.held.dense(pieces)[:10_000], averaged_layers, fold.classes > 0)
@@ -283,6 +288,7 @@ def fit_forest(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     for tree, root in zip(trees, roots, strict=True):
         pairs = numpy.column_stack([tree.children_left, tree.children_right])
         children.append(numpy.where(pairs < 0, 0, pairs + root).astype("int32"))
+        # Zero the inner nodes' values. For binary classification, keep only the second class.
         leaf_values = tree.value[:, 0, int(fold.classes == 2) :] * (pairs[:, :1] < 0)
         values.append(scipy.sparse.csr_matrix(leaf_values.astype("float32")))
 

@@ -61,6 +61,7 @@ class FeatureEncoder:
 class DenseEncoder:
     """Produces centered features without missing values, for the models that need them."""
 
+    # The number of categories in each column, or 0 for a numeric column.
     sizes: list[int]
     # Per numeric column: quantile knots, their ranks in [0, 1], and (mean, standard deviation, missing fraction).
     values: list[list[float]]
@@ -92,6 +93,7 @@ class DenseEncoder:
         return encoder
 
     def width(self, pieces: int) -> int:
+        # An upper bound: a numeric column has its value, a missing flag, and up to `pieces` segments.
         return sum(min(size, MAX_ONE_HOT_CATEGORIES) or 2 + pieces for size in self.sizes)
 
     def __call__(self, features: numpy.ndarray, pieces: int) -> Any:

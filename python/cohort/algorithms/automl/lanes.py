@@ -32,6 +32,7 @@ class Data:
     features: Any
     # Class indices, or standardized regression targets.
     labels: Any
+    # The number of classes, or 0 for regression.
     classes: int
     # The validation fold of each row, or -1 for rows that are never held out.
     folds: Any
@@ -158,7 +159,8 @@ class WorkerPool:
             except (EOFError, OSError):
                 self.count -= 1
                 results.append((task, WORKER_DIED_MESSAGE))
-                # Fewer workers need less memory, so only the last one is replaced.
+                # The worker may have run out of memory, so continue with fewer workers. Start a replacement only if
+                # none is left.
                 if not self.count:
                     self.count = 1
                     self.add()

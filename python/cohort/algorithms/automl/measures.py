@@ -70,7 +70,8 @@ def tune_class_factors(
     if metric not in THRESHOLD_SENSITIVE_METRICS:
         return None
 
-    # Powers of equal priors would all be equal, so binary problems search over a threshold instead.
+    # Powers of two equal priors stay equal and could not move the decision threshold. Binary problems therefore use
+    # fixed, unequal values instead of the priors.
     base = (
         numpy.array([1, 0.05] if class_priors[1] <= class_priors[0] else [0.05, 1])
         if len(class_priors) == 2

@@ -43,6 +43,7 @@ def loss_for_metric(metric: str, labels: numpy.ndarray, width: int) -> Callable[
 
 def rank_loss(labels: numpy.ndarray) -> Callable[[Any], float]:
     """Returns a loss that decreases as binary AUC increases."""
+    # Sum the ranks of the positive rows.
     return lambda it: -float(numpy.flatnonzero(labels[it[:, 0].argsort()]).sum())
 
 

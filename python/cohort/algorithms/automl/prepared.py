@@ -167,6 +167,7 @@ def prepare_table(
         reasons = list[str]()
         warnings = list[Settings]()
         if not settings["flow"]:
+            # Reject an unusable target before generating any steps.
             find_target(table)
             draft = FlowDrafter(table, settings)
             draft.clean_rows()
@@ -286,6 +287,7 @@ def example_request(table: FlowTable, required_columns: list[str]) -> dict[str, 
         it.sql if it.type in NUMERIC_TYPES else f"{zones.text_output_sql(it)}::VARCHAR"
         for it in columns
     )
+    # `place` is a row's position in the table.
     rows = table.db.all(f"SELECT {cells} FROM {table.source.sql} ORDER BY place LIMIT 100")
     return dict(zip(required_columns, min(rows, key=lambda row: row.count(None)), strict=True))
 
@@ -324,6 +326,7 @@ def fetch_arrays(table: FlowTable, target: Target, order_sql: str, has_test: boo
         message = f"{format_value(target.name)} is missing in {format_count(missing, 'row')}: such rows are left out"
         warnings.append({"column": target.name, "kind": "missing", "message": message})
 
+    # Part 2 is the test split.
     is_train = numpy.asarray(result["part"] != 2) | has_test
     arrays = [result[f"f{index}"] for index in range(len(columns))]
     features = FeatureEncoder.fit([it[is_train] for it in arrays])

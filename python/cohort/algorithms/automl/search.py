@@ -24,7 +24,8 @@ LEARNING_RATE_RANGE = (0.02, 0.1)
 # The time budget assumes this many candidates, each as expensive as LightGBM.
 PLANNED_CANDIDATES = 20
 TARGET_VALIDATION_ROWS = 3000
-# Without a time limit, a trial only depends on trials more than this many places before it.
+# Without a time limit, a trial's settings ignore the results of this many trials just before it, which may still be
+# running. The search then does not depend on timing.
 TRIAL_LAG = 8
 # Apart from the initial candidates, only this many of the best retain their models.
 MAX_RETAINED_CANDIDATES = 16
@@ -119,9 +120,10 @@ class Search:
     refits: bool
     trials: int
     seed: int
-    # A function from the number of encoding pieces to the size of the dense feature matrix.
+    # Returns the size of the dense feature matrix, given the number of segments used to encode each numeric column.
     dense_cells: Any
     is_timed: bool
+    # The base learning rate for boosted trees.
     rate: float = 0.05
     # Estimated seconds per LightGBM fit at that learning rate. None until the pilot has finished.
     cost: float | None = None
@@ -155,7 +157,8 @@ class Search:
         self.cost = seconds * PILOT_LEARNING_RATE / self.rate
 
         affordable_folds = fits_per_candidate * self.rate / PILOT_LEARNING_RATE
-        # Give up to half of the candidates away rather than compare them on too few rows.
+        # If the validation rows are too few, use up to twice the affordable folds, even though fewer candidates can
+        # then be tried.
         self.compared = int(
             numpy.clip(
                 round(

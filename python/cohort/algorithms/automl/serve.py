@@ -32,7 +32,8 @@ class Served(flow.Served):
                     f"COHORT_CANDIDATE is {name}, expected one of {format_list(names, 40)}"
                 )
             self.ensemble.members = [self.ensemble.members[names.index(name)]]
-            # An individual member was scored without the class factors.
+            # A single member's reported scores did not use the per-class probability multipliers, so serve it
+            # without them.
             self.ensemble.factors = None
 
         requested_outputs = os.environ.get("SAGEMAKER_INFERENCE_OUTPUT", "")

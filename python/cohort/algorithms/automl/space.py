@@ -36,6 +36,7 @@ SEARCH_SPACES: dict[str, dict[str, tuple[Any, Any]]] = {
         "max_ctr_complexity": (1, [1, 2]),
         "leaf_estimation_iterations": (1, [1, 3]),
     },
+    # `pieces` is the number of segments in the piecewise linear encoding of each numeric column.
     "linear": {"penalty": (3.0, (0.03, 1000.0)), "pieces": (6, [0, 3, 6, 12])},
     "network": {
         "width": (128, (32, 384)),

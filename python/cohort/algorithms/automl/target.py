@@ -49,6 +49,7 @@ def is_row_id(table: FlowTable, name: str) -> bool:
     )
     if rows < MIN_ROWS:
         return False
+    # A column named like an ID must be nearly unique. Any other must be unique and nearly consecutive.
     return bool(
         distinct >= 0.9 * rows if ID_NAME_PATTERN.fullmatch(name) else distinct == rows > span / 1.5
     )
@@ -83,11 +84,13 @@ def infer_target(table: FlowTable, problem: str | None, metric: str | None) -> T
     if metric and not problem:
         problem = "classification" if metric in CLASSIFICATION_METRICS else "regression"
     source_columns = (it for it in table.source.layout["columns"] if it["name"] == name)
+    # `usual` is the type of most of the column's cells.
     is_mostly_numeric = (
         any(it.get("usual") in NUMERIC_TYPES for it in source_columns)
         and distinct > MAX_INFERRED_CLASSES
     )
     if not is_numeric and (problem == "regression" or (is_mostly_numeric and not problem)):
+        # `doubt` is the reader's explanation of why the column's type is uncertain.
         reason = column.doubt or f"it has {examples}"
         raise InputError(f"{subject} does not consist of numbers ({reason}): correct the table")
 
@@ -98,8 +101,8 @@ def infer_target(table: FlowTable, problem: str | None, metric: str | None) -> T
         )
         is_regression = not (has_few_values or distinct == 2)
 
-    is_id = distinct > min(rows / 2, MAX_CLASSES)
-    if (not problem and is_row_id(table, name)) if is_regression else is_id:
+    has_too_many_classes = distinct > min(rows / 2, MAX_CLASSES)
+    if (not problem and is_row_id(table, name)) if is_regression else has_too_many_classes:
         raise InputError(
             f"{subject} looks like an id, with {distinct:,} different values in {rows:,} rows "
             f"({examples}): expected a column of classes or amounts"

@@ -90,6 +90,7 @@ class Training:
             bool(self.limit),
         )
 
+        # A checkpoint is resumed only if the data and the settings match this fingerprint.
         self.identity = f"{zlib.crc32(rows.train.features.tobytes())} {zlib.crc32(labels.tobytes())} {zlib.crc32(rows.test.features.tobytes())} {job.seed} {job.settings}"
         self.saved = time.monotonic()
         self.failure = ""
@@ -130,6 +131,7 @@ class Training:
             metric, self.data.labels[validation_rows], outputs.shape[1]
         )(outputs)
         candidate.metrics = self.measure(self.rows.train.labels[validation_rows], outputs)
+        # Free the models of candidates that are no longer eligible for the ensemble.
         search.kept()
 
         scores = [it.metrics[metric] for it in search.ranked_candidates() if metric in it.metrics]
@@ -173,6 +175,7 @@ class Training:
                 f"continuing from the checkpoint after {format_count(len(search.ranked_candidates()), 'trial')}"
             )
         elif self.limit:
+            # The pilot is a quick first fit that measures the training cost.
             pool.submit_task(search.pilot_task(max(1, self.left())))
             ((task, fit),) = pool.finished(1e6)
             if isinstance(fit, str):
@@ -209,11 +212,14 @@ class Training:
         """Returns permutation importances: how much shuffling each column changes the predictions, normalized to
         sum to 1.
         """
-        origins = self.rows.origins
+        features_by_column = self.rows.origins
         rng = numpy.random.default_rng(0)
+        # Load only one model per ensemble member.
         predict = self.model.predictor(self.job.model, 1)
         features = self.rows.train.features
-        count = max(20, min(MAX_PERMUTED_ROWS_PER_COLUMN, MAX_PERMUTED_ROWS // len(origins)))
+        count = max(
+            20, min(MAX_PERMUTED_ROWS_PER_COLUMN, MAX_PERMUTED_ROWS // len(features_by_column))
+        )
         original_rows, donor_rows = (
             features[rng.integers(len(features), size=count)] for _ in range(2)
         )
@@ -222,11 +228,14 @@ class Training:
         original_predictions = predict(original_rows)
         if self.limit:
             affordable_fraction = (
-                (0.3 + 0.015 * self.limit) / (time.monotonic() - start) / len(origins)
+                (0.3 + 0.015 * self.limit) / (time.monotonic() - start) / len(features_by_column)
             )
-            count = max(min(10, 1 + 2000 // len(origins)), int(count * min(1, affordable_fraction)))
+            count = max(
+                min(10, 1 + 2000 // len(features_by_column)),
+                int(count * min(1, affordable_fraction)),
+            )
 
-        groups = list(origins.values())
+        groups = list(features_by_column.values())
         parts = []
         groups_per_batch = max(1, PERMUTATION_BATCH_CELLS // original_rows[:count].size)
         for group_batch in (
@@ -238,12 +247,12 @@ class Training:
                 block[:, columns] = donor_rows[:count, columns]
             parts.append(predict(permuted_rows.reshape(-1, original_rows.shape[1])))
 
-        permuted_predictions = numpy.concatenate(parts).reshape(len(origins), count, -1)
+        permuted_predictions = numpy.concatenate(parts).reshape(len(features_by_column), count, -1)
         mean_changes = abs(
             permuted_predictions - original_predictions[:count].reshape(count, -1)
         ).mean(axis=(1, 2))
         shares = (mean_changes / (mean_changes.sum() or 1)).round(4).tolist()
-        return sorted(zip(origins, shares, strict=True), key=lambda it: -it[1])
+        return sorted(zip(features_by_column, shares, strict=True), key=lambda it: -it[1])
 
     def baseline(self) -> dict[str, Any]:
         labels = self.rows.test.labels
@@ -287,7 +296,8 @@ class Training:
         model = self.model
         rows = self.rows
         peers = Peers(job.rank, job.count)
-        # The workers inherit this, so that a stop request is not mistaken for a failed trial.
+        # Defer stop requests before forking, so that the workers inherit the signal handling. Otherwise a stop
+        # would kill them, which would look like a failed trial.
         job.defer_stop()
         pool = WorkerPool(self.data, peers, job.threads)
 

@@ -27,6 +27,7 @@ REGRESSION_METRICS = (
     "Quantile",
     "Huber",
 )
+# Maps Cohort's metric names to CatBoost's.
 METRIC_NAMES = {"accuracy": "Accuracy", "auc": "AUC", "rmse": "RMSE", "mae": "MAE", "r2": "R2"}
 
 

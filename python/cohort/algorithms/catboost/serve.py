@@ -27,6 +27,7 @@ def build_pool(features: Any, preparation: Preparation, labels: numpy.ndarray | 
             columns = dict(enumerate(features.T)) | dict(zip(categorical, codes.T, strict=True))
             features = pandas.DataFrame(columns)
 
+    # -1 uses all cores.
     threads = 1 if len(features) < LARGE_BATCH_ROWS else -1
     return catboost.Pool(features, labels, cat_features=categorical, thread_count=threads)
 

@@ -1,4 +1,4 @@
-"""Supports flow models in the legacy format of release a4043d3.
+"""Supports flow models (fitted data preparation steps) in the legacy format of release a4043d3.
 
 These models store no table layout, and their query expects cells as the source file spelled them.
 """
@@ -15,10 +15,10 @@ CELL_READ_PATTERN = r"((?:nullif\()*)CASE WHEN starts_with\(cells\[{0}\], .*? EL
 
 def missing_value_markers(query: str) -> list[str]:
     match = re.search(CELL_READ_PATTERN.format(1), query)
-    words = (
+    markers = (
         re.findall(SQL_STRING_PATTERN, query[match.end() :])[: match[1].count("(")] if match else []
     )
-    return [it.replace("''", "'") for it in words]
+    return [it.replace("''", "'") for it in markers]
 
 
 def describe_column(flow: dict[str, Any], name: str) -> dict[str, Any]:

@@ -31,6 +31,7 @@ class Served(DefaultHandlers):
     def load(self, folder: Path) -> Any:
         self.flow = flow = json.loads((folder / FLOW_FILE).read_text())
         inputs_path = folder / table.INPUTS_FILE
+        # Models in the legacy format have no inputs file.
         self.is_earlier = not inputs_path.exists()
         self.inputs = (
             earlier.reconstruct_inputs(flow)
@@ -86,7 +87,7 @@ class Served(DefaultHandlers):
         return CSV
 
     def layout(self, model: duckdb.DuckDBPyConnection) -> dict[str, Any]:
-        # A model chain checks these against the next model's input columns.
+        # When models are chained, these output columns are checked against the next model's input columns.
         outputs = [{"name": name, "type": kind} for name, kind in self.flow["outputs"].items()]
         details = {"outputs": outputs, "is_earlier": self.is_earlier}
         return {**self.inputs, **details, "answers": {"kind": "other"}}
@@ -115,6 +116,7 @@ class Served(DefaultHandlers):
         except (duckdb.InvalidInputException, duckdb.DataError) as error:
             raise RequestError(400, format_database_error(error)) from None
 
+        # Each result is (output cells, a flag per watched column that is set if its category is unknown).
         for index, name in enumerate(self.flow.get("watched", ())):
             unknown_count = sum(bool(row[1][index]) for row in results)
             tables.unknown_categories[name] = max(

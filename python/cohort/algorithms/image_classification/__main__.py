@@ -31,6 +31,7 @@ def parse_image_shape(shape: str) -> tuple[int, int] | None:
         raise DataError(
             f"image_shape is {shape!r}, expected such as 3,224,224, with 16 to 4096 pixels"
         )
+    # The setting lists the height first, but the result is (width, height).
     return sides[-1], sides[0]
 
 
@@ -145,6 +146,7 @@ class ClassificationTask(training.Task):
         if not results:
             return []
 
+        # Each result is (loss, accuracy, predicted class IDs).
         pairs = [
             (true_ids, it[2]) for (_, true_ids), it in zip(self.validation, results, strict=True)
         ]

@@ -75,6 +75,7 @@ def examples_from_folders(files: ChannelFiles) -> list[Example]:
     while len({parts[0] for parts in paths}) == 1 and min(map(len, paths)) > 2:
         paths = [parts[1:] for parts in paths]
 
+    # An image whose path has a single component is not in a class folder.
     if not paths or (shallowest_path := min(paths, key=len)) == shallowest_path[:1]:
         problem = f"{shallowest_path[0]} has no label" if paths else "there are no images"
         raise DataError(

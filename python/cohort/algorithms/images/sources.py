@@ -63,7 +63,8 @@ def read_record(file: BinaryIO, location: str) -> tuple[list[float], bytes]:
         if len(head) < 8 or len(parts[-1]) < length:
             raise DataError(f"{location}: the file ends inside this record; copy it again")
         file.read(-length % 4)
-        # The writer splits a record wherever it contains the magic number.
+        # The writer splits a record wherever it contains the magic number. Flag 0 marks an unsplit record, and 3
+        # the last part.
         if flag in (0, 3):
             break
 
@@ -84,6 +85,7 @@ class ChannelFiles:
     def __init__(self, channels: Mapping[str, Channel], name: str, annotation_suffix: str) -> None:
         self.name = name
         self.channel = channels[name]
+        # Set if the channel consists of a manifest and the files that it lists.
         self.gathered = ManifestChannel.find(self.channel.folder)
         channel_files = [self.gathered.manifest] if self.gathered else self.channel.files()
         annotation_channel_files = (

@@ -25,7 +25,8 @@ from ..job import STOPPED_EXIT_CODE, Job
 from . import weights
 from .sources import DataError
 
-# A higher rate was presumably chosen for SageMaker's default, SGD. With Adam it would ruin pretrained weights.
+# If the user sets a higher rate and no optimizer, SGD is used. Such a rate was presumably chosen for SGD, which is
+# SageMaker's default, and would ruin pretrained weights with Adam.
 MAX_ADAM_LEARNING_RATE = 0.003
 DEFAULT_LEARNING_RATES = {
     "adam": 1e-3,
@@ -134,16 +135,20 @@ def build_lr_schedule(settings: dict[str, Any], steps_per_epoch: int) -> Callabl
     milestones = text.strip("[] ").replace(",", " ").split()
     if not all(milestone.isdecimal() for milestone in milestones):
         raise DataError(f"lr_scheduler_step is {text!r}, expected epochs such as 10,20")
-    warm_up = min(total_steps // 10 + 1, MAX_WARMUP_STEPS)
+    warmup_steps = min(total_steps // 10 + 1, MAX_WARMUP_STEPS)
 
     def factor(step: int) -> float:
-        drops = sum(step >= int(milestone) * steps_per_epoch for milestone in milestones)
+        milestones_passed = sum(
+            step >= int(milestone) * steps_per_epoch for milestone in milestones
+        )
         cosine = (1 + math.cos(math.pi * step / total_steps)) / 2
         smooth_decay = (
             (1 - step / total_steps) ** 0.9 if settings.get("lr_scheduler") == "poly" else cosine
         )
-        decay: float = settings["lr_scheduler_factor"] ** drops if milestones else smooth_decay
-        return min(1, (step + 1) / warm_up) * decay
+        decay: float = (
+            settings["lr_scheduler_factor"] ** milestones_passed if milestones else smooth_decay
+        )
+        return min(1, (step + 1) / warmup_steps) * decay
 
     return factor
 
@@ -153,11 +158,11 @@ class Trainer:
         self.job = job
         self.task = task
         self.device = weights.device()
-        count = len(task.train)
-        self.steps_per_epoch = math.ceil(count / job.settings["mini_batch_size"])
-        if count // self.steps_per_epoch < job.count:
+        example_count = len(task.train)
+        self.steps_per_epoch = math.ceil(example_count / job.settings["mini_batch_size"])
+        if example_count // self.steps_per_epoch < job.count:
             raise DataError(
-                f"a batch has {count // self.steps_per_epoch} images, expected at least one for each of "
+                f"a batch has {example_count // self.steps_per_epoch} images, expected at least one for each of "
                 f"{job.count} instances; raise mini_batch_size"
             )
         if job.settings["early_stopping"] and not task.validation:
@@ -174,12 +179,16 @@ class Trainer:
     def batches(
         self, examples: Sequence[Any], groups: list[list[int]], epoch: int | None
     ) -> Iterator[tuple[Any, list[Any]]]:
-        """Yields batches, while background threads prefetch the next one."""
+        """Yields one batch per list of indices in `groups`, while threads prefetch the next batch.
+
+        `epoch` seeds the augmentation. None disables augmentation.
+        """
 
         def load(at: int) -> tuple[Any, Any]:
             rng = None if epoch is None else random.Random(f"{self.job.seed} {epoch} {at}")
             return self.task.load(examples[at], rng)
 
+        # `pairwise` reads one item ahead, which starts the prefetch. The empty item pairs with the last batch.
         prefetched = itertools.chain((self.pool.map(load, group) for group in groups), [iter(())])
         for loaded_examples, _ in itertools.pairwise(prefetched):
             inputs, targets = zip(*loaded_examples, strict=True)
@@ -267,7 +276,7 @@ class Trainer:
         return results
 
     def run(self) -> None:
-        job, task, count = self.job, self.task, len(self.task.train)
+        job, task, example_count = self.job, self.task, len(self.task.train)
         self.checkpoint.restore(self.state)
         state = self.state
         network = self.network
@@ -279,7 +288,7 @@ class Trainer:
         job.defer_stop()
         while not (state["is_over"] or is_stopped):
             epoch, completed_steps = divmod(state["step"], self.steps_per_epoch)
-            order = random.Random(f"{job.seed} {epoch}").sample(range(count), count)
+            order = random.Random(f"{job.seed} {epoch}").sample(range(example_count), example_count)
             # Use nearly equal batch sizes, because a final batch of one image would disturb batch norm.
             groups = [
                 order[index :: self.steps_per_epoch]
@@ -303,7 +312,7 @@ class Trainer:
         best = state["best"]
         if not state["is_over"]:
             job.say(f"stopped at step {state['step']}, checkpoint saved")
-            # There may be no time to validate.
+            # Skip validation, because the process may soon be killed.
             results = []
         elif best and best["epoch"] != epochs:
             job.say(f"the model is that of the best epoch, {best['epoch']}; its metrics follow")

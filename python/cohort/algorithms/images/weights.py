@@ -33,7 +33,7 @@ def read_config(folder: Path) -> dict[str, Any]:
 def create_network(
     name: str | Path,
     is_pretrained: bool,
-    classes: int,
+    class_count: int,
     size: tuple[int, int] | None,
     **model_kwargs: Any,
 ) -> Any:
@@ -60,7 +60,7 @@ def create_network(
                     f"Cohort is offline, and its weights are at {pretrained_config.url}"
                 )
         network = timm.create_model(
-            source, pretrained=is_pretrained, num_classes=classes, **model_kwargs
+            source, pretrained=is_pretrained, num_classes=class_count, **model_kwargs
         )
     except Exception as error:  # noqa: BLE001
         # The Hub, the file system and each weight format raise different exception types.

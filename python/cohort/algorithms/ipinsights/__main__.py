@@ -63,7 +63,10 @@ def read(job: Job, name: str) -> Any:
 
 
 def roc_curves(network: IpInsightsNetwork, rows: torch.Tensor) -> list[Any]:
-    """Returns ROC curves against all, random and shuffled negatives, which are drawn with a fixed seed."""
+    """Returns (name, AUC, points) for three sets of negatives: all, random addresses and shuffled addresses.
+
+    The negatives are drawn with a fixed seed.
+    """
     rng = numpy.random.default_rng(0)
     real_pairs = rows.cpu().numpy()
     addresses = [
@@ -155,6 +158,7 @@ def train(job: Job) -> None:
         ).mean()
         training.optimizer_step(loss, {LOSS_METRIC: loss.item() * len(batch) / len(rows)})
 
+        # The batch counter `done` returns to 0 at the end of an epoch.
         if not state["done"]:
             validation_metrics = (
                 {} if validation is None else {AUC_METRIC: roc_curves(network, validation)[0][1]}

@@ -30,7 +30,7 @@ class IpInsightsNetwork(nn.Module):  # type: ignore[misc, unused-ignore]
         self,
         entities: torch.Tensor,
         prefixes: torch.Tensor,
-        entity_vectors: int,
+        entity_vector_count: int,
         dim: int,
         depth: int,
     ) -> None:
@@ -39,13 +39,14 @@ class IpInsightsNetwork(nn.Module):  # type: ignore[misc, unused-ignore]
         self.register_buffer("entities", entities, persistent=False)
         self.register_buffer("prefixes", prefixes, persistent=False)
         # `owners` holds the entity embeddings, and `parts` the address prefix embeddings.
-        self.owners = nn.Embedding(entity_vectors + 1, dim, padding_idx=0)
+        self.owners = nn.Embedding(entity_vector_count + 1, dim, padding_idx=0)
         self.parts = nn.Embedding(len(prefixes) + 1, dim, padding_idx=0)
         self.layers = nn.ModuleList(nn.Linear(dim, dim) for _ in range(depth))
         for table in (self.owners, self.parts):
             table.weight.data *= 0.1 * dim**-0.25
 
     def rows_of(self, keys: torch.Tensor) -> Any:
+        # Row 0 is for unknown entities. Known entities share rows if they outnumber the vectors.
         positions = lookup_indices(self.entities, keys)
         return ((positions - 1) % (len(self.owners.weight) - 1) + 1) * (positions > 0)
 

@@ -14,7 +14,8 @@ import numpy
 
 from ...files import InputError, format_count, format_value
 
-# The table reader could only guess at a header in all-text data, so it is detected here, from the address cell.
+# The table reader cannot reliably detect a header when all columns are text. `encode` detects the header instead,
+# from the first row's address cell.
 READER_OPTIONS: dict[str, Any] = {"header": False, "rest": "text"}
 ADDRESS_HEADER_PATTERN = re.compile("ip|add?r|source|client", re.IGNORECASE)
 

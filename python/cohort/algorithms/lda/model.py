@@ -96,8 +96,10 @@ class Model(NamedTuple):
 
     def save(self, folder: Path) -> None:
         """Saves in SageMaker's format: a list of dense float32 MXNet CPU arrays."""
+        # The file header: MXNet's magic number, a reserved field and the array count.
         parts = [struct.pack("<3Q", 0x112, 0, 2)]
         for array in self:
+            # The array header: magic number, storage type, rank, shape, device type, device id and dtype.
             parts.append(
                 struct.pack(
                     f"<IiI{array.ndim}q3i", 0xF993FAC9, 0, array.ndim, *array.shape, 1, 0, 0
@@ -109,6 +111,8 @@ class Model(NamedTuple):
     @staticmethod
     def load(folder: Path) -> Model:
         data = (folder / MODEL_FILE).read_bytes()
+        # The offsets follow from `save`: alpha's length is at byte 36 and its values start at 56. Beta's values
+        # follow after a 40-byte header.
         (topic_count,) = struct.unpack_from("<q", data, 36)
         beta = numpy.frombuffer(data[96 + 4 * topic_count : -8], "<f4")
         return Model(numpy.frombuffer(data, "<f4", topic_count, 56), beta.reshape(topic_count, -1))

@@ -29,36 +29,36 @@ BINARY_METRICS = ("binary_logloss", "binary_error", "auc", "average_precision", 
 MULTICLASS_METRICS = ("multi_logloss", "multi_error", "auc_mu")
 
 
-def build_params(job: Job, classes: int, metrics: list[str]) -> dict[str, Any]:
+def build_params(job: Job, class_count: int, metrics: list[str]) -> dict[str, Any]:
     settings = job.settings
     params = {
         name: value for name, value in settings.items() if name not in OWN and value is not None
     }
     allowed_metrics = (
         REGRESSION_METRICS
-        if not classes
+        if not class_count
         else BINARY_METRICS
-        if classes == 2
+        if class_count == 2
         else MULTICLASS_METRICS
     )
-    if classes == 2 and metrics and metrics[0] in MULTICLASS_METRICS:
+    if class_count == 2 and metrics and metrics[0] in MULTICLASS_METRICS:
         allowed_metrics = MULTICLASS_METRICS
     if invalid_metrics := [name for name in metrics if name not in allowed_metrics]:
-        problem = f"{classes} classes" if classes else "a regression"
+        problem = f"{class_count} classes" if class_count else "a regression"
         sys.exit(
             f"the metric {invalid_metrics[0]} does not fit {problem}: use {', '.join(allowed_metrics)}"
         )
-    if classes and settings["objective"]:
+    if class_count and settings["objective"]:
         sys.exit(
             f"the objective {settings['objective']} is for numbers, but the labels are classes"
         )
 
     params |= {"metric": metrics or [allowed_metrics[0]], "seed": job.seed % (1 << 31)}
     params |= {"objective": settings["objective"] or "regression"}
-    if classes:
+    if class_count:
         is_binary = allowed_metrics == BINARY_METRICS
         params |= {"objective": "binary"} if is_binary else {"objective": "multiclass"}
-        params |= {"num_class": 1 if is_binary else classes}
+        params |= {"num_class": 1 if is_binary else class_count}
 
     is_unused_by_name = {"tweedie_variance_power": params["objective"] != "tweedie"}
     is_unused_by_name |= dict.fromkeys(
@@ -82,11 +82,11 @@ class ProgressCallback:
     """Reports metrics, saves checkpoints and ends the training early."""
 
     def __init__(
-        self, problem: trees.TabularProblem, peers: Peers, watched: str, patience: int
+        self, problem: trees.TabularProblem, peers: Peers, stopping_metric: str, patience: int
     ) -> None:
         job = problem.job
         self.job = job
-        self.watched = watched
+        self.watched = stopping_metric
         self.patience = patience
         self.saved = time.monotonic()
         self.peers = peers
@@ -104,8 +104,8 @@ class ProgressCallback:
             return None
 
         checkpoint = json.loads(self.path.read_text())
-        is_same = checkpoint["identity"] == self.identity
-        if is_same and checkpoint["rounds"] < self.job.settings["num_boost_round"]:
+        is_same_run = checkpoint["identity"] == self.identity
+        if is_same_run and checkpoint["rounds"] < self.job.settings["num_boost_round"]:
             self.job.say(f"continuing from the checkpoint after round {checkpoint['rounds']}")
             return checkpoint
         self.job.say(
@@ -113,8 +113,8 @@ class ProgressCallback:
         )
         return None
 
-    def __call__(self, round_: CallbackEnv) -> None:
-        results = round_.evaluation_result_list
+    def __call__(self, callback_env: CallbackEnv) -> None:
+        results = callback_env.evaluation_result_list
         state = self.state
         metrics = {f"{result[0]}:{result[1]}": result[2] for result in results}
         state["rounds"] += 1
@@ -133,8 +133,8 @@ class ProgressCallback:
             for dataset, metric, _, is_higher_better, *_ in results
             if metric == self.watched
         )
-        is_first = not (self.patience and state["metrics"])
-        if is_first or sign * metrics[name] > sign * state["metrics"][name]:
+        skips_comparison = not (self.patience and state["metrics"])
+        if skips_comparison or sign * metrics[name] > sign * state["metrics"][name]:
             state |= {"best": state["rounds"], "metrics": metrics}
         elif state["rounds"] - state["best"] >= self.patience:
             raise lightgbm.callback.EarlyStopException(state["best"] - 1, results)
@@ -143,7 +143,7 @@ class ProgressCallback:
             self.is_stopped = any(self.peers.gather(self.job.is_stopping()))
         is_due = self.is_stopped or time.monotonic() - self.saved > CHECKPOINT_SECONDS
         if is_due and self.is_saving and self.job.rank == 0:
-            extra_state = {"model": round_.model.model_to_string(), "identity": self.identity}
+            extra_state = {"model": callback_env.model.model_to_string(), "identity": self.identity}
             temp_path = self.path.with_suffix(".part")
             temp_path.write_text(json.dumps(state | extra_state))
             temp_path.replace(self.path)
@@ -171,7 +171,8 @@ def train(job: Job) -> None:
     can_stop_early = problem.validation and settings["boosting"] != "dart"
     patience = max(0, settings["early_stopping_rounds"]) if can_stop_early else 0
 
-    # Do this before the instances synchronize below, so that all handle a later stop the same way.
+    # Defer SIGTERM before the instances synchronize below, so that they all handle a later stop request the same
+    # way.
     job.defer_stop()
     progress = ProgressCallback(problem, peers, parameters["metric"][0], patience)
 

@@ -27,4 +27,5 @@ class Served(TreeModelHandler):
         return lightgbm.Booster(model_file=folder / MODEL_FILE)
 
     def predict(self, data: numpy.ndarray, model: lightgbm.Booster) -> Any:
+        # Use one thread for a small batch. 0 selects LightGBM's default thread count.
         return predict(model, data, self.preparation, int(len(data) < LARGE_BATCH_ROWS))

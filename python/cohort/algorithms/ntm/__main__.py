@@ -21,9 +21,9 @@ MIN_LAYER_SIZE = 64
 MIN_STEPS = 200
 
 
-def parse_layer_sizes(text: str, topics: int) -> list[int]:
+def parse_layer_sizes(text: str, topic_count: int) -> list[int]:
     if text.lower() in ("auto", ""):
-        return [max(MIN_LAYER_SIZE, multiplier * topics) for multiplier in (3, 2)]
+        return [max(MIN_LAYER_SIZE, multiplier * topic_count) for multiplier in (3, 2)]
 
     sizes = text.strip("[] ").replace(",", " ").split()
     if not all(size.isdecimal() and int(size) for size in sizes):
@@ -35,9 +35,14 @@ def train(job: Job) -> None:
     corpus = Corpus(job)
     settings = job.settings
     counts = corpus.counts["train"]
-    topics = settings["num_topics"]
-    sizes = [corpus.width, *parse_layer_sizes(settings["encoder_layers"], topics)]
-    network_args = (sizes, topics, settings["encoder_layers_activation"], settings["batch_norm"])
+    topic_count = settings["num_topics"]
+    sizes = [corpus.width, *parse_layer_sizes(settings["encoder_layers"], topic_count)]
+    network_args = (
+        sizes,
+        topic_count,
+        settings["encoder_layers_activation"],
+        settings["batch_norm"],
+    )
     network = NeuralTopicModel(*network_args)
 
     # Start from the corpus word frequencies, so that topics only have to learn deviations from them.
@@ -45,8 +50,8 @@ def train(job: Job) -> None:
     network.decoder.bias.data.copy_(torch.from_numpy(numpy.log1p(counts.sum(axis=0).A1)))
 
     documents_per_epoch = math.ceil(counts.shape[0] * settings["sub_sample"])
-    steps = math.ceil(documents_per_epoch / settings["mini_batch_size"])
-    if settings["batch_norm"] and documents_per_epoch // steps < 2:
+    steps_per_epoch = math.ceil(documents_per_epoch / settings["mini_batch_size"])
+    if settings["batch_norm"] and documents_per_epoch // steps_per_epoch < 2:
         raise InputError("a batch has 1 document, but batch_norm needs 2; raise mini_batch_size")
 
     optimizer = loop.build_optimizer(job, settings["optimizer"], network.to(loop.device()))
@@ -55,7 +60,7 @@ def train(job: Job) -> None:
 
     def batches(rng: random.Random) -> Any:
         order = numpy.random.default_rng(rng.getrandbits(64)).permutation(counts.shape[0])
-        return numpy.array_split(order[:documents_per_epoch], steps)
+        return numpy.array_split(order[:documents_per_epoch], steps_per_epoch)
 
     def evaluate(name: str) -> dict[str, float]:
         if (channel_counts := corpus.counts.get(name)) is None:
@@ -71,11 +76,13 @@ def train(job: Job) -> None:
         scaled_loss = loss * (settings["rescale_gradient"] / len(rows))
         training.optimizer_step(scaled_loss, {"loss": loss.item()}, settings["clip_gradient"] or 0)
 
+        # The batch counter `done` returns to 0 at the end of an epoch.
         if not state["done"]:
             metrics = {
                 "train:total_loss": state["sums"]["loss"] / documents_per_epoch,
                 **evaluate("validation"),
             }
+            # The last metric is the validation loss if available, and otherwise the training loss.
             *_, stopping_loss = metrics.values()
             training.report(
                 state["epochs"], metrics, stopping_loss, stopping_loss * settings["tolerance"]
@@ -89,8 +96,8 @@ def train(job: Job) -> None:
         if test_metrics := evaluate("test"):
             job.report(report_step, test_metrics)
         topic_words = (network.loads() @ network.axes).T.cpu().numpy()
-        # Center across topics, because a topic's weight is only relative to the others, even if its own axis is
-        # unused.
+        # Center across topics, because a topic's weight is only meaningful relative to the other topics. This holds
+        # even for a topic whose latent axis is unused.
         topic_words -= topic_words.mean(axis=0)
         return summary.summarize_topics(
             corpus, topic_words, network.mixtures(summary.sample_documents(counts))

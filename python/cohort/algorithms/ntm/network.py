@@ -24,24 +24,27 @@ def to_dense_tensor(counts: sparse.csr_matrix) -> Any:
 
 
 def dense_blocks(counts: sparse.csr_matrix) -> Iterator[Any]:
-    size = max(1, BLOCK_CELLS // counts.shape[1])
+    rows_per_block = max(1, BLOCK_CELLS // counts.shape[1])
     return (
-        to_dense_tensor(counts[start : start + size]) for start in range(0, counts.shape[0], size)
+        to_dense_tensor(counts[start : start + rows_per_block])
+        for start in range(0, counts.shape[0], rows_per_block)
     )
 
 
 class NeuralTopicModel(nn.Module):  # type: ignore[misc, unused-ignore]
-    def __init__(self, sizes: list[int], topics: int, activation: str, has_norm: bool) -> None:
+    def __init__(
+        self, sizes: list[int], topic_count: int, activation: str, uses_batch_norm: bool
+    ) -> None:
         """Creates the network. `sizes` lists the vocabulary size, followed by the hidden layer sizes."""
         super().__init__()
         layers: list[Any] = []
         for in_size, out_size in pairwise(sizes):
-            norm = [nn.BatchNorm1d(out_size)] * has_norm
+            norm = [nn.BatchNorm1d(out_size)] * uses_batch_norm
             layers += [nn.Linear(in_size, out_size), *norm, ACTIVATIONS[activation]()]
 
-        self.encoder = nn.Sequential(*layers, nn.Linear(sizes[-1], 2 * topics))
-        self.decoder = nn.Linear(topics, sizes[0])
-        self.register_buffer("axes", torch.eye(topics))
+        self.encoder = nn.Sequential(*layers, nn.Linear(sizes[-1], 2 * topic_count))
+        self.decoder = nn.Linear(topic_count, sizes[0])
+        self.register_buffer("axes", torch.eye(topic_count))
 
     def encode(self, counts: torch.Tensor) -> Any:
         """Returns the posterior's mean and log variance."""

@@ -73,12 +73,12 @@ def measure(
 
 def train(job: Job) -> None:
     inherit_encoder_settings(job)
-    data = {
+    datasets = {
         it: PairDataset(job, it) for it in ("train", "validation", "test") if it in job.channels
     }
     settings = job.settings
-    pairs = data["train"]
-    network = create_network(job, data["train"].labels)
+    pairs = datasets["train"]
+    network = create_network(job, datasets["train"].labels)
     training = loop.TrainingLoop(
         job, network, loop.build_optimizer(job, settings["optimizer"], network)
     )
@@ -86,10 +86,11 @@ def train(job: Job) -> None:
     def batches_for_epoch(rng: random.Random) -> list[Any]:
         rows = pairs.rows(settings["negative_sampling_rate"], rng.getrandbits(64))
         lengths = sum(it.lengths[rows[side]] for side, it in pairs.sides.items())
-        size = settings["mini_batch_size"]
-        width = settings["bucket_width"]
-        return [(rows, it) for it in sequences.groups(lengths, size, width, rng)]
+        batch_size = settings["mini_batch_size"]
+        bucket_width = settings["bucket_width"]
+        return [(rows, it) for it in sequences.groups(lengths, batch_size, bucket_width, rng)]
 
+    # `rows` is (left indices, right indices, labels), and `group` selects one batch from it.
     for rows, group in training.batches(batches_for_epoch):
         outputs = network({side: it.take(rows[side][group]) for side, it in pairs.sides.items()})
         means = compute_metrics(
@@ -98,8 +99,9 @@ def train(job: Job) -> None:
         sums = {f"train:{key}": it.item() * len(group) / len(rows[2]) for key, it in means.items()}
         training.optimizer_step(next(iter(means.values())), sums)
 
+        # The batch counter `done` returns to 0 at the end of an epoch.
         if not (state := training.state)["done"]:
-            validation = data.get("validation")
+            validation = datasets.get("validation")
             validation_metrics = measure(network, "validation", validation)[0] if validation else {}
             loss = next(iter(validation_metrics.values()), None)
             min_delta = settings["early_stopping_tolerance"]
@@ -108,8 +110,9 @@ def train(job: Job) -> None:
             state["is_over"] = is_out_of_patience or state["epochs"] == settings["epochs"]
 
     def build_charts(report_step: int) -> list[Any]:
-        name = [*data][-1]
-        metrics, evaluation = measure(network, name, data[name])
+        # Use the test channel if there is one, then validation, then train.
+        name = [*datasets][-1]
+        metrics, evaluation = measure(network, name, datasets[name])
         if name == "test":
             job.report(report_step, metrics)
         return evaluation.build_charts([str(it) for it in range(settings["num_classes"])])

@@ -83,7 +83,7 @@ def load_pretrained_embeddings(job: Job, name: str, weight: torch.Tensor) -> Non
                 f"{key} is {job.settings[key]!r}, expected a file of channel auxiliary"
             )
 
-    words, (vocab_size, embedding_dim), matched_words = (
+    vocabulary, (vocab_size, embedding_dim), matched_words = (
         read_vocabulary(paths[0]),
         weight.shape,
         set(),
@@ -92,10 +92,15 @@ def load_pretrained_embeddings(job: Job, name: str, weight: torch.Tensor) -> Non
         for line_number, line in enumerate(file, 1):
             # Split from the right, because some GloVe tokens contain spaces.
             word, *cells = line.rstrip().rsplit(" ", embedding_dim)
-            if words.get(word, vocab_size) >= vocab_size or (line_number == 1 and len(cells) == 1):
+            # Skip words outside the vocabulary, and a word2vec-style header line.
+            if vocabulary.get(word, vocab_size) >= vocab_size or (
+                line_number == 1 and len(cells) == 1
+            ):
                 continue
             try:
-                weight.data[words[word]] = torch.tensor([*map(float, cells)]).reshape(embedding_dim)
+                weight.data[vocabulary[word]] = torch.tensor([*map(float, cells)]).reshape(
+                    embedding_dim
+                )
             except (ValueError, RuntimeError):
                 expected = f"a word and {embedding_dim} numbers, as {name}_token_embedding_dim says"
                 raise InputError(
@@ -103,7 +108,7 @@ def load_pretrained_embeddings(job: Job, name: str, weight: torch.Tensor) -> Non
                 ) from None
             matched_words.add(word)
 
-    summary = f"{paths[-1].name} has vectors of {embedding_dim} numbers for {len(matched_words)} of {len(words)} words"
+    summary = f"{paths[-1].name} has vectors of {embedding_dim} numbers for {len(matched_words)} of {len(vocabulary)} words"
     if not matched_words:
         raise InputError(f"{summary}; check {name}_token_embedding_dim and {name}_vocab_file")
     job.say(f"{name}: {summary}")

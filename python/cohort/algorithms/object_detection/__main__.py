@@ -39,9 +39,9 @@ class DetectionTask(training.Task):
         self.names = dict[int, str]()
         self.train, self.validation = training.split(job, self.read)
         all_examples = [*self.train, *self.validation]
-        class_examples = self.train if "validation" in job.channels else all_examples
-        keys = [box.key for example in class_examples for box in example.boxes]
-        classes = ClassIndex(keys, self.names, job.settings["num_classes"])
+        class_defining_examples = self.train if "validation" in job.channels else all_examples
+        class_keys = [box.key for example in class_defining_examples for box in example.boxes]
+        classes = ClassIndex(class_keys, self.names, job.settings["num_classes"])
 
         for example in all_examples:
             class_ids = [classes.number(box.key, example.source) for box in example.boxes]
@@ -89,6 +89,7 @@ class DetectionTask(training.Task):
                 backbone = previous_model.base
                 side = side or previous_model.side
             else:
+                # Zero classes omit the classifier head, and None skips the input size check.
                 backbone = weights.create_network(
                     folder or name, is_pretrained or bool(folder), 0, None
                 )
@@ -96,6 +97,7 @@ class DetectionTask(training.Task):
         if not side:
             sample = self.train[:: len(self.train) // 20 + 1]
             median_side = statistics.median(max(open_image(it).size) for it in sample)
+            # Round to a multiple of 32, the detector's largest stride.
             side = min(512, max(128, 32 * round(median_side / 32)))
         initial_weights = name if is_pretrained else f"random weights of {name}"
         self.job.say(
@@ -134,8 +136,11 @@ class DetectionTask(training.Task):
         visible = boxes.clamp(0, side)
         full_areas, visible_areas = ((it[:, 2:] - it[:, :2]).prod(1) for it in (boxes, visible))
         is_visible = (visible_areas >= MIN_VISIBLE_FRACTION * full_areas) & (visible_areas > 0)
-        keys = torch.tensor([box.key for box in train_boxes], dtype=torch.int64)
-        return self.model.input(image), {"boxes": visible[is_visible], "labels": keys[is_visible]}
+        class_ids = torch.tensor([box.key for box in train_boxes], dtype=torch.int64)
+        return self.model.input(image), {
+            "boxes": visible[is_visible],
+            "labels": class_ids[is_visible],
+        }
 
     def losses(
         self, network: torch.nn.Module, inputs: torch.Tensor, targets: list[Any]
@@ -171,8 +176,8 @@ class DetectionTask(training.Task):
         self.network.eval()
         # Pick the score threshold that yields as many detections as the validation set has objects.
         scores = sorted((score for image in results for _, score, _ in image), reverse=True)
-        count = sum(not box.is_ignored for it in self.validation for box in it.boxes)
-        min_score = min(scores[:count], default=1.0)
+        object_count = sum(not box.is_ignored for it in self.validation for box in it.boxes)
+        min_score = min(scores[:object_count], default=1.0)
 
         examples = [example for example in self.validation if example.boxes]
         examples = examples[:: max(1, len(examples) // PREVIEW_COUNT)][:PREVIEW_COUNT]

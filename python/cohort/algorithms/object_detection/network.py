@@ -47,6 +47,7 @@ class FeaturePyramidBackbone(torch.nn.Module):  # type: ignore[misc]
         # The indices of the backbone's feature maps that have the required strides.
         self.places = [index_by_stride[stride] for stride in STRIDES]
         channels = [maps[index].shape[1] for index in self.places]
+        # `depth` is the number of convolutions in the detection head.
         self.out_channels, self.depth = (
             (128, 2) if channels[-1] <= SMALL_BACKBONE_CHANNELS else (256, 4)
         )
@@ -63,7 +64,9 @@ class FeaturePyramidBackbone(torch.nn.Module):  # type: ignore[misc]
 
 @dataclass
 class Detector:
+    # The timm backbone.
     base: Any
+    # The class names.
     names: list[str]
     # Images are scaled to a square with this side.
     side: int

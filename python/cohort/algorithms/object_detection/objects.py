@@ -22,7 +22,7 @@ from ..images.sources import (
 )
 
 Corners = tuple[float, float, float, float]
-# A box may extend past the edge by this fraction of the image. More indicates wrong units.
+# A box may extend past the edge by this fraction of the image. A larger overhang indicates wrong units.
 MAX_OVERHANG = 0.5
 
 

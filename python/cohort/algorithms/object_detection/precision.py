@@ -16,6 +16,7 @@ RECALL_LEVELS = [step * 0.01 for step in range(101)]
 
 
 class Detection(NamedTuple):
+    # The class id.
     key: int
     score: float
     corners: Corners

@@ -87,14 +87,14 @@ class FineTuner:
             f"of {len(self.names)} classes: {', '.join(self.names):.200}"
         )
 
-        processor, model = (
+        processor_class, model_class = (
             (transformers.AutoImageProcessor, transformers.AutoModelForImageClassification)
             if self.is_image
             else (transformers.AutoTokenizer, transformers.AutoModelForSequenceClassification)
         )
-        self.processor = load(processor, source)
+        self.processor = load(processor_class, source)
         self.network = load(
-            model,
+            model_class,
             source,
             id2label=dict(enumerate(self.names)),
             label2id=self.class_ids,
@@ -116,6 +116,7 @@ class FineTuner:
             name: int(count * ratio)
             for name, count in Counter(label for label, _ in self.train).items()
         }
+        # The training examples, then the validation examples.
         splits: tuple[list[Example], list[Example]] = [], []
         for example in random.Random(0).sample(self.train, len(self.train)):
             remaining_quota[example[0]] -= 1
@@ -159,17 +160,17 @@ class FineTuner:
         return torch.optim.AdamW([it for it in self.network.parameters() if it.requires_grad], rate)
 
     def run(self) -> None:
-        job, settings, count = self.job, self.job.settings, len(self.train)
+        job, settings, example_count = self.job, self.job.settings, len(self.train)
         batch_size = settings["batch-size"] or settings["batch_size"]
         optimizer = self.optimizer()
-        steps = math.ceil(count / batch_size)
+        steps_per_epoch = math.ceil(example_count / batch_size)
         training = loop.TrainingLoop(job, self.network, optimizer)
         state = training.state
-        total_steps = steps * settings["epochs"]
+        total_steps = steps_per_epoch * settings["epochs"]
 
         def batches(rng: random.Random) -> list[list[Example]]:
-            order = rng.sample(self.train, count)
-            return [order[start::steps] for start in range(steps)]
+            order = rng.sample(self.train, example_count)
+            return [order[start::steps_per_epoch] for start in range(steps_per_epoch)]
 
         for batch in training.batches(batches):
             # Warm up for the first tenth of the steps, then decay linearly.
@@ -180,7 +181,8 @@ class FineTuner:
             optimizer.param_groups[0]["lr"] = optimizer.defaults["lr"] * lr_factor
 
             loss = self.compute(batch).loss
-            training.optimizer_step(loss, {"train:loss": loss.item() * len(batch) / count})
+            training.optimizer_step(loss, {"train:loss": loss.item() * len(batch) / example_count})
+            # The batch counter `done` returns to 0 at the end of an epoch.
             if state["done"] == 0:
                 self.report(training, batch_size)
                 state["is_over"] = state["epochs"] == settings["epochs"]

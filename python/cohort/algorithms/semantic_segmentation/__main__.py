@@ -36,7 +36,7 @@ class SegmentationTask(training.Task):
         elif settings["lr_scheduler"] == "step" and not settings["lr_scheduler_step"]:
             raise DataError("lr_scheduler is step, which needs lr_scheduler_step, such as 10,20")
 
-        # Fix the settings that the shared training loop needs but this algorithm does not expose.
+        # Hard-code the settings that the shared training loop needs but this algorithm does not expose.
         settings |= {"freeze_layer_pattern": "", "precision_dtype": "float32", "eps": 1e-8}
         settings |= {"beta_1": 0.9, "beta_2": 0.999, "gamma": settings["gamma1"]}
 
@@ -46,8 +46,12 @@ class SegmentationTask(training.Task):
             seen_classes |= {
                 *numpy.bincount(example.classes().ravel())[:IGNORE_INDEX].nonzero()[0].tolist()
             }
-            if max(seen_classes, default=0) >= (count := settings["num_classes"] or IGNORE_INDEX):
-                expected = f"0 to {count - 1} (num_classes), or {IGNORE_INDEX} to ignore a pixel"
+            if max(seen_classes, default=0) >= (
+                class_limit := settings["num_classes"] or IGNORE_INDEX
+            ):
+                expected = (
+                    f"0 to {class_limit - 1} (num_classes), or {IGNORE_INDEX} to ignore a pixel"
+                )
                 raise DataError(
                     f"{example.mask.name} has the class {max(seen_classes)}, expected {expected}"
                 )
@@ -64,7 +68,7 @@ class SegmentationTask(training.Task):
             f"with {self.count} classes"
         )
 
-        name = settings["backbone"].replace("-", "") + ".a1_in1k"
+        backbone_name = settings["backbone"].replace("-", "") + ".a1_in1k"
         with weights.open_initial_model(job) as folder:
             previous_model = (
                 folder and "segmenter" in weights.read_config(folder) and Segmenter.load(folder)
@@ -73,10 +77,11 @@ class SegmentationTask(training.Task):
             if previous_model:
                 backbone = previous_model.base
             else:
+                # Zero classes omit the classifier head, and None skips the input size check.
                 backbone = weights.create_network(
-                    folder or name, is_pretrained, 0, None, output_stride=OUTPUT_STRIDE
+                    folder or backbone_name, is_pretrained, 0, None, output_stride=OUTPUT_STRIDE
                 )
-        initial_weights = name if is_pretrained else f"random weights of {name}"
+        initial_weights = backbone_name if is_pretrained else f"random weights of {backbone_name}"
         job.say(f"starting from {'the channel model' if folder else initial_weights}")
 
         self.network = Segmenter(backbone, self.names, settings["algorithm"], settings["base_size"])
@@ -117,8 +122,10 @@ class SegmentationTask(training.Task):
     ) -> dict[str, Any]:
         target = torch.stack(targets).to(inputs.device, torch.int64)
         logits = resize_bilinear(network(inputs), inputs.shape[2:])
-        total = functional.cross_entropy(logits, target, ignore_index=IGNORE_INDEX, reduction="sum")
-        return {"train:loss": total / (target != IGNORE_INDEX).sum().clamp(min=1)}
+        loss_sum = functional.cross_entropy(
+            logits, target, ignore_index=IGNORE_INDEX, reduction="sum"
+        )
+        return {"train:loss": loss_sum / (target != IGNORE_INDEX).sum().clamp(min=1)}
 
     def predict(self, inputs: Any, targets: list[Any]) -> list[Any]:
         """Returns each image's per-class pixel counts: correct, ground truth and predicted."""
@@ -163,9 +170,11 @@ class SegmentationTask(training.Task):
         image, target = self.load(example, None)
         predicted = self.network.logits(image).argmax(0).byte().cpu()
         for title, mask in ("Annotation of", target), ("Prediction for", predicted):
-            # Steps of the golden ratio give neighbouring classes different hues.
+            # A hue step of 157/256, roughly the golden ratio, gives neighbouring classes distinct colours.
+            # Saturation and brightness are at their maximum.
             hsv = torch.stack([mask * 157 + 120, mask | 255, mask | 255], 2).numpy()
             tint = Image.frombytes("HSV", image.size, hsv.tobytes()).convert("RGB")
+            # Leave class 0 and ignored pixels untinted.
             alpha = Image.fromarray(((mask % IGNORE_INDEX > 0).byte() * 128).numpy())
             overlay = Image.composite(tint, image, alpha)
             yield pixels.build_preview(f"{title} {example.image.name}", overlay, [])

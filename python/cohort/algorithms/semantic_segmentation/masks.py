@@ -37,6 +37,7 @@ class Example(NamedTuple):
             reason = type(error).__name__
             raise DataError(f"{self.mask.name} is no readable PNG file ({reason})") from None
 
+        # An RGB or RGBA mask is accepted only if its three colour channels are equal.
         if values.ndim == 3 and (values[..., : values.shape[2] // 3 * 3] != values[..., :1]).any():
             raise DataError(f"{self.mask.name} has colours, expected a palette or shades of grey")
         values = (values[..., 0] if values.ndim == 3 else values).astype(numpy.int32)
@@ -51,6 +52,7 @@ class Example(NamedTuple):
 
 def build_class_table(job: Job, name: str) -> Any:
     """Builds the pixel-to-class lookup table. Validation falls back to the training label map."""
+    # The extra entry stands for all values above 255, which are invalid.
     table = numpy.full(257, -1, numpy.int16)
     class_by_value = {value: value for value in range(IGNORE_INDEX)}
     if channel := job.channels.get("label_map"):

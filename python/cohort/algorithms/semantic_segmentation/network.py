@@ -28,13 +28,15 @@ def resize_bilinear(feature_maps: torch.Tensor, size: Sequence[int]) -> Any:
 class PyramidPoolingHead(nn.Module):  # type: ignore[misc]
     """The head of PSPNet (Zhao et al. 2017)."""
 
-    def __init__(self, width: int, classes: int) -> None:
+    def __init__(self, in_channels: int, class_count: int) -> None:
         super().__init__()
         self.pools = nn.ModuleList(
-            nn.Sequential(nn.AdaptiveAvgPool2d(side), nn.Conv2d(width, width // 4, 1), nn.ReLU())
+            nn.Sequential(
+                nn.AdaptiveAvgPool2d(side), nn.Conv2d(in_channels, in_channels // 4, 1), nn.ReLU()
+            )
             for side in (1, 2, 3, 6)
         )
-        self.head = FCNHead(width + width // 4 * 4, classes)
+        self.head = FCNHead(in_channels + in_channels // 4 * 4, class_count)
 
     def forward(self, maps: torch.Tensor) -> Any:
         pooled = [resize_bilinear(pool(maps), maps.shape[2:]) for pool in self.pools]
@@ -46,6 +48,7 @@ class Segmenter(nn.Module):  # type: ignore[misc]
         """Creates the network. Images are scaled so that their longer side is `side`."""
         super().__init__()
         self.base = base
+        # The constructor arguments, which are saved with the model.
         self.about: dict[str, Any] = {"names": names, "algorithm": algorithm, "side": side}
         head_class = {"fcn": FCNHead, "psp": PyramidPoolingHead, "deeplab": DeepLabHead}[algorithm]
         self.head = head_class(base.num_features, len(names))
@@ -79,5 +82,5 @@ class Segmenter(nn.Module):  # type: ignore[misc]
         """Returns the class logits for every pixel, at the image's original size."""
         inputs = self.input(image.resize(self.size(image), pixels.BILINEAR))[None]
         with torch.no_grad():
-            found = self(inputs.to(weights.device(), memory_format=torch.channels_last))
-        return resize_bilinear(found, image.size[::-1])[0]
+            coarse_logits = self(inputs.to(weights.device(), memory_format=torch.channels_last))
+        return resize_bilinear(coarse_logits, image.size[::-1])[0]

@@ -27,6 +27,7 @@ def teacher_forced_loss(
 
 
 def metrics_of(name: str, loss: float, right: float, count: float) -> dict[str, float]:
+    # `loss` is summed over `count` tokens, of which `right` were predicted correctly. The cap prevents overflow.
     perplexity = math.exp(min(loss / count, 80))
     return {f"{name}:perplexity": perplexity, f"{name}:accuracy": right / count}
 
@@ -52,6 +53,7 @@ def corpus_bleu(network: Seq2SeqNetwork, pairs: PairDataset, count: int) -> floa
     """Returns unsmoothed BLEU in [0, 1] over `count` pairs, or over all pairs if `count` is negative."""
     rows = numpy.random.default_rng(0).permutation(len(pairs.lengths))
     rows = rows if count < 0 else rows[:count]
+    # One row per n-gram order. The columns count matching, hypothesis and reference n-grams.
     counts = numpy.zeros((4, 3))
 
     for group in sequences.groups(pairs.lengths[rows], network.given["batch_size"]):
@@ -96,6 +98,7 @@ def train(job: Job) -> None:
     )
     objective = settings["optimized_metric"]
     state = training.state
+    # If no size is set, use all pairs (-1) when BLEU is the objective, and otherwise skip BLEU (0).
     bleu_sample_size = settings["bleu_sample_size"] or -(objective == "bleu")
 
     def batches_for_epoch(rng: random.Random) -> list[Any]:
@@ -113,6 +116,7 @@ def train(job: Job) -> None:
         # BLEU stays at 0 early on, even though the model is learning, so fall back to perplexity.
         training.report(state["step"], metrics, loss or metrics["validation:perplexity"], 0)
 
+        # `waited` counts the validations since the last improvement.
         if state["waited"] and not state["waited"] % settings["plateau_reduce_lr_threshold"]:
             training.optimizer.param_groups[0]["lr"] *= settings["plateau_reduce_lr_factor"]
         is_out_of_patience = 0 < settings["checkpoint_threshold"] <= state["waited"]

@@ -22,24 +22,26 @@ class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
     def __init__(self, settings: dict[str, Any]) -> None:
         super().__init__()
         self.given = settings
-        width = settings["rnn_num_hidden"]
+        hidden_size = settings["rnn_num_hidden"]
         decoder_layers = settings["num_layers_decoder"]
         cell = {"lstm": nn.LSTM, "gru": nn.GRU}[settings["rnn_cell_type"]]
         self.source = nn.Embedding(len(settings["source_words"]), settings["num_embed_source"])
         self.target = nn.Embedding(len(settings["target_words"]), settings["num_embed_target"])
 
-        self.encoder = BidirectionalRnn(cell, settings["num_embed_source"], width)
+        self.encoder = BidirectionalRnn(cell, settings["num_embed_source"], hidden_size)
         upper = range(settings["num_layers_encoder"] - 1)
-        self.upper = nn.ModuleList(cell(width, width, batch_first=True) for _ in upper)
+        self.upper = nn.ModuleList(cell(hidden_size, hidden_size, batch_first=True) for _ in upper)
 
-        input_sizes = [settings["num_embed_target"], *[width] * (decoder_layers - 1)]
-        self.decoder = nn.ModuleList(cell(it, width, batch_first=True) for it in input_sizes)
+        input_sizes = [settings["num_embed_target"], *[hidden_size] * (decoder_layers - 1)]
+        self.decoder = nn.ModuleList(cell(it, hidden_size, batch_first=True) for it in input_sizes)
         # The decoder state's shape: (2 for an LSTM or 1 for a GRU, layers, batch, hidden size).
-        self.shape = (1 + (cell is nn.LSTM), decoder_layers, -1, width)
-        self.first = nn.Linear(width, self.shape[0] * decoder_layers * width)
-        self.key = nn.Linear(width, width)
-        self.mix = nn.Linear(2 * width, width)
-        self.output = nn.Linear(width, len(settings["target_words"]))
+        self.shape = (1 + (cell is nn.LSTM), decoder_layers, -1, hidden_size)
+        # `first` computes the decoder's initial state, and `key` the attention keys. `mix` combines the decoder
+        # output with the attention context.
+        self.first = nn.Linear(hidden_size, self.shape[0] * decoder_layers * hidden_size)
+        self.key = nn.Linear(hidden_size, hidden_size)
+        self.mix = nn.Linear(2 * hidden_size, hidden_size)
+        self.output = nn.Linear(hidden_size, len(settings["target_words"]))
 
     def encode(self, tokens: torch.Tensor, mask: torch.Tensor) -> tuple[list[Any], Any]:
         """Returns the attention memory (values, keys, mask), and the decoder's initial state."""
@@ -79,21 +81,22 @@ class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
     @torch.no_grad()  # type: ignore[untyped-decorator, misc, unused-ignore]
     def search(self, tokens: torch.Tensor, mask: torch.Tensor) -> list[tuple[list[int], Any]]:
         """Runs beam search. Returns each source's best length-normalized hypothesis and its attention matrix."""
-        beams = self.given["beam_size"]
-        rows = len(tokens)
+        beam_size = self.given["beam_size"]
+        batch_size = len(tokens)
         lengths = mask.sum(1)
         memory, state = self.encode(tokens, mask)
-        memory = [it.repeat_interleave(beams, 0) for it in memory]
-        state = state.repeat_interleave(beams, 2)
+        memory = [it.repeat_interleave(beam_size, 0) for it in memory]
+        state = state.repeat_interleave(beam_size, 2)
 
         max_lengths = (
-            (2 * lengths).clamp(min=self.given["max_seq_len_target"]).repeat_interleave(beams)
+            (2 * lengths).clamp(min=self.given["max_seq_len_target"]).repeat_interleave(beam_size)
         )
-        beam_offsets = torch.arange(rows, device=tokens.device)[:, None] * beams
-        hypotheses = tokens.new_full((rows * beams, 1), START)
-        attention_history = memory[0].new_zeros(rows * beams, 0, mask.shape[1])
-        log_prob_sums = memory[0].new_full((rows * beams, 1), -math.inf)
-        log_prob_sums[::beams], is_done = 0, hypotheses[:, 0] != START
+        beam_offsets = torch.arange(batch_size, device=tokens.device)[:, None] * beam_size
+        hypotheses = tokens.new_full((batch_size * beam_size, 1), START)
+        attention_history = memory[0].new_zeros(batch_size * beam_size, 0, mask.shape[1])
+        log_prob_sums = memory[0].new_full((batch_size * beam_size, 1), -math.inf)
+        # Start with one live beam per source, and no finished hypotheses.
+        log_prob_sums[::beam_size], is_done = 0, hypotheses[:, 0] != START
 
         for step in range(int(max_lengths.max())):
             hidden, weights, state = self.decode(hypotheses[:, -1:], memory, state)
@@ -104,7 +107,9 @@ class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
             scores += log_prob_sums
 
             hypothesis_lengths = (hypotheses[:, 1:] != PAD).sum(1) + ~is_done
-            top_indices = (scores / hypothesis_lengths[:, None]).view(rows, -1).topk(beams).indices
+            top_indices = (
+                (scores / hypothesis_lengths[:, None]).view(batch_size, -1).topk(beam_size).indices
+            )
             parents = (beam_offsets + top_indices // scores.shape[1]).flatten()
             next_tokens = top_indices % scores.shape[1]
             log_prob_sums = scores[parents, next_tokens.flatten(), None]
@@ -117,9 +122,10 @@ class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
                 break
 
         targets = [
-            [it for it in row if it not in (PAD, END)] for row in hypotheses[::beams, 1:].tolist()
+            [it for it in row if it not in (PAD, END)]
+            for row in hypotheses[::beam_size, 1:].tolist()
         ]
         return [
-            (target, attention_history[row_index * beams, : len(target), : lengths[row_index]])
+            (target, attention_history[row_index * beam_size, : len(target), : lengths[row_index]])
             for row_index, target in enumerate(targets)
         ]

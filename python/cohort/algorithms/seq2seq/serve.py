@@ -34,9 +34,7 @@ class Served(DefaultHandlers):
         return "*/*"
 
     def decode(self, body: bytes, content_type: str, model: Seq2SeqNetwork) -> Any:
-        """Returns the default response type, and each instance's tokens and whether it requests the attention
-        matrix.
-        """
+        """Returns the default response type, and a (tokens, wants attention matrix) pair for each instance."""
         is_recordio = media_type(content_type) in (RECORDIO, "application/x-recordio")
         requests = []
         try:

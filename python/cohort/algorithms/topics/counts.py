@@ -93,8 +93,12 @@ def counts_from_tensors(
 
     if not values or not width:
         raise InputError("there are no rows")
-    parts = numpy.concatenate(values), numpy.concatenate(keys), numpy.cumsum([0, *map(len, keys)])
-    return validate_counts(sparse.csr_matrix(parts, (len(keys), width)), width, locate_row)
+    csr_arrays = (
+        numpy.concatenate(values),
+        numpy.concatenate(keys),
+        numpy.cumsum([0, *map(len, keys)]),
+    )
+    return validate_counts(sparse.csr_matrix(csr_arrays, (len(keys), width)), width, locate_row)
 
 
 def counts_from_recordio(data: bytes, name: str, width: int | None) -> Any:
@@ -107,6 +111,7 @@ class Corpus:
 
     def __init__(self, job: Job) -> None:
         self.job = job
+        # The vocabulary size. If unset, it is inferred from the first file.
         self.width = job.settings["feature_dim"]
         self.names = list[str]()
         self.counts = dict[str, Any]()
@@ -148,8 +153,8 @@ class Corpus:
 
     def read_tables(self, channel: Channel, files: Sequence[Path]) -> list[Any]:
         parts: list[Any] = []
-        with tempfile.NamedTemporaryFile("r") as rows:
-            parsed_table = table.read(files, Path(rows.name), rest="number", names=self.names)
+        with tempfile.NamedTemporaryFile("r") as rows_file:
+            parsed_table = table.read(files, Path(rows_file.name), rest="number", names=self.names)
             for note in parsed_table.notes:
                 self.job.say(f"channel {channel.name}: {note}")
 
@@ -175,7 +180,7 @@ class Corpus:
 
             self.width = self.width or len(column_indices)
             first_row = 0
-            while lines := list(itertools.islice(rows, CHUNK_ROWS)):
+            while lines := list(itertools.islice(rows_file, CHUNK_ROWS)):
                 cells = formats.parse_simple_csv("".join(lines).encode())
                 if cells is None or len(cells) != len(lines):
                     raise InputError(

@@ -28,7 +28,9 @@ REGRESSION_METRICS = ("rmse", "rmsle", "mse", "mae", "mape", "mphe", "r2")
 
 
 def written_of(job: Job) -> dict[str, str]:
-    """Returns the hyperparameters, adding the round count, seed and thread count for a job file."""
+    """Returns the raw hyperparameters. Jobs started from a job file also get a default round count, seed and thread
+    count.
+    """
     if job.is_requested:
         return job.written
 
@@ -41,13 +43,13 @@ def written_of(job: Job) -> dict[str, str]:
 
 
 def format_of(job: Job, content_type: str, files: Sequence[Path]) -> str:
-    kind = content_type.split(";")[0].strip().lower().rsplit("/")[-1].removeprefix("x-")
-    if kind or job.is_requested:
-        return kind or "libsvm"
+    data_format = content_type.split(";")[0].strip().lower().rsplit("/")[-1].removeprefix("x-")
+    if data_format or job.is_requested:
+        return data_format or "libsvm"
 
     with files[0].open("rb") as file:
-        start = file.read(1 << 20).decode("utf-8-sig", "replace")
-    return "libsvm" if LIBSVM_PATTERN.match(start) else "csv"
+        file_start = file.read(1 << 20).decode("utf-8-sig", "replace")
+    return "libsvm" if LIBSVM_PATTERN.match(file_start) else "csv"
 
 
 def previous_preparation(job: Job) -> Preparation | None:
@@ -178,6 +180,7 @@ class Data:
 
     def types(self) -> dict[str, Any]:
         """Returns the `DMatrix` arguments for categorical features, if there are any."""
+        # XGBoost's codes for quantitative and categorical features.
         feature_types = [
             "q" if categories is None else "c" for categories in self.preparation.categories
         ]
@@ -226,7 +229,7 @@ class Data:
         models: Sequence[Any],
         evaluations: Sequence[results.Evaluation],
     ) -> None:
-        """Reports the final results. `metrics` holds XGBoost's own, named as in its log."""
+        """Reports the final results. `metrics` holds the metrics that XGBoost computed, named as in its log."""
         job = self.job
         hyperparameters = self.hyperparameters
         if job.rank != 0:
@@ -234,10 +237,15 @@ class Data:
 
         library_metrics = {name.replace("-", ":", 1): value for name, value in metrics.items()}
         # Ranking and survival scores do not estimate the label.
-        is_estimate = not hyperparameters.get("objective", "").startswith(("rank:", "survival:"))
+        predicts_label = not hyperparameters.get("objective", "").startswith(("rank:", "survival:"))
         # Code written for SageMaker expects only the final metrics that it requested.
         results.report(
-            job, step, library_metrics, evaluations if is_estimate else [], {}, not job.is_requested
+            job,
+            step,
+            library_metrics,
+            evaluations if predicts_label else [],
+            {},
+            not job.is_requested,
         )
 
         gains = numpy.zeros(len(self.preparation.features))
@@ -245,6 +253,7 @@ class Data:
         for model in models:
             index_by_name = {name: index for index, name in enumerate(model.feature_names or ())}
             for name, gain in model.get_score(importance_type=importance_type).items():
+                # XGBoost calls unnamed features f0, f1, and so on.
                 gains[index_by_name[name] if index_by_name else int(name[1:])] += numpy.abs(
                     gain
                 ).sum()

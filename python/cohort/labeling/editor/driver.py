@@ -23,6 +23,7 @@ def stop(*_: object) -> None:
 
 
 def run_labeling(job: Job) -> None:
+    # The generation increases each time the job restarts.
     generation = int(os.environ["COHORT_GENERATION"])
     studio = EmbeddedStudio(job.task, job.answers, app.prefix().rstrip("/"), generation)
     port = None

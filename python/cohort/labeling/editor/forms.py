@@ -22,7 +22,7 @@ TAG_ATTRIBUTES = {
     "Labels": "",
     "RectangleLabels": 'canRotate="false"',
 }
-# The categories Cc (without the line feed) and Cs, and the other two characters that XML forbids.
+# Control characters other than the line feed, surrogates, and the two noncharacters that XML forbids.
 INVALID_XML_CHARACTERS = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
 WAIT_NOTICE = "If no item is left, the model is learning: load this page again in a minute."
 

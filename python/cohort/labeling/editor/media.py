@@ -18,6 +18,7 @@ def image_size(path: Path) -> tuple[int, int]:
     """Returns an image's size after EXIF rotation, which is how labelers and training jobs see it."""
     with Image.open(path) as image:
         width, height = image.size
+        # Orientations 5 to 8 swap the width and the height.
         return (height, width) if image.getexif().get(EXIF_ORIENTATION, 1) > 4 else (width, height)
 
 

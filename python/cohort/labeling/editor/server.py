@@ -66,6 +66,7 @@ def intercept_request(studio: EmbeddedStudio, request: dict[str, Any]) -> media.
         return None
 
     id_match = re.match(r"/(?:api/(?:tasks|annotations|drafts)|items)/(\d{1,18})", path)
+    # A lower ID comes from a page that was loaded before the editor restarted.
     if id_match and int(id_match[1]) < studio.first_id:
         return error_response("409 Conflict", "The editor has started again. Load this page again.")
 

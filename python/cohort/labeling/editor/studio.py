@@ -47,7 +47,7 @@ SETTINGS = {
 DISABLED_MIDDLEWARE = ("ContextLog", "XApiKey", "JWTAuthentication", "Cors")
 USER_KEY = "cohort.user"
 EXTRA_HEAD_HTML = Path(__file__).with_name("head.html").read_bytes()
-# Each restart uses a fresh ID range, so an answer from a stale page cannot land on another item.
+# Each restart (generation) uses a fresh ID range, so an answer from a stale page cannot be applied to another item.
 IDS_PER_GENERATION = 1_000_000
 
 
@@ -149,6 +149,7 @@ class EmbeddedStudio:
         from tasks.models import Annotation, AnnotationDraft
         from users.models import User
 
+        # Start annotation and draft IDs in this generation's range too.
         with connection.cursor() as cursor:
             for table in Annotation._meta.db_table, AnnotationDraft._meta.db_table:
                 cursor.execute(

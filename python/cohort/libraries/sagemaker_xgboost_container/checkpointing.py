@@ -43,7 +43,8 @@ class SaveCheckpointCallBack(xgboost.callback.TrainingCallback):  # type: ignore
         os.makedirs(checkpoint_dir, exist_ok=True)
 
     def after_iteration(self, model: Any, epoch: int, evals_log: Any) -> bool:
-        # `rank` defaults to 0, so every instance saves: all must resume from the same round.
+        # `rank` defaults to 0, so by default every instance saves. That lets all instances resume from the same
+        # round.
         if self.rank == 0:
             temporary_path = pathlib.Path(self.folder, f".{os.getpid()}.json")
             model.save_model(temporary_path)

@@ -18,11 +18,11 @@ PARQUET = "parquet"
 
 def get_content_type(content_type_cfg_val: str | None) -> str:
     """Normalizes a content type, for example `text/csv; label_size=1` to `csv`."""
-    kind = (content_type_cfg_val or LIBSVM).split(";")[0].strip().lower()
-    kind = kind.rsplit("/")[-1].removeprefix("x-")
-    if kind not in (CSV, LIBSVM, PARQUET):
+    data_format = (content_type_cfg_val or LIBSVM).split(";")[0].strip().lower()
+    data_format = data_format.rsplit("/")[-1].removeprefix("x-")
+    if data_format not in (CSV, LIBSVM, PARQUET):
         raise ValueError(f"content type {content_type_cfg_val}: expected csv, libsvm or parquet")
-    return kind
+    return data_format
 
 
 def _data_files(path: str) -> list[pathlib.Path]:
@@ -62,20 +62,20 @@ def get_dmatrix(
     if is_pipe:
         raise ValueError("get_dmatrix cannot read in Pipe mode here: use File or FastFile")
 
-    kind = get_content_type(content_type)
+    data_format = get_content_type(content_type)
     paths = data_path if isinstance(data_path, (list, tuple)) else [data_path]
     files = [file for path in paths if path for file in _data_files(str(path))]
     if not files:
         return None
 
-    if kind == LIBSVM:
+    if data_format == LIBSVM:
         matrix = read_libsvm(file.open("rb") for file in files)
         if not matrix.num_col():
             raise ValueError(f"{files[0]} has no features: expected `label index:value …`")
         return matrix
 
-    read_table = _read_csv if kind == CSV else pandas.read_parquet
+    read_table = _read_csv if data_format == CSV else pandas.read_parquet
     table = numpy.concatenate([read_table(file).to_numpy(dtype=numpy.float32) for file in files])
-    if kind == CSV and csv_weights == 1:
+    if data_format == CSV and csv_weights == 1:
         return xgboost.DMatrix(table[:, 2:], label=table[:, 0], weight=table[:, 1])
     return xgboost.DMatrix(table[:, 1:], label=table[:, 0])

@@ -19,7 +19,7 @@ _CONNECT_ATTEMPTS = 60
 
 
 def wait_hostname_resolution(sm_hosts: Sequence[str]) -> None:
-    """Checks that the host names resolve. No waiting is needed, because they exist from the start."""
+    """Checks that the host names resolve. No waiting is needed, because the names exist before the job starts."""
     for host in sm_hosts:
         socket.gethostbyname(host)
 

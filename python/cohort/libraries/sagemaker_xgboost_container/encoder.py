@@ -61,11 +61,11 @@ def read_libsvm(parts: Iterable[BinaryIO]) -> xgboost.DMatrix:
 
 
 def decode(obj: str | bytes, content_type: str) -> xgboost.DMatrix:
-    kind = content_type.split(";")[0].strip().lower()
-    if kind == "text/csv":
+    media_type = content_type.split(";")[0].strip().lower()
+    if media_type == "text/csv":
         return csv_to_dmatrix(obj)
-    if kind in ("text/libsvm", "text/x-libsvm"):
+    if media_type in ("text/libsvm", "text/x-libsvm"):
         return libsvm_to_dmatrix(obj)
     from sagemaker_training.errors import UnsupportedFormatError
 
-    raise UnsupportedFormatError(kind)
+    raise UnsupportedFormatError(media_type)

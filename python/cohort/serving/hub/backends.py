@@ -44,6 +44,7 @@ class Backend:
         self.generation = transformers.GenerationConfig.from_model_config(config)
         if os.path.exists("generation_config.json"):
             self.generation = transformers.GenerationConfig.from_pretrained(".")
+        # Whether the output continues the prompt, and so shares its context window.
         self.continues = not config.is_encoder_decoder
         text_config = config.get_text_config(decoder=True)
         self.window = next(
@@ -200,6 +201,7 @@ class TransformersBackend(Backend):
 
             if not turn.get():
                 raise GeneratorExit
+            # Return one-hot scores, which make `generate` pick the sampled token.
             return (torch.arange(logits.shape[1], device=logits.device) == token).float()[None]
 
         with contextlib.suppress(GeneratorExit):
@@ -214,6 +216,7 @@ class TransformersBackend(Backend):
 
     def build_logits_processors(self, request: dict[str, Any]) -> list[Any]:
         """Returns the logits processors for a request, in the order that `generate` uses."""
+        # Greedy decoding uses only the first two processors.
         steps = [
             ("repetition_penalty", 1, float, transformers.RepetitionPenaltyLogitsProcessor),
             ("no_repeat_ngram_size", 0, int, transformers.NoRepeatNGramLogitsProcessor),

@@ -141,6 +141,7 @@ class GeneratedSequence:
         new_text = self.decode(self.decode_window)[
             len(self.decode(self.decode_window[: self.prefix_length])) :
         ]
+        # U+FFFD at the end means an incomplete character, so wait for more tokens.
         if reason or (new_text and not new_text.endswith("\ufffd")):
             self.pending_text += new_text
             self.decode_window = self.decode_window[self.prefix_length :]

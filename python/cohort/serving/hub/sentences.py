@@ -136,6 +136,7 @@ def fuse_bert(model: Any) -> None:
         states.view(-1, width).index_copy_(0, token_indices, rows)
         return BaseModelOutputWithPooling(states, model.pooler and model.pooler(states))
 
+    # A small padded batch, to check the fused path against the original.
     tokens = torch.arange(5, 21).view(2, 8)
     mask = torch.tensor([[1] * 8, [1] * 5 + [0] * 3])
     try:

@@ -230,6 +230,7 @@ class PythonBackend:
 
 class EnsembleBackend:
     def __init__(self, model: Model) -> None:
+        # Each step is (model, input map, output map), in execution order.
         self.steps: list[tuple[Model, dict[str, str], dict[str, str]]] = []
         pending_steps = list(model.config.get("ensemble_scheduling", {}).get("step", []))
         available = {tensor["name"] for tensor in model.config["input"]}

@@ -91,6 +91,7 @@ SYNTAX_BY_FIELD = {
 class TextProtoParser:
     def __init__(self, text: str) -> None:
         self.text = text
+        # Drop comments, and reverse the tokens so that `pop` returns the next token.
         self.remaining_tokens = [
             token for token in TOKEN_PATTERN.finditer(text) if token[0][0] != "#"
         ][::-1]

@@ -97,8 +97,8 @@ class Model:
         """
         self.check_names("input", arrays, self.inputs)
         self.check_names("output", output_names, self.outputs)
-        for name, one in self.inputs.items():
-            if name not in arrays and not one.get("optional"):
+        for name, input_config in self.inputs.items():
+            if name not in arrays and not input_config.get("optional"):
                 raise RequestError(400, f"model `{self.name}` needs the input `{name}`")
 
         arrays = {name: self.fit(name, array) for name, array in arrays.items()}
@@ -145,6 +145,7 @@ class ModelRepository:
             raise RequestError(404, f"no model `{name:.80}`: expected {', '.join(self.folders)}")
 
         if name not in self.loaded_models:
+            # An empty entry marks the model as loading, which reveals circular dependencies.
             self.loaded_models[name] = {}
             try:
                 paths = config.select_versions(

@@ -16,6 +16,7 @@ from . import tensors
 from .models import Model, ModelRepository
 
 BINARY_CONTENT_TYPE = "application/vnd.sagemaker-triton.binary+json;json-header-size="
+# The groups are the model name, the optional version and the action.
 MODEL_ROUTE = re.compile(r"/v2/models/([^/]+)(?:/versions/(\d{1,18}))?(|/ready|/config|/infer)")
 EXTENSIONS = ["binary_tensor_data", "model_configuration"]
 DEFAULT_MODEL_VARIABLE = "SAGEMAKER_TRITON_DEFAULT_MODEL_NAME"
@@ -24,6 +25,7 @@ DEFAULT_MODEL_VARIABLE = "SAGEMAKER_TRITON_DEFAULT_MODEL_NAME"
 class Server:
     """Replaces the standard request handler when serving a Triton repository."""
 
+    # Requests are handled one at a time.
     batch = 1
     reads_header = False
 
@@ -47,7 +49,8 @@ class Server:
         models = [self.repository.find(name) for name in names]
         ensembles = [it for it in models if "ensemble_scheduling" in it.config]
         members = {step[0].name for it in ensembles for step in getattr(it.backend, "steps", ())}
-        # The candidate models for a SageMaker invocation, which names no model.
+        # A SageMaker invocation names no model. The candidates are the outermost ensembles, or all models if there
+        # is no ensemble.
         self.default_models = [it for it in ensembles if it.name not in members] or models
 
     def answer(

@@ -54,6 +54,7 @@ def normalized_copy(array: numpy.ndarray) -> Any:
 def pack(array: numpy.ndarray) -> bytes:
     if array.dtype != object:
         return bytes(array.tobytes())
+    # Each BYTES element is prefixed with its 4-byte length.
     return b"".join(len(value).to_bytes(4, "little") + value for value in array.flat)
 
 

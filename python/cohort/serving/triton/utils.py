@@ -25,17 +25,20 @@ ACTIVE_BACKENDS: list[Any] = []
 def model_import_scope(backend: Any) -> Iterator[None]:
     """Makes only this model's files importable, emulating Triton's separate process for each model."""
 
-    def swap_modules(old: Any, new: Any) -> None:
-        if old:
-            folders = (str(old.model.path), str(old.model.folder))
-            names = {it.stem for it in (*old.model.path.iterdir(), *old.model.folder.iterdir())}
+    def swap_modules(old_backend: Any, new_backend: Any) -> None:
+        if old_backend:
+            folders = (str(old_backend.model.path), str(old_backend.model.folder))
+            names = {
+                it.stem
+                for it in (*old_backend.model.path.iterdir(), *old_backend.model.folder.iterdir())
+            }
             for name in [it for it in sys.modules if it.partition(".")[0] in names]:
                 if folders[1] in repr(sys.modules[name]):
-                    old.modules[name] = sys.modules.pop(name)
+                    old_backend.modules[name] = sys.modules.pop(name)
             sys.path[:] = [it for it in sys.path if it not in folders]
-        if new:
-            sys.path += [str(new.model.path), str(new.model.folder)]
-            sys.modules.update(new.modules)
+        if new_backend:
+            sys.path += [str(new_backend.model.path), str(new_backend.model.folder)]
+            sys.modules.update(new_backend.modules)
 
     outer = ACTIVE_BACKENDS[-1] if ACTIVE_BACKENDS else None
     swap_modules(outer, backend)

@@ -62,16 +62,18 @@ impl ResponseSummary {
 
     /// Compares the shadow's response with this one.
     pub(super) fn compare(&self, shadow: &Self) -> ShadowOutcome {
-        let digests = [self, shadow].map(|it| it.tail_hasher.as_ref().map(Hasher::finish));
+        let tail_digests = [self, shadow].map(|it| it.tail_hasher.as_ref().map(Hasher::finish));
         match (self.status.is_success(), shadow.status.is_success()) {
             (true, false) => ShadowOutcome::Failed,
             // Error messages mention files and lines, so only the status is compared.
             (false, _) if self.status == shadow.status => ShadowOutcome::Equal,
-            (true, _) if self.body_prefix == shadow.body_prefix && digests[0] == digests[1] => {
+            (true, _)
+                if self.body_prefix == shadow.body_prefix && tail_digests[0] == tail_digests[1] =>
+            {
                 ShadowOutcome::Equal
             }
             (true, _)
-                if digests == [None; 2]
+                if tail_digests == [None; 2]
                     && bodies_are_close(&self.body_prefix, &shadow.body_prefix) =>
             {
                 ShadowOutcome::Close

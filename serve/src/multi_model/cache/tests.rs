@@ -117,6 +117,7 @@ impl CacheSimulation {
     /// Finishes one random request or action.
     fn step(&mut self, may_fail: bool) {
         let index = self.random_below(self.running_requests.len() + self.pending_actions.len());
+        // The lower indices select a running request, and the others select a pending action.
         let Some(index) = index.checked_sub(self.running_requests.len()) else {
             let key = self.running_requests.swap_remove(index);
             if self.random_below(2) == 0 {
@@ -215,11 +216,11 @@ fn run_simulations(seeds: std::ops::Range<u64>) {
     }
 }
 
-/// Creates a simulation with memory for `models` models of 8 MiB, the size of those whose number is
-/// a multiple of 20.
-fn simulation_with_capacity(models: u64) -> CacheSimulation {
+/// Creates a simulation with memory for `model_count` models of 8 MiB. Callers use model numbers
+/// that are multiples of 20, because those models get a 1 MiB artifact and use 8 MiB.
+fn simulation_with_capacity(model_count: u64) -> CacheSimulation {
     let mut simulation =
-        CacheSimulation::new(1, Footprint { memory: models * 8 * MIB, disk: 1 << 40 });
+        CacheSimulation::new(1, Footprint { memory: model_count * 8 * MIB, disk: 1 << 40 });
     simulation.cache.samples.push_front((MIB, Footprint { memory: 8 * MIB, disk: MIB }));
     simulation
 }

@@ -62,6 +62,7 @@ async fn arbitrary_names_round_trip() {
     assert_eq!(list_paths(&artifacts, "").await, Vec::from_iter(names.clone()));
     for name in &names {
         assert_eq!(read(&artifacts, name, 0..u64::MAX).await, name.as_bytes());
+        // The `content-disposition` header must be printable ASCII.
         assert!(download_headers(name)[1].1.bytes().all(|byte| (32..127).contains(&byte)));
     }
 }
@@ -105,6 +106,7 @@ async fn large_file_is_encrypted_and_replaced_atomically() {
     ));
     assert!(read(&artifacts, "large", 5..u64::MAX).await == content[5..]);
 
+    // Replacing a file during a download makes the download fail.
     let (_folder, artifacts) = create_artifacts(false);
     write(&artifacts, "last", &content[..5 << 20]).await.expect("written");
     let mut download = artifacts.open("last").await.expect("found").read(0..u64::MAX);

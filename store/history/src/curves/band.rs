@@ -58,12 +58,12 @@ pub fn bin_curve(
     curve: &Curve,
     gaps: &[CurveGap],
     origin_ms: Option<u64>,
-    width: i64,
+    bin_width: i64,
 ) -> Vec<CurveBin> {
     let mut bins = BTreeMap::new();
     for (index, point) in curve.points.iter().enumerate() {
         let x = x_value(point, origin_ms);
-        let bin_index = x.div_euclid(width.max(1));
+        let bin_index = x.div_euclid(bin_width.max(1));
         let (bin, point_count) =
             bins.entry(bin_index).or_insert((CurveBin::new(bin_index, 0.0), 0));
         *point_count += 1;
@@ -120,7 +120,7 @@ pub fn combine_into_band(curves: &[Vec<CurveBin>]) -> Vec<CurveBin> {
 mod tests {
     use super::*;
 
-    fn binned(points: &[(i64, f64)], gaps: &[CurveGap], width: i64) -> Vec<CurveBin> {
+    fn binned(points: &[(i64, f64)], gaps: &[CurveGap], bin_width: i64) -> Vec<CurveBin> {
         let point = |&(step, value): &(i64, f64)| CurvePoint {
             step,
             time_ms: step.unsigned_abs(),
@@ -128,7 +128,7 @@ mod tests {
             ..CurvePoint::default()
         };
         let curve = Curve { points: points.iter().map(point).collect(), ..Curve::default() };
-        bin_curve(&curve, gaps, None, width)
+        bin_curve(&curve, gaps, None, bin_width)
     }
 
     fn statistics(band: &[CurveBin]) -> Vec<(f64, f64, f64, f64, u64)> {

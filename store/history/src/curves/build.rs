@@ -21,12 +21,11 @@ use crate::metrics::{self, SegmentKey, Series, SeriesFilter, SeriesLabel};
 const SMALL_RUN_BYTES: u64 = 1 << 20;
 /// A larger run is read in groups of curves with about this number of points.
 const POINTS_PER_GROUP: u64 = 2_000_000;
-/// Limits the points that must be in memory together: a whole metric, or one rank if the metric has
-/// no steps.
+/// The maximum number of points in one `ReadUnit`, all of which must be in memory together.
 const MAX_CURVE_POINTS: u64 = 50_000_000;
 const FRAME_BYTES: usize = 1 << 20;
 
-/// The variant of a logged curve, if the worker has captured a metric of the same name.
+/// The variant name that distinguishes a logged curve from a captured metric of the same name.
 const LOGGED_VARIANT: &str = "logged";
 
 /// A record whose points belong to a run.
@@ -78,8 +77,9 @@ pub enum CurveError {
     Bug(String),
 }
 
-/// A metric name, plus a rank if the metric has no steps. Ranks are otherwise read together, to
-/// find repeated steps across all of them.
+/// The series that must be read together, identified by a metric name and an optional rank. A
+/// metric with steps is read for all ranks at once, to find the steps that a restart repeated. A
+/// metric without steps is read one rank at a time.
 type ReadUnit = (String, Option<u32>);
 
 fn read_unit(label: &SeriesLabel) -> ReadUnit {
@@ -89,7 +89,8 @@ fn read_unit(label: &SeriesLabel) -> ReadUnit {
 /// Fills in a run's metric names and gaps, then sends it and its curves as packed
 /// [`CurveMessage`]s. Stops if the receiver is dropped.
 ///
-/// The future is boxed, so that it is compiled in this crate, which is optimised.
+/// The future is boxed so that its code is generated in this crate, which is built with
+/// optimizations, rather than in the caller's.
 pub fn send_run<'a>(
     store: &'a Store,
     (mut run, sources): (RunCurves, Vec<CurveSource>),
@@ -113,17 +114,19 @@ pub fn send_run<'a>(
             |measure: fn(&SegmentKey) -> u64| listings.iter().flatten().map(measure).sum::<u64>();
         let is_small = sum(|key| key.bytes) <= SMALL_RUN_BYTES
             && sum(|key| key.points.end - key.points.start) <= POINTS_PER_GROUP;
-        let is_read_eagerly = |label: &SeriesLabel| is_small && is_selected(label);
+        let is_read_in_first_pass = |label: &SeriesLabel| is_small && is_selected(label);
 
         let mut names = BTreeSet::new();
-        let mut units = BTreeMap::<ReadUnit, u64>::new();
+        let mut points_per_unit = BTreeMap::<ReadUnit, u64>::new();
         let mut series = Vec::new();
         let mut captured_names = BTreeSet::new();
         for (source, keys) in sources.iter().zip(listings) {
             let stored_run =
-                match metrics::read_listed(store, &keys, &is_read_eagerly, since_ms).await {
+                match metrics::read_listed(store, &keys, &is_read_in_first_pass, since_ms).await {
+                    // A merge has deleted a listed segment. `read_since` lists them again.
                     Err(error) if error.is_not_found() => {
-                        metrics::read_since(store, &source.id, &is_read_eagerly, since_ms).await
+                        metrics::read_since(store, &source.id, &is_read_in_first_pass, since_ms)
+                            .await
                     }
                     result => result,
                 }?;
@@ -151,17 +154,17 @@ pub fn send_run<'a>(
                 .map(|summary| (summary.label, summary.point_count));
             for (label, points) in stored_points.chain(unflushed_points) {
                 if !is_small && is_selected(&label) {
-                    *units.entry(read_unit(&label)).or_default() += points;
+                    *points_per_unit.entry(read_unit(&label)).or_default() += points;
                 }
                 if label.generation != logged::GENERATION {
                     captured_names.insert(label.name.clone());
                 }
                 names.insert(label.name);
             }
-            series.extend(source.merge_series(stored_run.series, &is_read_eagerly));
+            series.extend(source.merge_series(stored_run.series, &is_read_in_first_pass));
         }
 
-        let groups = group_units(units)?;
+        let groups = group_units(points_per_unit)?;
         names.retain(|name| !name.starts_with(api::histogram::PREFIX));
         run.metric_names = names.into_iter().collect();
 
@@ -169,6 +172,8 @@ pub fn send_run<'a>(
         let mut buffer = Vec::new();
         CurveMessage::Run(run).pack(&mut buffer);
 
+        // The final `None` pass reads nothing. It sends a small run's series, which were read
+        // above.
         for group in groups.into_iter().map(Some).chain([None]) {
             for source in sources.iter().filter(|_| group.is_some()) {
                 let is_wanted =
@@ -186,8 +191,8 @@ pub fn send_run<'a>(
                 series.extend(source.merge_series(stored_run.series, &is_wanted));
             }
 
-            // Separate a metric that is both printed and logged: the steps may differ, and each
-            // value would appear twice.
+            // If a metric is both captured and logged, give the logged points their own curve. In
+            // one curve, each value would appear twice, possibly at different steps.
             for (variant, Series { label, .. }) in &mut series {
                 if label.generation == logged::GENERATION && captured_names.contains(&label.name) {
                     *variant = LOGGED_VARIANT;
@@ -215,10 +220,12 @@ fn with_source_variant(
     gaps.into_iter().map(|gap| CurveGap { variant: source.variant.clone(), ..gap })
 }
 
-fn group_units(units: BTreeMap<ReadUnit, u64>) -> Result<Vec<BTreeSet<ReadUnit>>, CurveError> {
+fn group_units(
+    points_per_unit: BTreeMap<ReadUnit, u64>,
+) -> Result<Vec<BTreeSet<ReadUnit>>, CurveError> {
     let mut groups = Vec::<BTreeSet<ReadUnit>>::new();
     let mut total = 0;
-    for (unit, points) in units {
+    for (unit, points) in points_per_unit {
         if points > MAX_CURVE_POINTS {
             return Err(CurveError::TooLong(unit.0, points));
         }
@@ -313,7 +320,8 @@ fn build_curve(
     }
 
     if !has_steps {
-        // Old and new replicas overlap in time.
+        // An endpoint's old and new replicas overlap in time, so sort their points by time before
+        // numbering them.
         if !variant.is_empty() {
             points.sort_by_key(|point| point.time_ms);
         }

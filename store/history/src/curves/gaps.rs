@@ -20,7 +20,7 @@ pub(super) fn find_gaps(
     status: &JobStatus,
     run: &metrics::RunMetrics,
     tasks: &BTreeSet<TaskId>,
-    is_gang: bool,
+    ranks_restart_together: bool,
     now_ms: u64,
 ) -> Vec<CurveGap> {
     let truncated_streams = run.open_streams.iter().filter_map(
@@ -29,12 +29,13 @@ pub(super) fn find_gaps(
                 .gang
                 .iter()
                 .any(|placement| placement.task(&task.workload, status.generation) == *task);
-            // Spares are not in the gang, and a task may have started since the record was read.
-            let may_run = task.generation > status.generation
+            // A task outside `status.gang`, the current ranks, may still be running. It may have
+            // started after the status was read, or be a spare (a standby process).
+            let may_be_running = task.generation > status.generation
                 || (status.phase.is_active() && task.rank.0 >= status.peak_ranks);
             let is_late = now_ms.saturating_sub(*last_ms) > LATE_THRESHOLD_MS;
             let reason = match (is_placed, is_late) {
-                (_, false) if is_placed || may_run => return None,
+                (_, false) if is_placed || may_be_running => return None,
                 (true, _) => "its newest points have not reached the store yet",
                 (false, _) => "its host was lost, or could not write to the store",
             };
@@ -45,13 +46,14 @@ pub(super) fn find_gaps(
     );
     let mut gaps: Vec<CurveGap> = recorded_gaps(run).chain(truncated_streams).collect();
 
-    // Only for gangs, whose ranks restart together: a replica can exit without ending its
-    // generation.
-    if is_gang && !tasks.is_empty() {
+    // Look for generations without any points. This applies only if the ranks restart together,
+    // because an endpoint's replica can exit without ending its generation.
+    if ranks_restart_together && !tasks.is_empty() {
         let measured_generations = run.summaries.iter().map(|summary| summary.label.generation.0);
         let known_generations: BTreeSet<u64> =
             tasks.iter().map(|task| task.generation.0).chain(measured_generations).collect();
         let first = status.adopted_generation.next().0;
+        // The current generation counts as finished once it has no ranks.
         let finished_generations =
             first..status.generation.0.saturating_add(status.gang.is_empty().into());
         let empty_generations =

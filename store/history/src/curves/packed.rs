@@ -7,7 +7,9 @@
 
 use super::types::{Curve, CurveGap, CurvePoint, RunCurves};
 
+/// The tag (1 byte) and the payload's length (8).
 const HEADER_BYTES: usize = 9;
+/// The step, time and value (8 bytes each), the generation (4) and the `is_replaced` flag (1).
 const POINT_BYTES: usize = 29;
 
 /// A message in the response to a curve query.
@@ -70,7 +72,9 @@ fn pack_curve(curve: &Curve, output: &mut Vec<u8>) {
     output.extend_from_slice(curve.variant.as_bytes());
 
     output.reserve((curve.points.len() + 1) * POINT_BYTES);
+    // `curve.last` is written first, followed by the selected points.
     for point in [curve.last.unwrap_or_default()].iter().chain(&curve.points) {
+        // Only the final byte keeps this flag. The others are overwritten.
         let mut bytes = [point.is_replaced.into(); POINT_BYTES];
         bytes[..8].copy_from_slice(&point.step.to_le_bytes());
         bytes[8..16].copy_from_slice(&point.time_ms.to_le_bytes());

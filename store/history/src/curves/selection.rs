@@ -29,7 +29,8 @@ pub struct CurveSelection {
     pub times_ms: (Option<u64>, Option<u64>),
     /// Which of the points are sent.
     pub detail: CurveDetail,
-    /// If set, no process is running, whatever its record says.
+    /// Whether the cluster is stopped. If so, no process is running, even if its record says
+    /// otherwise.
     #[serde(rename = "is_stopped")]
     pub is_cluster_stopped: bool,
     /// Whether logged points whose steps are all 0 keep those steps. Otherwise they form a curve
@@ -37,8 +38,8 @@ pub struct CurveSelection {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "keeps_steps")]
     pub keeps_zero_steps: bool,
-    /// Skips segments from well before the time range. The numbering of points without steps is
-    /// then meaningless.
+    /// Whether to skip stored segments from well before the time range. Points without steps are
+    /// numbered as they are read, so their numbers are then meaningless.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "skips_earlier")]
     pub skips_earlier_segments: bool,
@@ -64,15 +65,15 @@ impl CurveSelection {
     /// Returns why the selection is invalid, if it is.
     pub fn validation_error(&self) -> Option<String> {
         let is_reversed = |range| matches!(range, (Some(first), Some(last)) if first > last);
-        let runs = self.runs.len();
-        let metrics = self.metrics.len();
+        let run_count = self.runs.len();
+        let metric_count = self.metrics.len();
 
         Some(match self.detail {
-            _ if !(1..=MAX_NAMES).contains(&runs) => {
-                format!("{runs} runs are named: expected 1 to {MAX_NAMES}")
+            _ if !(1..=MAX_NAMES).contains(&run_count) => {
+                format!("{run_count} runs are named: expected 1 to {MAX_NAMES}")
             }
-            _ if metrics > MAX_NAMES => {
-                format!("{metrics} metrics are named: expected at most {MAX_NAMES}; use `*`")
+            _ if metric_count > MAX_NAMES => {
+                format!("{metric_count} metrics are named: expected at most {MAX_NAMES}; use `*`")
             }
             _ if is_reversed(self.steps) => "the first step is after the last one".into(),
             _ if is_reversed(self.times_ms) => "the first time is after the last one".into(),
@@ -94,8 +95,8 @@ impl CurveSelection {
             || patterns.any(|pattern| matches_glob(pattern, name))
     }
 
-    /// Returns the time before which segments can be skipped. The margin allows for clock skew and
-    /// resets.
+    /// Returns the time before which segments can be skipped. A margin of ten minutes allows for
+    /// clock skew and clock resets.
     pub(super) fn since_ms(&self) -> u64 {
         self.times_ms
             .0
@@ -124,6 +125,7 @@ impl CurveSelection {
 
 /// Returns a sort key that puts the most commonly watched metrics first, and system metrics last.
 pub fn display_order(metric: &str) -> (bool, usize) {
+    // `:p` matches percentiles, such as `latency:p99`.
     let priority_keywords = ["loss", "acc", "valid", "requests", "errors", ":p", "rate", "norm"];
     let name = metric.to_lowercase();
     let is_system_metric = name.starts_with("system:") || name.starts_with("system/");

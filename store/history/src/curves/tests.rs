@@ -9,6 +9,8 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 use super::*;
 use crate::metrics::{self, OpenStream, Segment, Series, SeriesLabel, logged};
 
+/// Builds a series whose values equal its steps. A name that starts with `counted` gets implicit
+/// steps.
 fn build_series(
     name: &str,
     generation: u64,
@@ -63,6 +65,8 @@ fn later_generations_replace_the_steps_that_they_repeat() {
         build_series("counted", 2, 0, 1..=2),
     ];
 
+    // A curve is rendered as `METRIC rRANK COUNT+REPLACED`, then its points. `g1s2` is step 2 of
+    // generation 1, and `!` marks a replaced point.
     let render = |selection: CurveSelection| {
         let curves = build::build_curves(
             all_series.iter().map(|entry| ("", entry.clone())).collect(),
@@ -150,7 +154,7 @@ fn unfinished_stream_is_a_gap_unless_its_task_is_running() {
     let phase = Phase::Running;
     let generation = Generation(3);
     let status = JobStatus { phase, generation, gang, peak_ranks: 1, ..JobStatus::default() };
-    // The tasks are a lost rank, the current rank and a spare.
+    // The tasks are a lost rank, the current rank and a spare (a standby process).
     let tasks = BTreeSet::from([task(1, 0), task(3, 0), task(3, 1)]);
     let open_stream = |it: &TaskId| OpenStream {
         task: it.clone(),
@@ -199,6 +203,7 @@ async fn large_run_is_read_in_groups_and_corruption_is_reported() {
         noisy_series.values.fill_with(|| rng.next_u64() as f64);
         let segment = Segment::from_complete_stream(vec![noisy_series]);
         let mut bytes = segment.encode();
+        // Corrupt rank 1's segment. For rank 0, this changes nothing.
         bytes[500_000] ^= rank as u8;
         store.put(&segment.key(&task(1, rank)), bytes.into()).await.expect("stored");
     }
@@ -217,6 +222,7 @@ async fn large_run_is_read_in_groups_and_corruption_is_reported() {
 
     let statistics = |curve: &Curve| (curve.rank, curve.count, curve.points.len());
     assert_eq!(curves.iter().map(statistics).collect::<Vec<_>>(), [(0, 150_000, 100)]);
+    // The lost segment counts 150,000 points plus the end-of-stream marker.
     assert_eq!(
         gaps.iter().map(|it| (it.rank, it.points)).collect::<Vec<_>>(),
         [(Some(1), Some(150_001))]

@@ -22,9 +22,9 @@ pub(super) fn thin_points(points: Vec<CurvePoint>, max_points: u32) -> Vec<Curve
     for index in 0..bin_count {
         let bin = &interior[bin_edge(index)..bin_edge(index + 1)];
         const NONE: usize = usize::MAX;
-        // The offsets of the minimum, the maximum and the first non-finite value.
         let mut min = f64::INFINITY;
         let mut max = f64::NEG_INFINITY;
+        // The offsets of the minimum, the maximum and the first non-finite value.
         let mut selected_offsets = [NONE; 3];
         for (offset, point) in bin.iter().enumerate() {
             if !point.value.is_finite() {

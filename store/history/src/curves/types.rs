@@ -66,11 +66,13 @@ impl CurvePoint {
 pub struct Curve {
     /// The name of the metric.
     pub metric: String,
-    /// The variant of an endpoint, or `logged` if the worker has captured a metric of the same name; otherwise empty.
+    /// For an endpoint, the name of the variant. `logged` marks a curve that user code logged, if
+    /// the worker captured a metric of the same name. Otherwise empty.
     pub variant: String,
     /// The rank or replica.
     pub rank: u32,
-    /// Whether the source gave steps. Without them, repeated work cannot be recognised.
+    /// Whether the source reported steps. Without steps, points that a restart repeats cannot be
+    /// recognized.
     pub has_steps: bool,
     /// Number of points.
     pub count: u64,
@@ -95,7 +97,8 @@ pub struct Curve {
 pub struct CurveGap {
     /// The variant of an endpoint; otherwise empty.
     pub variant: String,
-    /// The generation in which the process started or its points stop. 0 for logged points.
+    /// The generation in which the affected process started, or in which it wrote its last points.
+    /// 0 for logged points.
     pub generation: u64,
     /// The process's rank in that generation, or `None` for all ranks.
     pub rank: Option<u32>,

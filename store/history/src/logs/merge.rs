@@ -1,8 +1,8 @@
 //! Merges a task's small log files. A merged file gets a new name, and is written before its parts
 //! are deleted, so a merge can be interrupted at any time and a delayed write overwrites nothing.
 //!
-//! The newest chunk is never merged: a worker may upload it again with more lines, and it lets
-//! readers detect missing lines.
+//! The newest chunk is never merged, because a worker may upload it again with more lines. That
+//! chunk also shows readers how long the log is, so that they can detect missing lines.
 
 use std::io::{self, Read as _, Write as _};
 
@@ -44,9 +44,9 @@ pub fn merge<'a>(
 
         let mut group = MergeGroup::default();
         while let Some((file, bytes)) = reads.next().await {
-            // Readers ignore every file within the group's range. The group must therefore include
-            // each overlapping file, and must not span a gap, which could hide a file that the
-            // listing missed.
+            // Once the group is merged, readers ignore every other file in its line range. The
+            // group must therefore include each overlapping file. It must also end at a gap,
+            // because the gap may be a file that the listing missed.
             let overlaps = file.first_line < group.end_line;
             let is_full = group.text.len() as u64 >= FULL_FILE_BYTES;
             if file.first_line > group.end_line || (is_full && !overlaps) {
@@ -79,9 +79,10 @@ async fn delete_files(store: &Store, folder: &str, files: Vec<LogFile>) -> Resul
     store.delete_all(keys).await
 }
 
-/// Selects the chunks since the last merged file, and the small merged files before them. While the
-/// task runs, each of those must grow by half, so a line is rewritten only a logarithmic number of
-/// times.
+/// Selects the chunks since the last merged file, and the small merged files before them.
+///
+/// While the task runs, a merged file is selected only if merging grows it by at least half. A line
+/// is therefore rewritten only a logarithmic number of times.
 pub(super) fn select_files(files: &[LogFile], is_task_finished: bool) -> &[LogFile] {
     let Some((newest, older_files)) = files.split_last() else { return &[] };
     let mut start =
@@ -137,6 +138,7 @@ impl MergeGroup {
     /// Writes the merged file, and returns the files that it supersedes.
     async fn write(self, store: &Store, folder: &str) -> Result<Vec<LogFile>, StoreError> {
         let Self { mut parts, text, end_line } = self;
+        // Fewer than two parts need no merge.
         let [LogFile { first_line, .. }, _, ..] = parts[..] else { return Ok(Vec::new()) };
 
         let file = LogFile {

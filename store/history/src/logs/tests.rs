@@ -73,6 +73,7 @@ async fn interrupted_merge_neither_loses_nor_duplicates_lines() {
     }
 
     merge(&store, FOLDER, u64::MAX, true).await.expect("merged");
+    // Two objects remain: the merged file and the newest chunk.
     assert_eq!(read_stored(&store).await, (Vec::from_iter(0..end), 2));
 }
 
@@ -88,6 +89,8 @@ async fn overlaps_are_removed_and_a_damaged_chunk_stays() {
 
     for _ in 0..2 {
         merge(&store, FOLDER, u64::MAX, true).await.expect("merged");
+        // Four objects remain: two merged files, the damaged chunk between them, and the newest
+        // chunk.
         assert_eq!(read_stored(&store).await, (Vec::from_iter((0..7).chain(8..11)), 4));
     }
     assert_eq!(store.get(&damaged_key).await.expect("it is there"), "no zstd");
@@ -124,7 +127,7 @@ async fn a_large_log_becomes_files_of_limited_size() {
     assert!(LogFrame::split(full_file, bytes.slice(..bytes.len() - 1)).is_err());
 }
 
-/// Assumes a chunk every five seconds, and 150 bytes per line.
+/// Assumes a chunk every five seconds (17,280 per day), and 150 bytes per line.
 #[test]
 fn the_log_of_eight_ranks_and_two_days_has_at_most_2000_objects() {
     for lines_per_chunk in [1, 10, 150] {
@@ -159,6 +162,7 @@ fn the_log_of_eight_ranks_and_two_days_has_at_most_2000_objects() {
             8 * peak_files <= 2_000,
             "{peak_files} objects with {lines_per_chunk} lines in each chunk"
         );
+        // On average, each line is rewritten fewer than 15 times.
         assert!(
             rewritten_bytes < 15 * 150 * lines_per_chunk * 2 * 17_280,
             "{rewritten_bytes} bytes were written again"

@@ -15,7 +15,8 @@ use store::{ObjectInfo, Store, StoreError, keys};
 use super::read::{SegmentKey, read_listed};
 use super::segment::{MAX_SEGMENT_POINTS, Point, SEGMENT_SUFFIX, Segment, Series, SeriesLabel};
 
-/// The generation number reserved for logged points. No process uses it.
+/// A generation normally numbers a workload's restarts. No process uses generation 0, so it marks
+/// logged points.
 pub const GENERATION: Generation = Generation(0);
 
 /// Points keyed by metric name.
@@ -42,21 +43,22 @@ pub(crate) fn to_series(name: &str, points: &[Measurement]) -> Series {
     series
 }
 
-/// Adds points to a run. The new segment absorbs the smallest existing ones, as long as each grows
-/// by half. Both the number of segments and the rewrites of each point therefore stay logarithmic.
+/// Adds points to a run. The smallest existing segments are merged into the new one, as long as
+/// each has at most twice the points gathered so far. This keeps both the number of segments and
+/// the rewrites of each point logarithmic.
 pub async fn write(
     store: &Store,
     run: &Name,
     mut points: PointsByMetric,
 ) -> Result<(), StoreError> {
-    let mut total: u64 = points.values().map(|points| points.len() as u64).sum();
+    let mut total_points: u64 = points.values().map(|points| points.len() as u64).sum();
     let objects = store.list(&keys::logged_metrics(run)).await?;
     let mut merge_candidates: Vec<_> =
         objects.iter().filter_map(|object| parse_segment_key(run, object)).collect();
     merge_candidates.retain(|segment| {
         let size = segment.points.end;
-        let fits = size <= 2 * total && size + total <= MAX_SEGMENT_POINTS;
-        total += if fits { size } else { 0 };
+        let fits = size <= 2 * total_points && size + total_points <= MAX_SEGMENT_POINTS;
+        total_points += if fits { size } else { 0 };
         fits
     });
 
@@ -93,6 +95,7 @@ pub async fn last_point(
     let mut points = Vec::new();
     let metric_label = label(metric);
     for segment in segments {
+        // Select no series: the summaries already hold each series's last point.
         let summaries = read_listed(store, &[segment], &|_| false, 0).await?.summaries;
         points.extend(
             summaries.into_iter().find(|it| it.label == metric_label).map(|it| it.last_point),

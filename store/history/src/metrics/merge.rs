@@ -51,22 +51,23 @@ pub async fn compact(
     store.delete_all(superseded.into_iter().map(|segment| segment.key).collect()).await
 }
 
-/// Returns how many of the newest segments to merge. While the task runs, the oldest of them must
-/// grow by half, so a point is rewritten only a logarithmic number of times.
+/// Returns how many of the newest segments to merge. While the task runs, the merge must grow the
+/// oldest selected segment by at least half. A point is therefore rewritten only a logarithmic
+/// number of times.
 fn merge_count(segments: &[SegmentKey], is_task_finished: bool) -> usize {
-    let mut points = 0;
+    let mut newer_points = 0;
     let mut count = 0;
     for (newer_count, segment) in segments.iter().rev().take(MAX_SEGMENTS_TO_MERGE).enumerate() {
         let size = segment.points.end - segment.points.start;
-        if size > MAX_SEGMENT_POINTS - points {
+        if size > MAX_SEGMENT_POINTS - newer_points {
             break;
         }
         if newer_count > 0 && is_task_finished
-            || newer_count + 1 >= MIN_SEGMENTS_TO_MERGE && size <= 2 * points
+            || newer_count + 1 >= MIN_SEGMENTS_TO_MERGE && size <= 2 * newer_points
         {
             count = newer_count + 1;
         }
-        points += size;
+        newer_points += size;
     }
     count
 }

@@ -1,4 +1,5 @@
-//! Reads a workload's metric points, and reports which are missing.
+//! Reads a workload's metric points, and reports which are missing. Each task writes a *stream* of
+//! numbered points, which is stored in files called *segments*.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +16,8 @@ use super::segment::{
     SeriesSummary, append_series,
 };
 
-/// From larger segments, only the directory and the wanted series are read.
+/// Segments up to this size are read whole. From larger ones, only the directory (the table of
+/// contents) and the wanted series are read.
 const MAX_WHOLE_READ_BYTES: u64 = 256 << 10;
 /// The size of the first read, enough for most directories.
 const HEAD_BYTES: u64 = 32 << 10;
@@ -63,7 +65,8 @@ pub struct OpenStream {
 /// Lists a run's segments in order, grouped by task. Segments of logged points come first.
 pub async fn list(store: &Store, workload: &Name) -> Result<Vec<SegmentKey>, StoreError> {
     let objects = store.list(&keys::metrics(workload)).await?;
-    // During a merge, one listing could miss both the new segment and the deleted ones.
+    // List the logged segments a second time. During a merge, a single listing could miss both the
+    // new segment and the deleted ones.
     let relisted = store.list(&keys::logged_metrics(workload)).await?;
     let logged = objects
         .iter()
@@ -160,6 +163,7 @@ async fn read_segment(
         true => store.get_bounded(&key.key, MAX_WHOLE_READ_BYTES).await?,
         false => range(0..HEAD_BYTES).await?,
     };
+    // Read again if the directory extends beyond the first read.
     if let Ok(Some(header)) = SegmentHeader::decode(&head)
         && (head.len() + 1..=key.bytes as usize).contains(&header.blocks_offset)
     {
@@ -227,8 +231,8 @@ fn assemble_run(keys: &[SegmentKey], results: Vec<SegmentResult>) -> RunMetrics 
                         to_ms: last_ms,
                         reason,
                     });
-                    // This may have been the final segment. The gap covers that, so do not report
-                    // an open stream too.
+                    // The unreadable segment may have held the end marker. It is already reported
+                    // as a gap, so do not also report the stream as open.
                     open_ended_gaps += 1;
                     is_closed = true;
                     continue;

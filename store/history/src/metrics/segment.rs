@@ -23,6 +23,7 @@ pub(super) const SEGMENT_SUFFIX: &str = ".points";
 
 const FORMAT_VERSION: u32 = 1;
 const HEADER_BYTES: usize = 20;
+/// A step, a timestamp and a value of 8 bytes each.
 const POINT_BYTES: usize = 24;
 /// Shorter blocks are not compressed.
 const MIN_BYTES_TO_COMPRESS: usize = 4 * POINT_BYTES;
@@ -50,7 +51,8 @@ fn corruption_error<T>(problem: &str) -> Result<T, CorruptSegment> {
 pub struct SeriesLabel {
     /// The name of the metric.
     pub name: String,
-    /// The job generation that recorded the points. A later generation may repeat steps.
+    /// The generation (one start of the job's processes) that recorded the points. After a restart,
+    /// a later generation may repeat steps.
     pub generation: Generation,
     /// The rank of the process in that generation.
     pub rank: Rank,
@@ -289,8 +291,9 @@ impl Segment {
 
 /// Appends points to the series with the same label.
 ///
-/// `overlaps` means that their segment starts inside the previous one, so duplicates are skipped.
-/// This happens when, after a power failure, a worker re-uploads points that it has already merged.
+/// `overlaps` means that the segment of `new_points` starts inside the previous segment, so
+/// duplicates are skipped. This happens after a power failure, when a worker uploads points again
+/// that it has already merged.
 pub(super) fn append_series(
     series_by_label: &mut BTreeMap<SeriesLabel, Series>,
     new_points: Series,

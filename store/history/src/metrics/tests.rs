@@ -80,6 +80,7 @@ fn segments_round_trip_and_corruption_is_detected() {
         assert_eq!(format!("{decoded:?}"), format!("{segment:?}"), "seed {seed}");
         assert_eq!(Segment::peek_length(&bytes), Ok(Some(bytes.len())));
 
+        // Half of the seeds damage the first bytes, which hold the header.
         let offset = rng.next_u64() as usize % if seed < 100 { 24 } else { bytes.len() };
         assert!(Segment::decode(&bytes[..offset], &|_| true).is_err(), "seed {seed}");
         bytes[offset] ^= 1 << (rng.next_u32() % 8);

@@ -106,21 +106,23 @@ fn page_size_is_limited_for_every_parquet_codec() {
             }
         }
 
-        // Byte 7 is the size of the first page. It claims far too much, and then less than the page has.
+        // Byte 7 is the declared size of the first page. Try a huge size, then a size that is too
+        // small.
         let file = write_parquet::<Int64Type>("optional int64 x", &[7, 8], properties());
-        let with_size = |size: &[u8]| read_error([&file[..7], size, &file[8..]].concat());
-        assert!(with_size(HUGE_VARINT).contains("more than 256 MiB"), "{codec}");
-        assert!(with_size(b"\x02").contains("a page is damaged"), "{codec}");
+        let error_with_size = |size: &[u8]| read_error([&file[..7], size, &file[8..]].concat());
+        assert!(error_with_size(HUGE_VARINT).contains("more than 256 MiB"), "{codec}");
+        assert!(error_with_size(b"\x02").contains("a page is damaged"), "{codec}");
 
-        // After the three numbers, the header names the fields 2 and 3 again.
-        let claim_twice = |first: &[u8], second: &[u8]| {
+        // Repeat Thrift fields 2 (size) and 3 (compressed size) in the page header, with
+        // conflicting values.
+        let error_with_repeated_sizes = |first: &[u8], second: &[u8]| {
             let repeated_fields = [b"\x05\x04", second, &file[8..10]].concat();
             read_error([&file[..7], first, &repeated_fields, &file[10..]].concat())
         };
-        let small_then_huge = claim_twice(b"\x02\x15\x02", HUGE_VARINT);
+        let small_then_huge = error_with_repeated_sizes(b"\x02\x15\x02", HUGE_VARINT);
         assert!(small_then_huge.contains("a page is damaged"), "{codec}: {small_then_huge}");
         let huge_then_small =
-            claim_twice(&[HUGE_VARINT, b"\x15", HUGE_VARINT].concat(), &file[7..8]);
+            error_with_repeated_sizes(&[HUGE_VARINT, b"\x15", HUGE_VARINT].concat(), &file[7..8]);
         assert!(huge_then_small.contains("a page is damaged"), "{codec}: {huge_then_small}");
     }
 }

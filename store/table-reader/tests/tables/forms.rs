@@ -33,9 +33,10 @@ fn render_with_column(
     render_table(separator, |index, it| if index == column { transform(it) } else { it.into() })
 }
 
-fn with_thousands_separator(price: &str, group: &str, mark: &str) -> String {
+fn with_thousands_separator(price: &str, thousands_separator: &str, decimal_mark: &str) -> String {
     let (high, low) = price.split_at(price.len() - 6);
-    [high, if high.is_empty() { "" } else { group }, &low.replace('.', mark)].concat()
+    [high, if high.is_empty() { "" } else { thousands_separator }, &low.replace('.', decimal_mark)]
+        .concat()
 }
 
 #[test]
@@ -76,6 +77,7 @@ fn every_variant_normalizes_to_the_same_table_with_notes() {
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(canonical.as_bytes()).expect("packed");
 
+    // Each case is (file content, text expected in the reader's notes).
     let text_cases = [
         (format!("{canonical}Total,,,{sums}\n"), "totals"),
         (format!("{canonical},,,{sums}\n"), "totals"),
@@ -131,6 +133,7 @@ fn every_variant_normalizes_to_the_same_table_with_notes() {
         (render_with_column(",", 3, |it| format!("{it} %")), "in %"),
         (
             render_with_column(",", 3, |it| {
+                // Convert to full-width digits.
                 it.chars().filter_map(|it| char::from_u32(u32::from(it) + 0xfee0)).collect()
             }),
             "",
@@ -164,6 +167,7 @@ fn every_variant_normalizes_to_the_same_table_with_notes() {
     );
     assert_eq!((&*baseline.rows, &*baseline.notes), (rows, ""));
 
+    // `like` gives a trained model's layout, and `needed` its required columns.
     let model_options = json!({"like": {"layout": baseline.layout, "needed": [0, 1, 2, 3, 4]}, "is_request": true, "is_file": true});
     for (bytes, note) in
         text_cases.into_iter().map(|(text, note)| (text.into_bytes(), note)).chain(binary_cases)
@@ -295,10 +299,12 @@ fn declared_types_apply_before_any_conversion() {
         "38.10,7,true,2024-01-01\nNA,3,false,2024-12-01\n1e3,,,\n"
     );
 
+    // `is_earlier` is the serialized name of `uses_legacy_rules`.
     let legacy_result =
         read_with("a,b\n$5,1\n$6,#REF!\n$7,2\n", json!({"is_earlier": true})).expect("read");
     assert_eq!(legacy_result.typed_columns, ["a:Text", "b:Text"]);
 
+    // `rest` sets the default column type. `drops_misfits` treats invalid cells as missing.
     let lossy_result =
         read_with("a,b\n1,1\nx,2\n", json!({"rest": "integer", "drops_misfits": true}))
             .expect("read");

@@ -174,6 +174,8 @@ fn named_pandas_range_index_becomes_a_column() {
         ("x:Integer id:Integer", "7,10\n8,12\n9,14\n")
     );
 
+    // The index is dropped if it is unnamed, has the wrong length, is read under the legacy rules
+    // (`is_earlier`), or is unknown to the model (`like`).
     let model_options = json!({"like": {"layout": read("1\n").layout, "needed": [0]}});
     for (bytes, options) in [
         (parquet_with_index(None, 16), json!({})),

@@ -13,6 +13,7 @@ fn read_request(training: &str, body: &str) -> Result<ReadResult, String> {
     }
 
     let label = layout.columns.len() - 1;
+    // `needed` lists the required columns, and the `like` option passes the model.
     let model = json!({"layout": layout, "needed": Vec::from_iter(0..label), "label": label});
     read_with(body, json!({"like": model, "is_request": true}))
 }
@@ -126,6 +127,7 @@ fn only_rare_spellings_are_merged() {
 #[test]
 fn ambiguity_is_an_error_when_guessing_is_disabled() {
     let model = json!({"layout": read("area;code\n1.250,5;x\n").layout, "needed": [0, 1]});
+    // `asks` is the serialized name of `rejects_ambiguity`.
     let read_strictly =
         |body| read_with(body, json!({"like": model, "asks": true, "types": {"code": "text"}}));
 

@@ -27,10 +27,11 @@ struct Dialect {
 }
 
 /// Returns a cell in the dialect and in canonical form. `kind` is 0 for text, 1 integer, 2 decimal,
-/// 3 boolean, or 4 date. With `is_first` the cell is unambiguous, which fixes its column's style.
+/// 3 boolean, or 4 date. With `is_unambiguous`, the cell reveals its column's decimal mark or date
+/// order.
 fn random_cell(
     kind: usize,
-    is_first: bool,
+    is_unambiguous: bool,
     dialect: &Dialect,
     rng: &mut TestRng,
 ) -> (String, String) {
@@ -52,16 +53,18 @@ fn random_cell(
     let digits = whole.to_string();
     let mut groups = Vec::from_iter(digits.as_bytes().rchunks(3).map(String::from_utf8_lossy));
     groups.reverse();
-    let fraction = &"2507"[..if is_first { 2 } else { 1 + rng.next_below(4) }];
+    let fraction = &"2507"[..if is_unambiguous { 2 } else { 1 + rng.next_below(4) }];
     let year = 1990 + rng.next_below(40);
     let month = 1 + rng.next_below(12);
-    let day = if is_first { 28 } else { 1 + rng.next_below(28) };
+    let day = if is_unambiguous { 28 } else { 1 + rng.next_below(28) };
 
     match kind {
-        _ if !is_first && rng.next_below(12) == 0 => {
+        _ if !is_unambiguous && rng.next_below(12) == 0 => {
             (if kind == 0 { "" } else { rng.choose(&["", "NA", "null"]) }.into(), String::new())
         }
-        0 => [rng.choose(&TEXTS[..if is_first { 2 } else { 10 }]); 2].map(String::from).into(),
+        0 => {
+            [rng.choose(&TEXTS[..if is_unambiguous { 2 } else { 10 }]); 2].map(String::from).into()
+        }
         1 => [sign.to_owned() + &digits, sign.to_owned() + &digits].into(),
         2 => (
             format!(

@@ -12,7 +12,7 @@ use crate::error::AlgorithmError;
 const OPSET_VERSION: i64 = 17;
 /// The ONNX format version introduced with this opset.
 const IR_VERSION: i64 = 8;
-/// Protocol Buffers parsers reject larger messages.
+/// The largest message that Protocol Buffers parsers accept.
 const MAX_FILE_BYTES: usize = i32::MAX as usize;
 
 /// An input to an operator.
@@ -147,7 +147,7 @@ fn value_info(name: &str, element_type: i32, dims: &[Dimension]) -> ValueInfo {
     ValueInfo { name: name.into(), kind: Some(onnx::ValueType { tensor }) }
 }
 
-/// Creates a float attribute.
+/// Creates a float attribute. Here and below, `kind` is ONNX's `AttributeType` code.
 pub(crate) fn float_attribute(name: &str, value: f32) -> Attribute {
     Attribute { name: name.into(), float: Some(value), kind: 1, ..Attribute::default() }
 }

@@ -34,7 +34,8 @@ pub struct ExportedModel {
     /// The files that a reader needs besides the weights: `config.json`, and a tokenizer where
     /// there is one.
     pub(crate) config_files: Vec<ExportedFile>,
-    /// The Python script that implements the forward pass, or `None` if `transformers` provides it.
+    /// The name of the Python script that implements the forward pass, or `None` if `transformers`
+    /// already implements the architecture.
     pub(crate) script_name: Option<&'static str>,
 }
 

@@ -16,6 +16,7 @@ pub(super) fn norm_groups(channels: usize) -> usize {
     (1..=MAX_NORM_GROUPS).rev().find(|&groups| channels.is_multiple_of(groups)).unwrap_or(1)
 }
 
+/// Applies a group norm. `params` holds the norm's scale and bias.
 fn apply_group_norm(
     x: Tensor<2>,
     params: &[Tensor<1>],
@@ -44,7 +45,7 @@ fn kernel_spec(layer: &str, size: usize, inputs: usize, outputs: usize) -> Param
 }
 
 /// Describes a convolution with a `size`×`size` kernel and "same" padding.
-fn conv_config(
+fn conv_shape(
     input_shape: ImageShape,
     batch: usize,
     outputs: usize,
@@ -80,7 +81,7 @@ pub(super) fn stem(input_shape: ImageShape, output_shape: ImageShape, stride: us
     Block::new(params, move |params, input, _context| {
         let x = input.features();
         let [batch, _] = x.dims();
-        let sizes = conv_config(input_shape, batch, output_shape.channels, 3, stride);
+        let sizes = conv_shape(input_shape, batch, output_shape.channels, 3, stride);
         let x = ops::convolution_channels_first(x, params[0].clone(), sizes);
         apply_group_norm(x, &params[1..3], None, output_shape)
             .reshape([batch, output_shape.value_count()])
@@ -111,16 +112,19 @@ pub(super) fn residual(
         let [batch, _] = x.dims();
         let x = x.reshape([batch * input_shape.pixel_count(), input_shape.channels]);
 
-        let first_conv = conv_config(input_shape, batch, channels, 3, stride);
+        // `params` holds the first kernel (0) and its norm (1, 2), the second kernel (3) and its
+        // norm
+        // (4, 5), and the optional shortcut kernel (6).
+        let first_conv = conv_shape(input_shape, batch, channels, 3, stride);
         let hidden = ops::convolution(x.clone(), params[0].clone(), first_conv);
         let hidden = apply_group_norm(hidden, &params[1..3], None, output_shape);
-        let second_conv = conv_config(output_shape, batch, channels, 3, 1);
+        let second_conv = conv_shape(output_shape, batch, channels, 3, 1);
         let hidden = ops::convolution(hidden, params[3].clone(), second_conv);
 
         let shortcut = match params.get(6) {
             None => x,
             Some(weight) => {
-                let sizes = conv_config(input_shape, batch, channels, 1, stride);
+                let sizes = conv_shape(input_shape, batch, channels, 1, stride);
                 ops::convolution(x, weight.clone(), sizes)
             }
         };

@@ -11,7 +11,7 @@ use crate::algorithm::NetworkProblem;
 use crate::parameters::ParamTable;
 
 const MAX_IMAGES: u64 = 2000;
-/// The matrix is skipped if the network is too large to evaluate this many images.
+/// The confusion matrix is skipped if `MAX_WORK` allows fewer images than this.
 const MIN_IMAGES: u64 = 100;
 /// Limits images × pixels × weights, because one rank computes the matrix on the CPU while the
 /// others wait.

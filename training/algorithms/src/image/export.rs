@@ -23,7 +23,8 @@ struct ExportConfig<'a> {
     algorithm: &'static str,
     #[serde(flatten)]
     geometry: &'a ImageGeometry,
-    /// The stride of the first convolution, which has the first stage's channel and group counts.
+    /// The stride of the stem, the first convolution. The stem has the same channel and group
+    /// counts as the first stage.
     stem_stride: usize,
     stages: Vec<Stage>,
     /// The epsilon used by every norm.
@@ -164,7 +165,8 @@ pub(super) fn export(
     })
 }
 
-/// In PyTorch a convolution and its norm are two parts of one module.
+/// Returns a parameter's PyTorch name. In `model.py`, a convolution and its norm are submodules of
+/// one module, so kernel names gain `.convolution`.
 fn torch_name(name: &str) -> String {
     match name.strip_suffix(".weight") {
         Some(part) if part.ends_with(".first") || part.ends_with(".second") => {
@@ -191,6 +193,7 @@ mod tests {
     const NETWORK: ResNetConfig = ResNetConfig { width: 12, stages: 2, blocks: 2, stem_stride: 0 };
 
     fn test_model() -> (ModelDescriptor, WeightFile) {
+        // Arguments: `[height, width, channels]`, class count, `(mean, std)`.
         let geometry = test_geometry([17, 18, 3], 3, (90.0, 70.0));
         let model = NETWORK.build_model(&geometry);
         let weights = to_weight_file(&model, &perturbed_params(&model, 0.1));

@@ -68,6 +68,7 @@ impl Algorithm for ImageClassification {
             validation: validation.map(|data| Box::new(data) as Box<dyn Dataset>),
             base: None,
             descriptor: ModelDescriptor {
+                // `requested` is set for jobs created through the SageMaker API.
                 responds_with_list: spec.requested.is_some(),
                 ..ModelDescriptor::new(
                     ALGORITHM_NAME,

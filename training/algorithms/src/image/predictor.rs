@@ -56,8 +56,8 @@ impl ImagePredictor {
         .map_err(|error| RequestError::Invalid(error.to_string()))
     }
 
-    /// Returns whether nested pixel lists have the model's dimension order. Dimensions of size 1
-    /// are ignored, so `1x28x28` equals `28x28`.
+    /// Returns whether nested pixel lists have the shape height × width × channels. Dimensions of
+    /// size 1 are ignored, so `1x28x28` equals `28x28`. A flat list always matches.
     fn matches_layout(&self, shape: &[usize]) -> bool {
         let squeeze = |shape: &[usize]| -> Vec<usize> {
             shape.iter().copied().filter(|length| *length != 1).collect()

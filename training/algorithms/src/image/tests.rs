@@ -135,16 +135,16 @@ fn images_in_a_batch_are_independent() {
 #[test]
 fn names_and_sizes_follow_from_network_and_images() {
     let network = ResNetConfig { width: 16, stages: 3, blocks: 1, stem_stride: 0 };
-    let names = |side: usize| -> Vec<String> {
+    let param_names_and_shapes = |side: usize| -> Vec<String> {
         let model = network.build_model(&test_geometry([side, side, 1], 10, MEAN_AND_STD));
         let entries = ParamTable::from_model(&model).entries.into_iter();
         entries.map(|entry| format!("{} {:?}", entry.spec.name, entry.spec.shape)).collect()
     };
 
-    let small_image_params = names(8);
+    let small_image_params = param_names_and_shapes(8);
     assert_eq!(
         small_image_params,
-        names(28),
+        param_names_and_shapes(28),
         "the parameters do not depend on the size of the images"
     );
     assert_eq!(small_image_params[0], "stem.convolution.weight [3, 3, 1, 16]");
@@ -152,9 +152,15 @@ fn names_and_sizes_follow_from_network_and_images() {
     assert!(!small_image_params.iter().any(|name| name.contains("stages.0.0.shortcut")));
     assert_eq!(small_image_params.last().map(String::as_str), Some("head.bias [10]"));
 
-    let error = |network: ResNetConfig| network.validate().expect_err("refused");
-    assert_eq!(error(ResNetConfig { stages: 60, ..network }), "stages = 60, expected 1 to 6");
-    assert_eq!(error(ResNetConfig { blocks: 0, ..network }), "blocks = 0, expected 1 to 64");
+    let validation_error = |network: ResNetConfig| network.validate().expect_err("refused");
+    assert_eq!(
+        validation_error(ResNetConfig { stages: 60, ..network }),
+        "stages = 60, expected 1 to 6"
+    );
+    assert_eq!(
+        validation_error(ResNetConfig { blocks: 0, ..network }),
+        "blocks = 0, expected 1 to 64"
+    );
 }
 
 /// Trains a model on [`microbatch`] and returns its descriptor and weights.
@@ -172,7 +178,7 @@ fn predictions_keep_order_and_bad_requests_fail_individually() {
     let (descriptor, weights) = train_model();
     let text = serde_json::to_string(&descriptor).expect("serialisable");
     let descriptor = serde_json::from_str(&text).expect("readable");
-    let mut model = load_predictor(&descriptor, &weights);
+    let mut predictor = load_predictor(&descriptor, &weights);
 
     let images = microbatch(&test_geometry([8, 8, 1], 4, MEAN_AND_STD), 32).input.features();
     // Undo the normalization, because the predictor applies it itself.
@@ -182,7 +188,7 @@ fn predictions_keep_order_and_bad_requests_fail_individually() {
     requests.insert(5, pixel_request(&[0.0; 63]));
     requests.insert(9, InferenceRequest::Image(ImageInput::Encoded(b"no image".to_vec())));
 
-    let mut responses = model.predict(requests.clone());
+    let mut responses = predictor.predict(requests.clone());
     assert_eq!(responses.len(), 34);
     assert!(responses.remove(9).expect_err("refused").to_string().contains("is not a picture"));
     let error = responses.remove(5).expect_err("refused").to_string();
@@ -199,7 +205,7 @@ fn predictions_keep_order_and_bad_requests_fail_individually() {
     }
 
     // A request gets the same response whether or not it is batched.
-    let single_responses = model.predict(vec![requests[0].clone()]);
+    let single_responses = predictor.predict(vec![requests[0].clone()]);
     let Ok(InferenceResponse::Class { probability: single_probability, .. }) = single_responses[0]
     else {
         panic!("a class")
@@ -211,14 +217,14 @@ fn predictions_keep_order_and_bad_requests_fail_individually() {
 #[test]
 fn encoded_images_are_resized_to_the_training_geometry() {
     let (descriptor, weights) = train_model();
-    let mut model = load_predictor(&descriptor, &weights);
+    let mut predictor = load_predictor(&descriptor, &weights);
 
     // A uniform RGB image of another size must match the same gray sent as raw pixels.
     let mut png = Vec::new();
     ::image::RgbImage::from_pixel(24, 24, ::image::Rgb([90, 90, 90]))
         .write_to(&mut std::io::Cursor::new(&mut png), ::image::ImageFormat::Png)
         .expect("encodes");
-    let responses = model.predict(vec![
+    let responses = predictor.predict(vec![
         InferenceRequest::Image(ImageInput::Encoded(png)),
         pixel_request(&[90.0; 64]),
     ]);
@@ -226,7 +232,7 @@ fn encoded_images_are_resized_to_the_training_geometry() {
     assert_eq!(responses[0], responses[1]);
 
     let prompt = crate::GenerateInput { prompt: "x".into(), max_tokens: 1, ..Default::default() };
-    let error = model.check(&InferenceRequest::Generate(prompt)).expect_err("refused");
+    let error = predictor.check(&InferenceRequest::Generate(prompt)).expect_err("refused");
     assert!(error.to_string().contains("send pixels or an image"), "{error}");
 }
 
@@ -235,10 +241,10 @@ fn nested_pixels_must_match_the_model_layout() {
     let geometry = test_geometry([4, 5, 3], 2, MEAN_AND_STD);
     let model = NETWORK.build_model(&geometry);
     let weights = to_weight_file(&model, &perturbed_params(&model, 0.0));
-    let model = load_predictor(&descriptor(NETWORK, geometry), &weights);
+    let predictor = load_predictor(&descriptor(NETWORK, geometry), &weights);
     let check = |shape: &[usize]| {
         let image = ImageInput::Pixels { values: vec![0.0; 60], shape: shape.to_vec() };
-        model.check(&InferenceRequest::Image(image)).map_err(|error| error.to_string())
+        predictor.check(&InferenceRequest::Image(image)).map_err(|error| error.to_string())
     };
 
     for shape in [&[4, 5, 3][..], &[1, 4, 5, 3], &[1, 60]] {
@@ -253,7 +259,7 @@ fn invalid_model_files_give_descriptive_errors() {
     let geometry = test_geometry([8, 8, 1], 4, MEAN_AND_STD);
     let model = NETWORK.build_model(&geometry);
     let weights = to_weight_file(&model, &perturbed_params(&model, 0.0));
-    let error = |network: ResNetConfig, geometry: ImageGeometry| {
+    let load_error = |network: ResNetConfig, geometry: ImageGeometry| {
         let descriptor = descriptor(network, geometry);
         let result = ImageClassification.predictor(&descriptor, &weights, &ops::Device::Cpu);
         let Err(error) = result else { panic!("loaded") };
@@ -261,11 +267,11 @@ fn invalid_model_files_give_descriptive_errors() {
     };
 
     let huge = ImageGeometry { height: usize::MAX, ..geometry.clone() };
-    assert!(error(NETWORK, huge).contains("expected 1 to 50331648 values"));
+    assert!(load_error(NETWORK, huge).contains("expected 1 to 50331648 values"));
     let zero_std = ImageGeometry { std: 0.0, ..geometry.clone() };
-    assert!(error(NETWORK, zero_std).contains("standard deviation 0"));
+    assert!(load_error(NETWORK, zero_std).contains("standard deviation 0"));
     let unlabelled = ImageGeometry { labels: vec![], ..geometry.clone() };
-    assert!(error(NETWORK, unlabelled).contains("no labels"));
+    assert!(load_error(NETWORK, unlabelled).contains("no labels"));
     let wide = ResNetConfig { width: 12, ..NETWORK };
-    assert!(error(wide, geometry).contains("expected F32 [3, 3, 1, 12]"));
+    assert!(load_error(wide, geometry).contains("expected F32 [3, 3, 1, 12]"));
 }

@@ -67,6 +67,7 @@ pub fn open_folder(folder: &Path) -> Result<ExternalModel, AlgorithmError> {
     // behind.
     if !index.is_null() && folder.join("model.safetensors").exists() {
         let is_other_file = |file: &Value| file != "model.safetensors";
+        // `take` leaves `index` null, so the code below ignores it.
         if index.take()["weight_map"].as_object().is_some_and(|map| map.values().any(is_other_file))
         {
             import_warnings
@@ -162,8 +163,8 @@ impl ConfigFiles<'_> {
 
     pub(crate) fn tokenizer_config(&self) -> Result<Value, AlgorithmError> {
         let config = self.read_json("tokenizer_config.json")?;
-        // As in `transformers`, this legacy file applies only if the config has the legacy format
-        // too.
+        // As in `transformers`, the legacy `special_tokens_map.json` applies only if the config
+        // also has the legacy format, which lacks `added_tokens_decoder`.
         if let Value::Object(legacy_tokens) = self.read_json("special_tokens_map.json")?
             && config["added_tokens_decoder"].is_null()
         {
@@ -218,23 +219,23 @@ impl FolderTensors {
             _ => read_error(error),
         })?;
 
-        let mut length = [0; 8];
-        file.read_exact(&mut length).map_err(read_error)?;
-        if LFS_POINTER_PREFIX.as_bytes().starts_with(&length) {
+        let mut length_bytes = [0; 8];
+        file.read_exact(&mut length_bytes).map_err(read_error)?;
+        if LFS_POINTER_PREFIX.as_bytes().starts_with(&length_bytes) {
             return Err(file_error(LFS_POINTER_MESSAGE.into()));
         }
-        let length = u64::from_le_bytes(length);
-        if length > MAX_HEADER_BYTES {
+        let header_len = u64::from_le_bytes(length_bytes);
+        if header_len > MAX_HEADER_BYTES {
             return Err(file_error("is not a safetensors file".into()));
         }
 
         let mut header = Vec::new();
-        (&file).take(length).read_to_end(&mut header).map_err(read_error)?;
+        (&file).take(header_len).read_to_end(&mut header).map_err(read_error)?;
         let header: Metadata = serde_json::from_slice(&header)
             .map_err(|error| file_error(format!("is not a safetensors file: {error}")))?;
 
         let file_size = file.metadata().map_err(read_error)?.len();
-        let data_start = 8 + length;
+        let data_start = 8 + header_len;
         let expected_size = data_start + header.data_len() as u64;
         if file_size != expected_size {
             return Err(file_error(format!(

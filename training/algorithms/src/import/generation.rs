@@ -45,7 +45,8 @@ const REJECTED_KEYS: [(&str, Option<f64>); 20] = [
     ("watermarking_config", None),
 ];
 
-/// Unsupported keys that only exclude unlikely tokens from sampling.
+/// Unsupported keys that only exclude unlikely tokens from sampling, each with the value that
+/// disables it. They cause a warning instead of an error.
 const IGNORED_SAMPLING_FILTERS: [(&str, Option<f64>); 4] = [
     ("typical_p", Some(1.0)),
     ("top_h", None),
@@ -91,8 +92,8 @@ impl ExternalModel {
     fn prompt_token_warning(&self) -> Option<String> {
         let tokenizer = TextTokenizer::from_json(self.tokenizer.as_ref()?).ok()?;
         let settings = &self.tokenizer_config;
-        let has_start = tokenizer.added_start_token().is_some();
-        let problem = if settings["add_bos_token"] == !has_start {
+        let adds_start_token = tokenizer.added_start_token().is_some();
+        let problem = if settings["add_bos_token"] == !adds_start_token {
             "`add_bos_token` contradicts tokenizer.json"
         } else if tokenizer.adds_other_special_tokens() || settings["add_eos_token"] == true {
             "the tokenizer's settings add an end token or others to every text"
@@ -102,7 +103,7 @@ impl ExternalModel {
 
         Some(format!(
             "{problem}: prompts get {} start token",
-            if has_start { "only the" } else { "no" }
+            if adds_start_token { "only the" } else { "no" }
         ))
     }
 

@@ -36,8 +36,8 @@ const LAYER_TENSOR_NAMES: [(&str, &str); 11] = [
 
 /// Values of `general.architecture`. Each is also the model's `model_type`.
 const ARCHITECTURES: [&str; 3] = ["llama", "qwen2", "qwen3"];
-/// The format for matrices whose quantization the engine does not support. It is far more precise
-/// than those formats.
+/// Matrices whose quantization the inference engine does not support are converted ("widened") to
+/// this format. It is far more precise than any of the unsupported formats.
 const FALLBACK_FORMAT: WeightFormat = WeightFormat::F16;
 
 /// The tensor with Llama 3's RoPE scaling: the factor by which each feature pair rotates more
@@ -171,9 +171,11 @@ fn build_config(file: &GgufFile) -> Result<Value, AlgorithmError> {
     Ok(config)
 }
 
-/// Reconstructs the RoPE scaling settings, if any. For Llama 3, the file stores only the derived
-/// slowdown of each feature pair, whose maximum is `factor`. The remaining settings are the same in
-/// all Llama 3 versions.
+/// Reconstructs the RoPE scaling settings, if any.
+///
+/// For Llama 3, the file stores only how much more slowly each feature pair rotates. The largest
+/// slowdown is the `factor` setting. The other settings are hard-coded, because all Llama 3
+/// versions share them.
 fn rope_scaling(file: &GgufFile, family: &str) -> Result<Option<Value>, AlgorithmError> {
     if file.tensors.contains_key(ROPE_FACTORS_TENSOR) {
         let (format, bytes) = file.read_rows(ROPE_FACTORS_TENSOR)?;
@@ -195,18 +197,18 @@ fn rope_scaling(file: &GgufFile, family: &str) -> Result<Option<Value>, Algorith
 
 /// Returns a tensor's Hugging Face name, or the GGUF name if there is no equivalent.
 fn hugging_face_name(name: &str) -> String {
-    let (part, kind) = name.rsplit_once('.').unwrap_or((name, ""));
+    let (part, suffix) = name.rsplit_once('.').unwrap_or((name, ""));
     match part {
-        "token_embd" => return format!("model.embed_tokens.{kind}"),
-        "output_norm" => return format!("model.norm.{kind}"),
-        "output" => return format!("lm_head.{kind}"),
+        "token_embd" => return format!("model.embed_tokens.{suffix}"),
+        "output_norm" => return format!("model.norm.{suffix}"),
+        "output" => return format!("lm_head.{suffix}"),
         _ => {}
     }
 
     let layer = part.strip_prefix("blk.").and_then(|rest| rest.split_once('.'));
     let layer_name = layer.and_then(|(index, part)| {
         let (_, hf_name) = LAYER_TENSOR_NAMES.iter().find(|(gguf_name, _)| *gguf_name == part)?;
-        Some(format!("model.layers.{index}.{hf_name}.{kind}"))
+        Some(format!("model.layers.{index}.{hf_name}.{suffix}"))
     });
     layer_name.unwrap_or_else(|| name.to_owned())
 }

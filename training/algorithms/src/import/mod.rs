@@ -1,8 +1,8 @@
 //! Reads models from other frameworks.
 //!
-//! Whatever the format, a model is presented as Hugging Face's `transformers` stores it: with its
-//! `config.json`, its `tokenizer.json`, and its tensors under the names and with the shapes of that
-//! library. Tensors are read one at a time, so a large model needs the memory of one tensor.
+//! Every format is presented in the layout of Hugging Face's `transformers`: a `config.json`, a
+//! `tokenizer.json`, and tensors with that library's names and shapes. Tensors are read one at a
+//! time, so only one needs to fit in memory.
 
 mod folder;
 mod generation;
@@ -75,7 +75,7 @@ pub trait ExternalTensors {
     /// Returns every tensor's name and shape.
     fn list(&self) -> Vec<(String, Vec<usize>)>;
 
-    /// Returns the format in which a tensor is stored unless it is converted.
+    /// Returns the format that a tensor has after import if no conversion is requested.
     ///
     /// # Errors
     /// If the tensor is missing, or of a type that cannot be read.

@@ -79,8 +79,9 @@ fn weights_are_converted_to_the_requested_format() {
         let folder = tempfile::tempdir().expect("a folder");
         export(folder.path(), &ModelDescriptor::new("transformer", &parameters), &weights);
 
-        // The head is quantized to 8 bits. A matrix with 40 inputs stays `f32`, because its rows
-        // are not whole quantization blocks.
+        // The first format is the requested one. With `Q4_0`, the head is still quantized to 8
+        // bits. A matrix with 40 inputs stays `f32`, because its rows are not whole quantization
+        // blocks.
         let mixed_formats = [WeightFormat::Q4_0, WeightFormat::Q8_0, WeightFormat::F32];
         for (formats, relative_error) in
             [(&[WeightFormat::Bf16][..], 0.004), (&mixed_formats, 0.13)]

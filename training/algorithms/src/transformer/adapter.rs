@@ -21,7 +21,7 @@ use ops::{LoraPair, Mode, TensorGroup};
 pub(super) const BASE_MODEL_NAME: &str = "base";
 /// The highest supported LoRA rank.
 pub(super) const MAX_RANK: usize = 1024;
-/// The limit per model.
+/// The maximum number of adapters per model.
 const MAX_ADAPTERS: usize = 256;
 const MAX_NAME_LEN: usize = 64;
 
@@ -120,7 +120,7 @@ pub(super) struct LoraConfig {
     pub(super) targets: BTreeSet<LoraTarget>,
 }
 
-/// The two matrices of one target in one layer.
+/// A LoRA pair: the low-rank factors `a` and `b` for one target in one layer.
 pub(super) struct AdapterMatrices {
     pub(super) target: LoraTarget,
     pub(super) matrix: LayerMatrix,
@@ -268,6 +268,7 @@ impl LayerAdapter {
             let mut factors = factors.clone();
             // Each rank computes only a partial gradient for the replicated factor, so the group
             // must sum them.
+            // Column parallelism replicates `a`, and row parallelism replicates `b`.
             let replicated_factor = &mut factors[usize::from(!matrix.is_column_parallel())];
             if group.rank_count() > 1 {
                 let [len] = replicated_factor.dims();
@@ -277,13 +278,14 @@ impl LayerAdapter {
             }
 
             // Ranks that see the same inputs must use the same dropout mask.
-            let (ranks, input_shard) = if matrix.is_column_parallel() {
+            let (output_shard_count, input_shard) = if matrix.is_column_parallel() {
                 (group.rank_count(), 0)
             } else {
                 (1, group.rank_index())
             };
             let dropout_key = format!("layers.{}.{}.{input_shard}", self.layer, pair.target.name());
-            let columns = pair.columns.start / ranks..pair.columns.end / ranks;
+            let columns =
+                pair.columns.start / output_shard_count..pair.columns.end / output_shard_count;
             LoraPair::new(factors, columns, self.scale).with_dropout(
                 self.dropout,
                 &dropout_key,
@@ -321,7 +323,7 @@ impl TransformerConfig {
 
         for (name, adapter) in &self.adapters {
             let is_legal = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-            // In a request, `default` refers to the model as deployed.
+            // `default` is reserved because a request uses it to select the model as deployed.
             let is_reserved = name == BASE_MODEL_NAME || name == "default";
             if is_reserved
                 || !(1..=MAX_NAME_LEN).contains(&name.len())

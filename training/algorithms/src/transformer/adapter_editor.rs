@@ -29,7 +29,7 @@ pub struct DetachedAdapter {
     pub(super) adapter: LoraConfig,
     /// The model that the adapter was trained on.
     pub(super) base: BaseIdentity,
-    /// `a` and `b` of each pair.
+    /// The values of the LoRA factors `a` and `b`, for each adapted linear layer in turn.
     pub(super) values: Vec<Vec<f32>>,
     /// Warnings about accompanying files and settings that are ignored.
     pub warnings: Vec<String>,
@@ -49,8 +49,8 @@ impl BaseIdentity {
     fn compare(&self, model: &Self) -> Option<Result<(), String>> {
         let names = self.name.as_deref().zip(model.name.as_deref());
         let digests = self.digest.as_deref().zip(model.digest.as_deref());
-        // Hub mirrors and local downloads keep the name's last segment, but may use another weight
-        // format and so have another digest.
+        // A mirror or local download may use another weight format, which changes the digest. It
+        // still has the same last name segment, so that also counts as a match.
         let last_segment =
             |name: &str| name.trim_end_matches('/').rsplit('/').next().map(str::to_lowercase);
         let is_repository =
@@ -255,9 +255,10 @@ impl AdapterEditor {
             }
         })?;
 
-        // The weights no longer match the Hub model that was imported.
+        // Merged weights no longer match the imported Hub model, so drop the reference to it.
         self.descriptor.source.take_if(|_| !specs.is_empty());
-        // Do not mark the merged adapter as removed, so that requests that name it still work.
+        // Mark all other adapters as removed. Requests that name the merged adapter must still
+        // work.
         let merged_name = self.parameters.default_adapter.take();
         let all_names = std::mem::take(&mut self.parameters.adapters).into_keys();
         self.parameters

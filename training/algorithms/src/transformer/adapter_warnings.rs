@@ -1,6 +1,6 @@
-//! Warns when an adapter was trained with a different tokenizer, chat template or generation
-//! settings than its model has. All adapters use the model's own, so the adapter's behavior may
-//! change.
+//! Warns when an adapter's tokenizer, chat template or generation settings differ from the base
+//! model's. Serving always uses the base model's versions, so the adapter may behave differently
+//! than it did in training.
 
 use std::path::Path;
 
@@ -41,12 +41,12 @@ pub(super) fn for_model(
     adapter_model: &TransformerConfig,
     model: &TransformerConfig,
 ) -> Vec<String> {
-    let is_different = adapter_model.chat_template != model.chat_template
+    let templates_differ = adapter_model.chat_template != model.chat_template
         || adapter_model.tool_template != model.tool_template;
     let has_extra_end_token =
         adapter_model.end_tokens.iter().any(|token| !model.end_tokens.contains(token));
     let differences = [
-        ("its chat template", is_different),
+        ("its chat template", templates_differ),
         ("its tokenizer", adapter_model.tokenizer != model.tokenizer),
         ("its end token", has_extra_end_token),
     ];
@@ -114,9 +114,12 @@ fn find_config_differences(
         .map_or_else(|| Ok(TextTokenizer::byte_level()), parse_tokenizer)?;
     let mut differences = Vec::new();
 
-    let [chat, tools] = config_files.chat_templates()?;
-    let is_different = chat.is_some() && chat != model.chat_template;
-    if is_different || ((chat.is_some() || tools.is_some()) && tools != model.tool_template) {
+    let [chat_template, tool_template] = config_files.chat_templates()?;
+    let chat_template_differs = chat_template.is_some() && chat_template != model.chat_template;
+    if chat_template_differs
+        || ((chat_template.is_some() || tool_template.is_some())
+            && tool_template != model.tool_template)
+    {
         differences
             .push("its chat template (chat_template.jinja or tokenizer_config.json)".to_owned());
     }
@@ -127,7 +130,7 @@ fn find_config_differences(
         // config.
         let adapter_tokens = adapter_tokenizer.token_bytes();
         let model_tokens = model_tokenizer.token_bytes();
-        let is_same = adapter_tokens.len() <= model_tokens.len()
+        let tokenizers_match = adapter_tokens.len() <= model_tokens.len()
             && adapter_tokens
                 .iter()
                 .zip(&model_tokens)
@@ -136,13 +139,13 @@ fn find_config_differences(
             && adapter_tokenizer.added_start_token() == model.prompt_start_token()
             && adapter_tokenizer.encode(TOKENIZER_PROBE_TEXT).map_err(String::from)
                 == model_tokenizer.encode(TOKENIZER_PROBE_TEXT).map_err(String::from);
-        differences.extend((!is_same).then(|| "its tokenizer.json".to_owned()));
+        differences.extend((!tokenizers_match).then(|| "its tokenizer.json".to_owned()));
     }
 
-    let config = config_files.tokenizer_config()?;
+    let tokenizer_config = config_files.tokenizer_config()?;
     let names = model.special_token_names(&model_tokenizer);
     let template = model.chat_template.as_deref().unwrap_or_default();
-    for (key, token) in named_tokens(&config) {
+    for (key, token) in named_tokens(&tokenizer_config) {
         let is_used = ["bos_token", "eos_token"].contains(&key.as_str()) || template.contains(&key);
         if is_used && names.get(&key) != Some(&token) {
             differences.push(format!("`{key}` = `{token}` in its tokenizer_config.json"));
@@ -151,9 +154,10 @@ fn find_config_differences(
 
     let added_tokens = model_tokenizer.added_tokens();
     let list_keys = ["additional_special_tokens", "extra_special_tokens"];
-    let listed_tokens = list_keys.into_iter().filter_map(|key| config[key].as_array()).flatten();
+    let listed_tokens =
+        list_keys.into_iter().filter_map(|key| tokenizer_config[key].as_array()).flatten();
     let decoder_tokens =
-        config["added_tokens_decoder"].as_object().into_iter().flat_map(|it| it.values());
+        tokenizer_config["added_tokens_decoder"].as_object().into_iter().flat_map(|it| it.values());
     if let Some(token) = listed_tokens
         .chain(decoder_tokens)
         .filter_map(token_text)
@@ -162,8 +166,8 @@ fn find_config_differences(
         differences.push(format!("the token `{token}` in its tokenizer_config.json"));
     }
 
-    let settings = config_files.read_json("config.json")?;
-    if !settings.is_null() && !matches_architecture(&settings, model.architecture) {
+    let model_config = config_files.read_json("config.json")?;
+    if !model_config.is_null() && !matches_architecture(&model_config, model.architecture) {
         differences.push("its config.json".into());
     }
 

@@ -70,38 +70,43 @@ impl Architecture {
             ));
         }
 
-        let HeadLayout { kv_heads: keys, head_dim: size, .. } = self.attention_heads();
-        if !heads.is_multiple_of(keys) {
+        let HeadLayout { kv_heads, head_dim, .. } = self.attention_heads();
+        if !heads.is_multiple_of(kv_heads) {
             return Err(format!(
-                "heads = {heads} is not a multiple of key_value_heads = {keys}: as many heads share \
+                "heads = {heads} is not a multiple of key_value_heads = {kv_heads}: as many heads share \
                  each of them"
             ));
         }
-        if self.family == ModelFamily::Gpt2 && keys != heads {
+        if self.family == ModelFamily::Gpt2 && kv_heads != heads {
             return Err(format!(
-                "key_value_heads = {keys} and family = \"gpt2\": only \"llama\" has fewer than heads"
+                "key_value_heads = {kv_heads} and family = \"gpt2\": only \"llama\" has fewer than heads"
             ));
         }
-        if size > Self::MAX_HEAD_SIZE {
-            return Err(format!("head_size = {size}, expected at most {}", Self::MAX_HEAD_SIZE));
-        }
-        if self.family == ModelFamily::Gpt2 && heads * size != width {
+        if head_dim > Self::MAX_HEAD_SIZE {
             return Err(format!(
-                "head_size = {size} and family = \"gpt2\": its heads have width / heads features"
+                "head_size = {head_dim}, expected at most {}",
+                Self::MAX_HEAD_SIZE
             ));
         }
-        if self.family != ModelFamily::Gpt2 && !size.is_multiple_of(2) {
+        if self.family == ModelFamily::Gpt2 && heads * head_dim != width {
+            return Err(format!(
+                "head_size = {head_dim} and family = \"gpt2\": its heads have width / heads features"
+            ));
+        }
+        if self.family != ModelFamily::Gpt2 && !head_dim.is_multiple_of(2) {
             let name = if self.head_size == 0 { "width / heads" } else { "head_size" };
-            return Err(format!("{name} = {size} is odd: rotary positions turn pairs of features"));
+            return Err(format!(
+                "{name} = {head_dim} is odd: rotary positions turn pairs of features"
+            ));
         }
         Ok(self)
     }
 
     /// Returns the attention head layout, with defaults resolved.
     pub(crate) fn attention_heads(&self) -> HeadLayout {
-        let keys = if self.key_value_heads == 0 { self.heads } else { self.key_value_heads };
-        let size = if self.head_size == 0 { self.width / self.heads } else { self.head_size };
-        HeadLayout { query_heads: self.heads, kv_heads: keys, head_dim: size }
+        let kv_heads = if self.key_value_heads == 0 { self.heads } else { self.key_value_heads };
+        let head_dim = if self.head_size == 0 { self.width / self.heads } else { self.head_size };
+        HeadLayout { query_heads: self.heads, kv_heads, head_dim }
     }
 
     /// Returns the MLP's hidden size, with the default resolved.
@@ -130,45 +135,62 @@ impl Architecture {
     pub(super) fn layer_params(&self, index: usize) -> Vec<ParamSpec> {
         let width = self.width;
         let mlp_width = self.mlp_width();
-        let bias = self.family.has_biases();
-        let qkv_bias = self.family.has_qkv_bias();
-        // SwiGLU multiplies the first half by the second.
+        let has_bias = self.family.has_biases();
+        let has_qkv_bias = self.family.has_qkv_bias();
+        // For SwiGLU, the up projection fuses two matrices of equal width: the gate and the values.
         let up_widths =
             if self.family == ModelFamily::Gpt2 { vec![mlp_width] } else { vec![mlp_width; 2] };
-        // Every layer adds two branches to the residual stream. This keeps its variance the same at
-        // every depth (GPT-2, section 2.3).
+        // Every layer adds two branches to the residual stream. Scaling their weights down keeps
+        // the stream's variance independent of the depth (GPT-2, section 2.3).
         let residual_std = INIT_STD / (2.0 * self.layers as f32).sqrt();
         let name = |part: &str| format!("layers.{index}.{part}");
 
         let mut params = Vec::new();
-        params.extend(norm_params(&name("attention.norm"), width, bias));
-        let HeadLayout { query_heads: queries, kv_heads: keys, head_dim: size } =
-            self.attention_heads();
-        let qkv_widths = [queries, keys, keys].map(|heads| heads * size).to_vec();
+        params.extend(norm_params(&name("attention.norm"), width, has_bias));
+        let HeadLayout { query_heads, kv_heads, head_dim } = self.attention_heads();
+        let qkv_widths = [query_heads, kv_heads, kv_heads].map(|heads| heads * head_dim).to_vec();
         let by_heads = |param: ParamSpec| ParamSpec {
-            sharding: Sharding::ByHeads(keys, Box::new(param.sharding)),
+            sharding: Sharding::ByHeads(kv_heads, Box::new(param.sharding)),
             ..param
         };
         params.extend(
-            column_parallel_params(&name("attention.qkv"), width, qkv_widths, INIT_STD, qkv_bias)
-                .map(by_heads),
+            column_parallel_params(
+                &name("attention.qkv"),
+                width,
+                qkv_widths,
+                INIT_STD,
+                has_qkv_bias,
+            )
+            .map(by_heads),
         );
         if self.family.qk_norm_epsilon().is_some() {
-            params.extend(norm_params(&name("attention.query_norm"), size, false));
-            params.extend(norm_params(&name("attention.key_norm"), size, false));
+            params.extend(norm_params(&name("attention.query_norm"), head_dim, false));
+            params.extend(norm_params(&name("attention.key_norm"), head_dim, false));
         }
         let output = row_parallel_params(
             &name("attention.output"),
-            queries * size,
+            query_heads * head_dim,
             width,
             residual_std,
-            bias,
+            has_bias,
         );
         params.extend(output.map(by_heads));
 
-        params.extend(norm_params(&name("mlp.norm"), width, bias));
-        params.extend(column_parallel_params(&name("mlp.up"), width, up_widths, INIT_STD, bias));
-        params.extend(row_parallel_params(&name("mlp.down"), mlp_width, width, residual_std, bias));
+        params.extend(norm_params(&name("mlp.norm"), width, has_bias));
+        params.extend(column_parallel_params(
+            &name("mlp.up"),
+            width,
+            up_widths,
+            INIT_STD,
+            has_bias,
+        ));
+        params.extend(row_parallel_params(
+            &name("mlp.down"),
+            mlp_width,
+            width,
+            residual_std,
+            has_bias,
+        ));
         params
     }
 

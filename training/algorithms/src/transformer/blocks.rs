@@ -45,8 +45,8 @@ impl<'a> LayerParams<'a> {
             let weight = params.next().expect("every part has a weight");
             (weight, if has_bias { params.next() } else { None })
         };
-        let bias = architecture.family.has_biases();
-        let qkv_bias = architecture.family.has_qkv_bias();
+        let has_bias = architecture.family.has_biases();
+        let has_qkv_bias = architecture.family.has_qkv_bias();
 
         Self {
             architecture,
@@ -55,14 +55,14 @@ impl<'a> LayerParams<'a> {
                 0 => group.clone(),
                 _ => TensorGroup::single_rank(),
             },
-            attention_norm: next_part(bias),
-            qkv: next_part(qkv_bias),
+            attention_norm: next_part(has_bias),
+            qkv: next_part(has_qkv_bias),
             head_norms: (architecture.family.qk_norm_epsilon())
                 .map(|epsilon| ([next_part(false).0, next_part(false).0], epsilon)),
-            output: next_part(bias),
-            mlp_norm: next_part(bias),
-            up: next_part(bias),
-            down: next_part(bias),
+            output: next_part(has_bias),
+            mlp_norm: next_part(has_bias),
+            up: next_part(has_bias),
+            down: next_part(has_bias),
             adapter: None,
         }
     }
@@ -156,8 +156,10 @@ impl<'a> LayerParams<'a> {
     }
 }
 
-/// Applies a linear layer whose inputs are sharded, and sums the result across ranks. The bias is
-/// added only once. On a GPU, it is fused with the residual addition.
+/// Applies a linear layer whose inputs are sharded, and sums the result across ranks.
+///
+/// With several ranks, the bias is returned separately so that it is added only once, after the
+/// sum. On a GPU it is also returned, to be fused with the residual addition.
 fn row_parallel_linear(
     x: Tensor<2>,
     (weight, bias): WeightAndBias<'_>,
@@ -219,8 +221,8 @@ pub(super) fn embedding(architecture: Architecture, dropout: f32) -> Block {
     let width = architecture.width;
     Block::new(architecture.embedding_params(), move |params, input, context| {
         let BlockInput::Tokens(tokens) = input else { panic!("a language model takes tokens") };
-        let [batch, sequence] = tokens.dims();
-        let sequences = context.sequences(batch, sequence);
+        let [batch, sequence_length] = tokens.dims();
+        let sequences = context.sequences(batch, sequence_length);
         let x = ops::embedding(
             tokens,
             params[0].clone(),
@@ -228,12 +230,13 @@ pub(super) fn embedding(architecture: Architecture, dropout: f32) -> Block {
             width,
             &context.group,
         );
-        ops::dropout(x, dropout, "embedding", context.mode).reshape([batch, sequence * width])
+        ops::dropout(x, dropout, "embedding", context.mode)
+            .reshape([batch, sequence_length * width])
     })
 }
 
-/// Builds a pre-norm transformer layer: attention, then an MLP, each with a residual connection. An
-/// adapter's tensors follow the layer's own.
+/// Builds a pre-norm transformer layer: attention, then an MLP, each with a residual connection.
+/// The block takes the layer's tensors first, then those of the adapter.
 pub(super) fn layer(
     architecture: Architecture,
     index: usize,
@@ -247,7 +250,7 @@ pub(super) fn layer(
         let ForwardContext { mode, group, .. } = context;
         let x = input.features();
         let [batch, features] = x.dims();
-        let sequence = features / width;
+        let sequence_length = features / width;
 
         let mut params = LayerParams::new(architecture, &tensors[..base_param_count], group);
         if let Some(adapter) = &adapter {
@@ -255,11 +258,11 @@ pub(super) fn layer(
         }
 
         let heads = params.heads();
-        let sequences = context.sequences(batch, sequence);
+        let sequences = context.sequences(batch, sequence_length);
         let angles = architecture.family.rotary_angles(heads.head_dim, sequences.max_length());
         let angles = angles.map(|angles| angles.with_sequences(&sequences));
 
-        let x = x.reshape([batch * sequence, width]);
+        let x = x.reshape([batch * sequence_length, width]);
         let attend = |qkv| ops::causal_attention(qkv, &sequences, heads);
         params.forward(x, angles.as_ref(), attend, index, dropout, *mode).reshape([batch, features])
     })
@@ -271,11 +274,11 @@ pub(super) fn head(architecture: Architecture) -> Block {
     Block::new(architecture.head_params(), move |params, input, context| {
         let x = input.features();
         let [batch, features] = x.dims();
-        let sequence = features / width;
-        let x = x.reshape([batch * sequence, width]);
+        let sequence_length = features / width;
+        let x = x.reshape([batch * sequence_length, width]);
         let logits = compute_logits(architecture, params, x, &context.group);
         let [_, vocabulary_size] = logits.dims();
-        logits.reshape([batch, sequence * vocabulary_size])
+        logits.reshape([batch, sequence_length * vocabulary_size])
     })
 }
 

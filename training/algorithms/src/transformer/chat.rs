@@ -23,7 +23,8 @@ pub use reasoning::ReasoningFormat;
 /// template is stopped within milliseconds.
 const MAX_TEMPLATE_STEPS: u64 = 1 << 20;
 const TEMPLATE_NAME: &str = "chat template";
-/// Starts the markers that are substituted into messages to find out what the template renders.
+/// The prefix of probe markers: unique strings that are inserted into messages to detect which
+/// fields the template renders.
 const PROBE_PREFIX: &str = "cohortprobe";
 /// The date that templates see during training, fixed so that training data is reproducible. 26
 /// July 2024 is the default in Llama's templates.
@@ -110,6 +111,7 @@ impl ChatTemplate {
         reasoning: ReasoningFormat,
     ) -> Result<PromptPreview, String> {
         let (prompt, omitted_fields) = self.render_checked(conversation)?;
+        // Render all messages again, this time without the generation prompt.
         let history =
             self.render_prefix(conversation, usize::MAX, false).unwrap_or_else(|_| prompt.clone());
         Ok(PromptPreview { omitted_fields, reasoning: reasoning.after_prompt(&prompt, &history) })
@@ -124,8 +126,8 @@ impl ChatTemplate {
         self.render_checked(conversation).map(|(text, _)| text)
     }
 
-    /// Renders a conversation and lists the fields that the template omits. Prompts tolerate these
-    /// omissions, because clients merely echo such fields from earlier responses.
+    /// Renders a conversation and lists the fields that the template omits. For a prompt, omitted
+    /// fields are not errors, because clients often just copy them from earlier responses.
     pub(super) fn render_checked(
         &self,
         conversation: &Conversation,
@@ -137,9 +139,10 @@ impl ChatTemplate {
         let add_generation_prompt = self.purpose == RenderPurpose::Prompt;
         let text = self.render_prefix(conversation, usize::MAX, add_generation_prompt)?;
 
-        // Render again with numbered markers in each field, to see which fields reach the output.
+        // Render again with a numbered marker in each field, to see which fields reach the output.
+        // Contents, names and tool calls each use their own range of `message_count` numbers.
         let mut marked_conversation = conversation.clone();
-        let count = conversation.messages.len();
+        let message_count = conversation.messages.len();
         for (index, message) in marked_conversation.messages.iter_mut().enumerate() {
             // Some templates render calls only if the message has no text.
             if message.tool_calls.is_empty() || !message.content.is_empty() {
@@ -147,10 +150,10 @@ impl ChatTemplate {
             }
             // A tool message's name only repeats the name in the call.
             if let Some(name) = message.name.as_mut().filter(|_| message.role != "tool") {
-                name.push_str(&probe_marker(count + index));
+                name.push_str(&probe_marker(message_count + index));
             }
             if let Some(call) = message.tool_calls.last_mut() {
-                call.name.push_str(&probe_marker(2 * count + index));
+                call.name.push_str(&probe_marker(2 * message_count + index));
             }
         }
         let marked_text = self
@@ -173,7 +176,7 @@ impl ChatTemplate {
                      such a message out: put its text into another message"
                 ));
             }
-            // Many templates treat any unknown role as the assistant.
+            // Reject unknown roles, because many templates would render them as the assistant.
             if checked_roles.insert(role)
                 && !self.mentions_role(role)
                 && !self.renders_arbitrary_roles(role)
@@ -196,9 +199,12 @@ impl ChatTemplate {
             let is_named = message.name.is_some() && message.role != "tool";
             let parts = [
                 ("content", omits_content),
-                ("name", is_named && !rendered_markers.contains(&(count + index))),
+                ("name", is_named && !rendered_markers.contains(&(message_count + index))),
                 ("reasoning_content", omits_reasoning),
-                ("tool_calls", has_calls && !rendered_markers.contains(&(2 * count + index))),
+                (
+                    "tool_calls",
+                    has_calls && !rendered_markers.contains(&(2 * message_count + index)),
+                ),
             ];
             let omitted_parts = parts.into_iter().filter(|(_, is_omitted)| *is_omitted);
             omitted_fields.extend(omitted_parts.map(|(key, _)| format!("messages[{index}].{key}")));
@@ -278,7 +284,8 @@ impl ChatTemplate {
         })
     }
 
-    /// Maps `developer`, OpenAI's newer name for `system`, unless the template knows that role.
+    /// Maps `developer`, OpenAI's newer name for the system role, to `system`, unless the template
+    /// supports `developer`.
     fn resolve_role<'a>(&self, name: &'a str) -> &'a str {
         if name == "developer" && !self.mentions_role(name) { "system" } else { name }
     }

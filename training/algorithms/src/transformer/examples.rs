@@ -17,14 +17,13 @@ pub(super) fn fine_tuning_options<'a>(
     mut special_tokens: SpecialTokens<'a>,
     context_length: usize,
 ) -> Result<Option<FineTuningOptions<'a>>, AlgorithmError> {
-    // Jobs that predate this hyperparameter use windows, so that their tokens still match their
-    // checkpoints.
-    let loss_on_all_tokens =
-        match read_hyperparameter::<Option<String>>(spec, "loss_on")?.as_deref() {
-            Some("answers") => false,
-            Some("all") => true,
-            _ => return Ok(None),
-        };
+    // Jobs created before `loss_on` existed have no value for it. They keep using fixed windows, so
+    // that their training data still matches their checkpoints.
+    let loss_on_prompts = match read_hyperparameter::<Option<String>>(spec, "loss_on")?.as_deref() {
+        Some("answers") => false,
+        Some("all") => true,
+        _ => return Ok(None),
+    };
 
     let max_length = match read_hyperparameter::<Option<usize>>(spec, "example_length")? {
         None | Some(0) => read_hyperparameter(spec, "sequence_length")?,
@@ -35,7 +34,7 @@ pub(super) fn fine_tuning_options<'a>(
             )));
         }
     };
-    let too_long_hint = match spec.model {
+    let overlength_hint = match spec.model {
         _ if max_length < context_length => "raise hyperparameters.example_length",
         None => "raise hyperparameters.sequence_length",
         Some(_) => "the model's context is not longer",
@@ -47,9 +46,9 @@ pub(super) fn fine_tuning_options<'a>(
     Ok(Some(FineTuningOptions {
         tokenizer,
         special_tokens,
-        loss_on_prompts: loss_on_all_tokens,
+        loss_on_prompts,
         max_length,
-        overlength_hint: too_long_hint,
+        overlength_hint,
     }))
 }
 
@@ -124,6 +123,7 @@ mod tests {
                 for (position, target) in
                     example.1.zip(single_batch.targets.into_data().iter::<i64>())
                 {
+                    // The test models have a vocabulary of 11 tokens.
                     let row = &logits[position * 11..][..11];
                     let total: f32 = row.iter().map(|logit| logit.exp()).sum();
                     expected_loss += f64::from(total.ln() - row[target as usize]);
@@ -184,7 +184,7 @@ mod tests {
             folder.path().join(name)
         };
         write("model.json", &serde_json::to_vec(&descriptor).expect("JSON"));
-        // The embeddings come first.
+        // Copy the end token's embedding. The embedding table is at the start of the flat buffer.
         let mut values = perturbed_params(&model, 0.1);
         let embedding_offset = |byte: u8| usize::from(byte) * architecture.width;
         values.copy_within(

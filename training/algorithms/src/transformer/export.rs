@@ -211,6 +211,7 @@ mod tests {
         let file = ::safetensors::SafeTensors::deserialize(&weights).expect("valid");
         let native_bytes = file.tensor("head.output.weight").expect("there").data();
         assert_eq!((head.shape.as_slice(), head.bytes.len()), ([257, 24].as_slice(), 4 * 257 * 24));
+        // Compare the weight for token 200 and feature 7. The exported matrix is transposed.
         assert_eq!(head.bytes[4 * (200 * 24 + 7)..][..4], native_bytes[4 * (7 * 260 + 200)..][..4]);
     }
 

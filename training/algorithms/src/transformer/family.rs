@@ -46,7 +46,8 @@ pub(crate) struct Llama {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RopeScaling {
     pub(crate) factor: f64,
-    /// Pairs with fewer rotations than this over the original context count as low-frequency.
+    /// Feature pairs that complete fewer rotations than this over the original context count as
+    /// low-frequency.
     pub(crate) low_freq_factor: f64,
     /// Pairs with more rotations than this count as high-frequency.
     pub(crate) high_freq_factor: f64,

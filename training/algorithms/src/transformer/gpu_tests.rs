@@ -53,6 +53,7 @@ fn bf16_gpu_gradients_are_close_to_cpu() {
                 actual.iter().zip(expected).map(|(a, b)| (a - b).powi(2)).sum();
             let relative_error =
                 (squared_error / expected.iter().map(|x| x * x).sum::<f32>()).sqrt();
+            // The lower bound proves that bf16 rounding actually took place.
             assert!(
                 (1e-4..3e-2).contains(&relative_error),
                 "{}: {relative_error}",

@@ -18,7 +18,7 @@ pub(super) fn build_graph(architecture: &Architecture) -> Graph {
         ModelFamily::Gpt2 => ("transformer.wte.weight", "lm_head.weight"),
         ModelFamily::Llama(_) => ("model.embed_tokens.weight", "lm_head.weight"),
     };
-    let tokens = graph.add_node("Gather", &[Named(embedding_weight), Named(&ids)], &[]);
+    let token_embeddings = graph.add_node("Gather", &[Named(embedding_weight), Named(&ids)], &[]);
     let length = graph.add_node("Shape", &[Named(&ids)], &[int_attribute("start", 1)]);
 
     // The causal mask is -∞ above the diagonal and 0 elsewhere.
@@ -28,9 +28,11 @@ pub(super) fn build_graph(architecture: &Architecture) -> Graph {
     let mask = graph.add_node("Trilu", &[Named(&mask), Integer(1)], &[int_attribute("upper", 1)]);
 
     let x = match architecture.family {
-        ModelFamily::Gpt2 => gpt2_layers(&mut graph, architecture, &tokens, [&length, &mask]),
+        ModelFamily::Gpt2 => {
+            gpt2_layers(&mut graph, architecture, &token_embeddings, [&length, &mask])
+        }
         ModelFamily::Llama(llama) => {
-            llama_layers(&mut graph, architecture, llama, &tokens, [&length, &mask])
+            llama_layers(&mut graph, architecture, llama, &token_embeddings, [&length, &mask])
         }
     };
 
@@ -45,19 +47,19 @@ pub(super) fn build_graph(architecture: &Architecture) -> Graph {
 fn gpt2_layers(
     graph: &mut Graph,
     architecture: &Architecture,
-    tokens: &str,
+    token_embeddings: &str,
     [length, mask]: [&str; 2],
 ) -> String {
     let slice_inputs = [Named("transformer.wpe.weight"), Integers(&[0]), Named(length)];
     let positions = graph.add_node("Slice", &slice_inputs, &[]);
-    let mut x = graph.add_node("Add", &[Named(tokens), Named(&positions)], &[]);
+    let mut x = graph.add_node("Add", &[Named(token_embeddings), Named(&positions)], &[]);
 
     let heads = architecture.heads as i64;
     let head_size = architecture.attention_heads().head_dim as i64;
     for index in 0..architecture.layers {
-        let part = |part: &str| format!("transformer.h.{index}.{part}");
-        let normed = layer_norm(graph, &part("ln_1"), &x);
-        let qkv = gpt2_linear(graph, &part("attn.c_attn"), &normed);
+        let layer_part = |layer_part: &str| format!("transformer.h.{index}.{layer_part}");
+        let normed = layer_norm(graph, &layer_part("ln_1"), &x);
+        let qkv = gpt2_linear(graph, &layer_part("attn.c_attn"), &normed);
         let shape = Integers(&[0, 0, 3, heads, head_size]);
         let qkv = graph.add_node("Reshape", &[Named(&qkv), shape], &[]);
         // Shape: [query/key/value, batch, head, sequence, head_size]
@@ -73,13 +75,13 @@ fn gpt2_layers(
         let keys =
             graph.add_node("Transpose", &[Named(&keys)], &[ints_attribute("perm", &[0, 1, 3, 2])]);
         let attention_output = attention(graph, architecture, [&queries, &keys, &values], mask);
-        let attention_output = gpt2_linear(graph, &part("attn.c_proj"), &attention_output);
+        let attention_output = gpt2_linear(graph, &layer_part("attn.c_proj"), &attention_output);
         x = graph.add_node("Add", &[Named(&x), Named(&attention_output)], &[]);
 
-        let normed = layer_norm(graph, &part("ln_2"), &x);
-        let up = gpt2_linear(graph, &part("mlp.c_fc"), &normed);
+        let normed = layer_norm(graph, &layer_part("ln_2"), &x);
+        let up = gpt2_linear(graph, &layer_part("mlp.c_fc"), &normed);
         let up = gelu(graph, &up);
-        let down = gpt2_linear(graph, &part("mlp.c_proj"), &up);
+        let down = gpt2_linear(graph, &layer_part("mlp.c_proj"), &up);
         x = graph.add_node("Add", &[Named(&x), Named(&down)], &[]);
     }
     layer_norm(graph, "transformer.ln_f", &x)
@@ -89,7 +91,7 @@ fn llama_layers(
     graph: &mut Graph,
     architecture: &Architecture,
     llama: Llama,
-    tokens: &str,
+    token_embeddings: &str,
     [length, mask]: [&str; 2],
 ) -> String {
     let heads = architecture.attention_heads();
@@ -106,7 +108,7 @@ fn llama_layers(
     let angles = graph.add_node("Mul", &[Named(&positions), Floats(&frequencies)], &[]);
     let cos_sin = ["Cos", "Sin"].map(|operator| graph.add_node(operator, &[Named(&angles)], &[]));
 
-    let mut x = tokens.to_owned();
+    let mut x = token_embeddings.to_owned();
     for index in 0..architecture.layers {
         let part = |part: &str| format!("model.layers.{index}.{part}");
         let normed = rms_norm(graph, &part("input_layernorm"), &x, llama);
@@ -158,6 +160,7 @@ fn apply_rope(
     head_size: i64,
 ) -> String {
     let mut half = |start: i64| {
+        // The operands are start, end and axis. Axis 4 holds a head's features.
         let range = [Integers(&[start]), Integers(&[start + head_size / 2]), Integers(&[4])];
         graph.add_node("Slice", &[&[Named(x)], range.as_slice()].concat(), &[])
     };

@@ -70,6 +70,7 @@ pub(crate) fn convert(
         is_imported: true,
         ..resolve_special_tokens(config.architecture()?, tokenizer, &model)?
     };
+    // Validate the configuration before any weights are written.
     TransformerConfig::from_descriptor(&ModelDescriptor::new(ALGORITHM_NAME, &parameters))?;
 
     let shapes = model.tensors.list().into_iter().collect();
@@ -116,10 +117,12 @@ impl SourceTensors {
             return Ok(false);
         }
 
-        let tokens = self.source_names(architecture, &architecture.embedding_params()[0])?;
-        let tokens = self.model.read_rows(&tokens[0])?;
+        let embedding_names =
+            self.source_names(architecture, &architecture.embedding_params()[0])?;
+        let embedding = self.model.read_rows(&embedding_names[0])?;
         let head = self.model.read_rows(LM_HEAD_TENSOR)?;
-        Ok(tokens != head && tokens.0.decode(&tokens.1) != head.0.decode(&head.1))
+        // Each is `(format, bytes)`. Equal values may be stored in different formats.
+        Ok(embedding != head && embedding.0.decode(&embedding.1) != head.0.decode(&head.1))
     }
 
     /// Rejects missing or unused tensors before anything is written.
@@ -155,14 +158,14 @@ impl SourceTensors {
         spec: &ParamSpec,
     ) -> Result<Vec<String>, AlgorithmError> {
         let resolve_name = |(name, expected): (String, Vec<usize>)| {
-            // Models saved without a head omit the first name segment.
+            // Models saved without a head omit the first name segment, such as `model.`.
             let unprefixed_name = name.split_once('.').map_or("", |(_, rest)| rest);
             // With tied weights, a file may contain only the head.
-            let is_head = architecture.tied && spec.name == TOKEN_EMBEDDING_PARAM;
+            let is_tied_embedding = architecture.tied && spec.name == TOKEN_EMBEDDING_PARAM;
             let names = [
                 name.as_str(),
                 unprefixed_name,
-                if is_head { LM_HEAD_TENSOR } else { unprefixed_name },
+                if is_tied_embedding { LM_HEAD_TENSOR } else { unprefixed_name },
             ];
             let matches = names.map(|name| self.shapes.get_key_value(name));
             match matches.into_iter().flatten().next() {
@@ -203,6 +206,7 @@ impl SourceTensors {
             let columns = self.shapes[&name][1];
             let shape = if is_inputs_first { [columns, rows] } else { [rows, columns] };
             let source_format = self.model.format(&name)?;
+            // Keep the source format if a row is not a whole number of quantization blocks.
             let format =
                 requested_format.filter(|format| shape[1].is_multiple_of(format.block_layout().0));
             Ok(SourceMatrix {
@@ -352,6 +356,7 @@ impl HfConfig<'_> {
             sequence_length: context_length.min(window),
             vocabulary: self.required_size("vocab_size")?,
             key_value_heads: self.size_or("num_key_value_heads", heads)?,
+            // 0 stands for the default, `width / heads`.
             head_size: if Some(width) == head_size.checked_mul(heads) { 0 } else { head_size },
             mlp_width: self.required_size("intermediate_size")?,
             tied: flag("tie_word_embeddings", false),
@@ -386,8 +391,8 @@ impl HfConfig<'_> {
         let theta =
             HfConfig(rope).optional_number("rope_theta")?.or(self.optional_number("rope_theta")?);
 
-        let kind = [&rope["rope_type"], &rope["type"]].into_iter().find_map(Value::as_str);
-        let rope_scaling = match kind {
+        let rope_type = [&rope["rope_type"], &rope["type"]].into_iter().find_map(Value::as_str);
+        let rope_scaling = match rope_type {
             None if rope["factor"].is_null() => None,
             Some("default") => None,
             Some("llama3") => Some(
@@ -403,8 +408,8 @@ impl HfConfig<'_> {
 
         let unscaled = Llama { rope_theta: theta.unwrap_or(10_000.0), ..Llama::default() };
         let llama = Llama { rope_scaling, ..unscaled };
-        // For a GGUF file the settings were inferred, so verify them against the stored per-pair
-        // slowdowns.
+        // A GGUF file stores only the factor by which each RoPE frequency is divided (`slowdowns`).
+        // The settings above were inferred from these factors, so check that they reproduce them.
         if let Some(slowdowns) = rope["slowdowns"].as_array() {
             let is_same = |(slowdown, (unscaled, scaled)): (&Value, (f32, f32))| {
                 (slowdown.as_f64().unwrap_or(0.0) as f32 * scaled / unscaled - 1.0).abs() < 1e-3

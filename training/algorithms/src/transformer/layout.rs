@@ -56,7 +56,7 @@ pub(super) fn transformers_layout(
     architecture: &Architecture,
     spec: &ParamSpec,
 ) -> TransformersLayout {
-    let (module_path, kind) = spec.name.rsplit_once('.').expect("a weight or a bias");
+    let (module_path, suffix) = spec.name.rsplit_once('.').expect("a weight or a bias");
     let (layer, part) =
         match module_path.strip_prefix("layers.").and_then(|rest| rest.split_once('.')) {
             Some(layer_and_part) => layer_and_part,
@@ -77,6 +77,7 @@ pub(super) fn transformers_layout(
     }
 
     let heads = architecture.attention_heads();
+    // Two fused tensors are the gate and up projections. Three are queries, keys and values.
     let rows = match (part, names.len()) {
         ("embedding.tokens" | "head.output", _) => vec![architecture.vocabulary],
         (_, 1) => vec![shape[0]],
@@ -88,7 +89,7 @@ pub(super) fn transformers_layout(
 
     let tensor = |(name, rows): (&&str, usize)| {
         let shape = [&[rows], &shape[1..]].concat();
-        (format!("{}.{kind}", name.replace('#', layer)), shape)
+        (format!("{}.{suffix}", name.replace('#', layer)), shape)
     };
     TransformersLayout { tensors: names.iter().zip(rows).map(tensor).collect(), transposed }
 }

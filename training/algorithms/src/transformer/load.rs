@@ -38,35 +38,35 @@ struct ModelLoader<'a> {
 impl ModelLoader<'_> {
     fn load_model(&self) -> Result<Model, AlgorithmError> {
         let architecture = self.parameters.architecture;
-        let ops::HeadLayout { query_heads: queries, kv_heads: keys, head_dim: size } =
-            architecture.attention_heads();
-        let tokens = self.weights.read_embedding_table(self.weight_spec("embedding.tokens"))?;
+        let ops::HeadLayout { query_heads, kv_heads, head_dim } = architecture.attention_heads();
+        let token_embeddings =
+            self.weights.read_embedding_table(self.weight_spec("embedding.tokens"))?;
         let (activation, positions) = match architecture.family {
             ModelFamily::Gpt2 => {
                 let table = self.weights.read_values(self.weight_spec("embedding.positions"))?;
                 (Activation::Gelu, PositionEncoding::Learned(table))
             }
             ModelFamily::Llama(llama) => {
-                (Activation::SwiGlu, PositionEncoding::Rotary(llama.frequencies(size)))
+                (Activation::SwiGlu, PositionEncoding::Rotary(llama.frequencies(head_dim)))
             }
         };
-        let head = if architecture.tied {
-            vec![tokens.clone()]
+        let lm_head = if architecture.tied {
+            vec![token_embeddings.clone()]
         } else {
             self.weights.read_matrices(self.weight_spec("head.output"))?
         };
 
         Ok(Model {
             context_length: architecture.sequence_length,
-            heads: HeadLayout { query_heads: queries, kv_heads: keys, head_dim: size },
+            heads: HeadLayout { query_heads, kv_heads, head_dim },
             activation,
-            token_embeddings: tokens,
+            token_embeddings,
             positions,
             layers: (0..architecture.layers)
                 .map(|index| self.load_layer(index))
                 .collect::<Result<_, _>>()?,
             final_norm: self.load_norm("head.norm")?,
-            lm_head: head,
+            lm_head,
         })
     }
 

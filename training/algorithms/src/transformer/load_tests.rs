@@ -55,11 +55,11 @@ fn model_with_adapters(
         merged_values
     });
     let ids: Vec<i64> = tokens.iter().copied().map(i64::from).collect();
-    let logits = |values: Vec<f32>| {
+    let compute_logits = |values: Vec<f32>| {
         let ids = Tensor::<1, Int>::from_ints(&*ids, &burn::tensor::Device::flex()).unsqueeze();
         tensor_into_vec(forward_output(&model, &values, BlockInput::Tokens(ids), Mode::Evaluate))
     };
-    let expected = [values.clone()].into_iter().chain(merged_models).map(logits).collect();
+    let expected = [values.clone()].into_iter().chain(merged_models).map(compute_logits).collect();
 
     let adapter_specs = parameters.adapter_params();
     let mut file = Vec::new();
@@ -84,20 +84,23 @@ fn adapter_batch_matches_training_with_merged_weights() {
             let mut backend = load_backend(&parameters, &weights, &device).unwrap();
             backend.reserve_cache(1 << 20, 2);
 
-            // The last step restarts the sequences from position 0.
-            for (rows, logits) in
+            // Each step feeds a range of tokens and requests logits for the last `logit_rows` of
+            // them. The final step restarts the sequences from position 0.
+            for (rows, logit_rows) in
                 [(0..3, 0), (3..20, 17), (20..21, 1), (21..TOKEN_COUNT, 2), (0..2, 1)]
             {
-                let pieces = [0_usize, 1, 2].map(|index| SequenceChunk {
+                // Sequence 0 uses no adapter. Sequences 1 and 2 use the two adapters.
+                let chunks = [0_usize, 1, 2].map(|index| SequenceChunk {
                     tokens: &tokens[rows.clone()],
                     position: rows.start,
                     pages: &pages[index],
                     adapter: index.checked_sub(1),
-                    logit_rows: logits,
+                    logit_rows,
                 });
 
-                let logit_range = (rows.end - logits) * 11..rows.end * 11;
-                let actual = backend.step(&pieces);
+                // The test models have a vocabulary of 11 tokens.
+                let logit_range = (rows.end - logit_rows) * 11..rows.end * 11;
+                let actual = backend.step(&chunks);
                 assert_eq!(actual.len(), 3 * logit_range.len());
                 for (a, b) in actual.iter().zip(
                     expected

@@ -56,8 +56,8 @@ pub(super) struct LoraTraining {
 }
 
 impl LoraTraining {
-    /// Returns `None` if the job trains all weights. Jobs from earlier releases lack the LoRA
-    /// hyperparameters.
+    /// Parses the LoRA hyperparameters. Returns `None` if the job trains all weights. This includes
+    /// jobs from earlier releases, which have no LoRA hyperparameters.
     pub(super) fn from_hyperparameters(
         settings: &BTreeMap<String, HyperparameterValue>,
         model: &TransformerConfig,
@@ -160,8 +160,8 @@ impl LoraTraining {
         Model { blocks }
     }
 
-    /// Adds this adapter as the default of the job's output model, which is otherwise a copy of the
-    /// base model.
+    /// Adds this adapter to `model` and makes it the default. `model` describes the job's output,
+    /// which starts as a copy of the base model.
     pub(super) fn add_to(
         &self,
         model: &mut TransformerConfig,

@@ -111,8 +111,9 @@ impl Algorithm for Transformer {
             .check_tensor_parallel(ranks)
             .map_err(|error| AlgorithmError::Hyperparameters(error.to_string()))?;
 
-        // Jobs that predate this hyperparameter use joined text, so that their tokens still match
-        // their checkpoints.
+        // With the `joined` layout, documents are simply concatenated. Jobs created before
+        // `text_layout` existed keep that layout, so that their training data still matches their
+        // checkpoints.
         let joins_plain_text =
             read_hyperparameter::<Option<String>>(spec, "text_layout")?.as_deref() != Some("model");
         // A model without special tokens was trained on joined text.
@@ -125,7 +126,7 @@ impl Algorithm for Transformer {
 
         let template = parameters.compile_chat_template(&tokenizer, RenderPurpose::Training);
         let render = template.map(|template| {
-            move |conversation: &Conversation, part| match part {
+            move |conversation: &Conversation, scope| match scope {
                 RenderScope::Whole => template.render(conversation),
                 RenderScope::First(count) => template.render_prefix(conversation, count, false),
                 RenderScope::Prompt(count) => template.render_prefix(conversation, count, true),
@@ -182,7 +183,8 @@ impl Algorithm for Transformer {
             train: Box::new(train),
             validation: validation.map(|data| Box::new(data) as Box<dyn Dataset>),
             descriptor: ModelDescriptor {
-                // A LoRA job leaves the published weights unchanged, so the source still applies.
+                // A LoRA job leaves the base weights unchanged, so the reference to their Hub
+                // repository stays valid.
                 source: lora.and(base.as_ref()).and_then(|base| base.descriptor.source.clone()),
                 ..ModelDescriptor::new(ALGORITHM_NAME, &parameters)
             },

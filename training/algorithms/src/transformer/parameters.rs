@@ -65,8 +65,8 @@ pub(super) struct TransformerConfig {
     /// The adapter for requests that do not select one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) default_adapter: Option<String>,
-    /// The adapters that earlier versions had. A request for one of them must not be served by a
-    /// different adapter.
+    /// The names of adapters that existed in earlier versions of this model. A request for a
+    /// removed adapter must fail, rather than be served by a different one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) removed_adapters: BTreeSet<String>,
 }
@@ -168,8 +168,8 @@ impl TransformerConfig {
             )));
         }
 
-        // Drop out-of-range IDs. Small models often keep their model class's default IDs, which are
-        // outside their vocabulary.
+        // Drop out-of-range token IDs. Small models often keep the default IDs of their
+        // `transformers` class, which lie outside their vocabulary.
         let exists = |token: &u32| (*token as usize) < tokenizer_size;
         parameters.end_tokens.retain(exists);
         parameters.pad_token = parameters.pad_token.filter(exists);

@@ -18,7 +18,8 @@ use ops::FlatBuffer;
 
 const CONFIG_FILE: &str = "adapter_config.json";
 const WEIGHTS_FILE: &str = "adapter_model.safetensors";
-/// Holds the base model's digest. PEFT would warn about an unknown key in its own config file.
+/// The file that holds the base model's digest. The digest cannot go into `adapter_config.json`,
+/// because PEFT warns about unknown keys there.
 const DIGEST_FILE: &str = "cohort.json";
 
 /// Settings that are either parsed or have no effect on a trained adapter. All others must be
@@ -60,6 +61,7 @@ pub(super) fn export_adapter(
     DetachedAdapter { adapter, base, values, .. }: DetachedAdapter,
     architecture: &Architecture,
 ) -> Result<Vec<ExportedFile>, AlgorithmError> {
+    // The adapter name can be empty, because PEFT's tensor names do not include it.
     let pairs = adapter.all_pairs("", architecture);
     let specs =
         pairs.iter().flat_map(|pair| tensor_names(pair).into_iter().zip([&pair.a, &pair.b]));
@@ -169,7 +171,8 @@ pub(super) fn read_adapter(
                         "`{name}` is {shape:?}, expected {expected_shape:?}"
                     )));
                 }
-                // Two zero matrices have no effect, and stay zero during training.
+                // Fill in zeros for a layer that the adapter skips. Two zero matrices have no
+                // effect, and stay zero during training.
                 None if !has_tensors(&pair) && may_skip_layers(&config) => {
                     vec![0.0; spec.element_count()]
                 }
@@ -178,9 +181,8 @@ pub(super) fn read_adapter(
         }
     }
 
-    let non_empty_string = |value: &Value| {
-        value.as_str().filter(|non_empty_string| !non_empty_string.is_empty()).map(str::to_owned)
-    };
+    let non_empty_string =
+        |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     let name = non_empty_string(&config["base_model_name_or_path"]);
     Ok(DetachedAdapter {
         adapter,

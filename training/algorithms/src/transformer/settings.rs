@@ -152,6 +152,7 @@ impl TransformerSetup {
             layers: read_hyperparameter(spec, "layers")?,
             width,
             heads,
+            // 0 stands for the default, `width / heads`.
             head_size: head_size.filter(|size| size * heads != width).unwrap_or(0),
             sequence_length: read_hyperparameter(spec, "sequence_length")?,
             vocabulary,

@@ -20,9 +20,10 @@ pub(super) fn resolve_special_tokens(
     tokenizer_json: &str,
     model: &ExternalModel,
 ) -> Result<TransformerConfig, AlgorithmError> {
-    let settings = &model.tokenizer_config;
-    let mut tokens_by_role = named_tokens(settings);
-    let tokenizer = load_tokenizer_with_added_tokens(tokenizer_json, settings, &tokens_by_role)?;
+    let tokenizer_config = &model.tokenizer_config;
+    let mut tokens_by_role = named_tokens(tokenizer_config);
+    let tokenizer =
+        load_tokenizer_with_added_tokens(tokenizer_json, tokenizer_config, &tokens_by_role)?;
     tokens_by_role.retain(|_, token| tokenizer.token_to_id(token).is_some());
 
     let id_for_role =
@@ -37,7 +38,8 @@ pub(super) fn resolve_special_tokens(
         |key: &str| configured_ids(key).map(|lists| lists.concat().first().copied());
 
     // Generation stops at any end token. The IDs in config.json may just be the model class's
-    // defaults.
+    // defaults, so they are used only if they are special tokens or generation_config.json has
+    // none.
     let [generation_eos_ids, mut model_eos_ids] = configured_ids("eos_token_id")?;
     model_eos_ids.retain(|&token| generation_eos_ids.is_empty() || tokenizer.is_special(token));
     let mut end_tokens = Vec::new();
@@ -55,9 +57,9 @@ pub(super) fn resolve_special_tokens(
     let pad_token = id_for_role("pad_token").or(first_configured_id("pad_token_id")?);
 
     let is_generic_class =
-        GENERIC_TOKENIZER_CLASSES.iter().any(|class| settings["tokenizer_class"] == *class);
+        GENERIC_TOKENIZER_CLASSES.iter().any(|class| tokenizer_config["tokenizer_class"] == *class);
     for name in ["bos_token", "eos_token"] {
-        if is_generic_class || settings.get(name).is_some() {
+        if is_generic_class || tokenizer_config.get(name).is_some() {
             tokens_by_role.entry(name.into()).or_default();
         }
     }
@@ -78,9 +80,12 @@ pub(super) fn token_text(token: &Value) -> Option<&str> {
 }
 
 /// Collects `bos_token`, `pad_token` and the other `*_token` settings.
-pub(super) fn named_tokens(settings: &Value) -> BTreeMap<String, String> {
-    let entries =
-        settings.as_object().into_iter().flatten().filter(|(key, _)| key.ends_with("_token"));
+pub(super) fn named_tokens(tokenizer_config: &Value) -> BTreeMap<String, String> {
+    let entries = tokenizer_config
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(key, _)| key.ends_with("_token"));
     entries.filter_map(|(key, token)| Some((key.clone(), token_text(token)?.to_owned()))).collect()
 }
 
@@ -88,7 +93,7 @@ pub(super) fn named_tokens(settings: &Value) -> BTreeMap<String, String> {
 /// They would otherwise be split into subwords.
 fn load_tokenizer_with_added_tokens(
     tokenizer_json: &str,
-    settings: &Value,
+    tokenizer_config: &Value,
     tokens_by_role: &BTreeMap<String, String>,
 ) -> Result<TextTokenizer, AlgorithmError> {
     let parse_tokenizer = |json: &str| {
@@ -99,15 +104,16 @@ fn load_tokenizer_with_added_tokens(
         |message: String| AlgorithmError::model_file("tokenizer_config.json", message);
     let tokenizer = parse_tokenizer(tokenizer_json)?;
 
+    // Maps a token's text to its ID and its `added_tokens_decoder` entry, or null.
     let mut tokens_to_add: BTreeMap<&str, (u32, &Value)> = BTreeMap::new();
     let extra_tokens =
-        ["additional_special_tokens", "extra_special_tokens"].map(|key| &settings[key]);
+        ["additional_special_tokens", "extra_special_tokens"].map(|key| &tokenizer_config[key]);
     let extra_tokens =
         extra_tokens.into_iter().filter_map(Value::as_array).flatten().filter_map(token_text);
     for text in tokens_by_role.values().map(String::as_str).chain(extra_tokens) {
         tokens_to_add.extend(tokenizer.token_to_id(text).map(|id| (text, (id, &Value::Null))));
     }
-    for (id, token) in settings["added_tokens_decoder"].as_object().into_iter().flatten() {
+    for (id, token) in tokenizer_config["added_tokens_decoder"].as_object().into_iter().flatten() {
         if let (Ok(id), Some(text)) = (id.parse(), token_text(token)) {
             tokens_to_add.insert(text, (tokenizer.token_to_id(text).unwrap_or(id), token));
         }

@@ -38,17 +38,18 @@ pub(super) fn check_sharded_gradients(device: Device) {
     let llama = Architecture { heads: 4, key_value_heads: 2, ..gpt2 };
     let llama = Architecture { family: TINY_LLAMA.family, mlp_width: 10, ..llama };
     let tied = |architecture| Architecture { tied: true, ..architecture };
-    // These architectures' heads cannot be split evenly across two ranks.
-    let with_odd_heads = |architecture| Architecture { vocabulary: 12, ..architecture };
+    // Two ranks need an even vocabulary size. `TINY` and `TINY_LLAMA` also cover attention heads
+    // that cannot be split evenly.
+    let with_even_vocabulary = |architecture| Architecture { vocabulary: 12, ..architecture };
 
     for architecture in [
         gpt2,
         tied(gpt2),
         llama,
         tied(llama),
-        with_odd_heads(TINY),
-        with_odd_heads(TINY_LLAMA),
-        with_odd_heads(TINY_QWEN3),
+        with_even_vocabulary(TINY),
+        with_even_vocabulary(TINY_LLAMA),
+        with_even_vocabulary(TINY_QWEN3),
     ] {
         let model = architecture.build_model(0.2);
         let batch = repeating_microbatch(architecture, 2);
@@ -89,6 +90,7 @@ pub(super) fn check_sharded_gradients(device: Device) {
         });
 
         for (tensor_rank, (sums, gradients)) in results.iter().enumerate() {
+            // `sums[0]` is the loss. The other entries are exact counts.
             assert!((sums[0] - expected_sums[0]).abs() < 1e-4, "{sums:?}, not {expected_sums:?}");
             assert_eq!(sums[1..], expected_sums[1..]);
             for (full_entry, entry) in full_table.entries.iter().zip(&sharded_table.entries) {

@@ -134,12 +134,14 @@ fn gradients_are_correct_across_blocks() {
     for architecture in [TINY, Architecture { tied: true, ..TINY }, TINY_LLAMA, TINY_QWEN3] {
         let model = architecture.build_model(0.0);
         let values = perturbed_params(&model, 0.2);
-        // Normalizing small heads gives the loss more curvature, so it needs a smaller step.
+        // Qwen3's query and key norms give the loss more curvature when heads are small, so the
+        // finite-difference step must be smaller.
         let step = if architecture == TINY_QWEN3 { 3e-3 } else { 1e-2 };
         check_gradients(
             &model,
             &values,
             &repeating_microbatch(architecture, 2),
+            // Finite-difference step, relative tolerance and noise floor.
             (step, 2e-2, 0.05),
         );
     }
@@ -170,7 +172,8 @@ fn forward_pass_can_retain_activations_without_weights() {
         let model = architecture.build_model(0.0);
         let batch = repeating_microbatch(architecture, 2);
         for device in [ops::Device::Cpu, ops::Device::Gpu(cuda::testing::mock_gpu())] {
-            let retains_weights = |matrices| retains_weights(device, &model, &batch, matrices);
+            let retains_weights =
+                |retain_matrices| retains_weights(device, &model, &batch, retain_matrices);
             assert!(retains_weights(true) && !retains_weights(false), "{device:?}");
         }
     }
@@ -220,8 +223,8 @@ fn thirty_steps_of_gradient_descent_lower_the_loss() {
     }
 }
 
-/// Returns the logits at every token of `texts`. Asserts that a mesh of 2 stages × 2 tensor ranks
-/// computes the same values.
+/// Returns the logits at every token of `texts`. Also asserts that two pipeline stages with two
+/// tensor-parallel ranks compute the same values.
 pub(crate) fn compute_logits(
     descriptor: &ModelDescriptor,
     weights: &crate::WeightFile,
@@ -327,16 +330,16 @@ fn generate(
     model: &mut dyn Predictor,
     input: GenerateInput,
 ) -> Result<(Completion, Vec<CompletionDelta>), String> {
-    let writer = model.text_generator().expect("it writes");
-    let mut parts = Vec::new();
-    let response = writer
-        .generate(vec![InferenceRequest::Generate(input)], &mut |part| parts.push(part))
+    let generator = model.text_generator().expect("it writes");
+    let mut deltas = Vec::new();
+    let response = generator
+        .generate(vec![InferenceRequest::Generate(input)], &mut |delta| deltas.push(delta))
         .remove(0);
-    let InferenceResponse::Text(generation) = response.map_err(|error| error.to_string())? else {
+    let InferenceResponse::Text(completion) = response.map_err(|error| error.to_string())? else {
         panic!("text")
     };
-    assert_eq!(String::from_iter(parts.iter().map(|part| &*part.text)), generation.text);
-    Ok((generation, parts))
+    assert_eq!(String::from_iter(deltas.iter().map(|delta| &*delta.text)), completion.text);
+    Ok((completion, deltas))
 }
 
 #[test]
@@ -344,7 +347,7 @@ fn a_served_model_streams_the_text_that_it_learned() {
     let (descriptor, weights) = train_to_repeat("héjk wörd ");
     let mut model = load_predictor(&descriptor, &weights);
 
-    let (response, parts) =
+    let (response, deltas) =
         generate(&mut *model, generate_input("héjk ", 0.0, 50)).expect("answers");
     // 50 tokens run far past the window of 8.
     assert!(response.text.starts_with("wörd héjk wörd héjk"), "{response:?}");
@@ -352,7 +355,7 @@ fn a_served_model_streams_the_text_that_it_learned() {
         (response.tokens, response.evicted_tokens, &*response.finish_reason),
         (50, 50, "length")
     );
-    assert!(parts.iter().all(|part| part.text.chars().count() == 1));
+    assert!(deltas.iter().all(|delta| delta.text.chars().count() == 1));
 
     let input = InferenceRequest::Generate(generate_input("héjk ", 0.0, 50));
     let response = InferenceResponse::Text(response);
@@ -383,6 +386,7 @@ fn generation_honors_stop_conditions() {
     let with_stop = |text: &str| GenerateInput { stop: vec![text.into()], ..ignoring_eos() };
     let literal = grammar::Grammar::new(&grammar::OutputShape::Literal("é!".into())).ok();
 
+    // Token IDs are bytes: 33 is `!`, 97 is `a`, and 100 is the end token `d`.
     for (input, text, tokens, reason) in [
         (base_input(), "bc", 2, "stop"),
         (ignoring_eos(), "bcdabc", 6, "length"),
@@ -409,9 +413,9 @@ fn generation_honors_stop_conditions() {
             "stop",
         ),
     ] {
-        let (generation, _) = generate(&mut *model, input).expect("answers");
+        let (completion, _) = generate(&mut *model, input).expect("answers");
         assert_eq!(
-            (&*generation.text, generation.tokens, &*generation.finish_reason),
+            (&*completion.text, completion.tokens, &*completion.finish_reason),
             (text, tokens, reason)
         );
     }
@@ -423,8 +427,8 @@ fn logprobs_match_between_completion_and_prompt() {
     let mut model = load_predictor(&descriptor, &weights);
 
     let input = GenerateInput { logprobs: Some(2), echo: true, ..generate_input("ab", 9.0, 4) };
-    let (first, parts) = generate(&mut *model, input.clone()).expect("answers");
-    assert_eq!((&parts[0].prompt, first.prompt[0].logprob), (&first.prompt, None));
+    let (first, deltas) = generate(&mut *model, input.clone()).expect("answers");
+    assert_eq!((&deltas[0].prompt, first.prompt[0].logprob), (&first.prompt, None));
     let all_logprobs = [first.prompt, first.logprobs].concat();
     assert!(
         all_logprobs[2].top[0].text == "c" && all_logprobs[2].top[0].logprob > Some(-0.5),
@@ -445,9 +449,12 @@ fn imported_model_never_drops_prompt_tokens() {
     let mut model = load_predictor(&ModelDescriptor::new(ALGORITHM_NAME, &parameters), &weights);
 
     let mut complete = |prompt| generate(&mut *model, generate_input(prompt, 0.0, 50));
-    let Completion { tokens, prompt_tokens, evicted_tokens: forgotten, finish_reason, .. } =
+    let Completion { tokens, prompt_tokens, evicted_tokens, finish_reason, .. } =
         complete("abcde").expect("answers").0;
-    assert_eq!((prompt_tokens, tokens, forgotten, finish_reason.as_str()), (5, 4, 0, "length"));
+    assert_eq!(
+        (prompt_tokens, tokens, evicted_tokens, finish_reason.as_str()),
+        (5, 4, 0, "length")
+    );
 
     let error = complete("abcdefghi").expect_err("too long");
     assert!(error.contains("has 9 tokens") && error.contains("context length is 8"), "{error}");

@@ -32,7 +32,8 @@ pub(super) fn inherit_hyperparameters(
 
     let architecture = parameters.architecture;
     for (name, model_value) in architecture_hyperparameters(architecture) {
-        // A rerun of a job from an earlier release carries the default `head_size = 0`.
+        // Treat `head_size = 0` as unset, because a rerun of a job from an earlier release carries
+        // that default.
         match job_hyperparameters.get(name).filter(|job_value| {
             (name, *job_value) != ("head_size", &HyperparameterValue::Integer(0))
         }) {
@@ -66,8 +67,8 @@ pub(super) fn inherit_hyperparameters(
     }
 }
 
-/// Returns warnings if the dataset is too small for the batch size or warmup, as fine-tuning
-/// datasets often are with the defaults.
+/// Returns warnings if the dataset is too small for the batch size or the warmup. This is common
+/// when fine-tuning with the default settings.
 pub(super) fn small_dataset_warnings(
     spec: &JobSpec,
     samples: u64,

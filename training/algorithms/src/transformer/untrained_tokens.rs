@@ -21,8 +21,8 @@ const NORM_SAMPLE_SIZE: usize = 255;
 /// Limits how many tokens are compared with the whole vocabulary.
 const MAX_CHECKED_TOKENS: usize = 64;
 
-/// Returns a warning for each end or added token that is a training target in `data`, but that the
-/// frozen `weights` cannot distinguish from other tokens.
+/// Checks the end tokens and added tokens that occur as training targets in `data`. Returns a
+/// warning for each token that the frozen `weights` cannot distinguish from others.
 pub(super) fn untrained_token_warnings(
     model: &TransformerConfig,
     weights: &WeightFile,

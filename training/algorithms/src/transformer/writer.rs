@@ -103,6 +103,7 @@ impl TextGenerator {
         let page_bytes = self.backend.page_bytes();
         let max_sequences = section.batch_max.max(1) as usize;
         let context_pages = self.backend.context_length().div_ceil(PAGE_TOKENS);
+        // A size of 0 means unset.
         let bytes = match section.cache_size.0 as usize {
             0 => (max_sequences * (context_pages + 1)).saturating_mul(page_bytes),
             bytes => bytes.max(page_bytes),
@@ -122,8 +123,8 @@ impl TextGenerator {
         })
     }
 
-    /// Returns how many cache pages running sequences should share, and how many of those fit on
-    /// the device.
+    /// Returns `(desired, available)` KV cache pages. `available` is smaller if the device lacks
+    /// the memory.
     fn page_budget(&mut self) -> (usize, usize) {
         let memory = self.backend.cache_budget();
         let total_pages = self.backend.page_count();
@@ -156,7 +157,8 @@ impl TextGenerator {
             self.configure(&ServeSection::default());
         }
         if self.sequences.is_empty() {
-            // The previous replica may have released its GPU memory by now.
+            // Recheck the budget while idle. The replica that this one replaces may have released
+            // its GPU memory by now.
             let (_, pages) = self.page_budget();
             self.scheduler.iter_mut().for_each(|scheduler| scheduler.raise_page_limit(pages));
         }
@@ -210,8 +212,8 @@ impl TextGenerator {
         jobs
     }
 
-    /// Continues with fewer sequences after a step unwound because memory ran out. If only one
-    /// sequence was running, cancels and returns its job.
+    /// Recovers after running out of memory during a step, by running fewer sequences at once. If
+    /// only one sequence was running, cancels and returns its job.
     pub fn recover_from_oom(&mut self) -> Option<u64> {
         let job = self.scheduler.as_mut()?.recover_from_oom()?;
         self.cancel(job);
@@ -252,7 +254,7 @@ impl TextGenerator {
             None
         });
 
-        rewound_sequences.into_iter().for_each(|(id, start)| scheduler.resume(id, start));
+        rewound_sequences.into_iter().for_each(|(id, request)| scheduler.resume(id, request));
         failed_jobs.into_iter().for_each(|job| self.cancel(job));
         batch_size
     }

@@ -1,5 +1,6 @@
-//! Describes a packed matrix: a byte tensor that holds each of the matrix's parts in its original
-//! number format, laid out in the panels (groups of rows) that the `inference` kernels read.
+//! Describes how a packed matrix is stored in a byte tensor. The matrix is split along its outputs
+//! into parts, each with its own number format. Each part is laid out in panels, the groups of rows
+//! that the `inference` kernels read.
 
 use inference::{Matrix, MatrixError, SharedBytes, ThreadPool, WeightFormat, multiply};
 use serde::{Deserialize, Serialize};
@@ -115,8 +116,8 @@ fn corruption_message(problem: MatrixError) -> String {
     format!("is damaged: {problem}")
 }
 
-/// Rejects a matrix that contains NaN or infinity. Only such weights give NaN when multiplied by
-/// zeros, and that product is much faster than decoding every element.
+/// Rejects a matrix that contains NaN or infinity. Multiplying by a zero vector gives NaN exactly
+/// where a row has such a weight, and is much faster than decoding every element.
 pub(crate) fn check_finite(matrix: &Matrix) -> Result<(), String> {
     let mut row = vec![0.0; matrix.inputs()];
     let mut sums = vec![0.0; matrix.outputs()];

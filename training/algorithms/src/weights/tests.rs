@@ -82,6 +82,7 @@ fn adding_an_adapter_preserves_matrix_formats() {
 #[test]
 fn corrupt_file_is_rejected() {
     let ([fused, table, bias], intact_file) = mixed_format_file();
+    // Flip one bit in each byte of the header.
     for offset in
         0..intact_file.len() - intact_file.tensors.values().map(|it| it.bytes.len()).sum::<usize>()
     {
@@ -93,7 +94,8 @@ fn corrupt_file_is_rejected() {
         };
         let is_readable =
             file.read_matrices(&fused).is_ok() && file.read_embedding_table(&table).is_ok();
-        // Q4_0 and Q4_1 can take up the same space, so only the file's hash distinguishes them.
+        // The flip can turn `Q4_0` into `Q4_1`, which may take up the same space. Only the file's
+        // hash would detect that, so a changed format is accepted here.
         assert!(
             !is_readable
                 || file.formats() != intact_file.formats()

@@ -127,7 +127,8 @@ fn encode_file_header<'a>(
         packings.extend(header.packing.as_ref().map(|packing| (name, packing)));
     }
 
-    // Use a single key, because `safetensors` writes multiple keys in random order.
+    // Put all packings under one metadata key. `safetensors` writes multiple keys in random order,
+    // which would make the file nondeterministic.
     let custom_metadata = (!packings.is_empty()).then(|| {
         HashMap::from([(PACKINGS_KEY.to_owned(), serde_json::json!(packings).to_string())])
     });

@@ -58,13 +58,13 @@ impl<'a> DataSource<'a> {
     /// Builds the error for invalid content.
     pub fn malformed(&self, error: impl Into<ContentError>) -> DataError {
         let path = self.path.to_owned();
-        let ContentError { message, is_non_image_table: has_other_rows } = error.into();
+        let ContentError { message, is_non_image_table } = error.into();
         match self.channel {
             Some(channel) => DataError::Malformed {
                 channel: channel.to_owned(),
                 path,
                 message,
-                is_non_image_table: has_other_rows,
+                is_non_image_table,
             },
             None => DataError::Mismatch(format!("`{}`: {message}", path.display())),
         }
@@ -89,8 +89,8 @@ impl<'a> DataSource<'a> {
         matches!(self.open(), Ok((_, Some(_))))
     }
 
-    /// Rejects a file that no table reader can open. Workbooks are accepted although they are zip
-    /// archives.
+    /// Rejects a file that no table reader can open. Spreadsheet workbooks such as `.xlsx` are
+    /// accepted, although they are zip archives (magic bytes `PK`).
     pub fn check_table(&self) -> Result<(), DataError> {
         let is_workbook =
             self.open()?.0.buffer().starts_with(b"PK") && !has_extension(self.path, &["zip"]);

@@ -73,7 +73,8 @@ pub(crate) fn select_split(
         let selected_split =
             DatasetSplit::preferred_for(channel).into_iter().find(|split| splits.contains(split));
 
-        // A lone split name among other names may be a class, such as `train` among vehicles.
+        // Require at least two split names. A single one may be a class name, such as a `train`
+        // folder next to `bus` and `car`.
         let has_multiple_splits = splits.len() > 1;
         let format_names = || Vec::from_iter(names.iter().take(3).map(String::as_str)).join("`, `");
         if selected_split.is_none() && has_multiple_splits {
@@ -84,7 +85,8 @@ pub(crate) fn select_split(
             )));
         }
 
-        // Only warn, because scripts often use the same file name for every channel.
+        // A held-out channel with only training files is suspicious. Only warn, because scripts
+        // often use the same file name for every channel.
         let has_only_training = !names.is_empty()
             && names.iter().all(|name| DatasetSplit::from_name(name) == Some(DatasetSplit::Train));
         if selected_split.is_none() && has_only_training {

@@ -136,6 +136,7 @@ mod tests {
             assert_eq!(matches.len(), 1, "step {step} gave {augmented_image:?}");
             seen_transforms.insert(matches[0]);
         }
+        // 3 vertical shifts × 3 horizontal shifts × 2 mirror states.
         assert_eq!(seen_transforms.len(), 18, "only {seen_transforms:?} occurred");
 
         let unchanged_image = augment_test_image(

@@ -179,6 +179,7 @@ pub(crate) fn convert_to_pixels(
     };
 
     let (image, size) = resize_to_fit(image, height, width);
+    // Dividing by 257 maps 65,535 to 255.
     let to_floats =
         |raw: Vec<u16>| raw.into_iter().map(|v| f32::from(v) / 257.0).collect::<Vec<_>>();
     let letterbox = Letterbox { image_size: size, canvas_size: (height, width), channels };

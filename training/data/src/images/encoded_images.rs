@@ -23,8 +23,8 @@ use crate::images::geometry::{ImageGeometry, ImageShape};
 use crate::images::pixels::PixelBuffer;
 use crate::images::store::ImageStore;
 
-/// Number of images decoded in parallel and then appended in order. This limits how many are in
-/// memory twice.
+/// Number of images decoded in parallel and then appended in order. This limits the temporary
+/// memory for images that are decoded but not yet appended.
 const DECODE_BATCH_SIZE: usize = 256;
 const RESIZE_HINT: &str = "set hyperparameters.image_size to scale them";
 const SUPPORTED_EXTENSIONS: [&str; 11] =
@@ -227,7 +227,8 @@ pub(crate) fn read(
     });
 
     if images.is_empty() {
-        // The reason for the first skipped image is more useful than a generic error.
+        // Check with skipping disallowed, to fail with the reason for the first skipped image. That
+        // is more useful than a generic error.
         findings.check_skipped(source, 0, false)?;
         return Err(source.malformed("holds no picture: expected one folder of pictures per class"));
     }
@@ -243,8 +244,9 @@ pub(crate) fn read(
     store.background = stats.is_background_visible().then_some(target.background);
 
     let too_large = |m: String| source.malformed(format!("{m}: {RESIZE_HINT}"));
-    // Run the last batch's size check now, before decoding gigabytes. Images of unknown classes
-    // take no space.
+    // The loop below checks the capacity before each batch. Predict its last check now, so that an
+    // oversized dataset fails before gigabytes are decoded. Images with unknown labels will be
+    // skipped, so they are not counted.
     let before_last_batch =
         images.iter().take((images.len() - 1) / DECODE_BATCH_SIZE * DECODE_BATCH_SIZE);
     let usable_images = before_last_batch
@@ -306,12 +308,10 @@ impl ImageSetStats {
         self.max_size.0 = self.max_size.0.max(properties.width);
         self.max_size.1 = self.max_size.1.max(properties.height);
 
-        if let Some(OpacityStats { total_opacity: weight, weighted_brightness: brightness }) =
-            properties.transparency
-        {
+        if let Some(OpacityStats { total_opacity, weighted_brightness }) = properties.transparency {
             self.transparent_count += 1;
-            self.bright_count += u64::from(brightness > BRIGHT_THRESHOLD * weight);
-            self.dark_count += u64::from(brightness < DARK_THRESHOLD * weight);
+            self.bright_count += u64::from(weighted_brightness > BRIGHT_THRESHOLD * total_opacity);
+            self.dark_count += u64::from(weighted_brightness < DARK_THRESHOLD * total_opacity);
         }
     }
 
@@ -322,9 +322,10 @@ impl ImageSetStats {
 
     /// Chooses the format that all images are converted to.
     ///
-    /// Uses colour if any image has it. Uses the images' common size or, if they differ, the
-    /// largest height and width, scaled down to [`MAX_AUTO_RESIZE_SIDE`]; a nonzero `longest_side`
-    /// overrides that. Picks a background that contrasts with all transparent images.
+    /// Uses colour if any image has it. If all images have the same size, uses that size. Otherwise
+    /// uses the largest height and width, scaled down to [`MAX_AUTO_RESIZE_SIDE`]. A nonzero
+    /// `longest_side` sets the longer side explicitly. The background is chosen to contrast with
+    /// all transparent images.
     fn choose_target_format(&self, longest_side: usize) -> Result<TargetFormat, String> {
         let width = self.max_size.0 as usize;
         let height = self.max_size.1 as usize;

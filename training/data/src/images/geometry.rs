@@ -94,8 +94,9 @@ pub struct ImageGeometry {
     pub mean: f32,
     /// Standard deviation of all values of the training images; never 0.
     pub std: f32,
-    /// The value of a white pixel: 255 in image files, in other data the largest value seen. A
-    /// served model scales encoded images to it.
+    /// The value of a white pixel. This is 255 if the training data were image files, and otherwise
+    /// the largest value seen. A served model rescales the pixel values of encoded images to this
+    /// range.
     #[serde(default = "default_white_level")]
     #[serde(rename = "maximum")]
     pub white_level: f32,

@@ -46,12 +46,12 @@ pub(crate) fn read(
     let (dimensions, pixels) =
         parse_idx(&images, &[MAGIC_GREY, MAGIC_COLOUR]).map_err(|m| images_source.malformed(m))?;
     let labels = labels_source.read(MAX_CHANNEL_BYTES)?;
-    let (label_count, labels) =
+    let (label_dimensions, labels) =
         parse_idx(&labels, &[MAGIC_LABELS]).map_err(|m| labels_source.malformed(m))?;
-    if label_count[0] != dimensions[0] {
+    if label_dimensions[0] != dimensions[0] {
         return Err(labels_source.malformed(format!(
             "holds {} labels, expected {}, one per image of `{}`",
-            label_count[0],
+            label_dimensions[0],
             dimensions[0],
             images_path.display()
         )));

@@ -1,8 +1,8 @@
 //! Maps a dataset's labels to class IDs. Labels are sorted, numerically if all are numbers, so that
 //! the IDs do not depend on sample order.
 //!
-//! Labels are compared in Unicode NFC. A label retains its original form unless it occurs in
-//! several.
+//! Labels are compared after Unicode NFC normalization. A label is stored as written, unless it
+//! occurs in several Unicode forms. In that case the NFC form is stored.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -17,6 +17,7 @@ pub(crate) struct LabelTable {
     names: Vec<String>,
     /// Keyed by both the NFC form and the training channel's original form.
     class_ids: HashMap<String, u32>,
+    /// Whether the labels come from the training data, so that new ones are rejected.
     is_fixed: bool,
 }
 

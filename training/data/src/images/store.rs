@@ -114,10 +114,9 @@ impl ImageStore {
         }
     }
 
-    /// Fails if one more image would not fit after `pending_images`, which need at least one byte
-    /// per value.
+    /// Fails unless the store has room for `pending_images` plus one more image.
     pub(crate) fn check_capacity(&self, pending_images: usize) -> Result<(), String> {
-        // The extra image may need four bytes per value.
+        // Assume one byte per value for the pending images, and four (`f32`) for the extra image.
         let projected_bytes = self.pixels.size_bytes()
             + (pending_images as u64 + 4) * self.shape.value_count() as u64;
         if projected_bytes > MAX_CHANNEL_BYTES {

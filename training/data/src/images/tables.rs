@@ -230,6 +230,7 @@ mod tests {
 
         let lists =
             test_images().into_iter().flat_map(|(_, pixels)| pixels.map(i64::from)).collect();
+        // The last two arguments are Parquet's definition and repetition levels.
         let image_column =
             column_with_levels::<Int64Type>(lists, vec![5; 48], [0, 2, 1, 2].repeat(12));
         let labels =

@@ -17,8 +17,8 @@ use crate::images::labels::excerpt;
 use crate::rows::columns::{ImageColumns, LABEL_COLUMN_NAMES, canonical_label};
 use crate::rows::{RowBatch, RowCollector};
 
-/// Rows inspected to detect the header and decimal separator. The remaining cells are numbers, so
-/// they need only one pass.
+/// The number of leading rows inspected to detect the header and decimal separator. Later rows need
+/// no inspection, because their pixel cells are known to be numbers.
 const SNIFFED_ROWS: u64 = 300;
 /// Number of row blocks parsed in parallel.
 const BLOCKS_PER_BATCH: usize = 32;
@@ -30,6 +30,8 @@ pub(crate) fn read(
     findings: &mut ChannelFindings,
 ) -> Result<(), DataError> {
     let header_shape = read_declared_shape(source)?;
+    // Names that mark a row as a header. The last one, `y`, is left out because it could be a
+    // label.
     let names = LABEL_COLUMN_NAMES[..LABEL_COLUMN_NAMES.len() - 1]
         .iter()
         .map(|name| (*name).to_owned())
@@ -55,8 +57,8 @@ pub(crate) fn read(
     });
     let columns = columns.map_err(|error| source.malformed(error.at_line(line)))?;
 
-    // Drop most column notes: non-numeric pixels are reported below, and labels have their own
-    // checks.
+    // Drop the table reader's note about skipping the `# HxWxC` line, and most of its column notes.
+    // Non-numeric pixels are reported below, and labels have their own checks.
     let is_about_shape_line = |note: &str| {
         header_shape.is_some() && note.contains("line 1 (`#") && !note.contains(" more ")
     };
@@ -104,8 +106,8 @@ fn read_declared_shape(source: &DataSource<'_>) -> Result<Option<ImageShape>, Da
     shape.map_err(|message| source.malformed(format!("line 1: {message}")))
 }
 
-/// Finds the label and pixel columns. Without a header, the label is the first column, unless the
-/// first row ends with text and does not start with text.
+/// Finds the label and pixel columns. Without a header, the label is normally the first column. It
+/// is the last column if, in the first row, the last cell is text and the first is not.
 fn detect_columns(
     table: &Table,
     first_block: &RowBlock,
@@ -129,6 +131,7 @@ fn detect_columns(
         };
         label_column =
             column_count.checked_sub(1).filter(|last| is_text(*last) && !is_text(0)).unwrap_or(0);
+        // Stop after the first row.
         Ok(false)
     })?;
 
@@ -197,14 +200,15 @@ impl RowParser<'_> {
             }
         }
 
-        let (column, has_commas) = self.cell_columns[index]?;
+        let (column, uses_decimal_comma) = self.cell_columns[index]?;
         let parse_normalized = || {
             let mut normalized_cell = String::new();
             self.part.normalize_cell(column, cell, false, &mut normalized_cell).ok()?;
             normalized_cell.parse().ok()
         };
         // Parse as f64 first, to get the same value as other formats that store f64.
-        let value: f64 = cell.parse().ok().filter(|_| !has_commas).or_else(parse_normalized)?;
+        let value: f64 =
+            cell.parse().ok().filter(|_| !uses_decimal_comma).or_else(parse_normalized)?;
         Some(value as f32).filter(|value| value.is_finite())
     }
 }

@@ -6,8 +6,8 @@ use std::borrow::Cow;
 use crate::error::ContentError;
 use crate::images::labels::excerpt;
 
-/// Names that identify the label column, in order of preference. The last, `y`, could also be a
-/// label value.
+/// Names that identify the label column, in order of preference. The last one, `y`, does not prove
+/// that a row is a header, because it could also be a label value.
 pub const LABEL_COLUMN_NAMES: [&str; 5] = ["label", "labels", "class", "target", "y"];
 
 /// The roles of the columns in a table of images.
@@ -191,7 +191,7 @@ pub fn canonical_label(text: &str) -> Option<Cow<'_, str>> {
     const MAX_EXACT_INTEGER: f64 = 9e15;
 
     let text = text.trim();
-    // Other missing-value markers, such as `-` and `none`, are common class names.
+    // Markers such as `-` and `none` are deliberately absent, because they are common class names.
     let missing_markers = ["", "na", "n/a", "nan", "null"];
     let is_spreadsheet_error = text.starts_with(['#', 'E']) && table_reader::is_missing(text);
     if missing_markers.iter().any(|word| text.eq_ignore_ascii_case(word)) || is_spreadsheet_error {
@@ -201,6 +201,7 @@ pub fn canonical_label(text: &str) -> Option<Cow<'_, str>> {
     let word = ["true", "false"].into_iter().find(|word| text.eq_ignore_ascii_case(word));
     Some(match (word, text.parse::<f64>()) {
         (Some(word), _) => word.into(),
+        // Adding 0.0 turns -0 into 0.
         (None, Ok(value)) if value.abs() < MAX_EXACT_INTEGER => (value + 0.0).to_string().into(),
         _ => text.into(),
     })

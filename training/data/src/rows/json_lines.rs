@@ -41,6 +41,7 @@ pub(crate) fn read(
     findings: &mut ChannelFindings,
 ) -> Result<(), DataError> {
     let mut text = Utf8Reader::new(source.reader()?);
+    // The numbers of lines and bytes read so far.
     let mut progress = (0, 0);
     let mut schema = None;
     loop {

@@ -1,5 +1,8 @@
 //! Reads images from Parquet files. Supports one column per pixel, a column of (nested) lists, and
 //! a column of encoded images as in Hugging Face datasets.
+//!
+//! Parquet stores nested lists flat. Each value has a *repetition level*: 0 starts a new row, and n
+//! starts a new element of the list at depth n. A row's levels therefore encode its shape.
 
 use std::fs::File;
 
@@ -50,8 +53,8 @@ pub(crate) fn read(
         _ => Err(source.malformed(format!("column `{}` is a struct", excerpt(names[index])))),
     };
 
-    let classes = metadata.key_value_metadata().map_or(&[][..], Vec::as_slice);
-    let classes = class_names(classes, names[columns.label]);
+    let key_value_metadata = metadata.key_value_metadata().map_or(&[][..], Vec::as_slice);
+    let classes = class_names(key_value_metadata, names[columns.label]);
     let labels = LabelColumn { column: open_column(columns.label)?, classes };
     if labels.column.list_depth() > 0 {
         let name = excerpt(names[columns.label]);
@@ -286,7 +289,7 @@ fn first_image_levels(
 fn list_lengths(repetition_levels: &[i16], depth: usize) -> Result<Vec<usize>, String> {
     let mut lengths = vec![0; depth];
     let mut counts = vec![1; depth];
-    // The end of the row ends all lists.
+    // Append level 0, as if another row followed, to close all open lists.
     for level in repetition_levels.iter().skip(1).chain([&0]) {
         let level = usize::try_from(*level).unwrap_or(0);
         for (length, count) in lengths.iter_mut().zip(&mut counts).skip(level) {

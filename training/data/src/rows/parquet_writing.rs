@@ -43,6 +43,7 @@ pub(crate) fn parquet_file(schema: &str, columns: &[ColumnWriter], metadata: &st
     }
     group.close().expect("ends a row group");
 
+    // A base64 Arrow schema starts with `/`.
     let key = if metadata.starts_with('/') { "ARROW:schema" } else { "huggingface" };
     let pair = KeyValue::new(key.to_owned(), metadata.to_owned());
     writer.append_key_value_metadata(pair);

@@ -144,7 +144,7 @@ fn parse_message(json: &str) -> Result<Message, String> {
     };
 
     let mut message = Message::new(role, "");
-    // Agents set `name` on messages of any role.
+    // Agent frameworks set `name` on messages of any role.
     message.name = take_string(&mut fields, "name")?;
     if !["assistant", "tool"].contains(&role) {
         message.name.take_if(|name| name.is_empty());
@@ -204,7 +204,7 @@ fn parse_content_part(value: Value) -> Result<String, String> {
         return Err(format!("has a part without text, {expected}"));
     };
 
-    // This hint is meant for other servers and does not affect the response.
+    // `cache_control` is a prompt caching hint for other servers, and does not affect the response.
     fields.remove("cache_control");
     reject_remaining_fields(&fields).map(|()| text)
 }

@@ -45,7 +45,8 @@ impl<'a> ExampleCollector<'a> {
         self.examples.len() as u64
     }
 
-    /// Stores `text` if it is a tokenized example. Returns it if it is plain text.
+    /// Stores `text` and returns `None` if it is a tokenized example. Plain text is handed back to
+    /// the caller.
     pub(crate) fn add_if_example(
         &mut self,
         text: TextDocument,
@@ -149,6 +150,7 @@ impl PackedExamples {
         token_sequences.sort_by_key(|sequence| Reverse(sequence.tokens.len()));
 
         let mut samples: Vec<Vec<Arc<TrainingSequence>>> = Vec::new();
+        // Each entry is `(free tokens, sample index)`.
         let mut samples_by_free_space = BTreeSet::<(usize, usize)>::new();
         for sequence in token_sequences {
             let length = input_tokens(sequence).len();
@@ -177,10 +179,10 @@ impl PackedExamples {
     /// Returns the distinct tokens that contribute to the loss.
     pub(crate) fn target_tokens(&self) -> BTreeSet<u32> {
         let mut targets = BTreeSet::new();
-        for TrainingSequence { tokens, loss_spans: answers } in
+        for TrainingSequence { tokens, loss_spans } in
             self.examples.iter().flatten().map(Arc::as_ref)
         {
-            answers.iter().for_each(|span| targets.extend(&tokens[span.clone()]));
+            loss_spans.iter().for_each(|span| targets.extend(&tokens[span.clone()]));
         }
         targets
     }
@@ -189,12 +191,12 @@ impl PackedExamples {
         let mut hasher = blake3::Hasher::new();
         for example in &self.examples {
             let mut numbers = vec![example.len() as u32];
-            for TrainingSequence { tokens, loss_spans: answers } in example.iter().map(Arc::as_ref)
-            {
-                numbers.extend([tokens.len() as u32, answers.len() as u32]);
+            for TrainingSequence { tokens, loss_spans } in example.iter().map(Arc::as_ref) {
+                numbers.extend([tokens.len() as u32, loss_spans.len() as u32]);
                 numbers.extend(tokens);
-                numbers
-                    .extend(answers.iter().flat_map(|span| [span.start as u32, span.end as u32]));
+                numbers.extend(
+                    loss_spans.iter().flat_map(|span| [span.start as u32, span.end as u32]),
+                );
             }
             hasher.update(&numbers.into_iter().flat_map(u32::to_le_bytes).collect::<Vec<u8>>());
         }

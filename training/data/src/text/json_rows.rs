@@ -124,8 +124,8 @@ impl RowFormat {
 
         let text_format =
             TEXT_KEYS.into_iter().find(|key| text_field(row, key).is_some()).map(Self::Text);
-        // Many datasets store a conversation both as messages and as `text`. Only the messages
-        // identify the responses.
+        // Many datasets store a conversation both as messages and as `text`. Fine-tuning prefers
+        // the messages, because only they show which parts are responses.
         let text_key_format = text_format.filter(|text| *text == Self::Text(TEXT_KEYS[0]));
         if layout.texts_only || (text_key_format.is_some() && layout.tuning.is_none()) {
             return Ok(text_format);
@@ -175,7 +175,8 @@ impl RowFormat {
 
     /// Returns the row's keys that may hold training data but are not read.
     pub(crate) fn ignored_keys(self, row: &str, layout: TextLayout<'_>) -> Vec<String> {
-        // Skip plain-text corpora for token packs, which are too large to parse twice.
+        // Check plain-text rows only when fine-tuning. Other text corpora are too large to parse
+        // twice.
         let keys = (layout.tuning.is_some() || !matches!(self, Self::Text(_)))
             .then(|| serde_json::from_str::<RawFields<'_>>(row).ok());
         let Some(keys) = keys.flatten() else { return Vec::new() };
@@ -246,6 +247,7 @@ impl RowFormat {
                     "has no `{key}`: all rows of a file need the form of the first"
                 ));
             }
+            // Earlier messages came from `system` or `prompt`, so exclude them from the loss.
             masked_messages.extend(0..conversation.messages.len());
             let (list, zero_weight_indices) = match layout.tuning {
                 Some(tuning) if !tuning.loss_on_prompts => strip_zero_weights(row.raw_json(key)),
@@ -260,7 +262,8 @@ impl RowFormat {
         if conversation.messages.is_empty() {
             return Err("has no messages".into());
         }
-        // Earlier releases skipped such rows, and their jobs must still get the same tokens.
+        // Reject a `name` on other roles. Earlier releases skipped such rows, and accepting them
+        // now would change the training data of existing jobs.
         let may_be_named =
             |message: &Message| ["assistant", "tool"].contains(&message.role.as_str());
         if let Some(index) =
@@ -271,7 +274,8 @@ impl RowFormat {
 
         let render = layout.render.ok_or(NO_TEMPLATE_ERROR)?;
         let Some(tuning) = layout.tuning else {
-            // Earlier releases skipped such rows, and their jobs must still get the same tokens.
+            // Earlier releases skipped rows with tools or reasoning. Accepting them here would
+            // change the training data of existing jobs.
             let is_plain = |message: &Message| {
                 *message == Message::new(&message.role, message.content.as_str())
             };

@@ -53,7 +53,8 @@ pub struct SpecialTokens<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TextDocument {
     pub(crate) content: String,
-    /// Whether a chat template produced the content, and so already decided on the start token.
+    /// Whether a chat template produced the content. If so, no start token is added, because that
+    /// is the template's job.
     pub(crate) is_rendered: bool,
     /// The tokenized sequences of a fine-tuning example. Empty for plain text.
     pub(crate) sequences: Vec<TrainingSequence>,

@@ -1,8 +1,9 @@
 //! Tokenizes fine-tuning examples and selects the tokens that contribute to the loss.
 //!
 //! Each response is preceded by exactly the tokens that a serving endpoint would build from the
-//! earlier messages. Usually that gives one sequence per conversation. A template that rewrites
-//! earlier turns, as Qwen3's does, gives one sequence per response.
+//! earlier messages. Usually every turn extends the previous one, so a conversation needs only one
+//! sequence. If the template rewrites earlier turns, as Qwen3's does, each response needs its own
+//! sequence.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -193,6 +194,7 @@ impl FineTuningOptions<'_> {
             };
 
             match sequences.last_mut() {
+                // This turn is a prefix of the later sequence, so that sequence can train it too.
                 Some(later_sequence)
                     if later_sequence.tokens[..later_sequence.loss_spans[0].start]
                         .starts_with(&turn.tokens) =>
@@ -297,9 +299,9 @@ impl FineTuningOptions<'_> {
             return Ok((joint_tokens, start));
         }
 
-        // A token spans the boundary, but at inference the prompt is tokenized alone. Prefer
-        // separate tokenization unless it changes the text: some tokenizers prepend a space to a
-        // standalone string.
+        // A token spans the boundary between prompt and response. At inference the prompt is
+        // tokenized alone, so prefer tokenizing the two separately. Fall back to the joint tokens
+        // if that changes the text, as it does with tokenizers that prepend a space.
         separate_tokens.extend(self.tokenizer.encode(response)?);
         let decodes_identically = self.decode_from(&separate_tokens, common_length)
             == self.decode_from(&joint_tokens, common_length);

@@ -22,7 +22,8 @@ use crate::files::limits::{MAX_CHANNEL_BYTES, MAX_VOCABULARY_SIZE};
 use crate::files::source::DataSource;
 use crate::tokenizer::MAX_TOKENIZER_BYTES;
 
-/// The first byte is invalid in text, and the last one detects line-ending conversion.
+/// The file signature. Its first byte cannot start UTF-8 text, and its final newline reveals
+/// line-ending conversion.
 pub(crate) const MAGIC: [u8; 8] = *b"\x89CHPACK\n";
 const VERSION: u32 = 1;
 /// Bytes before the tokenizer.

@@ -104,8 +104,8 @@ pub fn pack(options: PackOptions<'_>) -> Result<PackReport, DataError> {
 
     let document_count = packer.document_count;
     let bytes = packer.bytes;
-    let (out, tokens, digest, unigram_entropy) = packer.writer.finish();
-    if tokens == 0 {
+    let (out, token_count, digest, unigram_entropy) = packer.writer.finish();
+    if token_count == 0 {
         let input_names: Vec<String> =
             inputs.iter().map(|p| format!("`{}`", p.display())).collect();
         return Err(DataError::Mismatch(format!(
@@ -116,7 +116,7 @@ pub fn pack(options: PackOptions<'_>) -> Result<PackReport, DataError> {
     }
     findings.check_skipped(sources.first().unwrap_or(&target), document_count, allow_skipped)?;
 
-    header.token_count = tokens;
+    header.token_count = token_count;
     header.digest = digest;
     let rewrite_header = |mut out: BufWriter<&File>| -> io::Result<()> {
         out.seek(SeekFrom::Start(0))?;
@@ -128,7 +128,7 @@ pub fn pack(options: PackOptions<'_>) -> Result<PackReport, DataError> {
         .map_err(|e| target.unwritable(&e))?;
 
     let digest = digest.to_hex().to_string();
-    let channel_report = findings.into_text_report(tokens, 0);
+    let channel_report = findings.into_text_report(token_count, 0);
     Ok(PackReport { channel_report, bytes, digest, vocabulary, unigram_entropy })
 }
 

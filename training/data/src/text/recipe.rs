@@ -77,7 +77,8 @@ fn build_with_registry(
     })?;
 
     if report.digest != recipe.digest {
-        // If this fails, the error below is still the one to report.
+        // Ignore a failure to remove the file, because the digest mismatch is the more important
+        // error.
         let _ = std::fs::remove_file(&temp_path);
         return Err(DataSource::without_channel(&recipe_path).malformed(format!(
             "the pack came out with digest `{}`, expected `{}`: either `{}` locks other versions \

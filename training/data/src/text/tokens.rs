@@ -81,6 +81,7 @@ pub fn open_tokens(
     };
 
     let tokenizer = &TextTokenizer::byte_level();
+    // A newline ends each response.
     let special_tokens = SpecialTokens { start: None, ends: &[0x0a] };
     let tuning = FineTuningOptions {
         tokenizer,
@@ -213,11 +214,11 @@ fn is_pack(source: &DataSource<'_>) -> Result<bool, DataError> {
 fn read_pack(source: &DataSource<'_>) -> Result<TokenSequence, DataError> {
     let file = File::open(source.path).map_err(|e| source.unreadable(e))?;
     let mut reader = BufReader::new(file);
-    let PackHeader { vocabulary, width, token_count: tokens, digest, tokenizer } =
+    let PackHeader { vocabulary, width, token_count, digest, tokenizer } =
         PackHeader::read(source, &mut reader)?;
 
     // Header validation has bounded this size, and the buffer only grows with the actual content.
-    let expected_bytes = tokens * width.bytes() as u64;
+    let expected_bytes = token_count * width.bytes() as u64;
     let mut bytes = Vec::new();
     reader.take(expected_bytes + 1).read_to_end(&mut bytes).map_err(|e| source.unreadable(e))?;
     if bytes.len() as u64 != expected_bytes {
@@ -253,7 +254,7 @@ fn add_special_tokens_to_pack(
     special_tokens: SpecialTokens<'_>,
     findings: &mut ChannelFindings,
 ) -> Result<TokenSequence, DataError> {
-    // The caller rejects a pack that was built with a different tokenizer.
+    // Return a pack from a different tokenizer unchanged. The caller rejects it later.
     if tokenizer.json().map(str::as_bytes) != Some(pack.tokenizer.as_slice()) {
         return Ok(pack);
     }
@@ -267,10 +268,10 @@ fn add_special_tokens_to_pack(
     let mut packer = DocumentPacker::new(source, tokenizer, Some(special_tokens), writer);
     let mut tokens = pack.width.decode(&pack.bytes).peekable();
     while tokens.peek().is_some() {
-        let text: Vec<u32> =
+        let document_tokens: Vec<u32> =
             tokens.by_ref().take_while(|token| Some(*token) != separator).collect();
-        if !text.is_empty() {
-            packer.write_document(&text, false, false)?;
+        if !document_tokens.is_empty() {
+            packer.write_document(&document_tokens, false, false)?;
         }
     }
     drop(tokens);

@@ -1,14 +1,14 @@
 //! Tokenizes long text in overlapping chunks on all CPUs.
 //!
-//! The result is identical to encoding the whole text at once. A chunk boundary changes nearby
-//! tokens (it splits a word, or the tokenizer prepends `▁`), so adjacent chunks overlap, and are
-//! joined only if they produce the same tokens over the middle half of the overlap. That is
-//! sufficient in both of the following cases.
+//! The result is identical to encoding the whole text at once. Cutting the text changes nearby
+//! tokens, for example by splitting a word. Adjacent chunks therefore overlap, and are joined only
+//! if they produce the same tokens over the middle half of the overlap. The next two paragraphs
+//! explain why this check is sufficient.
 //!
-//! If the pre-tokenizer splits text into words, each word is encoded independently, and both chunks
-//! start the same words in the overlap. The left chunk sees everything before those words, and the
-//! right chunk everything after. A pre-tokenizer may look ahead to the end of a run of letters,
-//! digits or spaces, so the left chunk must see such a run end after the compared words.
+//! If the pre-tokenizer splits text into words, each word is encoded independently. Both chunks
+//! agree on the words in the overlap, so the left chunk is correct up to there, and the right chunk
+//! from there on. However, a pre-tokenizer may look ahead to the end of a run of letters, digits or
+//! spaces. The left chunk must therefore contain the end of such a run after the compared words.
 //!
 //! If a word is longer than the overlap, a BPE model merges adjacent pairs in an order that depends
 //! only on the pairs. No merge crosses a token boundary that both chunks share, because those two

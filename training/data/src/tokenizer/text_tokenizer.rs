@@ -58,6 +58,7 @@ impl TextTokenizer {
         let start = detect_start_token(&tokenizer);
         let added_token_count =
             tokenizer.get_post_processor().map_or(0, |step| step.added_tokens(false));
+        // True if the post-processor adds more than just the start token.
         let adds_other_special_tokens = added_token_count > usize::from(start.is_some());
 
         // Remove the post-processor. It adds unwanted special tokens, and shifts the token offsets
@@ -148,7 +149,8 @@ impl TextTokenizer {
         };
 
         let decode = |ids: &[u32]| tokenizer.decode(ids, false).unwrap_or_default();
-        // Decode each token after an anchor token, because some tokenizers drop a leading space.
+        // Some tokenizers drop a leading space at the start of a text. So decode each token after
+        // an ordinary "anchor" token, and then strip the anchor's text.
         let is_alphanumeric_token = |id: &u32| {
             let text = decode(&[*id]);
             !self.is_special(*id) && !text.is_empty() && text.chars().all(char::is_alphanumeric)

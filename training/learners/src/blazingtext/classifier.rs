@@ -28,10 +28,10 @@ use crate::{
 };
 
 const MAX_LABELS: usize = 100_000;
-/// In sentences per step.
+/// The maximum number of sentences per step.
 const MAX_BATCH_SIZE: u64 = 512;
-/// Features learn this much faster than labels, because each is divided by its sentence's feature
-/// count.
+/// Multiplies the learning rate of the feature vectors. They need a higher rate than the label
+/// vectors, because averaging divides each by its sentence's feature count.
 const FEATURE_RATE_MULTIPLIER: f32 = 100.0;
 /// Limits how much large batches raise the labels' learning rate.
 const MAX_LABEL_RATE_MULTIPLIER: u64 = 30;
@@ -58,10 +58,10 @@ pub(super) struct ClassifierLearner {
     layout: StateLayout,
     /// The state range with the feature rows, followed by the label rows.
     weights: Range<usize>,
-    /// The weights after the best epoch. Empty without early stopping.
+    /// The state range with the weights after the best epoch. Empty without early stopping.
     best_weights: Range<usize>,
-    /// The best accuracy, its 1-based epoch, and the last validated epoch. Empty without early
-    /// stopping.
+    /// The state range with `[best accuracy, best epoch, last validated epoch]`. Epochs count
+    /// from 1. Empty without early stopping.
     stopping_state: Range<usize>,
 }
 
@@ -99,6 +99,7 @@ impl ClassifierLearner {
         }
 
         let min_count = settings.min_count.unwrap_or(1);
+        // `true` adds the end-of-sentence token to the vocabulary.
         let WordCounts { words, counts: word_counts } =
             corpus_stats.build_vocabulary((min_count, true), &mut findings)?;
         let dictionary =
@@ -120,6 +121,7 @@ impl ClassifierLearner {
         check_table_size(total_rows, stride)?;
 
         let mut layout = StateLayout::default();
+        // 0 without early stopping, which makes the two related state ranges empty.
         let stopping_slots = usize::from(settings.early_stopping);
         let parameters = TextModelConfig {
             width,
@@ -155,7 +157,8 @@ impl ClassifierLearner {
         self.labels.counts.len()
     }
 
-    /// Returns the training steps per epoch, and the total including validation.
+    /// Returns the number of training steps per epoch, and the number of steps per epoch including
+    /// the validation step.
     fn steps_per_epoch(&self) -> (u64, u64) {
         let batches = self.train.len().div_ceil(self.batch_size);
         (batches, batches + u64::from(self.validation.is_some()))
@@ -249,9 +252,9 @@ impl ClassifierLearner {
         let width = self.width;
         let (input, output) = weights.split_at_mut(self.feature_rows.len() * stride);
 
-        // Faster label vectors learn what labels have in common, so rare features memorize less.
-        // Small batches are too noisy for that. The constants were tuned empirically on subsets of
-        // training sets.
+        // With a higher learning rate, the label vectors learn what labels have in common, so rare
+        // features memorize less. Small batches are too noisy for a high rate, so the rate grows
+        // with the batch size. The constants were tuned empirically on subsets of training sets.
         let label_rate_multiplier =
             (self.batch_size / 4).clamp(1, MAX_LABEL_RATE_MULTIPLIER) as f32;
         let feature_rate = rate * FEATURE_RATE_MULTIPLIER / libm::cbrtf(label_rate_multiplier);

@@ -55,6 +55,7 @@ pub(super) fn for_each_line(
 
         let mut reader = file.utf8_reader()?;
         let has_manifest_extension = path.extension().is_some_and(|it| it == "manifest");
+        // If `None`, the first non-blank line decides.
         let mut is_manifest = (has_manifest_extension
             || content_type.starts_with("application/jsonlines"))
         .then_some(true);
@@ -177,7 +178,8 @@ impl WordCounts {
 #[derive(Debug, Default)]
 pub(super) struct CorpusStats {
     words: WordCounts,
-    /// Words below this count were pruned at some point. 0 if none were.
+    /// The highest minimum count used to prune rare words while counting, or 0 if nothing was
+    /// pruned.
     prune_threshold: u64,
     pub labels: WordCounts,
     pub lines: u64,
@@ -207,8 +209,8 @@ impl CorpusStats {
         Ok(stats)
     }
 
-    /// Returns whether the text looks like classification data. It is rejected later if only some
-    /// lines have labels.
+    /// Returns whether the text looks like classification data, meaning more than one label per 100
+    /// lines. Lines without a label are rejected later.
     pub fn has_labels(&self) -> bool {
         self.labels.counts.iter().sum::<u64>() * 100 > self.lines
     }
@@ -246,6 +248,7 @@ impl CorpusStats {
 
 /// Rejects a vocabulary that is too large for `model.json`.
 pub(super) fn check_vocabulary_size(words: &WordTable) -> Result<(), String> {
+    // In JSON, a control character takes up to six bytes, and a quote or backslash two.
     let escaped_length =
         |byte: u8| if byte < b' ' { 6 } else { 1 + usize::from(b"\"\\".contains(&byte)) };
     match words.text().bytes().map(escaped_length).sum::<usize>() {

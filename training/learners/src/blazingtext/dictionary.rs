@@ -201,6 +201,7 @@ impl Dictionary {
         for (index, &first) in hashes.iter().enumerate() {
             let mut ngram_hash = first;
             for &next in hashes[index + 1..].iter().take(self.grams.word_ngrams.saturating_sub(1)) {
+                // The multiplier is fastText's.
                 ngram_hash = ngram_hash.wrapping_mul(116_049_371).wrapping_add(next);
                 let bucket = ngram_hash % u64::from(self.grams.buckets);
                 features.push(self.words.len() as u32 + bucket as u32);

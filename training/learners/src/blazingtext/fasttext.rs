@@ -64,10 +64,13 @@ pub(super) fn write_model(model: &TextModel, output: &mut dyn Write) -> io::Resu
     ];
     output.write_all(&header.concat())?;
 
+    // Each dictionary entry ends with a type byte: 0 for a word, 1 for a label.
     let entries = model.dictionary.words.iter().zip(&model.word_counts);
     let entries = entries.map(|(word, &count)| (word, count as u64, 0));
-    for (word, count, kind) in entries.chain(parameters.labels.iter().map(|it| (&*it.0, it.1, 1))) {
-        output.write_all(&[word.as_bytes(), &[0], &count.to_le_bytes(), &[kind]].concat())?;
+    for (word, count, entry_type) in
+        entries.chain(parameters.labels.iter().map(|it| (&*it.0, it.1, 1)))
+    {
+        output.write_all(&[word.as_bytes(), &[0], &count.to_le_bytes(), &[entry_type]].concat())?;
     }
 
     let mut row_bytes = vec![[0; 4]; parameters.vector_dim];
@@ -174,6 +177,7 @@ pub(super) fn read_model(file: &mut impl BufRead) -> io::Result<TextModel> {
         let [_kind] = read_bytes(file)?;
         let word = String::from_utf8_lossy(&word);
         if index < word_count.into() {
+            // `WordTable` separates words with spaces, so use a no-break space inside a word.
             words.push(&word.replace(' ', "\u{a0}"));
             counts.push(count as f32);
         } else if mode == TrainingMode::Supervised {

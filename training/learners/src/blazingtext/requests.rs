@@ -1,5 +1,5 @@
-//! Serves BlazingText in SageMaker's formats. The response format follows the request's, regardless
-//! of `accept`.
+//! Serves BlazingText in SageMaker's formats. The request's format determines the response format.
+//! The `accept` header is ignored.
 
 use std::io::{self, Write};
 

@@ -51,6 +51,7 @@ impl LabelledSentences {
                         labels.len() as u32
                     }));
                 } else if saw_end_token || token == END_OF_SENTENCE {
+                    // The line counts as truncated only if a token follows the first end token.
                     is_truncated = saw_end_token;
                     saw_end_token = true;
                 } else {

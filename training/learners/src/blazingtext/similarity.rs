@@ -97,7 +97,8 @@ impl SimilarityPairs {
     }
 }
 
-/// Returns twice each value's rank offset from the middle rank. Ties get their average rank.
+/// Returns `2 * (rank - mean rank)` for each value. Ties get their average rank. The factor of 2
+/// cancels out in the correlation.
 fn centred_ranks(values: Vec<f32>) -> Vec<f64> {
     let mut sorted = values.clone();
     sorted.sort_by(f32::total_cmp);

@@ -36,8 +36,8 @@ const MAX_CHUNK_WORDS: u64 = 1024;
 /// A negative sample is reused for this many windows, because copying its vector costs more than
 /// using it.
 const WINDOWS_PER_NEGATIVE: usize = 4;
-/// The fraction of the distance to its optimum that one update at learning rate 1 moves an input
-/// and an output vector. Tuned empirically.
+/// For `[input, output]` vectors: how far one update at learning rate 1 moves a vector, as a
+/// fraction of the distance to its optimum. Tuned empirically.
 const CURVATURES: [f32; 2] = [0.15, 0.06];
 /// Caps a subword's total update per step at this many full word updates.
 const MAX_SUBWORD_UPDATES: f32 = 4.0;
@@ -66,7 +66,7 @@ pub(super) struct WordVectorLearner {
     /// How far one lane moves each word's input and output vector at learning rate 1, relative to
     /// the distance to its optimum.
     update_strengths: Vec<[f32; 2]>,
-    /// The fraction of its words' deltas that each row receives.
+    /// The damping factor for each input row. It scales the deltas of all words that use the row.
     row_scales: Vec<f32>,
     lane_count: u64,
     chunk_words: u64,
@@ -85,6 +85,7 @@ impl WordVectorLearner {
     ) -> Result<Self, LearnError> {
         let channel = job.train_channel()?;
         let min_count = settings.min_count.unwrap_or(5);
+        // `false` leaves the end-of-sentence token out of the vocabulary.
         let WordCounts { words, counts } =
             corpus_stats.build_vocabulary((min_count, false), &mut findings)?;
 
@@ -124,6 +125,7 @@ impl WordVectorLearner {
             findings.note("`train:mean_rho` needs word pairs in the channel `validation`");
         }
 
+        // A word n-gram length of 1 disables word n-grams.
         let dictionary = Dictionary { words, grams: NgramConfig::new(&settings, 1) };
         let mut used_features = dictionary.word_feature_set();
         let mut word_rows = Vec::new();
@@ -255,6 +257,7 @@ impl WordVectorLearner {
             [1, negative_samples].map(|it| WordSlots::new(it * text.len()));
         let mut windows = ContextWindows::default();
         let mut line = Vec::new();
+        // Each entry is `(word, slot)`. `LINE_BREAK` means that none has been drawn yet.
         let mut negatives = vec![(LINE_BREAK, 0); negative_samples];
 
         for words in text.split(|word| *word == LINE_BREAK) {
@@ -332,8 +335,10 @@ impl WordVectorLearner {
         let averages_context = self.parameters.mode == TrainingMode::Cbow;
         let loss = windows.train(inputs, outputs, stride, rate, averages_context);
 
-        // If one lane covers the fraction p / (1 + p) of the distance, L lanes in sequence would
-        // cover L p / (1 + L p).
+        // With update strength p, one lane moves a vector p / (1 + p) of the way to its optimum,
+        // and L lanes in sequence would move it Lp / (1 + Lp). Scale each lane's delta so that the
+        // L deltas add up to the sequential result. `side` is 0 for input vectors and 1 for output
+        // vectors.
         let damping = |word: u32, side: usize| {
             let strength = rate * self.update_strengths[word as usize][side];
             (1.0 + strength) / (1.0 + strength * self.lane_count as f32)
@@ -365,6 +370,7 @@ impl WordVectorLearner {
 
     /// Adds the deltas from all lanes to `state`.
     fn apply_updates(&self, state: &mut [f32], lane_updates: &[Vec<f32>]) {
+        // `side` is 0 for input vectors and 1 for output vectors.
         let deltas = |side: usize| {
             lane_updates.iter().flat_map(move |lane_update| {
                 let [input_count, output_count] =
@@ -432,8 +438,8 @@ impl Learner for WordVectorLearner {
     fn initialize_state(&self, state: &mut [f32]) -> Result<(), LearnError> {
         let rows = state[self.input.clone()].par_chunks_mut(self.stride);
         let width = self.settings.vector_dim;
-        // A context's mean is shorter than its vectors, so CBOW learns very slowly from fastText's
-        // initial scale.
+        // Averaging a context's vectors shrinks their norm, so CBOW learns very slowly from
+        // fastText's initial scale. Use larger initial values for it.
         let is_cbow = self.parameters.mode == TrainingMode::Cbow;
         let divisor = if is_cbow { 2.0 * (width as f32).sqrt() } else { width as f32 };
 
@@ -484,6 +490,7 @@ impl Learner for WordVectorLearner {
                 .map(|it| f64::from(UpdateTrailer::from_update(it).loss[index]))
                 .sum::<f64>()
         };
+        // Index 0 is the sum of the losses, and index 1 their count.
         let loss = (sum_over_lanes(1) > 0.0).then(|| sum_over_lanes(0) / sum_over_lanes(1));
         let samples = (end - first_chunk) * self.chunk_words;
         let epoch = end as f64 / chunk_count as f64;
@@ -514,9 +521,9 @@ impl Learner for WordVectorLearner {
             .map(|similarity_pairs| similarity_pairs.evaluate(&model));
         let metrics = evaluation.iter().map(|it| ("train:mean_rho".into(), it.spearmans_rho));
         let metrics = Metrics::from_iter(metrics);
-        let pictures = vec![plot_frequent_words(&model)];
+        let charts = vec![plot_frequent_words(&model)];
         model.parameters.evaluation = evaluation;
-        Ok(TrainedModel { metrics, charts: pictures, ..model.into_trained() })
+        Ok(TrainedModel { metrics, charts, ..model.into_trained() })
     }
 }
 

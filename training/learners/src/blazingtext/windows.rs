@@ -108,7 +108,7 @@ impl ContextWindows {
                 .for_each(|&word| target_vectors.extend_from_slice(&outputs[row_range(word)]));
             let hidden_count = if averages_context { 1 } else { context.len() };
 
-            // The scores have one row per target, so the true word's come first.
+            // The scores have one row per target. The first row belongs to the true word.
             sums.resize(
                 (target_count * hidden_count).next_multiple_of(SIMD_WIDTH),
                 [0.0; SIMD_WIDTH],

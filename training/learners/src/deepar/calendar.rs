@@ -89,7 +89,8 @@ impl Frequency {
     }
 
     /// Returns the lags: the most recent steps, and those around the same time in earlier periods.
-    /// Drops lags that fall inside a series of `length` values too rarely to be learned.
+    /// Lags above two thirds of `length` are dropped, because they would mostly point before the
+    /// start of the series.
     pub fn lags(self, length: usize) -> Vec<usize> {
         let mut lags: Vec<usize> = (1..=7).collect();
         for (period, repeats) in self.cycles(length).into_iter().map(CalendarCycle::period) {

@@ -19,7 +19,7 @@ use crate::error::LearnError;
 const MAX_REPORTED_FIELDS: usize = 32;
 
 pub(super) struct SeriesDataset {
-    /// Each series without its rows, and the offset of those rows in the spool.
+    /// Each series with its `rows` left empty, and the byte offset of those rows in `spool`.
     pub series: Vec<(TimeSeries, u64)>,
     spool: Spool,
     pub report: ChannelReport,

@@ -18,20 +18,21 @@ fn quantile_loss(level: f64, error: f64) -> f64 {
 
 /// Computes the RMSE and weighted quantile losses, and a seasonal naive baseline.
 pub(super) fn evaluate(
-    shape: &DeepArConfig,
+    config: &DeepArConfig,
     forecaster: &Forecaster<'_>,
     test: &SeriesDataset,
     (levels, samples): (&[f64], usize),
     lanes: &mut LaneExecutor<'_>,
 ) -> Result<Metrics, LearnError> {
-    let season = shape.frequency.season_length() as i64;
+    let season = config.frequency.season_length() as i64;
     let mean_level = levels.iter().sum::<f64>() / levels.len() as f64;
     // The first four sums are the entries of `totals` below. The rest are one loss per quantile
     // level.
     let sums = lanes.sum(4 + levels.len(), |lane, sums: &mut [f64]| {
         for index in lane.share(0..test.series.len() as u64).map(|index| index as usize) {
-            let split = test.series[index].0.length - shape.horizon;
-            let times = shape.window_range(split);
+            // The index of the first value to forecast.
+            let split = test.series[index].0.length - config.horizon;
+            let times = config.window_range(split);
             let series = test.read_range(index, times.start - season..times.end)?;
             let forecast = forecaster.forecast(&series, split, samples);
             let split = split as i64;
@@ -89,21 +90,21 @@ pub(super) fn evaluate(
 
 /// Plots the forecasts of a few evenly spaced series.
 pub(super) fn plot_forecasts(
-    shape: &DeepArConfig,
+    config: &DeepArConfig,
     forecaster: &Forecaster<'_>,
-    panel: &SeriesDataset,
+    dataset: &SeriesDataset,
 ) -> Result<Vec<ModelChart>, LearnError> {
     let long_series =
-        (0..panel.series.len()).filter(|index| panel.series[*index].0.length > shape.horizon);
+        (0..dataset.series.len()).filter(|index| dataset.series[*index].0.length > config.horizon);
     let stride = long_series.clone().count().div_ceil(MAX_PLOTS).max(1);
 
     let plot_series = |index: usize| {
-        let split = panel.series[index].0.length - shape.horizon;
-        let times = shape.window_range(split);
-        let plotted_horizon = shape.horizon.min(MAX_CHART_POINTS / 5);
+        let split = dataset.series[index].0.length - config.horizon;
+        let times = config.window_range(split);
+        let plotted_horizon = config.horizon.min(MAX_CHART_POINTS / 5);
         let start = split.min((4 * plotted_horizon).max(50));
         let first_time = (split - start) as i64;
-        let series = panel.read_range(index, times.start.min(first_time)..times.end)?;
+        let series = dataset.read_range(index, times.start.min(first_time)..times.end)?;
         let forecast = forecaster.forecast(&series, split, 100);
 
         let values = (first_time..(split + plotted_horizon) as i64)
@@ -112,7 +113,7 @@ pub(super) fn plot_forecasts(
         let quantiles = levels
             .map(|level| (level as f32, forecast.quantile(level)[..plotted_horizon].to_vec()))
             .into();
-        let title = format!("Forecast of series {} of {}", index + 1, panel.report.channel);
+        let title = format!("Forecast of series {} of {}", index + 1, dataset.report.channel);
         Ok(ModelChart {
             title,
             figure: Figure::Forecast { values: values.collect(), start, quantiles },

@@ -19,10 +19,10 @@ pub(super) struct Forecaster<'a> {
 }
 
 impl<'a> Forecaster<'a> {
-    pub fn new(shape: &'a DeepArConfig, weights: &'a [f32]) -> Self {
-        let network = shape.network();
+    pub fn new(config: &'a DeepArConfig, weights: &'a [f32]) -> Self {
+        let network = config.network();
         Self {
-            shape,
+            shape: config,
             packed_weights: network.pack(weights),
             embeddings: &weights[network.weight_count()..],
             network,
@@ -35,6 +35,7 @@ impl<'a> Forecaster<'a> {
         let &DeepArConfig { context, horizon, likelihood, seed, .. } = self.shape;
         let packed_weights = &self.packed_weights;
         let window = ForecastWindow::new(self.shape, series, split);
+        // One batch row, keeping only the latest time step.
         let mut context_tape = ActivationTape::new(&self.network, 1, 1);
         for time in 0..context {
             window.write_features(time, self.embeddings, context_tape.features_mut(time, 0));
@@ -65,6 +66,7 @@ impl<'a> Forecaster<'a> {
             }
         }
 
+        // A deterministic model has only one path, which is repeated for every sample.
         Forecast::new(paths.repeat(samples / path_count), horizon)
     }
 }

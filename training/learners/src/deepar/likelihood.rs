@@ -80,6 +80,7 @@ impl Likelihood {
             // The parameters are the mean and the concentration (the sum of both shape parameters).
             Self::Beta => {
                 let centre = centre.clamp(0.001, 0.999);
+                // The derivative of softplus is the sigmoid.
                 let (_, mean) = softplus(location + log(centre / (1.0 - centre)));
                 let concentration =
                     (centre * (1.0 - centre) / (scale * scale)).clamp(1.0, 1e6) / (spread * spread);

@@ -26,8 +26,9 @@ pub(super) fn tensor_shapes(config: &DeepArConfig) -> Vec<(String, [usize; 2])> 
     let name = |index| if index < config.layers { format!("lstm.{index}") } else { "head".into() };
     let layers = config.network().layers.into_iter().enumerate();
     let layers = layers.map(|(index, layer)| (name(index), [layer.inputs, layer.outputs]));
-    let table = ("embeddings".to_owned(), [config.category_count(), config.embedding_size]);
-    layers.chain([table]).filter(|(_, [rows, _])| *rows > 0).collect()
+    let embedding_table =
+        ("embeddings".to_owned(), [config.category_count(), config.embedding_size]);
+    layers.chain([embedding_table]).filter(|(_, [rows, _])| *rows > 0).collect()
 }
 
 /// Parses quantile levels. Each is returned with its original spelling, which becomes its key in

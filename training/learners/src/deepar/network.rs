@@ -98,8 +98,9 @@ pub(super) struct ActivationTape<'a> {
     rows: usize,
     slots: usize,
     layer_activations: Vec<LayerActivations>,
-    /// 1 for each gate, and 2 for each candidate and then each cell state, since tanh(x) = 2
-    /// sigmoid(2x) - 1.
+    /// Selects each value's activation function: 1 for sigmoid and 2 for tanh, using
+    /// `tanh(x) = 2 * sigmoid(2x) - 1`. The entries for each row's gates and candidate come first,
+    /// followed by those for the cell states.
     gains: Vec<f32>,
 }
 
@@ -131,6 +132,7 @@ impl<'a> ActivationTape<'a> {
 
     /// Samples the dropout masks that apply between LSTM layers.
     pub fn sample_dropout(&mut self, rate: f32, rng: &mut SeededRng) {
+        // Compare 16-bit random numbers against this threshold. Each `u64` supplies four.
         let limit = (rate * 65_536.0) as u16;
         let depth = self.layer_activations.len() - 1;
         for activations in self.layer_activations[..depth - 1].iter_mut().filter(|_| rate > 0.0) {
@@ -205,6 +207,7 @@ impl<'a> ActivationTape<'a> {
                 &mut hidden
             ));
 
+            // With a single slot (inference), the new state overwrites the old one in place.
             if slots == 1 {
                 previous_state.copy_from_slice(next_state);
             }
@@ -432,8 +435,8 @@ fn lstm_cell_backward(
     }
 }
 
-/// Runs the backward pass for `N` cells starting at `first`. Works on copies, because the compiler
-/// does not vectorize a loop over this many slices.
+/// Runs the backward pass for `N` cells starting at `first`. Copies the values into fixed-size
+/// arrays, because the compiler does not vectorize a loop over so many separate slices.
 #[inline(always)]
 fn gates_backward<const N: usize>(
     gates: &mut [f32],

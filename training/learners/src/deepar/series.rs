@@ -12,6 +12,7 @@ const INFERENCE_SETTINGS: [&str; 4] = ["configuration", "num_samples", "output_t
 #[derive(Clone, Debug)]
 pub(super) struct TimeSeries {
     pub start: NaiveDateTime,
+    /// The value of each categorical feature.
     pub cat: Vec<u32>,
     /// The length of the full target, even for a slice.
     pub length: usize,

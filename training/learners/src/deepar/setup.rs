@@ -122,11 +122,11 @@ pub(super) fn load_training_data(
 ) -> Result<(DeepArConfig, SeriesDataset, Option<SeriesDataset>), LearnError> {
     let frequency = Frequency::parse(&settings.time_freq)?;
     let horizon = settings.prediction_length;
-    let (cat, cardinality) =
+    let (ignore_cat, cardinality) =
         parse_field_setting("cardinality", settings.cardinality.as_deref(), "[2, 30]")?;
-    let (dynamic_feat, features) =
+    let (ignore_dynamic_feat, features) =
         parse_field_setting("num_dynamic_feat", settings.num_dynamic_feat.as_deref(), "2")?;
-    let ignored = IgnoredFields { cat, dynamic_feat };
+    let ignored = IgnoredFields { cat: ignore_cat, dynamic_feat: ignore_dynamic_feat };
     let mut stats = SeriesStats::default();
 
     let check_feature_length =

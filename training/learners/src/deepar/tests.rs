@@ -6,6 +6,7 @@ use super::network::{ActivationTape, LstmNetwork};
 use super::series::{IgnoredFields, TimeSeries, parse_json_object};
 use crate::random::SeededRng;
 
+/// Each case is a likelihood, its scaling and a target value.
 const LIKELIHOODS: [(Likelihood, Scaling, f32); 5] = [
     (Likelihood::StudentT, Scaling { centre: 5.0, scale: 2.0 }, 8.0),
     (Likelihood::Gaussian, Scaling { centre: 5.0, scale: 2.0 }, 3.0),
@@ -32,6 +33,7 @@ fn check_gradient(values: &[f32], gradient: &[f32], loss: impl Fn(&[f32]) -> f64
 
 #[test]
 fn the_gradient_of_the_network_matches_finite_differences() {
+    // 4 features, 9 cells and 2 layers.
     let network = LstmNetwork::new(4, 9, 2);
     let rows = 3;
     let time_steps = 5;
@@ -82,6 +84,7 @@ fn likelihood_gradients_and_samples_match_the_loss() {
         likelihood.loss(&mut gradient, scaling, value);
         check_gradient(&outputs, &gradient, |outputs| loss(outputs, value));
 
+        // Integrate the density from `first` in increments of `step`. `unit` undoes the scaling.
         let (first, step, unit) = match likelihood {
             Likelihood::DeterministicL1 => continue,
             Likelihood::NegativeBinomial => (0.0, 1.0, 1.0),

@@ -24,8 +24,8 @@ use crate::state::StateLayout;
 const WINDOWS_PER_PASS: usize = 24;
 /// Gradients are clipped to this norm.
 const MAX_GRADIENT_NORM: f32 = 10.0;
-/// Context values also contribute to the loss if at least this many are observed, so that their
-/// mean does not leak any one of them.
+/// Context values also contribute to the loss, but only if at least this many are observed. The
+/// window is scaled by their mean, which would reveal the targets if there were only a few.
 const MIN_OBSERVED_CONTEXT: usize = 16;
 
 /// Per-epoch bookkeeping, stored as f32 at the start of the training state.
@@ -119,8 +119,9 @@ impl DeepArLearner {
         })
     }
 
-    /// Adds the gradient of `rows` random windows to `sums`, followed by their total loss and
-    /// target count.
+    /// Samples `rows` random windows and adds their gradient to `sums`. The last two elements of
+    /// `sums` accumulate the loss and the target count. `packed_weights` holds the forward and the
+    /// transposed matrices.
     pub fn accumulate_gradient(
         &self,
         weights: &[f32],
@@ -187,7 +188,7 @@ impl DeepArLearner {
 
 impl Learner for DeepArLearner {
     fn reports(&self) -> Vec<ChannelReport> {
-        [&self.train].into_iter().chain(&self.test).map(|panel| panel.report.clone()).collect()
+        [&self.train].into_iter().chain(&self.test).map(|dataset| dataset.report.clone()).collect()
     }
 
     fn digest(&self) -> String {
@@ -217,10 +218,10 @@ impl Learner for DeepArLearner {
         lanes: &mut LaneExecutor<'_>,
     ) -> Result<StepOutcome<'_>, LearnError> {
         let weights = &state[self.weights.clone()];
-        let batch = self.settings.mini_batch_size;
+        let batch_size = self.settings.mini_batch_size;
         let packed_weights = [self.network.pack(weights), self.network.pack_transposed(weights)];
         let mut gradient = lanes.sum(weights.len() + 2, |lane, sums| {
-            let lane_windows = lane.share(0..batch);
+            let lane_windows = lane.share(0..batch_size);
             let rng_key = [step, lane.index.into()];
             let rng = &mut SeededRng::new(self.config.seed, "windows", &rng_key);
             lane_windows.clone().step_by(WINDOWS_PER_PASS).try_for_each(|first| {
@@ -272,6 +273,7 @@ impl Learner for DeepArLearner {
             let (averaged_weights, best_weights) = rest.split_at_mut(weights.len());
 
             let norm = vectorized!(dot(&gradient, &gradient)).sqrt();
+            // Learning rate, gradient scale (which averages and clips) and weight decay.
             let rates = [
                 self.settings.learning_rate,
                 1.0 / count.max(norm / MAX_GRADIENT_NORM).max(1.0),
@@ -293,7 +295,7 @@ impl Learner for DeepArLearner {
         Ok(StepOutcome {
             loss: loss.map(f64::from),
             metrics,
-            ..StepOutcome::new(batch, epoch, apply)
+            ..StepOutcome::new(batch_size, epoch, apply)
         })
     }
 
@@ -331,7 +333,7 @@ impl Learner for DeepArLearner {
             if has_best { progress.best_loss } else { progress.loss }.into(),
         );
 
-        let pictures =
+        let charts =
             plot_forecasts(config, &forecaster, self.test.as_ref().unwrap_or(&self.train))?;
         let tensors = super::model::tensor_shapes(config).into_iter().map(|(name, dimensions)| {
             let values = weights.split_off(..dimensions[0] * dimensions[1]).unwrap_or_default();
@@ -341,7 +343,7 @@ impl Learner for DeepArLearner {
             tensors: tensors.collect(),
             parameters: serde_json::json!(config),
             metrics,
-            charts: pictures,
+            charts,
         })
     }
 }

@@ -11,8 +11,8 @@ use super::network::LstmNetwork;
 use super::series::{IgnoredFields, TimeSeries};
 
 const MAX_WEIGHTS: usize = 1 << 24;
-/// Limits the cells over all layers and time steps of a window. Training needs about 1 KB for each,
-/// per thread.
+/// Limits the number of LSTM cells, summed over all layers and time steps of a window. Each
+/// training thread needs about 1 KB per cell.
 const MAX_UNROLLED_CELLS: usize = 1 << 20;
 /// Normalized inputs are clipped to this magnitude.
 const INPUT_CLIP: f64 = 20.0;
@@ -24,10 +24,12 @@ const SUMMARY_FEATURES: usize = 4;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct DeepArConfig {
     pub frequency: Frequency,
+    /// The number of time steps that the network processes before the split.
     pub context: usize,
     pub horizon: usize,
     pub lags: Vec<usize>,
     pub cycles: Vec<CalendarCycle>,
+    /// The number of categories of each categorical feature.
     pub cardinality: Vec<u32>,
     #[serde(rename = "embedding")]
     pub embedding_size: usize,
@@ -84,11 +86,15 @@ impl DeepArConfig {
 
     pub fn check(&self) -> Result<(), String> {
         let sizes = [self.context, self.horizon, self.embedding_size, self.cells, self.layers];
-        let has_lags = self.lags.first() == Some(&1)
+        let has_valid_lags = self.lags.first() == Some(&1)
             && self.lags.is_sorted()
             && self.lags.last() <= Some(&MAX_LAG);
-        let has_step = ![Frequency::Seconds(0), Frequency::Months(0)].contains(&self.frequency);
-        if !sizes.iter().all(|size| (1..=10_000).contains(size)) || !has_lags || !has_step {
+        let has_nonzero_frequency =
+            ![Frequency::Seconds(0), Frequency::Months(0)].contains(&self.frequency);
+        if !sizes.iter().all(|size| (1..=10_000).contains(size))
+            || !has_valid_lags
+            || !has_nonzero_frequency
+        {
             return Err("model.json: the sizes of the network are out of range".into());
         }
 
@@ -133,12 +139,12 @@ impl DeepArConfig {
 pub(super) fn check_field_counts(
     series: &TimeSeries,
     expected: [usize; 2],
-    reference: &str,
+    expectation_source: &str,
 ) -> Result<(), String> {
     let counts = [("cat", series.cat.len()), ("dynamic_feat", series.width - 1)];
     match counts.into_iter().zip(expected).find(|((_, actual), expected)| actual != expected) {
         Some(((name, actual), expected)) => {
-            Err(format!("`{name}` has {actual} entries, expected {expected} {reference}"))
+            Err(format!("`{name}` has {actual} entries, expected {expected} {expectation_source}"))
         }
         None => Ok(()),
     }
@@ -172,8 +178,8 @@ impl<'a> ForecastWindow<'a> {
         };
         let centre = sum / count.max(1) as f64;
 
-        // Count the level as one more deviation, so that a short or constant history also has a
-        // scale.
+        // The scale is the mean absolute deviation from `centre`. Include `|centre|` as an extra
+        // term, so that a short or constant history does not get a zero scale.
         let (deviations, count) = sum_observed(past, |value| (value - centre).abs());
         let scale = (deviations + centre.abs()) / (count + 1) as f64;
         let scaling =
@@ -236,6 +242,7 @@ impl<'a> ForecastWindow<'a> {
             *out = config.frequency.phase(*cycle, series.start, index);
         }
 
+        // A row holds the target, followed by the dynamic features.
         let row = series.row(index);
         for (position, (out, &[centre, scale])) in
             dynamic.iter_mut().zip(&config.dynamic_stats).enumerate()
@@ -256,6 +263,7 @@ impl<'a> ForecastWindow<'a> {
         }
 
         if !path.is_empty() {
+            // The previous value was sampled, so clear the flag that marks it as missing.
             features[lags.len()] = 0.0;
         }
     }

@@ -71,12 +71,13 @@ pub(super) struct ModelView<'a> {
     pub task: PredictionTask,
     pub bias: f32,
     pub records: &'a [f32],
+    /// The number of floats in each feature's record.
     pub width: usize,
 }
 
 impl ModelView<'_> {
-    /// Adds a row's gradients and curvatures to `sums`. `scratch` needs one element per block of
-    /// factors.
+    /// Adds a row's gradients and curvatures to `sums`. `keys` are the indices of the row's
+    /// features. `scratch` needs one element per block of factors.
     #[inline(always)]
     pub fn accumulate_row(
         &self,
@@ -115,6 +116,7 @@ impl ModelView<'_> {
 
         let (loss, score_gradient, curvature) = if self.task == PredictionTask::Binary {
             let (loss, score_gradient) = logistic_loss(score, label);
+            // The curvature is p * (1 - p), where the probability p is `score_gradient + label`.
             (loss, score_gradient, (score_gradient + label) * (1.0 - score_gradient - label))
         } else {
             (0.5 * (score - label) * (score - label), score - label, 1.0)

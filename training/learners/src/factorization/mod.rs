@@ -73,6 +73,7 @@ impl Model for FactorizationModel {
         request: &InferenceRequest<'_>,
     ) -> Result<EncodedResponse, InferenceError> {
         let FactorizationConfig { head, num_factors } = &self.parameters;
+        // The scale is 1, because the saved weights already include the normalization.
         let weights =
             |feature: usize| (1.0, self.linear[feature], &self.factors[feature * num_factors..]);
         head.build_response(

@@ -25,6 +25,7 @@ pub(super) struct FactorizationSettings {
 #[derive(Debug, Deserialize)]
 pub(super) struct WeightGroupSettings {
     pub lr: Option<f32>,
+    /// Weight decay (the L2 penalty).
     pub wd: Option<f32>,
     init_method: Option<InitMethod>,
     init_scale: Option<f64>,

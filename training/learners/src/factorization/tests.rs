@@ -37,6 +37,8 @@ fn gradients_and_curvatures_match_finite_differences() {
         };
 
         // The loss's derivative with respect to a variance is half the curvature.
+        // 11 factors are padded to 16, so their variances start at index 16. The linear weight's
+        // mean and variance are at 32 and 33.
         let means = (0..11).chain([32]).map(|index| (index, 1.0));
         let variances = (16..27).chain([33]).map(|index| (index, 0.5));
         let checked_indices: Vec<_> =

@@ -35,13 +35,13 @@ pub(super) const ERROR_SUM: usize = 3;
 /// The mean number of values in a row.
 pub(super) const MEAN_ROW_LENGTH: usize = 5;
 
-/// A prior's variance retains this fraction of its initial value. Without that, variational
-/// inference prunes useful factors.
+/// When a prior is refitted, its initial variance gets this weight and the new estimate gets the
+/// rest. Without this blending, variational inference prunes useful factors.
 const INITIAL_PRIOR_WEIGHT: f64 = 0.15;
-/// If `epochs` is unset, training stops after about this many value-factor products, but runs for
-/// at least 5 epochs.
+/// The number of multiplications (feature value times factor) that training aims for if `epochs` is
+/// unset. Training still runs for at least 5 epochs.
 const TRAINING_WORK_BUDGET: f64 = 1e9;
-/// Limits the value-factor products spent on validation after each epoch.
+/// Limits the multiplications spent on validation after each epoch.
 const VALIDATION_WORK_BUDGET: f64 = 1e8;
 
 pub(super) struct FactorizationLearner {
@@ -53,6 +53,7 @@ pub(super) struct FactorizationLearner {
     pub records: Range<usize>,
     /// The prior precision (1 / variance) of each factor, and finally of the linear weights.
     pub precisions: Range<usize>,
+    /// The state range that holds the global scalars, such as `BIAS`.
     pub scalars: Range<usize>,
     head: PredictionHead,
     seed: u64,
@@ -118,8 +119,11 @@ impl FactorizationLearner {
     /// Returns the initial prior variances for factors and linear weights, chosen so that scores
     /// vary about as much as labels.
     fn initial_prior_variances(&self) -> [f64; 2] {
-        let length = self.data.mean_nonzeros_per_row().max(2.0);
-        [1.15 / (length * (self.settings.num_factors as f64).sqrt()), 0.4 / length]
+        let mean_row_length = self.data.mean_nonzeros_per_row().max(2.0);
+        [
+            1.15 / (mean_row_length * (self.settings.num_factors as f64).sqrt()),
+            0.4 / mean_row_length,
+        ]
     }
 
     /// Initializes the features that occur in the data, once the statistics are complete. Other

@@ -16,8 +16,8 @@ use crate::supervised::{MiniBatch, PredictionTask, SparseSums};
 /// The mean squared gradient averages over about this many updates of a feature.
 const RMS_WINDOW: f32 = 100.0;
 
-/// RMSProp with one shared divisor per group of weights, so that each factor needs no moment of its
-/// own.
+/// RMSProp with one mean squared gradient per group of weights. This avoids storing a running mean
+/// for every factor.
 struct RmsPropUpdate {
     learning_rate: f32,
     /// An explicit L2 penalty. If `None`, the prior acts as the penalty.
@@ -40,7 +40,7 @@ impl RmsPropUpdate {
         [row_fraction, updates]: [f32; 2],
         scratch: &mut [f32],
     ) {
-        let (prior, weight_decay) = self
+        let (prior_weight, weight_decay) = self
             .weight_decay
             .map_or((row_fraction * self.noise_variance * self.rescale, 0.0), |weight_decay| {
                 (0.0, weight_decay)
@@ -50,7 +50,7 @@ impl RmsPropUpdate {
             scratch.iter_mut().zip(gradients).zip(precisions).zip(&*means)
         {
             *total_gradient = (gradient * self.rescale).clamp(-self.clip, self.clip)
-                + (prior * precision + weight_decay) * mean;
+                + (prior_weight * precision + weight_decay) * mean;
         }
 
         *mean_square +=
@@ -58,14 +58,15 @@ impl RmsPropUpdate {
         let rate = self.learning_rate / (mean_square.sqrt() + self.eps);
         for (mean, gradient) in means.iter_mut().zip(&*scratch) {
             let updated = *mean - rate * gradient;
-            // The products of an unused factor would become subnormal numbers.
+            // Round tiny weights to zero. Otherwise, products with an unused factor would become
+            // subnormal numbers.
             *mean = if updated.abs() < 1e-12 { 0.0 } else { updated };
         }
         *mean_square = flush_to_zero(*mean_square);
 
         if self.weight_decay.is_none() {
-            // The posterior precision is the prior's plus the curvatures of all rows. This batch
-            // replaces its fraction of that.
+            // The posterior precision is the prior precision plus the curvatures of all rows.
+            // Replace `row_fraction` of the old precision with this batch's contribution.
             let noise_precision = 1.0 / self.noise_variance;
             for ((variance, curvature), precision) in
                 variances.iter_mut().zip(curvatures).zip(precisions)
@@ -93,6 +94,7 @@ impl FactorizationLearner {
         // An extra key after the last feature carries the summed loss, bias gradient and variance.
         let totals_key = self.data.train.features() as u32;
         let [label_mean, label_std] = self.label_normalization(state);
+        // Each lane is a fixed share of the batch, independent of the number of ranks.
         let lane_sums = lanes.gather(|lane| {
             let mut sums = SparseSums::new(width);
             let mut rows = SparseRows::default();
@@ -185,6 +187,7 @@ impl FactorizationLearner {
                     [mean[0], variance[0]];
             });
 
+            // The bias has no variance, curvature or prior, and it occurs in every row.
             let (bias, mean_square) = scalars[BIAS..].split_at_mut(1);
             bias_rule.apply(
                 (bias, &mut [], &mut mean_square[0]),

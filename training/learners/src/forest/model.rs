@@ -28,7 +28,9 @@ pub(super) struct ForestConfig {
     pub samples: usize,
     /// Maximum points per tree when learning from a stream.
     pub capacity: usize,
+    /// The number of consecutive rows in a point.
     pub shingle: usize,
+    /// Roughly how many recent request rows the trees remember. 0 disables learning from requests.
     pub stream_window: u64,
     /// The multiplier for each feature.
     #[serde(rename = "factors")]
@@ -53,22 +55,22 @@ impl ForestConfig {
 
     pub fn check(&self) -> Result<(), String> {
         let Self { trees, samples, capacity, .. } = self;
-        let values = self.dimensions();
-        if values > MAX_DIMENSIONS {
+        let dimensions = self.dimensions();
+        if dimensions > MAX_DIMENSIONS {
             return Err(format!(
-                "a point has {values} values (features × `shingle_size`), expected at most {MAX_DIMENSIONS}"
+                "a point has {dimensions} values (features × `shingle_size`), expected at most {MAX_DIMENSIONS}"
             ));
         }
         if trees.saturating_mul(*capacity).saturating_mul(self.padded_width()) > MAX_TOTAL_VALUES {
             return Err(format!(
-                "{trees} trees of {capacity} points of {values} values hold more than {MAX_TOTAL_VALUES} values: \
+                "{trees} trees of {capacity} points of {dimensions} values hold more than {MAX_TOTAL_VALUES} values: \
                  lower `num_trees` or `num_samples_per_tree`"
             ));
         }
 
         let is_consistent =
             self.feature_scales.len() == self.preparation.features() && samples <= capacity;
-        if !is_consistent || [*trees, *samples, values].contains(&0) {
+        if !is_consistent || [*trees, *samples, dimensions].contains(&0) {
             return Err("model.json: the sizes of the forest do not fit each other".into());
         }
         Ok(())
@@ -119,7 +121,7 @@ impl ForestConfig {
 pub(super) struct ForestModel {
     config: ForestConfig,
     trees: Vec<RandomCutTree>,
-    /// When streaming, the earlier rows of the next shingle.
+    /// The last `shingle - 1` rows of the stream. The next row completes them to a shingle.
     recent_rows: Vec<f32>,
     /// Number of rows learned from requests.
     learned_rows: u64,

@@ -4,10 +4,12 @@
 //! already in the tree scores lower the more copies it has. The forest's score is the mean over
 //! trees, times log2(sample size + 1).
 //!
-//! Points traverse a tree in batches: each node partitions a list of them, eight at a time. Each
-//! list is the top of a stack, so that whole registers can be written past its end. Separate loops
-//! compute masks and move points, because a load would otherwise stall on an earlier store whose
-//! address is not yet known.
+//! Points traverse a tree in batches. Each node partitions a list of points, eight at a time. The
+//! list is always at the top of a stack, so writing a whole register past its end overwrites no
+//! live data.
+//!
+//! Masks are computed in one loop and points are moved in another. In a single loop, a load would
+//! stall on an earlier store whose address is not yet known.
 
 use std::array::from_fn;
 
@@ -88,6 +90,7 @@ struct BatchScorer<'a, R> {
     scored: [PointStack; 2],
     /// For each group of eight points, the ones that move to the other stack.
     masks: Vec<u8>,
+    /// How far each point lies outside the current node's bounding box, as eight partial sums.
     gaps: Vec<[f32; SIMD_WIDTH]>,
 }
 
@@ -113,6 +116,7 @@ impl<R: SimdOps> BatchScorer<'_, R> {
             return;
         }
 
+        // Only leaves hold copies of a point, so 0 means an inner node.
         if node.copies == 0 {
             ops::prefetch(tree.corners(node_id).0);
             ops::prefetch(tree.corners(node_id).1);
@@ -256,6 +260,7 @@ fn move_masked(
 
 /// Computes one node's effect on a point's score.
 struct NodeScorer {
+    /// The sum of the side lengths of the node's bounding box.
     span: f32,
     /// The score of a point that a cut separates from the node's box.
     separated_score: f32,
@@ -276,8 +281,8 @@ impl NodeScorer {
         }
     }
 
-    /// Blends `child_score` with the probability that a cut separates a point that extends the box
-    /// by `gap`.
+    /// Interpolates between `child_score` and `separated_score`, by the probability that a random
+    /// cut separates the point from the box. `gap` is how far the point lies outside the box.
     #[inline(always)]
     fn score(&self, child_score: f32, gap: f32) -> f32 {
         let score = child_score + gap / (gap + self.span) * (self.separated_score - child_score);

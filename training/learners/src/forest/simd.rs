@@ -26,7 +26,8 @@ static SET_BIT_INDICES: [[u32; SIMD_WIDTH]; 256] = {
     table
 };
 
-/// Sums in a fixed order, on which the exact values of stored thresholds depend.
+/// Sums the values in a fixed order. Another order would round differently, and so change the
+/// anomaly thresholds that are stored with models.
 #[inline(always)]
 pub(super) fn horizontal_sum(values: F32Vector) -> f32 {
     ((values[0] + values[4]) + (values[2] + values[6]))
@@ -50,7 +51,8 @@ pub(super) trait SimdOps: Copy {
     /// Returns the [`horizontal_sum`] of each row.
     fn row_sums(self, rows: [F32Vector; SIMD_WIDTH]) -> F32Vector;
 
-    /// Returns how much `point` would extend a bounding box's ranges, as eight partial sums.
+    /// Returns how far `point` lies outside a bounding box, as eight partial sums over its
+    /// features. `corners` holds the low corner, then the high corner.
     #[inline(always)]
     fn box_extension(self, point: &[f32], corners: &[f32]) -> F32Vector {
         let point = point.as_chunks().0;

@@ -64,7 +64,8 @@ fn a_tree_holds_exactly_its_sample_after_insertions_and_deletions() {
     }
 }
 
-/// Inserting the point and growing a tree with it from scratch must both match the score.
+/// Estimates the point's mean inverse depth in two ways: by inserting it into existing trees, and
+/// by growing new trees that include it. Both must match its score.
 #[test]
 fn the_score_is_the_expected_inverse_depth_of_the_inserted_point() {
     let rng = &mut SeededRng::new(1, "test", &[]);
@@ -87,6 +88,7 @@ fn the_score_is_the_expected_inverse_depth_of_the_inserted_point() {
     let all_points = [&points[..], &[new_point]].concat();
     let after_regrowing: f32 = (0..4000).map(|_| inverse_depth(&grow_tree(&all_points, rng))).sum();
 
+    // Scores are scaled by log2(sample size + 1), and the sample has 15 points.
     let [after_insertion, after_regrowing] =
         [after_insertion, after_regrowing].map(|sum| sum / 4000.0 * 16_f32.log2());
     assert!(

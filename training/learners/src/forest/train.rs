@@ -1,4 +1,7 @@
 //! Trains a Random Cut Forest, growing a batch of trees per step, and scores the test channel.
+//!
+//! Each point is a *shingle*: a window of consecutive rows. A *lane* is a fixed share of a step's
+//! work.
 
 use api_job::chart::{Figure, MAX_CHART_POINTS, ModelChart};
 use api_job::data_report::ChannelReport;
@@ -84,6 +87,7 @@ impl ForestLearner {
 
         let mut layout = StateLayout::default();
         layout.add("grown", &[1]);
+        // Each sampled point also reserves two values for one cut: its feature and its threshold.
         layout.add("trees", &[config.trees, config.samples * (config.dimensions() + 2)]);
         Ok(Self { config, train, test, deviations, layout })
     }
@@ -202,7 +206,7 @@ fn evaluate_scores(
     threshold: f32,
 ) -> Result<(Metrics, ModelChart, Option<f32>), String> {
     let mut confusion = ConfusionMatrix::new(2);
-    let mut ranking = ScoreHistogram::new();
+    let mut score_histogram = ScoreHistogram::new();
     for (row, &[score, label]) in (first + 1..).zip(labelled_scores) {
         if label != 0.0 && label != 1.0 {
             return Err(format!(
@@ -210,15 +214,21 @@ fn evaluate_scores(
             ));
         }
         confusion.add(usize::from(score > threshold), label as usize);
-        ranking.add(score, label == 1.0);
+        score_histogram.add(score, label == 1.0);
     }
 
-    let class = confusion.class(1);
-    let values = [confusion.accuracy(), class.precision(), class.recall(), class.f_beta(1.0)];
-    // Also find the best threshold. SageMaker's misses most anomalies when they are frequent,
-    // because they inflate the standard deviation.
-    let auc = ranking.auc();
-    let best = auc.map(|_| ranking.best_threshold(|class, _| class.f_beta(1.0)));
+    let anomaly_class = confusion.class(1);
+    let values = [
+        confusion.accuracy(),
+        anomaly_class.precision(),
+        anomaly_class.recall(),
+        anomaly_class.f_beta(1.0),
+    ];
+    // Also find the threshold with the best F1. SageMaker's threshold (mean + 3 standard
+    // deviations) misses most anomalies when they are frequent, because they inflate the standard
+    // deviation.
+    let auc = score_histogram.auc();
+    let best = auc.map(|_| score_histogram.best_threshold(|class, _| class.f_beta(1.0)));
     let values = values.into_iter().chain(auc).chain(best.map(|(_, f1)| f1));
 
     let names = super::METRICS.map(|(name, _)| name.to_owned());
@@ -298,11 +308,11 @@ impl Learner for ForestLearner {
     ) -> Result<TrainedModel, LearnError> {
         let config = ForestConfig { trees: state[0] as usize, ..self.config.clone() };
         let samples = config.samples;
-        let values = config.dimensions();
+        let dimensions = config.dimensions();
         let shingle = config.shingle;
-        let trees = state[1..].chunks_exact(samples * (values + 2)).take(config.trees);
+        let trees = state[1..].chunks_exact(samples * (dimensions + 2)).take(config.trees);
         let (points, cuts): (Vec<_>, Vec<_>) =
-            trees.map(|it| it.split_at(samples * values)).unzip();
+            trees.map(|it| it.split_at(samples * dimensions)).unzip();
         let points = points.concat();
         let cuts = cuts.concat();
 
@@ -317,7 +327,7 @@ impl Learner for ForestLearner {
         let (mean, deviation) = mean_and_std(labelled_scores.iter().map(|[score, _]| *score));
         let threshold = (mean + 3.0 * deviation) as f32;
 
-        let mut pictures = vec![self.plot_anomalies(scored_rows, &labelled_scores, threshold)?];
+        let mut charts = vec![self.plot_anomalies(scored_rows, &labelled_scores, threshold)?];
         let mut metrics = Metrics::new();
         let mut parameters = serde_json::json!(config);
         parameters["threshold"] = threshold.into();
@@ -326,16 +336,16 @@ impl Learner for ForestLearner {
                 evaluate_scores(&labelled_scores, preceding_rows, threshold)?;
             parameters["best_threshold"] = best_threshold.into();
             metrics = test_metrics;
-            pictures.push(confusion_chart);
+            charts.push(confusion_chart);
         }
 
         let mut last_shingle = self.train.read_dense(rows - shingle as u64..rows)?.values;
         config.scale_rows(&mut last_shingle);
         let tensors = vec![
-            Tensor::new("points", &[config.trees, samples, values], points),
+            Tensor::new("points", &[config.trees, samples, dimensions], points),
             Tensor::new("cuts", &[config.trees, samples, 2], cuts),
             Tensor::new("last", &[shingle, config.feature_scales.len()], last_shingle),
         ];
-        Ok(TrainedModel { tensors, parameters, metrics, charts: pictures })
+        Ok(TrainedModel { tensors, parameters, metrics, charts })
     }
 }

@@ -37,6 +37,7 @@ impl Cut {
         cut
     }
 
+    /// Returns 0 if `point` goes left, or 1 if it goes right.
     #[inline(always)]
     pub fn side(self, point: &[f32]) -> usize {
         usize::from(point[self.feature as usize] > self.value)
@@ -120,6 +121,7 @@ impl RandomCutTree {
                 let extended_high: Vec<f32> =
                     high.iter().zip(point).map(|(a, b)| a.max(*b)).collect();
                 let new_cut = Cut::random(&extended_low, &extended_high, rng);
+                // If the whole old box is on one side of the new cut, the cut isolates the point.
                 if new_cut.side(low) == new_cut.side(high) {
                     let branch = self.allocate_node(&extended_low);
                     let leaf = self.allocate_node(point);
@@ -153,6 +155,7 @@ impl RandomCutTree {
         self.attach(children[1 - self.side_of(leaf)], node, self.side_of(branch));
         self.free_nodes.extend([leaf, branch]);
 
+        // Shrink each ancestor's box to fit its children.
         while node != NO_PARENT {
             let TreeNode { children, parent, .. } = self.nodes[node as usize];
             let [node_offset, left_offset, right_offset] =

@@ -34,7 +34,8 @@ impl Origin {
     }
 
     /// Estimates the mean from a sample. To preserve sparsity, features that are mostly 0 are not
-    /// shifted; their mean is below their standard deviation anyway.
+    /// shifted. This costs little precision, because such a feature's mean is below its standard
+    /// deviation.
     pub fn near_mean(table: &Table) -> Result<Self, LearnError> {
         let sampled_rows = sample_rows(table, 256, 0);
         let mut sums = vec![(0, 0.0); table.features()];
@@ -101,7 +102,7 @@ impl Origin {
             return RowBlock::Sparse(rows);
         }
 
-        let mut starts = vec![0];
+        let mut row_offsets = vec![0];
         let mut centred_entries = (Vec::new(), Vec::new());
         for (keys, values) in (0..rows.rows).map(|row_index| rows.row(row_index)) {
             let centre_entry = |key: u32, value: f32| (key, value - self.values[key as usize]);
@@ -114,11 +115,11 @@ impl Origin {
                 centred_entries.extend([centre_entry(key, value)]);
             }
             centred_entries.extend(row_entries);
-            starts.push(centred_entries.0.len());
+            row_offsets.push(centred_entries.0.len());
         }
 
         RowBlock::Sparse(SparseRows {
-            row_offsets: starts,
+            row_offsets,
             keys: centred_entries.0,
             values: centred_entries.1,
             ..rows
@@ -204,13 +205,13 @@ impl RowBlock {
             }
             Self::Sparse(source) => {
                 let entry_range = source.row_offsets[range.start]..source.row_offsets[range.end];
-                let starts = source.row_offsets[range.start..=range.end]
+                let row_offsets = source.row_offsets[range.start..=range.end]
                     .iter()
                     .map(|start| start - entry_range.start);
                 Self::Sparse(SparseRows {
                     rows,
                     features: source.features,
-                    row_offsets: starts.collect(),
+                    row_offsets: row_offsets.collect(),
                     keys: source.keys[entry_range.clone()].into(),
                     values: source.values[entry_range].into(),
                     labels,
@@ -246,6 +247,8 @@ impl RowBlock {
         match self {
             Self::Dense(rows) => squared_distance(rows.row(row_index), point),
             Self::Sparse(rows) => {
+                // Start as if the row were all zeros, then correct the terms of its nonzero
+                // entries.
                 let mut zero_entry_sum = squared_norm;
                 let mut nonzero_entry_sum = 0.0;
                 for (key, value) in sparse_entries(rows, row_index) {

@@ -102,8 +102,8 @@ pub(crate) fn squared_distance(a: &[f32], b: &[f32]) -> f32 {
                 sums[index] += (a[index] - b[index]) * (a[index] - b[index]);
             }
         }
-        // Without this store, the compiler leaves the loop above scalar because of the reduction
-        // below.
+        // `black_box` forces the sums to be stored. Otherwise the reduction below stops the
+        // compiler from vectorizing the loop above.
         let sums = std::hint::black_box(sums);
         for index in 0..8 {
             sum += (sums[index] + sums[index + 8]) + (sums[index + 16] + sums[index + 24]);
@@ -167,7 +167,8 @@ pub(crate) fn orthonormalize(rows: &mut [f32], width: usize, row_range: Range<us
                 add_scaled(row, -dot(row, other), other);
             }
             let residual = dot(row, row);
-            // If little was projected out, rounding has left no component along the earlier rows.
+            // If much of the row's norm remains, rounding errors are negligible and no further
+            // round is needed.
             if residual > 0.25 {
                 break;
             } else if round % 2 == 1 || residual < 1e-30 {

@@ -42,6 +42,8 @@ impl Centres {
 pub(super) struct CentreSearch<'a> {
     centres: &'a Centres,
     map: LinearMap<'a>,
+    /// The centres' squared norms. With this bias, `map` gives the *score*
+    /// `|centre|² - 2 row·centre`, which is the squared distance minus `|row|²`.
     bias: Vec<f32>,
     relative_error: f32,
 }
@@ -67,8 +69,9 @@ impl CentreSearch<'_> {
             let best_guess = scores.iter().position(|&score| score == min_score).unwrap_or(0);
             let mut best = (self.exact_distance(block, row, best_guess), best_guess);
 
-            // The term in parentheses roughly bounds the squared norms of the row and of any nearer
-            // centre.
+            // Recheck every centre whose score is within rounding error of the minimum. That error
+            // grows with the squared norms of the row and the centre, which the term in parentheses
+            // roughly bounds.
             let limit =
                 min_score + 4.0 * self.relative_error * (self.bias[best_guess] + 2.0 * best.0);
             for (centre, &score) in scores.iter().enumerate() {
@@ -89,6 +92,7 @@ impl CentreSearch<'_> {
             let squared_norm = block.squared_norm(row);
             for (centre, score) in scores.iter_mut().enumerate() {
                 *score += squared_norm;
+                // Cancellation makes a distance this small unreliable.
                 if *score <= 16.0 * self.relative_error * squared_norm {
                     *score = self.exact_distance(block, row, centre);
                 }

@@ -27,6 +27,7 @@ struct KMeansConfig {
 /// Assigns rows to their nearest cluster.
 pub(super) struct KMeansModel {
     preparation: Preprocessor,
+    /// A point near the data's mean. It is subtracted from rows and centres to preserve precision.
     origin: Origin,
     centres: Centres,
 }
@@ -138,7 +139,7 @@ pub(super) fn build_trained_model(
         metrics.insert(format!("{channel}:ssd"), sum);
         metrics.insert(format!("{channel}:msd"), sum / table.rows() as f64);
     }
-    let pictures = vec![model.plot_clusters(tables.table_to_plot())?];
+    let charts = vec![model.plot_clusters(tables.table_to_plot())?];
 
     let KMeansModel { preparation, origin, .. } = model;
     let parameters =
@@ -147,5 +148,5 @@ pub(super) fn build_trained_model(
         Tensor::new("centres", &[k, features], centres),
         Tensor::new("origin", &[features], origin.values),
     ];
-    Ok(TrainedModel { tensors, parameters, metrics, charts: pictures })
+    Ok(TrainedModel { tensors, parameters, metrics, charts })
 }

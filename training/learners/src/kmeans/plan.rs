@@ -1,7 +1,7 @@
 //! The K-Means training plan: the sample used for initialization, and the mini-batches that follow.
 //!
-//! A *trial* is one restart on the sample. A *lane* is a fixed share of a step's work, independent
-//! of the number of ranks.
+//! A *trial* is one attempt to cluster the sample, from new initial centres. A *lane* is a fixed
+//! share of a step's work, independent of the number of ranks.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -157,6 +157,7 @@ impl KMeansPlan {
                 });
             }
             RowSelection::Batch(batch) => {
+                // With a single lane, the lane's share is the whole batch.
                 let rows = self.batch_rows(batch, Lane { index: 0, count: 1 });
                 for (&index, point) in pairs {
                     self.origin.read(&self.tables.train, &rows[index..=index])?.add_row(0, point);

@@ -35,7 +35,7 @@ pub(super) fn run_round(
     lanes: &mut LaneExecutor<'_>,
 ) -> Result<Vec<f32>, LearnError> {
     let mut rng = SeededRng::new(plan.seed, "seeding", &[trial, chosen_count as u64]);
-    let new_centres = centres_per_round(chosen_count, plan.settings.k);
+    let new_centre_count = centres_per_round(chosen_count, plan.settings.k);
     if chosen_count == 0 {
         nearest_distances.fill(f32::MAX);
     }
@@ -51,10 +51,10 @@ pub(super) fn run_round(
         let threshold = rng.uniform() * total;
         cumulative.partition_point(|&sum| sum <= threshold).min(nearest_distances.len() - 1)
     };
-    // Draw only one candidate for the first centre, since the best one would be the same in every
-    // trial.
+    // Draw only one candidate for the first centre. Picking the best of many would make every trial
+    // (restart) begin with the same centre.
     let candidate_rows: Vec<usize> =
-        (0..if chosen_count == 0 { 1 } else { 4 * new_centres + 4 }).map(draw).collect();
+        (0..if chosen_count == 0 { 1 } else { 4 * new_centre_count + 4 }).map(draw).collect();
 
     let candidates =
         Centres::new(plan.dense_points(RowSelection::Sample, &candidate_rows)?, plan.features());
@@ -75,7 +75,7 @@ pub(super) fn run_round(
         distances.chunks(nearest_distances.len()).zip(candidate_rows).collect();
     let mut selected_rows = Vec::new();
     let smaller = |a: f32, b: f32| if b < a { b } else { a };
-    for _ in 0..new_centres {
+    for _ in 0..new_centre_count {
         let loss = |(candidate_distances, _): &(&[f32], _)| {
             vectorized!(sum_pairs_by(nearest_distances, candidate_distances, smaller))
         };

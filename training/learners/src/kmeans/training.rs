@@ -1,8 +1,8 @@
 //! The K-Means training loop.
 //!
-//! Each trial seeds centres on a sample and runs Lloyd's algorithm on it. Mini-batches from the
-//! whole table then refine the best trial's centres (Sculley, 2010). A centre is a weighted mean of
-//! its assigned rows, in which recent rows count more.
+//! Each *trial* seeds new centres on a sample and runs Lloyd's algorithm on that sample.
+//! Mini-batches from the whole table then refine the best trial's centres (Sculley, 2010). A centre
+//! is a weighted mean of its assigned rows, in which recent rows count more.
 
 use std::ops::Range;
 
@@ -17,7 +17,7 @@ use crate::{
     LaneExecutor, LearnError, Learner, RandomPermutation, StateLayout, StepOutcome, TrainedModel,
 };
 
-/// A mini-batch's weight grows with this power of its number.
+/// The weight of the n-th mini-batch is roughly n to this power.
 const RECENCY_EXPONENT: f64 = 4.0;
 
 // Indices into `KMeansLearner::progress`.
@@ -40,7 +40,8 @@ pub(super) struct KMeansLearner {
     layout: StateLayout,
     /// The progress counters, which come first in the state.
     progress: Range<usize>,
-    /// The centres relative to the origin, followed by `weights`.
+    /// The centres, relative to a point near the data's mean. `weights` follows directly in the
+    /// state.
     centres: Range<usize>,
     /// The total weight of the rows assigned to each centre.
     weights: Range<usize>,
@@ -48,7 +49,7 @@ pub(super) struct KMeansLearner {
     best_trial: Range<usize>,
     /// 1 for each centre that has been assigned a row in this epoch.
     has_rows: Range<usize>,
-    /// See [`seeding::run_round`].
+    /// Each sample row's squared distance to its nearest centre, during seeding.
     nearest_distances: Range<usize>,
 }
 
@@ -130,6 +131,7 @@ impl KMeansLearner {
         let rows = assignments.rows;
         let loss = Some(assignments.loss.into());
         let apply = move |state: &mut [f32]| {
+            // A decay of 0 discards the previous assignments.
             self.update_centres(state, &assignments, 0.0);
             (state[ITERATION], state[LOSS]) = (state[ITERATION] + 1.0, assignments.loss);
             if has_converged || state[ITERATION] as u64 == self.plan.max_iterations {
@@ -204,6 +206,8 @@ impl KMeansLearner {
         let centres = Centres::new(state[self.centres.clone()].to_vec(), features);
         let search = centres.search(&self.plan.origin);
 
+        // Each lane (fixed share of the rows) fills a buffer with the row sum per centre, the row
+        // count per centre, and the loss.
         let mut sums = lanes.sum(k * features + k + 1, |lane, buffer: &mut [f32]| {
             let (sums, counts) = buffer.split_at_mut(k * features);
             let mut loss = 0.0;

@@ -28,6 +28,7 @@ impl Neighbour {
     fn new(distance: f32, point: u32) -> Self {
         // Adding 0 turns −0 into 0.
         let bits = if distance.is_nan() { f32::INFINITY } else { distance + 0.0 }.to_bits();
+        // Map the float's bits to an unsigned integer with the same ordering.
         let key = if bits >> 31 == 1 { !bits } else { bits | 1 << 31 };
         Self(u64::from(key) << 32 | u64::from(point))
     }
@@ -110,6 +111,7 @@ struct QueryState<'a> {
     sketch: &'a [f32],
     /// The sketch's squared norm.
     squared_norm: f32,
+    /// The leaf to which the k-d tree routes the query.
     home_leaf: usize,
     /// The nearest points so far.
     nearest: BinaryHeap<Neighbour>,
@@ -143,8 +145,9 @@ impl NeighbourIndex {
             return index;
         }
 
-        // Probe whether reduced sketches pay off. An exact comparison costs as much as 20 points in
-        // a matrix product, and data of full intrinsic dimension needs too many.
+        // Run 16 test queries to see whether reduced sketches pay off. Their bounds are looser, so
+        // more points need an exact comparison, and each comparison costs as much as 20 points in a
+        // matrix product. If there are too many, rebuild without reduction.
         let probes = index.points.chunks(width).step_by(count / 16).take(16);
         let (_, comparisons) = index.search_batch(&probes.collect::<Vec<_>>().concat(), k + 1);
         match comparisons / 16 > count / 20 + 2 * k {
@@ -276,7 +279,7 @@ impl NeighbourIndex {
     /// Returns whether a leaf's bounding box may be within the query's `max_distance`.
     #[inline(always)]
     fn may_reach(&self, query: &QueryState<'_>, leaf: &KdLeaf) -> bool {
-        // The first 64 axes account for nearly all of the gap.
+        // The first 64 axes account for nearly all of the distance to the box.
         let sides = query.sketch.iter().zip(&leaf.low).zip(&leaf.high).take(64);
         let mut gaps = [0.0; 64];
         for (gap, ((&value, &low), &high)) in gaps.iter_mut().zip(sides) {

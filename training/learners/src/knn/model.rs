@@ -38,16 +38,16 @@ pub(super) struct KnnConfig {
 /// 2009). Otherwise all signs are independent.
 pub(super) fn random_projection(
     features: usize,
-    target: usize,
+    target_width: usize,
     is_hadamard: bool,
     seed: u64,
 ) -> Vec<f32> {
     let mut rng = SeededRng::new(seed, "reduction", &[]);
-    let magnitude = 1.0 / (target as f32).sqrt();
+    let magnitude = 1.0 / (target_width as f32).sqrt();
     let coordinates = RandomPermutation::new(seed, 0, features.next_power_of_two() as u64)
-        .items(0..target as u64);
+        .items(0..target_width as u64);
 
-    let mut projection = Vec::with_capacity(features * target);
+    let mut projection = Vec::with_capacity(features * target_width);
     for feature in 0..features as u64 {
         let flip = rng.below(2);
         projection.extend(coordinates.iter().map(|coordinate| {
@@ -64,6 +64,7 @@ pub(super) fn random_projection(
 /// Converts rows to the points that the index compares.
 pub(super) struct RowEmbedder {
     pub parameters: KnnConfig,
+    /// Reads rows in dense or sparse form. It is all zeros, so it does not shift them.
     pub origin: Origin,
     /// Empty without dimension reduction.
     projection: Vec<f32>,
@@ -138,9 +139,9 @@ impl KnnModel {
 
         let features = parameters.preparation.features();
         let mut projection = Vec::new();
-        if let Some(target) = parameters.dimension_reduction_target {
-            check_matrix_size("model.json: dimension_reduction_target", target, features)?;
-            projection = saved.tensor("reduction", &[features, target])?;
+        if let Some(target_width) = parameters.dimension_reduction_target {
+            check_matrix_size("model.json: dimension_reduction_target", target_width, features)?;
+            projection = saved.tensor("reduction", &[features, target_width])?;
         }
 
         let labels = saved.tensor("labels", &[sample_size])?;
@@ -234,6 +235,7 @@ impl Model for KnnModel {
         };
         let distances = OutputField::Vectors(&distances, k);
         let fields = [("predicted_label", predicted), ("distances", distances), ("labels", labels)];
+        // Only a verbose response includes the neighbours' distances and labels.
         request.build_response("predictions", &fields[..if request.is_verbose() { 3 } else { 1 }])
     }
 }

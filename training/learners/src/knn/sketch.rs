@@ -45,6 +45,7 @@ impl Sketcher {
         }
 
         // Any orthonormal axes give valid bounds. A few rounds of power iteration make them tight.
+        // There are `SKETCH_WIDTH - 1` axes, because a sketch's last value is the residual norm.
         let initial_axes = rows.chunks(width).step_by(count / SKETCH_WIDTH).take(SKETCH_WIDTH - 1);
         let mut axes = initial_axes.collect::<Vec<_>>().concat();
         let rows = Matrix::dense(&rows, width);

@@ -29,6 +29,7 @@ const STEP_WORK_BUDGET: usize = 200_000_000_000;
 pub(super) struct KnnLearner {
     tables: JobTables,
     parameters: KnnConfig,
+    /// Whether dimension reduction uses a Hadamard transform (`fjlt`) instead of random signs.
     is_hadamard: bool,
     seed: u64,
     reports: Vec<ChannelReport>,
@@ -46,8 +47,8 @@ impl KnnLearner {
     pub fn new(job: &JobContext<'_>) -> Result<Self, LearnError> {
         let settings: KnnSettings = job.settings()?;
         let k = settings.k;
-        let target = settings.dimension_reduction_target;
-        if (settings.dimension_reduction_type == "none") == target.is_some() {
+        let target_width = settings.dimension_reduction_target;
+        if (settings.dimension_reduction_type == "none") == target_width.is_some() {
             let message =
                 "set both dimension_reduction_type and dimension_reduction_target, or neither";
             return Err(message.to_owned().into());
@@ -58,8 +59,8 @@ impl KnnLearner {
         let tables = JobTables::open(job, label)?;
         let features = tables.train.features();
         let rows = tables.train.rows() as usize;
-        let width = target.unwrap_or(features);
-        if target.is_some() {
+        let width = target_width.unwrap_or(features);
+        if target_width.is_some() {
             if width >= features {
                 return Err(format!(
                     "dimension_reduction_target is {width}, expected less than the {features} features"
@@ -96,7 +97,8 @@ impl KnnLearner {
         }
 
         let mut layout = StateLayout::default();
-        let work_per_row = (sample_size + 200 * k) * (width + 64) + features * target.unwrap_or(0);
+        let work_per_row =
+            (sample_size + 200 * k) * (width + 64) + features * target_width.unwrap_or(0);
         let test_rows = tables.test.as_ref().map_or(0, |test| test.rows() as usize);
         Ok(Self {
             parameters: KnnConfig {
@@ -104,7 +106,7 @@ impl KnnLearner {
                 k,
                 index_metric: settings.index_metric,
                 sample_size,
-                dimension_reduction_target: target,
+                dimension_reduction_target: target_width,
                 is_sparse: tables.train.is_sparse(),
             },
             is_hadamard: settings.dimension_reduction_type == "fjlt",
@@ -124,8 +126,8 @@ impl KnnLearner {
         let train = &self.tables.train;
         let parameters = self.parameters.clone();
         let rows = sample_rows(train, parameters.sample_size, self.seed);
-        let matrix = parameters.dimension_reduction_target.map_or(Vec::new(), |target| {
-            random_projection(train.features(), target, self.is_hadamard, self.seed)
+        let matrix = parameters.dimension_reduction_target.map_or(Vec::new(), |target_width| {
+            random_projection(train.features(), target_width, self.is_hadamard, self.seed)
         });
         let embedder = RowEmbedder::new(parameters, matrix);
 
@@ -166,6 +168,8 @@ impl KnnLearner {
         let predictions = lanes.gather(|lane| {
             let mut points = Vec::new();
             for row_range in split_range(lane.share(rows.clone()), origin.block_rows()) {
+                // This function only runs if there is a test table, which `table_to_plot` then
+                // returns.
                 points.extend(embed(origin.read(self.tables.table_to_plot().1, row_range)?));
             }
             let neighbours = model.index.search(&points, k).ok_or_else(overflow_message)?;

@@ -12,6 +12,7 @@ use crate::supervised::{PredictionTask, SupervisedData};
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct Candidate {
     pub learning_rate: f32,
+    /// Weight decay (the L2 penalty).
     pub wd: f32,
     pub positive_example_weight_mult: f32,
 }
@@ -26,10 +27,12 @@ pub(super) fn build_candidates(
     let rows = data.train.rows() as f64;
     let features = data.train.features();
     let balanced_weight = || data.train.class_rows()[0] as f64 / data.train.class_rows()[1] as f64;
+    // `None` means that each candidate tries a different weight.
     let positive_weight =
         match settings.positive_example_weight_mult.as_ref().map(HyperparameterValue::to_string) {
             _ if data.task != PredictionTask::Binary => Some(1.0),
-            // Losses with different weights cannot be compared.
+            // Selection compares the candidates' losses, so they must all weight the classes
+            // equally.
             None if settings.binary_classifier_model_selection_criteria
                 == SelectionCriterion::LossFunction =>
             {
@@ -71,8 +74,9 @@ pub(super) fn build_candidates(
         .map_or(if data.task == PredictionTask::Regression { 0.01 } else { 1.0 } / rows, f64::from);
 
     let candidate = |index: usize| {
-        // Multiples of an irrational number cover a range evenly, for any candidate count. The
-        // first candidate gets 0.
+        // Returns a value in `-offset..1 - offset`, which is 0 for the first candidate. Each `step`
+        // approximates an irrational number, whose multiples cover the range evenly for any
+        // candidate count.
         let quasi_random = |step: f64, offset: f64| (index as f64 * step + offset).fract() - offset;
         let scale_if = |should_vary: bool, value: f64, decades: f64| {
             if should_vary { value * libm::exp10(decades) } else { value }

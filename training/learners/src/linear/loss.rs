@@ -109,6 +109,7 @@ impl Objective {
 
         // A single flat loop over rows and candidates fills the vector registers, even with few
         // candidates.
+        // `losses` first holds each score's label, which the loss then overwrites.
         let mut losses = vec![0.0; scores.len()];
         losses
             .chunks_exact_mut(self.candidate_count)

@@ -1,6 +1,7 @@
 //! Linear Learner: regression and classification by stochastic gradient descent.
 //!
-//! Several candidates with different hyperparameters are columns of one matrix, so each batch is read once for all.
+//! Several *candidates* (models with different hyperparameters) train together as columns of one
+//! weight matrix, so they share the cost of reading each batch.
 
 mod candidates;
 mod loss;
@@ -69,6 +70,7 @@ impl Model for LinearModel {
             .into());
         }
 
+        // The rows are sparse, so the scorer's `is_dense` flag is false.
         self.head.build_response(
             request,
             LinearScorer::new(&self.weights, self.bias.clone(), false).score_sparse(&rows),

@@ -68,9 +68,12 @@ impl LinearTrainer {
         Ok(sums.into_iter().map(|sum| (sum / sample.rows as f64) as f32).collect())
     }
 
+    /// Adds each candidate's L1 and L2 penalties to its loss.
     fn add_penalties(&self, state: &[f32], losses: &mut [f32]) {
+        // The scaler holds `[centre, scale, last update]` for each feature.
         let scales = state[self.ranges.scaler.clone()].chunks(3).map(|it| it[1]);
         let features = scales.map(|scale| [scale, 1.0, self.settings.l1]);
+        // Each term is `[scale, weight decay multiplier, L1 penalty]`. The last is the intercept's.
         let penalty_terms = features.chain([[1.0, self.settings.bias_wd_mult, 0.0]]);
         let rows = state[self.ranges.weights.clone()].chunks(self.columns()).zip(penalty_terms);
 
@@ -94,27 +97,30 @@ impl LinearTrainer {
         epoch: f64,
         lanes: &mut LaneExecutor<'_>,
     ) -> Result<StepOutcome<'_>, LearnError> {
-        let parts = &self.ranges;
+        let state_ranges = &self.ranges;
         let outputs = self.head.output_count();
-        let mut losses = self.candidate_losses(state, &state[parts.weights.clone()], lanes)?;
+        let mut losses =
+            self.candidate_losses(state, &state[state_ranges.weights.clone()], lanes)?;
         let min_loss =
             |losses: &[f32]| losses.iter().fold(f32::INFINITY, |min, &loss| min.min(loss));
         let metric =
             (format!("{}:{LOSS_METRIC}", self.evaluation_table().0), f64::from(min_loss(&losses)));
-        // On training data, the loss alone would favour weights that have overshot their penalty.
+        // Training minimizes the loss plus the penalties. Comparing the training loss alone would
+        // favour epochs whose weights were too large.
         if self.data.validation.is_none() {
             self.add_penalties(state, &mut losses);
         }
 
         let loss = min_loss(&losses);
-        let previous_best = min_loss(&state[parts.best_losses.clone()]);
+        let previous_best = min_loss(&state[state_ranges.best_losses.clone()]);
         let step = StepOutcome::new(0, epoch, move |state| {
             let is_better = loss < previous_best * (1.0 - self.settings.early_stopping_tolerance);
-            state[parts.stale_epochs] =
-                if is_better { 0.0 } else { state[parts.stale_epochs] + 1.0 };
+            state[state_ranges.stale_epochs] =
+                if is_better { 0.0 } else { state[state_ranges.stale_epochs] + 1.0 };
 
             let ranges =
-                [&parts.weights, &parts.best_weights, &parts.best_losses].map(Clone::clone);
+                [&state_ranges.weights, &state_ranges.best_weights, &state_ranges.best_losses]
+                    .map(Clone::clone);
             let [weights, best_weights, best_losses] =
                 state.get_disjoint_mut(ranges).expect("parts are apart");
             let pairs = best_weights.chunks_mut(outputs).zip(weights.chunks(outputs));
@@ -139,20 +145,21 @@ impl LinearTrainer {
     ) -> Result<Vec<(f32, f64)>, LearnError> {
         let settings = &self.settings;
         let (name, table) = self.evaluation_table();
-        let count = self.candidates.len();
+        let candidate_count = self.candidates.len();
         let criterion = settings.binary_classifier_model_selection_criteria;
         if self.data.task != PredictionTask::Binary || criterion == SelectionCriterion::LossFunction
         {
-            return Ok(vec![(0.0, 0.0); count]);
+            return Ok(vec![(0.0, 0.0); candidate_count]);
         }
 
-        let max_rows = settings.num_calibration_samples.min(MAX_CALIBRATION_SCORES / count as u64);
+        let max_rows =
+            settings.num_calibration_samples.min(MAX_CALIBRATION_SCORES / candidate_count as u64);
         let sample = RowSample::new(table.rows(), max_rows);
         let lane_results = lanes.gather(|lane| {
             let mut scores_and_labels = Vec::new();
             for row_indices in sample.row_chunks(lane.share(0..sample.rows), self.rows_per_read()) {
                 let (mut rows, scores) = scorer.read_and_score(table, &row_indices)?;
-                for (scores, label) in scores.chunks(count).zip(rows.labels()) {
+                for (scores, label) in scores.chunks(candidate_count).zip(rows.labels()) {
                     scores_and_labels.extend(scores.iter().chain([&*label]));
                 }
             }
@@ -160,9 +167,11 @@ impl LinearTrainer {
         })?;
 
         let rows = || {
-            lane_results.iter().flat_map(|scores_and_labels| scores_and_labels.chunks(count + 1))
+            lane_results
+                .iter()
+                .flat_map(|scores_and_labels| scores_and_labels.chunks(candidate_count + 1))
         };
-        if [0.0, 1.0].into_iter().any(|label| rows().all(|row| row[count] == label)) {
+        if [0.0, 1.0].into_iter().any(|label| rows().all(|row| row[candidate_count] == label)) {
             return Err(format!(
                 "the {} rows of channel `{name}` that choose the threshold all have the same label, expected both: \
                  add rows, raise `num_calibration_samples`, or set `binary_classifier_model_selection_criteria` to `loss_function`",
@@ -172,11 +181,12 @@ impl LinearTrainer {
         }
 
         let best_threshold = |candidate: usize| {
-            let mut ranking = ScoreHistogram::new();
-            rows().for_each(|row| ranking.add(row[candidate], row[count] == 1.0));
-            ranking.best_threshold(|class, accuracy| threshold_score(settings, class, accuracy))
+            let mut score_histogram = ScoreHistogram::new();
+            rows().for_each(|row| score_histogram.add(row[candidate], row[candidate_count] == 1.0));
+            score_histogram
+                .best_threshold(|class, accuracy| threshold_score(settings, class, accuracy))
         };
-        Ok((0..count).into_par_iter().map(best_threshold).collect())
+        Ok((0..candidate_count).into_par_iter().map(best_threshold).collect())
     }
 
     /// Selects the best candidate, and converts it to a model of unnormalized features and labels.
@@ -185,14 +195,14 @@ impl LinearTrainer {
         state: &[f32],
         lanes: &mut LaneExecutor<'_>,
     ) -> Result<TrainedModel, LearnError> {
-        let parts = &self.ranges;
+        let state_ranges = &self.ranges;
         let outputs = self.head.output_count();
-        let count = self.candidates.len();
-        let mut all_weights = &state[parts.best_weights.clone()];
-        let mut losses = state[parts.best_losses.clone()].to_vec();
+        let candidate_count = self.candidates.len();
+        let mut all_weights = &state[state_ranges.best_weights.clone()];
+        let mut losses = state[state_ranges.best_losses.clone()].to_vec();
         // `stop.max_steps` can end training before the first evaluation.
         if losses.iter().all(|loss| *loss == f32::MAX) {
-            all_weights = &state[parts.weights.clone()];
+            all_weights = &state[state_ranges.weights.clone()];
             losses = self.candidate_losses(state, all_weights, lanes)?;
         }
 
@@ -202,15 +212,15 @@ impl LinearTrainer {
             thresholds[b].1.total_cmp(&thresholds[a].1).then(losses[a].total_cmp(&losses[b]))
         };
 
-        // Exclude half-trained candidates, which have poor probabilities but could win through one
-        // lucky training row.
+        // Exclude candidates that have not converged. Their probabilities are poor, but they could
+        // still win by classifying one more training row correctly by chance.
         let first_weight = self.candidates[0].positive_example_weight_mult;
         let has_one_objective = self.data.validation.is_none()
             && self.candidates.iter().all(|it| it.positive_example_weight_mult == first_weight);
         let best_loss = losses.iter().copied().fold(f32::MAX, f32::min);
         let max_loss = if has_one_objective { CONVERGED_LOSS_RATIO * best_loss } else { f32::MAX };
-        let eligible =
-            (0..count).filter(|&index| losses[index] < f32::MAX && losses[index] <= max_loss);
+        let eligible = (0..candidate_count)
+            .filter(|&index| losses[index] < f32::MAX && losses[index] <= max_loss);
         let Some(best_candidate) = eligible.min_by(by_score_then_loss) else {
             let advice = "lower the learning rate, or look for huge values in the data";
             return Err(format!(
@@ -220,16 +230,16 @@ impl LinearTrainer {
             .into());
         };
 
-        let label_normalization = &state[parts.label_scaler.clone()];
+        let label_centre_and_scale = &state[state_ranges.label_scaler.clone()];
         let chosen_columns = best_candidate * outputs..(best_candidate + 1) * outputs;
         let rows = all_weights.chunks(self.columns()).take(self.features());
         let weights: Vec<f32> = rows
             .flat_map(|row| &row[chosen_columns.clone()])
-            .map(|it| it * label_normalization[1])
+            .map(|it| it * label_centre_and_scale[1])
             .collect();
         let bias: Vec<f32> = scorer.bias[chosen_columns]
             .iter()
-            .map(|it| it * label_normalization[1] + label_normalization[0])
+            .map(|it| it * label_centre_and_scale[1] + label_centre_and_scale[0])
             .collect();
         let head = PredictionHead { threshold: thresholds[best_candidate].0, ..self.head.clone() };
 
@@ -238,7 +248,7 @@ impl LinearTrainer {
             .class_weights
             .iter()
             .skip(best_candidate)
-            .step_by(count)
+            .step_by(candidate_count)
             .copied()
             .collect();
         let objective = Objective { candidate_count: 1, class_weights, ..self.objective };

@@ -19,11 +19,12 @@ use crate::supervised::{
     FeatureStatistics, PredictionHead, PredictionTask, StepPhase, StepSchedule, SupervisedData,
 };
 
-/// A feature present in a smaller fraction of rows is not centred, and is scaled as if it had this
-/// frequency. Otherwise its few values would become huge.
+/// A feature is rare if it is nonzero in less than this fraction of the rows. A rare feature is not
+/// centred, and is scaled as if it had this frequency. Otherwise, dividing by its small standard
+/// deviation would make its few values huge.
 const RARE_FEATURE_FRACTION: f64 = 1.0 / 16.0;
-/// With lazy updates, only this many leading features can be centred. A table's numeric columns
-/// come first.
+/// With lazy updates, which skip features that are absent from the batch, only this many leading
+/// features can be centred. A table's numeric columns come first.
 const MAX_LAZY_CENTRED_FEATURES: usize = 4096;
 
 /// The location of each part of the flat training state.
@@ -40,7 +41,7 @@ pub(super) struct StateRanges {
     pub scaler: Range<usize>,
     /// The label's centre and divisor.
     pub label_scaler: Range<usize>,
-    /// The index of the count of consecutive evaluations without improvement.
+    /// The state index of the early stopping counter: consecutive evaluations without improvement.
     pub stale_epochs: usize,
 }
 
@@ -54,7 +55,7 @@ pub(super) struct LinearTrainer {
     /// Whether batches use dense matrix products.
     pub is_dense: bool,
     /// Whether an update touches only the features that occur in its batch.
-    pub is_lazy: bool,
+    pub uses_lazy_updates: bool,
     seed: u64,
     plan: StepSchedule,
     statistics: FeatureStatistics,
@@ -95,7 +96,7 @@ impl LinearTrainer {
         let scaler_rows = settings.num_point_for_scaler.unwrap_or(u64::MAX);
         Ok(Self {
             is_dense,
-            is_lazy: !is_dense
+            uses_lazy_updates: !is_dense
                 && features as f64
                     > (data.mean_nonzeros_per_row() * batch_size as f64 / 2.0).max(2048.0),
             seed: job.seed(),
@@ -131,7 +132,11 @@ impl LinearTrainer {
     }
 
     fn centred_feature_limit(&self) -> usize {
-        if self.is_lazy { self.features().min(MAX_LAZY_CENTRED_FEATURES) } else { self.features() }
+        if self.uses_lazy_updates {
+            self.features().min(MAX_LAZY_CENTRED_FEATURES)
+        } else {
+            self.features()
+        }
     }
 
     /// Returns each feature that has a nonzero centre, with that centre.
@@ -253,6 +258,7 @@ impl Learner for LinearTrainer {
     }
 
     fn initialize_state(&self, state: &mut [f32]) -> Result<(), LearnError> {
+        // Start with a label divisor of 1, which leaves labels unchanged.
         state[self.ranges.label_scaler.start + 1] = 1.0;
         state[self.ranges.best_losses.clone()].fill(f32::MAX);
         Ok(())

@@ -28,7 +28,8 @@ struct UpdateRule {
 }
 
 impl UpdateRule {
-    /// Updates one feature's weights, applying the penalties accrued over `elapsed_updates`.
+    /// Updates one feature's weights. Lazy updates skip features that are absent from a batch, so
+    /// this catches up on the penalties of all `elapsed_updates`.
     #[inline(always)]
     fn apply(
         &self,
@@ -86,7 +87,7 @@ impl LinearTrainer {
     ) -> Result<StepOutcome<'_>, LearnError> {
         let columns = self.columns();
         let features = self.features();
-        let count = self.candidates.len();
+        let candidate_count = self.candidates.len();
         let scorer = self.scorer(state, &state[self.ranges.weights.clone()]);
 
         // `bias_and_losses` receives the intercept gradient, followed by the losses.
@@ -113,7 +114,7 @@ impl LinearTrainer {
 
         let mut dense_gradient = Vec::new();
         let mut sparse_gradient = SparseSums::new(columns);
-        let bias_and_losses = if self.is_lazy {
+        let bias_and_losses = if self.uses_lazy_updates {
             let lane_gradients = lanes.gather(|lane| {
                 let mut sparse_gradient = SparseSums::new(columns);
                 let mut bias_and_losses = vec![0.0; 2 * columns];
@@ -130,6 +131,8 @@ impl LinearTrainer {
                         }
                     });
                 })?;
+                // Two extra keys after the last feature carry the intercept gradient and the
+                // losses.
                 (features as u32..).zip(bias_and_losses.chunks(columns)).for_each(
                     |(key, bias_and_losses)| {
                         sparse_gradient.sums_mut(key).copy_from_slice(bias_and_losses)
@@ -138,7 +141,8 @@ impl LinearTrainer {
                 Ok(sparse_gradient.into_list())
             })?;
             sparse_gradient = SparseSums::merge(columns, lane_gradients);
-            // A centred feature is effectively present in every row.
+            // Centring makes a feature's zeros nonzero, so a centred feature needs an update even
+            // if the batch lacks it. `sums_mut` creates its entry.
             self.centres(state)
                 .for_each(|(feature, _)| _ = sparse_gradient.sums_mut(feature as u32));
             [0, 1].map(|index| sparse_gradient.sums_mut(features as u32 + index).to_vec()).concat()
@@ -153,8 +157,9 @@ impl LinearTrainer {
         };
 
         // Report the lowest loss, so that training continues while any candidate has not diverged.
-        let loss =
-            bias_and_losses[columns..][..count].iter().fold(f32::NAN, |min, &loss| min.min(loss));
+        let loss = bias_and_losses[columns..][..candidate_count]
+            .iter()
+            .fold(f32::NAN, |min, &loss| min.min(loss));
         let rules = [false, true].map(|is_bias| self.update_rule(batch, is_bias));
         let updates = batch.completed_updates;
         let step = StepOutcome::new(batch.rows(), batch.epoch, move |state| {
@@ -184,11 +189,16 @@ impl LinearTrainer {
         gradients: impl Iterator<Item = (usize, &'a [f32])>,
         bias_gradient: &[f32],
     ) {
-        let parts = &self.ranges;
+        let state_ranges = &self.ranges;
         let columns = self.columns();
         let current_update = (updates + 1) % UPDATE_COUNTER_MODULUS;
-        let ranges = [&parts.weights, &parts.first_moments, &parts.second_moments, &parts.scaler]
-            .map(Clone::clone);
+        let ranges = [
+            &state_ranges.weights,
+            &state_ranges.first_moments,
+            &state_ranges.second_moments,
+            &state_ranges.scaler,
+        ]
+        .map(Clone::clone);
         let [weights, first_moments, second_moments, scaler] =
             state.get_disjoint_mut(ranges).expect("parts are apart");
 
@@ -209,6 +219,7 @@ impl LinearTrainer {
         if self.settings.use_bias {
             let row = [weights, first_moments, second_moments]
                 .map(|part| &mut part[self.features() * columns..]);
+            // The intercept has centre 0 and scale 1, and never skips an update.
             bias_rule.apply(row, [bias_gradient; 2], [0.0, 1.0, 1.0]);
         }
     }
@@ -223,7 +234,7 @@ impl LinearTrainer {
                 (batch.completed_updates / step.unwrap_or(100)) as f64,
             ) as f32,
         };
-        let [rate, decay, l1] = if is_bias {
+        let [rate_multiplier, decay_multiplier, l1] = if is_bias {
             [settings.bias_lr_mult, settings.bias_wd_mult, 0.0]
         } else {
             [1.0, 1.0, settings.l1]
@@ -234,8 +245,11 @@ impl LinearTrainer {
         let scheduled_rate = |initial_rate: f32| {
             (initial_rate * schedule_factor).max(settings.lr_scheduler_minimum_lr.min(initial_rate))
         };
-        let (learning_rates, weight_decays) =
-            columns.map(|it| (rate * scheduled_rate(it.learning_rate), decay * it.wd)).unzip();
+        let (learning_rates, weight_decays) = columns
+            .map(|it| {
+                (rate_multiplier * scheduled_rate(it.learning_rate), decay_multiplier * it.wd)
+            })
+            .unzip();
 
         let beta_1 = if settings.optimizer == Optimizer::Adam { settings.beta_1 } else { 0.0 };
         UpdateRule {

@@ -31,8 +31,8 @@ pub(super) fn top_eigenpairs(
         .par_chunks_mut(VECTORS_PER_BATCH * size)
         .zip(order.par_chunks(VECTORS_PER_BATCH))
         .for_each(|(out, eigen_indices)| {
-            // Start from a tiny value instead of 0, from which the rotations would produce slow
-            // subnormal numbers.
+            // Start from a tiny value instead of 0. With zeros, the rotations would produce
+            // subnormal numbers, which are slow.
             let mut batch = vec![[1e-100; VECTORS_PER_BATCH]; size];
             eigen_indices
                 .iter()
@@ -73,7 +73,8 @@ fn dot(a: &[f64], b: &[f64]) -> f64 {
         sums = inline_from_fn(|index| sums[index] + a[index] * b[index]);
     }
 
-    // Without this store, the compiler keeps the loop above scalar.
+    // `black_box` forces the sums to be stored. Otherwise the compiler does not vectorize the loop
+    // above.
     let sums = std::hint::black_box(sums);
     let quarters: [f64; 4] = inline_from_fn(|index| {
         (sums[index] + sums[index + 4]) + (sums[index + 8] + sums[index + 12])
@@ -222,7 +223,8 @@ mod tests {
     use super::*;
     use crate::random::SeededRng;
 
-    /// A small number of 0/1 rows produces repeated eigenvalues, low rank and empty columns.
+    /// The matrices are built from random rows. Those built from a few 0/1 rows have repeated
+    /// eigenvalues, low rank and empty columns.
     #[test]
     fn results_are_orthonormal_eigenvectors() {
         for seed in 0..300 {

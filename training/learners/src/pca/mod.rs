@@ -105,6 +105,7 @@ impl LearningAlgorithm for Pca {
             if algorithm_mode == "regular" && features <= MAX_EIGEN_SIZE {
                 Box::new(ExactSolver::new(train, subtract_mean, &mut layout)?)
             } else {
+                // -1 fails the conversion, and so selects the default.
                 let extra = usize::try_from(extra_components).unwrap_or(component_count.max(10));
                 let subspace_size = (component_count + extra).min(features).min(MAX_EIGEN_SIZE);
                 check_matrix_size("num_components + extra_components", subspace_size, features)?;
@@ -135,6 +136,7 @@ impl LearningAlgorithm for Pca {
 
 /// An algorithm for finding the components. Its methods mirror those of [`Learner`].
 trait PcaSolver: Send + Sync {
+    /// Returns the point that is subtracted from the rows as they are read, to preserve precision.
     fn origin(&self) -> &Origin;
 
     fn initialize_state(&self, _state: &mut [f32]) {}
@@ -166,7 +168,7 @@ struct PrincipalComponents {
     components: Vec<f32>,
     /// The mean squared projection of the rows onto each component.
     variances: Vec<f64>,
-    /// The same quantity, summed over all directions.
+    /// The variance summed over all directions, including those that are not kept.
     total_variance: f64,
 }
 

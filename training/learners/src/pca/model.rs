@@ -38,9 +38,15 @@ pub(super) struct PcaModel {
 
 impl PcaModel {
     fn new(preparation: Preprocessor, origin: Origin, mean: &[f32], components: &[f32]) -> Self {
-        let offset: Vec<f32> = mean.iter().zip(&origin.values).map(|(a, b)| a - b).collect();
-        let bias = components.chunks(mean.len()).map(|row| -ops::dot(row, &offset)).collect();
-        Self { preparation, origin, offset, columns: transpose(components, mean.len()), bias }
+        let mean_offset: Vec<f32> = mean.iter().zip(&origin.values).map(|(a, b)| a - b).collect();
+        let bias = components.chunks(mean.len()).map(|row| -ops::dot(row, &mean_offset)).collect();
+        Self {
+            preparation,
+            origin,
+            offset: mean_offset,
+            columns: transpose(components, mean.len()),
+            bias,
+        }
     }
 
     pub fn load(saved: &SavedModel<'_>) -> Result<Self, LearnError> {
@@ -98,6 +104,7 @@ impl PcaModel {
         for row_range in split_range(0..rows.len() as u64, self.origin.block_rows()) {
             let block =
                 self.origin.read(table, &rows[row_range.start as usize..row_range.end as usize])?;
+            // The largest components come last.
             let top_two =
                 |row: &[f32]| [0, 1].map(|index| *row.iter().nth_back(index).unwrap_or(&0.0));
             points.extend(map.apply(&block, &self.bias).chunks(self.bias.len()).map(top_two));

@@ -21,6 +21,8 @@ const STEP_WORK_BUDGET: usize = 2_000_000_000;
 const MAX_ROWS_PER_STEP: usize = 131_072;
 
 pub(super) struct RandomizedSolver {
+    /// An estimate of the mean, subtracted from the rows as they are read. Zero without
+    /// `subtracts_mean`.
     origin: Origin,
     subtracts_mean: bool,
     seed: u64,
@@ -74,8 +76,8 @@ impl RandomizedSolver {
         })
     }
 
-    /// Calls `add` with each block of the step's rows and its coordinates in `basis`, accumulating
-    /// `width` sums. Returns those, followed by the sum of the rows.
+    /// Calls `add` with each block of the step's rows, the block's coordinates in `basis`, and a
+    /// buffer of `width` sums. Returns these sums, followed by the sum of the rows.
     fn accumulate_step(
         &self,
         table: &Table,
@@ -231,12 +233,12 @@ impl PcaSolver for RandomizedSolver {
             }
         }
 
-        let offset = means.split_off(subspace_size * subspace_size + 1);
+        let mean_offset = means.split_off(subspace_size * subspace_size + 1);
         let project_offset =
-            |row: &[f32]| row.iter().zip(&offset).map(|(a, b)| f64::from(*a) * b).sum();
+            |row: &[f32]| row.iter().zip(&mean_offset).map(|(a, b)| f64::from(*a) * b).sum();
         let offset_coordinates: Vec<f64> = basis.chunks(features).map(project_offset).collect();
-        let total_variance =
-            means[subspace_size * subspace_size] - offset.iter().map(|it| it * it).sum::<f64>();
+        let total_variance = means[subspace_size * subspace_size]
+            - mean_offset.iter().map(|it| it * it).sum::<f64>();
         let matrix = (0..subspace_size * subspace_size).map(|index| {
             means[index]
                 - offset_coordinates[index / subspace_size]
@@ -250,7 +252,8 @@ impl PcaSolver for RandomizedSolver {
             &Matrix::dense(&basis, features),
             None,
         );
-        let mean = offset.iter().zip(&self.origin.values).map(|(a, b)| (a + f64::from(*b)) as f32);
+        let mean =
+            mean_offset.iter().zip(&self.origin.values).map(|(a, b)| (a + f64::from(*b)) as f32);
         Ok(PrincipalComponents { mean: mean.collect(), components, variances, total_variance })
     }
 }

@@ -15,6 +15,7 @@ const STEP_WORK_BUDGET: usize = 20_000_000_000;
 const MAX_ROWS_PER_STEP: usize = 32_768;
 
 pub(super) struct ExactSolver {
+    /// An estimate of the mean, subtracted from the rows as they are read to preserve precision.
     origin: Origin,
     subtracts_mean: bool,
     rows: u64,
@@ -87,7 +88,7 @@ impl PcaSolver for ExactSolver {
         &self,
         table: &Table,
         state: &[f32],
-        count: usize,
+        component_count: usize,
         _: &mut LaneExecutor<'_>,
     ) -> Result<PrincipalComponents, LearnError> {
         let pairs = state[self.sums.clone()].as_chunks().0;
@@ -99,9 +100,11 @@ impl PcaSolver for ExactSolver {
         let rows = pair_to_f64(pairs[pairs.len() - 1]).max(1.0);
         let means =
             |row: usize| pairs[row * (row + 1) / 2..].iter().map(|it| pair_to_f64(*it) / rows);
-        let offset: Vec<f64> = means(features).take(features).collect();
-        let mean = offset.iter().zip(&self.origin.values).map(|(a, b)| a + f64::from(*b));
+        let mean_offset: Vec<f64> = means(features).take(features).collect();
+        let mean = mean_offset.iter().zip(&self.origin.values).map(|(a, b)| a + f64::from(*b));
         let mut mean: Vec<f64> = mean.collect();
+        // Without `subtract_mean`, the model's mean is zero, and the data's mean is added back into
+        // the matrix.
         let mut unsubtracted_mean = vec![0.0; features];
         if !self.subtracts_mean {
             std::mem::swap(&mut mean, &mut unsubtracted_mean);
@@ -110,13 +113,13 @@ impl PcaSolver for ExactSolver {
         let mut covariance = vec![0.0; features * features];
         for (i, row) in covariance.chunks_mut(features).enumerate() {
             for (j, (value, product)) in row[..=i].iter_mut().zip(means(i)).enumerate() {
-                *value =
-                    product - offset[i] * offset[j] + unsubtracted_mean[i] * unsubtracted_mean[j];
+                *value = product - mean_offset[i] * mean_offset[j]
+                    + unsubtracted_mean[i] * unsubtracted_mean[j];
             }
         }
 
         let total_variance = covariance.iter().step_by(features + 1).sum();
-        let (variances, components) = eigen::top_eigenpairs(covariance, features, count);
+        let (variances, components) = eigen::top_eigenpairs(covariance, features, component_count);
         let mean = mean.into_iter().map(|value| value as f32).collect();
         Ok(PrincipalComponents { mean, components, variances, total_variance })
     }

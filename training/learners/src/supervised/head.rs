@@ -163,6 +163,7 @@ impl PredictionHead {
             match row {
                 // Non-finite scores are rejected when the response is encoded.
                 _ if self.raw_scores || !row.iter().all(|score| score.is_finite()) => {}
+                // With label 0, the gradient of the logistic loss is the sigmoid of the score.
                 [score] => *score = logistic_loss(*score, 0.0).1,
                 _ => ops::softmax_in_place(row, 1.0),
             }
@@ -211,17 +212,19 @@ impl PredictionHead {
         let task = self.predictor_type;
         let outputs = self.output_count();
         let classes = self.preparation.classes();
-        let rankings = Vec::from_iter((task == PredictionTask::Binary).then(ScoreHistogram::new));
+        // This holds one histogram for binary classification, and is empty otherwise.
+        let score_histograms =
+            Vec::from_iter((task == PredictionTask::Binary).then(ScoreHistogram::new));
         // The three sums are the loss, the top-k hits and the discounted cumulative gain.
         let empty_tally = (
             (RegressionErrors::new(sample.rows), ConfusionMatrix::new(classes.len())),
-            (rankings, vec![0.0; 3]),
+            (score_histograms, vec![0.0; 3]),
         );
         let chunking = (sample.rows, ((1 << 20) / outputs as u64).clamp(1, 128));
 
-        let ((errors, confusion), (rankings, sums)) =
+        let ((errors, confusion), (score_histograms, sums)) =
             accumulate_over_rows(lanes, chunking, empty_tally, |positions, tally| {
-                let ((errors, confusion), (rankings, sums)) = tally;
+                let ((errors, confusion), (score_histograms, sums)) = tally;
                 let ScoredRows { scores, labels, loss_sum } =
                     score_rows(&sample.rows_at(positions.clone()))?;
                 if let Some(invalid_score) = scores.iter().find(|score| !score.is_finite()) {
@@ -238,7 +241,7 @@ impl PredictionHead {
                     let class = label as usize;
                     match task {
                         PredictionTask::Regression => errors.add(position, scores[0], label),
-                        PredictionTask::Binary => rankings[0].add(scores[0], class == 1),
+                        PredictionTask::Binary => score_histograms[0].add(scores[0], class == 1),
                         PredictionTask::Multiclass => {
                             let ahead_or_tied =
                                 scores[..class].iter().filter(|it| **it >= scores[class]).count();
@@ -263,7 +266,7 @@ impl PredictionHead {
                 let class = confusion.class(1);
                 let values =
                     [confusion.accuracy(), f_beta(class), class.precision(), class.recall()];
-                values.into_iter().chain(rankings[0].auc()).collect()
+                values.into_iter().chain(score_histograms[0].auc()).collect()
             }
             PredictionTask::Multiclass => vec![
                 confusion.accuracy(),

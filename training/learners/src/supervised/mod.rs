@@ -48,16 +48,16 @@ impl SupervisedData {
         ]
     }
 
-    /// Opens the job's channels. `classes` applies only to multiclass tasks.
+    /// Opens the job's channels. `class_count` applies only to multiclass tasks.
     pub fn open(
         job: &JobContext<'_>,
         task: PredictionTask,
-        classes: Option<usize>,
+        class_count: Option<usize>,
     ) -> Result<Self, LearnError> {
         let target = match task {
             PredictionTask::Regression => TargetKind::Number,
             PredictionTask::Binary => TargetKind::Classes(Some(2)),
-            PredictionTask::Multiclass => TargetKind::Classes(classes),
+            PredictionTask::Multiclass => TargetKind::Classes(class_count),
         };
 
         let train = Table::open(&job.train_channel()?, &job.settings()?, target)?;

@@ -126,12 +126,13 @@ pub(crate) struct StepSchedule {
 }
 
 impl StepSchedule {
-    /// Creates a schedule with one round per epoch, or with `rounds` rounds if `epochs` is `None`.
+    /// Creates a schedule with one round per epoch, or with `default_rounds` rounds if `epochs` is
+    /// `None`.
     pub fn new(
         data: &SupervisedData,
         seed: u64,
         [batch_size, max_sample_rows]: [u64; 2],
-        (epochs, rounds): (Option<u64>, u64),
+        (epochs, default_rounds): (Option<u64>, u64),
     ) -> Self {
         let rows = data.train.rows();
         let batches_per_epoch = rows.div_ceil(batch_size);
@@ -143,7 +144,7 @@ impl StepSchedule {
                 .max(64),
             batches_per_epoch,
             epochs_per_round: epochs.map_or(Self::rows_per_round(rows, batch_size) / rows, |_| 1),
-            rounds: epochs.unwrap_or(rounds),
+            rounds: epochs.unwrap_or(default_rounds),
         }
     }
 
@@ -173,6 +174,7 @@ impl StepSchedule {
             return StepPhase::Evaluate(((round + 1) * self.epochs_per_round) as f64);
         }
 
+        // Each earlier round spent one step on its evaluation.
         let completed_updates = step - round;
         let epoch = completed_updates / self.batches_per_epoch;
         let batch = completed_updates % self.batches_per_epoch;

@@ -9,7 +9,8 @@ pub(crate) struct SparseSums<T> {
     width: usize,
     /// Each record is preceded by one element that holds its key.
     records: Vec<T>,
-    /// A hash table from key to 1-based record number, at most half full.
+    /// An open-addressing hash table, at most half full. Each slot is `[key, record number]`.
+    /// Record numbers start at 1, and 0 marks an empty slot.
     slots: Vec<[u32; 2]>,
     count: u32,
 }
@@ -46,7 +47,7 @@ impl<T: Pod + AddAssign> SparseSums<T> {
         Self::entries(&self.records, self.width)
     }
 
-    /// Returns the flat records that a lane passes to `Lanes::gather`.
+    /// Returns the flat records, which `LaneExecutor::gather` exchanges between ranks.
     pub fn into_list(self) -> Vec<T> {
         self.records
     }

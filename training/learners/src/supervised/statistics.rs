@@ -32,8 +32,8 @@ impl Moments {
 
     /// Returns the moments after adding zeros up to a total of `rows` values.
     pub fn pad_with_zeros(self, rows: u64) -> Self {
-        // The state stores counts as rounded `f32`, so a column without zeros can appear to have a
-        // few.
+        // The state stores counts as `f32`, which rounds above 2^24. The count of nonzero values
+        // can then be slightly below `rows`, even if the column has no zeros.
         let zeros = rows as f64 - self.count;
         let is_rounding_error = rows >> 24 > 0 && zeros < 1e-5 * rows as f64;
         if is_rounding_error { self } else { self.merge(Self { count: zeros, ..Self::default() }) }
@@ -74,8 +74,10 @@ impl FeatureStatistics {
         on_complete: impl FnOnce(&mut [f32]) + 'a,
     ) -> Result<StepOutcome<'a>, LearnError> {
         let table = &data.train;
+        // The label is treated as one more feature.
         let label_key = data.train.features() as u32;
         let lane_sums = lanes.gather(|lane| {
+            // The three sums are the count, the total and the sum of squares.
             let mut sums = SparseSums::<f64>::new(3);
             let chunks = sample.row_chunks(lane.share(positions.clone()), 64);
             let mut add_terms = |key: u32, terms: [f64; 3]| {

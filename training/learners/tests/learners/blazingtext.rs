@@ -44,6 +44,7 @@ fn classifier_learns_and_serves_all_formats() {
     // Vectors shorter than the number of labels need the output matrix.
     for settings in ["vector_dim = 3", "subwords = true", "epochs = 1000\nearly_stopping = true"] {
         let trained = train(BLAZINGTEXT, settings, &channels).unwrap();
+        // The 41st validation line has a label that training never saw.
         assert_eq!(trained.metrics["validation:accuracy"], 40.0 / 41.0, "{settings}");
 
         let mut model = load(BLAZINGTEXT, &trained);
@@ -114,6 +115,7 @@ fn words_of_one_topic_get_similar_vectors() {
 
         let mut model = load(BLAZINGTEXT, &trained);
         let response = predict(&mut *model, JSON, r#"{"instances": ["caté77"]}"#).unwrap();
+        // An unseen word has a zero vector, unless it can be built from subwords.
         assert_eq!(response[0]["vector"] == json!(vec![0.0; 20]), !mode.contains("subwords"));
 
         let vectors = String::from_utf8(export_file(&*model, "vectors.txt")).unwrap();

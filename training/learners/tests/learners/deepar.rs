@@ -130,6 +130,8 @@ fn test_rmse_matches_a_request_without_future_values() {
 
 #[test]
 fn early_stopping_keeps_the_best_epoch() {
+    // The early-stopped model must equal the model of a run with some fixed, small number of
+    // epochs.
     let series = shops_jsonl(40);
     let settings = format!("{SMALL_MODEL_SETTINGS}num_batches_per_epoch = 1\n");
     let run = |extra_settings: &str| {

@@ -33,6 +33,7 @@ fn outliers_score_high_and_test_metrics_are_reported() {
         predict(&mut *load(FOREST, &trained), "text/csv", "0.5,0.5\n3e38,-3e38").unwrap();
     let [inlier_score, outlier_score] =
         [0, 1].map(|index| response["scores"][index]["score"].as_f64().unwrap());
+    // The highest possible score is log2(sample size + 1), and each tree has 256 samples.
     assert!(
         inlier_score < 1.5 && (outlier_score - 257_f64.log2()).abs() < 1e-3,
         "{inlier_score} {outlier_score}"
@@ -71,6 +72,7 @@ fn shingles_detect_normal_values_in_abnormal_order() {
         (0..60).map(|index| if index == 41 { -wave(index) } else { wave(index) }),
     );
     assert_eq!(scores.len(), 60);
+    // A shingle is a window of 6 rows, so the flipped value affects 6 scores.
     assert!(
         scores.iter().enumerate().all(|(index, score)| (41..47).contains(&index) == (*score > 1.3)),
         "{scores:?}"

@@ -44,6 +44,7 @@ fn majority_wins_and_nearest_neighbour_breaks_ties() {
 fn classifies_after_sampling_and_dimension_reduction() {
     let mut rng = SeededRng::new(1, "test", &[]);
     let mut generate_rows = |count: usize| {
+        // Each row has one of 4 classes as its label, followed by 100 features.
         let cells = (0..count * 101).map(|index| match (index / 101 * 4 / count, index % 101) {
             (class, 0) => class as f32,
             (class, column) => f32::from(column % 4 == class) + rng.below(2) as f32,

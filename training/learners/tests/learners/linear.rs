@@ -66,6 +66,7 @@ fn penalties_and_quantiles_have_their_known_optima() {
             .unwrap();
     }
 
+    // Each case lists the two expected weights, then the intercept.
     let cases = [
         ("wd = 2", [1.0, 0.1, 0.0]),
         ("wd = 0\nl1 = 1", [1.5, 0.0, 0.0]),
@@ -87,6 +88,7 @@ fn penalties_and_quantiles_have_their_known_optima() {
 fn each_criterion_calibrates_its_threshold() {
     let rows = binary_dataset(1);
     let held_out = binary_dataset(2);
+    // Returns `[accuracy, F score, precision, recall]`.
     let metrics = |criterion: &str, extra_settings: &str| {
         let settings =
             format!("epochs = 30\nbinary_classifier_model_selection_criteria = '{criterion}'\n");

@@ -20,7 +20,10 @@ use learners::{
 };
 
 fn find_algorithm(name: &str) -> &'static dyn LearningAlgorithm {
-    *BUILTIN_ALGORITHMS.iter().find(|method| method.schema().name == name).expect("an algorithm")
+    *BUILTIN_ALGORITHMS
+        .iter()
+        .find(|learning_algorithm| learning_algorithm.schema().name == name)
+        .expect("an algorithm")
 }
 
 /// Trains on `channels`, each a file name such as `train.csv` with its content. `hyperparameters`
@@ -32,9 +35,9 @@ fn train(
     hyperparameters: &str,
     channels: &[(&str, &[u8])],
 ) -> Result<TrainedModel, String> {
-    let method = find_algorithm(algorithm);
+    let learning_algorithm = find_algorithm(algorithm);
     let dir = tempfile::tempdir().expect("a folder");
-    let schema = method.schema();
+    let schema = learning_algorithm.schema();
 
     let mut job_toml = format!("name = 'a'\nalgorithm = '{}'\n[channels]\n", schema.name);
     for (file, content) in channels {
@@ -48,7 +51,7 @@ fn train(
 
     let [single_threaded, multi_threaded] = [1, 3].map(|threads| {
         let pool = rayon::ThreadPoolBuilder::new().num_threads(threads).build().expect("threads");
-        pool.install(|| run_training(method, &spec).map_err(|error| error.to_string()))
+        pool.install(|| run_training(learning_algorithm, &spec).map_err(|error| error.to_string()))
     });
     let single_threaded = single_threaded?;
     let multi_threaded = multi_threaded?;
@@ -65,13 +68,13 @@ fn train(
 }
 
 fn run_training(
-    method: &dyn LearningAlgorithm,
+    learning_algorithm: &dyn LearningAlgorithm,
     spec: &JobSpec,
 ) -> Result<TrainedModel, LearnError> {
     let path = |uri: &str| Path::new(uri.trim_start_matches("file://")).to_owned();
     let local_paths =
         spec.channel_uris().into_iter().map(|(name, uri)| (name, path(&uri))).collect();
-    let learner = method.open(&JobContext::new(spec, &local_paths))?;
+    let learner = learning_algorithm.open(&JobContext::new(spec, &local_paths))?;
     let mut state = vec![0.0; learner.layout().element_count()];
     let mut lanes = LaneExecutor::single_rank(spec.batch.lanes.get());
 

@@ -63,6 +63,7 @@ F0 F1 F2 .  .  I0 W0 F3 I1 W1 F4 I2 W2 I3 W3 I4 W4
 
 /// Returns every schedule with 1 to 8 stages and 1 to 32 microbatches.
 fn all_schedules() -> impl Iterator<Item = PipelineLayout> {
+    // A run is a chunk of consecutive model blocks. Only interleaved stages have several.
     let runs = |schedule| if schedule == Interleaved { 1..5 } else { 1..2 };
     [Gpipe, OneForwardOneBackward, Interleaved, ZeroBubble].into_iter().flat_map(move |schedule| {
         (1..=8).flat_map(move |stages| {
@@ -136,6 +137,8 @@ fn blocking_sends_do_not_deadlock_and_arrive_in_the_expected_order() {
         let PipelineLayout { schedule, stages, microbatches, runs } = pipeline;
         let divides_evenly = schedule != Interleaved || microbatches.is_multiple_of(stages);
         let link_capacity = if divides_evenly { 1 } else { stages };
+        // Maps (receiving stage, is forward) to the queued (microbatch, position in the model)
+        // messages.
         let mut links: HashMap<(usize, bool), VecDeque<(usize, usize)>> = HashMap::new();
         let mut lists: Vec<_> = action_lists(&pipeline).into_iter().map(VecDeque::from).collect();
         let mut pending_sends = vec![None; stages];
@@ -156,14 +159,14 @@ fn blocking_sends_do_not_deadlock_and_arrive_in_the_expected_order() {
                 let position = pipeline.position(stage, run);
                 let last = stages * runs - 1;
                 let is_forward = pass == PassKind::Forward;
-                let ends = if is_forward { (0, last) } else { (last, 0) };
+                let first_and_last_position = if is_forward { (0, last) } else { (last, 0) };
                 let communicates = pass != PassKind::BackwardWeights;
-                if communicates && position != ends.0 {
+                if communicates && position != first_and_last_position.0 {
                     let link = links.entry((stage, is_forward)).or_default();
                     let Some(message) = link.pop_front() else { continue };
                     assert_eq!(message, (microbatch, position), "{pipeline:?}");
                 }
-                if communicates && position != ends.1 {
+                if communicates && position != first_and_last_position.1 {
                     let next = if is_forward { position + 1 } else { position - 1 };
                     pending_sends[stage] = Some(((next % stages, is_forward), (microbatch, next)));
                 }

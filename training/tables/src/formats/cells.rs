@@ -40,7 +40,8 @@ pub(crate) fn read(
     // Outside requests, malformed rows are reported and skipped.
     options.drops_invalid_cells = !options.is_request;
     options.merges_spellings = schema.is_none();
-    // One row suffices: exact input needs no inference, and every cell is validated below.
+    // The content type's `exact` parameter turns off format inference, so sampling one row
+    // suffices. Every cell is still validated below.
     options.limit = (options.is_exact && options.is_request).then_some(1);
 
     let names: Vec<String> = sources.iter().map(|source| source.name.clone()).collect();
@@ -59,8 +60,8 @@ pub(crate) fn read(
     let roles = roles.map_err(|message| format!("{}: {message}", table.parts[0].name))?;
     collector.is_inferred_category = plan.inferred_category_flags();
 
-    // Mixed-type columns are not read as strings here, so drop the note that says so. Their invalid
-    // cells are reported instead.
+    // `table_reader` notes that it reads mixed-type columns as strings. This module uses their
+    // majority type and reports the invalid cells, so drop these notes.
     let mixed_columns = table.layout.columns.iter().filter(|column| column.majority_type.is_some());
     let suppressed_notes: Vec<String> =
         mixed_columns.map(|column| format!("it is text: {}", column.text_reason)).collect();
@@ -138,8 +139,8 @@ pub(crate) fn try_read_plain_csv(
     collector.add_chunk(plan, parser.parse(&block, plan)).map(|()| true)
 }
 
-/// Returns whether every line has cells of the kind seen in training, including a number, which
-/// rules out a header.
+/// Returns whether every cell is valid for its training column. Each line must also contain a
+/// number, which shows that it is not a header.
 fn matches_training_values(text: &str, roles: &[CellRole], plan: &ParsePlan<'_>) -> bool {
     let is_valid_cell = |(cell, role): (&str, &CellRole)| match role {
         _ if cell.is_empty() => true,
@@ -164,7 +165,8 @@ fn open_table(
     options: &table_reader::ReadOptions,
     scan_all_rows: bool,
 ) -> Result<Table, String> {
-    // Later rows can have another unit, or fill a column that seems to be padding.
+    // A sample of the first rows can mislead. Later rows may use another unit (such as a currency),
+    // or have values in a trailing column that looked empty.
     let is_layout_reliable = |table: &Table| {
         let columns = &table.layout.columns;
         let is_padded = |it: &TablePart| it.format == TableFormat::Csv && it.width > columns.len();
@@ -221,10 +223,10 @@ fn roles_from_schema(
     }
 
     let mut roles = schema.roles_of(columns.iter().map(|column| column.name.as_str()));
-    let is_amount = |(column, role): &(&table_reader::Column, &CellRole)| {
+    let has_unit = |(column, role): &(&table_reader::Column, &CellRole)| {
         plan.is_legacy_model && column.unit.is_some() && matches!(role, CellRole::Number(_))
     };
-    if let Some((column, _)) = columns.iter().zip(&roles).find(is_amount) {
+    if let Some((column, _)) = columns.iter().zip(&roles).find(has_unit) {
         return Err(format!(
             "column `{}` has amounts, which a model of an earlier release does not read: write numbers \
              as in 1234.5, or train it again",
@@ -270,7 +272,8 @@ struct CellSpec {
     role: CellRole,
     /// The column index in the table.
     column: usize,
-    /// Whether even numbers with a decimal point need normalization.
+    /// Whether `.` may not be the decimal mark in this column. If so, cells that contain it must be
+    /// normalized.
     has_custom_decimals: bool,
     /// Whether the column holds strings, where `1.0` differs from `1` and `NA` is not a missing
     /// value.
@@ -289,6 +292,7 @@ struct BlockParser<'a> {
     constant_columns: Vec<(CellSpec, &'a str)>,
     /// The spec for each column that a block delivers as binary numbers.
     binary_columns: Vec<CellSpec>,
+    /// Whether the column types are final, rather than inferred from the first rows only.
     is_layout_certain: bool,
 }
 
@@ -340,8 +344,9 @@ impl<'a> BlockParser<'a> {
         self.cell_specs.iter_mut().map(requested_type).collect()
     }
 
-    /// Finds the longest run of at least 16 cells that fill consecutive numeric slots. Returns its
-    /// first cell, which is never the row's first, and its slots.
+    /// Finds the longest run of at least 16 cells that fill consecutive numeric slots, ignoring the
+    /// row's first cell. Returns the run's starting cell index and its slots. The index is
+    /// `usize::MAX` if there is no such run.
     fn longest_numeric_run(&self) -> (usize, Range<usize>) {
         let is_consecutive = |a: &CellSpec, b: &CellSpec| matches!((a.role, b.role), (CellRole::Number(a), CellRole::Number(b)) if a + 1 == b);
         let run = self.cell_specs[1..].chunk_by(is_consecutive).max_by_key(|run| run.len());
@@ -421,18 +426,16 @@ impl<'a> BlockParser<'a> {
             CellRole::Label => !chunk.plan.has_classes(),
             role => matches!(role, CellRole::Number(_)),
         };
-        let is_amount = || {
+        let has_unit = || {
             let is_unit_char = |it: char| !(it.is_ascii_digit() || ".,+-eE \r".contains(it));
             text.contains(is_unit_char) && text.contains(|it: char| it.is_ascii_digit())
         };
 
         match part.normalize_cell(spec.column, text, is_quoted, &mut normalized) {
-            // Force a full scan, which is needed to check that the column has a single unit.
+            // Only a full scan can check that the column has a single unit. Rejecting a row while
+            // the layout is uncertain makes the caller retry with one.
             Ok(())
-                if !self.is_layout_certain
-                    && is_number
-                    && !normalized.is_empty()
-                    && is_amount() =>
+                if !self.is_layout_certain && is_number && !normalized.is_empty() && has_unit() =>
             {
                 chunk.reject_row(String::new);
             }
@@ -568,6 +571,7 @@ impl<'a> BlockParser<'a> {
             line = line + 1 + std::mem::take(&mut cells.line_breaks);
             row += 1;
         }
+        // Row positions are absolute line numbers here, so the collector's offset must not advance.
         chunk.finish(0)
     }
 }

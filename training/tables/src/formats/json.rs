@@ -38,8 +38,8 @@ fn is_nested(value: &str) -> bool {
     value.starts_with(['[', '{'])
 }
 
-/// Returns whether a value is an array of scalars or a tensor. Nested arrays and pandas objects are
-/// whole tables.
+/// Returns whether a value is one row's vector: an array of scalars or a tensor. Nested arrays and
+/// pandas objects do not count, because they represent whole tables.
 fn is_vector(value: &str) -> bool {
     match value.strip_prefix('[') {
         Some(rest) => !is_nested(rest.trim_start()),
@@ -124,7 +124,8 @@ pub(super) fn has_vectors(text: impl Read + Send, plan: &ParsePlan<'_>) -> bool 
     match row.starts_with('{') {
         true => parse_json::<RawObject<'_>>(row)
             .is_ok_and(|object| find_vector_field(&object, plan).is_some()),
-        // Strings in a plain array may need the training layout to be parsed.
+        // Outside training, an array that contains strings is read as table cells, because parsing
+        // the strings may need the column formats saved from training.
         false => !row.contains('"') || plan.is_training(),
     }
 }

@@ -66,6 +66,7 @@ pub(super) fn read(
         let mut chunk = ChunkBuilder::new(plan);
         let mut values = batch.values.iter();
         let mut row_count = 0;
+        // In Parquet, a repetition level of 0 starts a new row.
         for list in batch.repetition_levels.chunk_by(|_, next| *next > 0) {
             chunk.set_label(labels.get(row_count).map_or(&[][..], String::as_bytes));
             chunk.start_vector_row();

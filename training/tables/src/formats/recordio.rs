@@ -95,14 +95,15 @@ fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Calls `visit` with each field's number and bytes. Packed and unpacked repeated fields can be
-/// handled alike.
+/// Calls `visit` with each field's number and bytes. A repeated field arrives as one call if it is
+/// packed, or as one call per element otherwise.
 fn for_each_field<'a>(
     mut message: &'a [u8],
     mut visit: impl FnMut(u64, &'a [u8]) -> Option<()>,
 ) -> Option<()> {
     while !message.is_empty() {
         let tag = read_varint(&mut message)?;
+        // Protobuf wire types: 0 is a varint, 1 is 64 bits, 2 is length-delimited, 5 is 32 bits.
         let length = match tag & 7 {
             0 => message.iter().position(|byte| byte & 128 == 0)? + 1,
             1 => 8,
@@ -123,7 +124,7 @@ fn for_each_varint(mut bytes: &[u8], mut visit: impl FnMut(u64)) -> Option<()> {
 }
 
 fn parse_record(message: &[u8], position: u64, chunk: &mut ChunkBuilder<'_>) -> Option<()> {
-    // The type and the tensor of the features and of the label.
+    // Index 0 holds the features and index 1 the label, each as (tensor type, encoded tensor).
     let mut tensors = [None; 2];
     for_each_field(message, |map, entry| {
         let Some(tensor) = tensors.get_mut((map as usize).wrapping_sub(1)) else { return Some(()) };
@@ -162,6 +163,7 @@ fn parse_record(message: &[u8], position: u64, chunk: &mut ChunkBuilder<'_>) -> 
     let (kind, features) = tensors[0]?;
     let mut shape = None;
     chunk.start_vector_row();
+    // A tensor's fields are 1: values, 2: keys, 3: shape.
     for_each_field(features, |field, bytes| match (field, kind) {
         (1, F32_TENSOR) => {
             let (values, rest) = bytes.as_chunks();

@@ -17,9 +17,10 @@ const WIDTH: usize = 24;
 fn sample_rows() -> Vec<(u64, Vec<f32>)> {
     let mut rng = seeded_rng(1);
     let row = |_| {
-        let one_in = [1, 12][rng(2) as usize];
+        let nonzero_one_in = [1, 12][rng(2) as usize];
         let divisor = [1., -8.][rng(2) as usize];
-        let value = |_| if rng(one_in) == 0 { rng(256) as f32 / divisor + 0.0 } else { 0.0 };
+        let value =
+            |_| if rng(nonzero_one_in) == 0 { rng(256) as f32 / divisor + 0.0 } else { 0.0 };
         let values = (0..WIDTH).map(value).collect();
         (rng(3), values)
     };
@@ -31,6 +32,7 @@ fn join_values(values: impl IntoIterator<Item = impl ToString>, separator: &str)
 }
 
 pub(super) fn encode_recordio(rows: &[(u64, Vec<f32>)]) -> Vec<u8> {
+    // Encodes a length-delimited protobuf field, with a two-byte varint length.
     let field = |number: u8, bytes: &[u8]| {
         [&[number << 3 | 2, bytes.len() as u8 | 128, (bytes.len() >> 7) as u8], bytes].concat()
     };
@@ -41,6 +43,7 @@ pub(super) fn encode_recordio(rows: &[(u64, Vec<f32>)]) -> Vec<u8> {
 
     let mut file = Vec::new();
     for (label, values) in rows {
+        // Map 1 holds the features, and map 2 holds the label.
         write_frame(&mut file, &[entry(1, values), entry(2, &[*label as f32])].concat());
     }
     file

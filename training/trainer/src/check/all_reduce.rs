@@ -103,10 +103,12 @@ pub(super) fn measure(gpu: Gpu, config: &AllReduceConfig) -> CheckResult {
         world.barrier()?;
         let started_at = Instant::now();
         run_all_reduce(buffer, TIMED_ITERATIONS)?;
+        // Divide by the rank count too, so that summing over the ranks gives the mean.
         let seconds =
             started_at.elapsed().as_secs_f64() / f64::from(TIMED_ITERATIONS * config.ranks);
 
         // All ranks get the same totals, so they all stop after the same size.
+        // The last value flags that the next size would take over a quarter of the free memory.
         let mut totals = [seconds, wrong_elements as f64, f64::from(2 * bytes > free_bytes / 4)];
         world.all_reduce(BufferMut::F64(&mut totals), ReduceOp::Sum)?;
         let [seconds, wrong_elements, short_of_memory] = totals;

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{CheckEvent, CheckResult, PRECISIONS, emit_event, supported_precisions};
 
-/// The smallest and largest matrix dimension. Even the largest keeps sums far below 2^24.
+/// The smallest and largest matrix dimension. Even with the largest, sums stay far below 2^24, so
+/// f32 holds them exactly.
 pub(crate) const MIN_SIDE: usize = 64;
 const MAX_SIDE: usize = 8192;
 /// Limits how many multiplications of one size are timed together.
@@ -41,8 +42,8 @@ impl MatmulBenchmark {
             Box::new(move || out.gpu().matmul([&left, &right], &out, false))
         }
 
-        // Use pseudorandom values from -8 to 7, because a GPU multiplies zeros with less power and
-        // thus at a higher clock.
+        // Use pseudorandom values from -8 to 7. Zeros would overstate the speed, because the GPU
+        // would draw less power and run at a higher clock.
         let value =
             |index: u64| ((index * index).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) as f32 - 8.0;
         let values: Vec<f32> = (0..(side * side) as u64).map(value).collect();
@@ -110,8 +111,8 @@ pub(super) fn measure(gpu: Gpu, time_budget: Duration) -> CheckResult {
             product.verify()?;
 
             spent_seconds += seconds * (repeats + 2.0);
-            // The next size takes 8 times as long and runs at least 3 times. Its two matrices each
-            // need 16 bytes per current element.
+            // Doubling the side makes a run 8 times as long, and each size runs at least 3 times
+            // (hence 24). The two f32 matrices then have 4 times as many elements (hence 32 bytes).
             if side == MAX_SIDE
                 || spent_seconds + 24.0 * seconds > time_budget
                 || 32 * side * side > free_bytes / 2

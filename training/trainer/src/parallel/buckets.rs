@@ -25,6 +25,7 @@ const MIN_STANDALONE_LEN: usize = 1 << 18;
 struct Bucket {
     /// The bucket is full once this block's gradients arrive.
     first_block: usize,
+    /// Sums this rank's completed lanes in a fixed tree order.
     fold: LaneFold<FlatSegments>,
     /// The gradients of the lane that is being computed.
     lane_gradients: FlatSegments,
@@ -117,7 +118,8 @@ impl GradientReducer for GradientBuckets {
         let mut gradients = FlatSegments::default();
         let mut total_time = Duration::ZERO;
         for bucket in &mut self.buckets {
-            // Sums that remain in the fold needed no other rank.
+            // The fold still holds sums only if this rank computed every lane, so that no exchange
+            // was needed.
             bucket.fold.finish().into_iter().for_each(|(_, sums)| gradients.extend(sums));
             for (ranges, pending) in bucket.reductions.drain(..) {
                 let (sums, time) = pending.wait()?;

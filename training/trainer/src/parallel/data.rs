@@ -1,9 +1,9 @@
 //! Deterministic data parallelism: which microbatches a rank computes, and how their sums are
 //! combined.
 //!
-//! Microbatches are grouped into L fixed lanes. Within a lane they are added one after another; the
-//! lanes are summed in one fixed binary tree. A rank computes whole lanes, so the bits do not depend
-//! on the number of ranks.
+//! Microbatches are grouped into a fixed number of *lanes*. Within a lane, microbatches are added
+//! one after another. The lanes are then summed in one fixed binary tree. A rank computes whole
+//! lanes, so the order of additions, and thus the rounding, does not depend on the number of ranks.
 
 use std::ops::Range;
 

@@ -1,10 +1,10 @@
 //! Exchanges between GPUs, over NCCL.
 //!
-//! The compute thread enqueues all exchanges on one stream, in program order (see
-//! [`super::sample_order`]). CUDA events synchronize them with the computation, so the host neither waits
-//! nor knows whether they succeeded. If any rank aborts, exchanges return garbage, even on ranks
-//! that have not learned of the abort. Results are therefore valid only after every rank has
-//! synchronized its GPU, passed [`NcclContext::check`], and notified the others.
+//! The compute thread enqueues all exchanges on one stream, in program order (see `order.rs`). CUDA
+//! events synchronize them with the computation, so the host neither waits nor knows whether they
+//! succeeded. If any rank aborts, exchanges return garbage, even on ranks that have not learned of
+//! the abort. Results are therefore valid only after every rank has synchronized its GPU, passed
+//! [`NcclContext::check`], and notified the others.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,11 +18,11 @@ use ops::FlatBuffer;
 
 use super::peers::Exchange;
 
-/// The longest time allowed without a completed exchange. Another rank may be compiling, or reading
-/// from a slow store.
+/// The longest time allowed without a completed exchange. It is generous because another rank may
+/// be compiling, or reading from a slow store.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// The NCCL state of one rank in one generation.
+/// The NCCL state of one rank. It is recreated whenever the job's ranks form a new process group.
 pub struct NcclContext {
     exchanges: Exchanges,
     gpu: Gpu,
@@ -33,7 +33,8 @@ pub struct NcclContext {
 pub struct NcclConnection {
     group: NcclGroup,
     gpu: Gpu,
-    /// Whether sums follow the lane tree's order. Otherwise NCCL picks the fastest order.
+    /// Whether sums follow the fixed order described in `data.rs`. Otherwise NCCL picks the fastest
+    /// order.
     is_ordered: bool,
     /// The start and end events of each gradient exchange in this step.
     timing_events: Mutex<Vec<(Event, Arc<Event>)>>,

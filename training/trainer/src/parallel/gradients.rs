@@ -14,7 +14,8 @@ use super::scatter::ShardedGradients;
 
 /// Sums one step's gradients across a data-parallel group.
 pub trait GradientReducer {
-    /// Takes one lane's complete gradients for a block, and starts the reduction if possible.
+    /// Takes a block's index and its gradients from one lane (a fixed group of microbatches).
+    /// Starts the reduction if possible.
     ///
     /// # Errors
     /// If the group breaks.

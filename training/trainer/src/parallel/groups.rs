@@ -26,8 +26,8 @@ pub struct ProcessGroups {
 }
 
 impl ProcessGroups {
-    /// Forms the groups. After each one, `on_abort` receives the abort handles of all groups formed
-    /// so far.
+    /// Forms the groups. After each group, `register_abort_handles` receives the abort handles of
+    /// all groups formed so far.
     ///
     /// # Errors
     /// If a rank cannot be reached.
@@ -35,9 +35,10 @@ impl ProcessGroups {
         mut world: impl Communicator + 'static,
         mesh: &Mesh,
         (table, device, nccl): (&ParamTable, &Device, Option<NcclContext>),
-        on_abort: impl Fn(Vec<AbortHandle>),
+        register_abort_handles: impl Fn(Vec<AbortHandle>),
     ) -> Result<Self, CollectiveError> {
         let mut handles = vec![world.abort_handle()];
+        // The axes are 0: data-parallel rank, 1: pipeline stage, 2: tensor-parallel rank.
         let coordinates_of = |rank: u32| {
             [
                 mesh.data_rank_and_stage(rank).0,
@@ -58,7 +59,7 @@ impl ProcessGroups {
             let ranks = (0..mesh.ranks()).filter(is_member).collect();
             let group = world.subgroup(&SubgroupSpec { name: name.to_owned(), ranks })?;
             handles.push(group.abort_handle());
-            on_abort(handles.clone());
+            register_abort_handles(handles.clone());
             PeerGroup::new(group, device, nccl.as_ref())
         };
 
@@ -89,7 +90,7 @@ impl ProcessGroups {
             stages = Some(StageLinks::new((coordinates[1], mesh.stages), links, link_handles));
         }
 
-        on_abort(handles);
+        register_abort_handles(handles);
         let tensor_group =
             TensorParallelGroup::new(tensor, (coordinates[2] as usize, mesh.tensor_size as usize));
         let world = PeerGroup::new(Box::new(world), device, nccl.as_ref())?;
@@ -115,8 +116,8 @@ impl ProcessGroups {
     }
 }
 
-/// Splits links into rounds in which each stage has at most one, because all ranks form groups
-/// simultaneously.
+/// Splits the links into rounds in which each stage has at most one link. Forming subgroups is a
+/// collective call, in which each rank joins only one group.
 fn schedule_link_rounds(links: Vec<(u32, u32)>) -> Vec<Vec<(u32, u32)>> {
     let mut rounds: Vec<Vec<(u32, u32)>> = Vec::new();
     for (from, to) in links {

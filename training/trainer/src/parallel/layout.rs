@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 /// A subset of the elements of the training state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateLayout {
-    /// The holder's index in its tensor group. Tensor-parallel ranks have the same ranges but
-    /// different elements in them.
+    /// The holder's tensor-parallel rank. All tensor-parallel ranks use the same ranges, but each
+    /// stores its own slice of the sharded matrices there.
     #[serde(rename = "tensor")]
     pub tensor_rank: u32,
     /// Ascending, non-adjacent ranges of the flat buffer.
@@ -56,6 +56,8 @@ impl StateLayout {
     /// Returns whether this rank is the first in its tensor group to hold these elements of a
     /// parameter.
     pub fn is_first_holder(&self, entry: &ParamEntry) -> bool {
+        // A sharded parameter has different elements on every rank. Any other parameter is
+        // replicated.
         self.tensor_rank == 0 || entry.ranks > 1
     }
 

@@ -15,7 +15,7 @@ use super::layout::StateLayout;
 use crate::error::TrainError;
 use crate::train::norm::NORM_BLOCK;
 
-/// Describes how one generation's ranks split the work and the state.
+/// Describes how the job's current ranks split the work and the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mesh {
     /// The data-parallel size: how many ranks run the same blocks on different samples.
@@ -28,7 +28,7 @@ pub struct Mesh {
     pub chunks: Vec<Range<usize>>,
     /// Selects which state is sharded within a data-parallel group; see [`ParallelConfig::zero`].
     pub zero_stage: u8,
-    /// See [`ParallelConfig::copies`].
+    /// Whether ranks back up each other's state; see [`ParallelConfig::copies`].
     pub keeps_backups: bool,
     /// The distance from a rank to the rank that holds its backup.
     backup_offset: u32,
@@ -108,7 +108,8 @@ impl Mesh {
         let ranks_on = |host: &String| hosts.iter().filter(|other| *other == host).count() as u32;
         let max_ranks_per_host = hosts.iter().map(ranks_on).max().unwrap_or(1);
         if max_ranks_per_host < self.ranks() {
-            // Ranks are numbered host by host.
+            // Ranks are numbered host by host, so this offset steps past all ranks of the same
+            // host.
             self.backup_offset = max_ranks_per_host;
             let mut holders: HashMap<(u32, u32, u32), HashSet<&String>> = HashMap::new();
             for (rank, host) in (0..).zip(hosts) {
@@ -225,8 +226,9 @@ impl Mesh {
     }
 }
 
-/// Returns the boundaries that split a block into `shards` shards. They are aligned to the gradient
-/// norm's blocks, so that sharding does not change the norm.
+/// Returns the boundaries that split a model block into `shards` shards. The gradient norm is
+/// summed in pieces of `NORM_BLOCK` elements. No boundary splits such a piece, so sharding does not
+/// change the norm.
 pub fn shard_edges(table: &ParamTable, block: usize, shards: u32) -> Vec<usize> {
     let range = table.block_range(block);
     if shards == 1 {

@@ -6,9 +6,11 @@
 //!
 //! Simulating the schedule yields that order. A message is timestamped with the end of its pass,
 //! for both sender and receiver. Exchanges inside a pass are timestamped with its start, on all
-//! ranks of the stage. Ranks with fewer microbatches follow a different simulation, but they
-//! synchronize with the others only during their first and last microbatch, whose passes are in
-//! block order in every schedule.
+//! ranks of the stage.
+//!
+//! Data-parallel ranks with fewer microbatches follow a different simulation. This is safe because
+//! they synchronize with the others only during their first and last microbatch. Every schedule
+//! runs those passes in block order.
 //!
 //! A *chunk* is a range of consecutive model blocks.
 
@@ -47,6 +49,7 @@ pub fn stage_tasks(
     let timeline = simulate(pipeline, &actions_by_stage, &SIMULATED_TIMES)
         .expect("the schedules have no circles");
 
+    // A message is (time, sending chunk, ID). Tied weights are sent at time 0.
     let weights_message =
         |&TiedParams { block, owner_chunk: from, user_chunk: to }: &TiedParams| {
             (
@@ -60,7 +63,7 @@ pub fn stage_tasks(
         for &(action, _, end) in actions {
             let chunk = pipeline.position(stage, action.run);
             let outgoing = outgoing_messages(pipeline, tied_params, action, chunk);
-            messages.extend(outgoing.into_iter().map(|label| (end, chunk, label)));
+            messages.extend(outgoing.into_iter().map(|message_id| (end, chunk, message_id)));
         }
     }
 
@@ -68,12 +71,13 @@ pub fn stage_tasks(
     // messages, then the pass. This keeps a message from waiting on a chain through all stages. The
     // stable sort breaks remaining ties identically on all stages.
     let mut timed_tasks = Vec::new();
-    for (time, chunk, label) in messages {
+    for (time, chunk, message_id) in messages {
         let from = chunk % pipeline.stages;
-        let to = label.chunk % pipeline.stages;
+        let to = message_id.chunk % pipeline.stages;
         let key = (time as u64, from.min(to) % 2);
-        timed_tasks.extend((from == own_stage).then_some((key, PipelineTask::Send(label))));
-        timed_tasks.extend((to == own_stage).then_some((key, PipelineTask::Receive(label, chunk))));
+        timed_tasks.extend((from == own_stage).then_some((key, PipelineTask::Send(message_id))));
+        timed_tasks
+            .extend((to == own_stage).then_some((key, PipelineTask::Receive(message_id, chunk))));
     }
 
     let passes = timeline.stages[own_stage].iter();
@@ -91,18 +95,19 @@ fn outgoing_messages(
     action: StageAction,
     chunk: usize,
 ) -> Vec<StageMessageId> {
-    let label = |kind, chunk| StageMessageId { kind, chunk, microbatch: action.microbatch };
+    let message_id = |kind, chunk| StageMessageId { kind, chunk, microbatch: action.microbatch };
     match action.pass {
         PassKind::Forward if chunk + 1 < pipeline.stages * pipeline.runs => {
-            vec![label(StageMessageKind::Output, chunk + 1)]
+            vec![message_id(StageMessageKind::Output, chunk + 1)]
         }
         PassKind::Backward | PassKind::BackwardInput => {
             let tied_gradients = tied_params.iter().filter(|tie| tie.user_chunk == chunk);
-            let tied_gradients = tied_gradients
-                .map(|tie| label(StageMessageKind::SharedGradient(tie.block), tie.owner_chunk));
+            let tied_gradients = tied_gradients.map(|tie| {
+                message_id(StageMessageKind::SharedGradient(tie.block), tie.owner_chunk)
+            });
             let input_gradient = chunk
                 .checked_sub(1)
-                .map(|previous_chunk| label(StageMessageKind::Gradient, previous_chunk));
+                .map(|previous_chunk| message_id(StageMessageKind::Gradient, previous_chunk));
             input_gradient.into_iter().chain(tied_gradients).collect()
         }
         PassKind::Forward | PassKind::BackwardWeights => Vec::new(),

@@ -14,8 +14,8 @@ use ops::{Device, FlatBuffer};
 
 use super::gpu::{EnqueuedExchange, NcclConnection, NcclContext};
 
-/// The maximum number of elements per message. Two ranks can send each other more than this
-/// simultaneously without blocking.
+/// The maximum number of elements per message. This is small enough that two ranks can send each
+/// other a message at the same time without blocking.
 const MAX_MESSAGE_LEN: usize = 1 << 20;
 
 /// The buffers that an exchange has filled.
@@ -26,7 +26,8 @@ type ExchangeResult = Result<Vec<FlatBuffer>, CollectiveError>;
 pub enum Exchange {
     /// Adds up the buffers of all ranks.
     Sum,
-    /// Sums all lanes (see `data.rs`). Takes one buffer for each of this rank's subtrees.
+    /// Sums all lanes (fixed groups of microbatches; see `data.rs`). Takes one partial sum for each
+    /// subtree of lanes that this rank computed.
     SumLanes(LaneTree, Vec<Subtree>),
     /// Concatenates the equal-length buffers of all ranks.
     Gather,

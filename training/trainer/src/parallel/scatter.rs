@@ -62,9 +62,9 @@ impl ShardedGradients {
             let end = lanes.end;
             for (lane, start) in lanes.zip((0..).step_by(padded_shard_len(edges))) {
                 let shard = incoming[0].view(start..start + shard_len);
-                // An even lane is held until the next one arrives, so copy it to avoid pinning the
-                // whole buffer. If the next lane is in this buffer too, a GPU sums both into new
-                // memory and needs no copy.
+                // The fold holds an even lane until the next lane arrives. A view would keep the
+                // whole receive buffer alive meanwhile, so copy the shard. A GPU needs no copy if
+                // the next lane is in this buffer too, because it sums both into new memory.
                 let needs_copy = lane % 2 == 0 && (lane + 1 == end || !shard.is_on_device());
                 fold.push(lane, if needs_copy { shard.deep_copy() } else { shard });
             }
@@ -74,8 +74,8 @@ impl ShardedGradients {
 }
 
 impl GradientReducer for ShardedGradients {
-    /// Sends each shard of the lane's gradients to its owner. Every rank has one lane per round;
-    /// lanes past the last are ignored.
+    /// Sends each shard of the lane's gradients to its owner. Every rank sends one lane per round.
+    /// In the last round, a rank with no lane left sends a duplicate, which the receivers ignore.
     fn push(
         &mut self,
         (block, gradient): (usize, FlatSegments),

@@ -5,8 +5,8 @@
 //! Each direction between two stages is a separate group. On the CPU, each group has its own
 //! thread, so a stage never waits for a send to be received. It waits only for its inputs, and
 //! since the schedules are acyclic, stages cannot deadlock. On a GPU, a send blocks all later
-//! exchanges, so both sides must follow [`super::sample_order`]. Message headers travel between hosts and
-//! never wait for a GPU.
+//! exchanges, so both sides must follow the order defined in `order.rs`. Message headers are sent
+//! from host memory and never wait for a GPU.
 
 use std::collections::HashMap;
 
@@ -123,11 +123,12 @@ impl StageLinks {
         let [rows, columns] = shape;
         let header = [kind_code, block, message_id.chunk, message_id.microbatch, rows, columns];
         let to = self.rank_in_link(message_id.chunk);
-        // If this fails, so does the next call.
+        // Ignore the result. If sending the header fails, sending the payload fails too.
         drop(
             link.queue()
                 .submit(move |link| link.send((&header.map(|number| number as i64)).into(), to)),
         );
+        // A swap with no receive lengths is a plain send.
         let pending_send = link
             .start_exchange(Exchange::Swap { to, from: to, lengths: Vec::new() }, vec![values])?;
 

@@ -18,7 +18,7 @@ use crate::state::TrainState;
 
 /// Gathers and caches weights during a step.
 pub struct BlockWeights {
-    /// The edges of each block's shards.
+    /// The boundaries of each block's shards in the flat parameter buffer.
     edges: Vec<Vec<usize>>,
     /// Which shard this rank holds.
     shard: usize,
@@ -84,6 +84,7 @@ impl BlockWeights {
         if let Some(received_params) = self.received_params.get(&block) {
             return Ok(received_params.clone());
         }
+        // Two boundaries mean a single shard, so this rank holds the whole block.
         if self.edges[block].len() == 2 {
             return Ok(self.local_shard(block, source.state));
         }

@@ -6,7 +6,7 @@ use collective::{CollectiveError, Communicator};
 
 /// How many characters of a digest appear in an error.
 const DIGEST_PREFIX_CHARS: usize = 16;
-/// Sent by a rank that holds a state.
+/// Sent by a rank that already holds training state.
 const HOLDS_STATE_FLAG: &str = "holds";
 
 /// A rank that differs from the others.
@@ -16,7 +16,7 @@ pub struct Disagreement {
     pub rank: Rank,
     /// Whether other ranks hold state trained on their data. If so, this rank is at fault and the
     /// job can continue without it.
-    pub is_joining: bool,
+    pub others_hold_state: bool,
     /// A description of the difference.
     pub message: String,
 }
@@ -54,7 +54,11 @@ pub fn check_agreement(
                     digest_prefix(expected)
                 );
                 let rank = Rank(u32::try_from(rank).unwrap_or(u32::MAX));
-                return Ok(Err(Disagreement { rank, is_joining: holder.is_some(), message }));
+                return Ok(Err(Disagreement {
+                    rank,
+                    others_hold_state: holder.is_some(),
+                    message,
+                }));
             }
         }
     }
@@ -86,8 +90,9 @@ mod tests {
 
         let mismatched = run_agreement(&[["d", "s"], ["d", "s"], ["e", "s"]], None);
         for outcome in &mismatched {
-            let Disagreement { rank, is_joining, message } = outcome.as_ref().expect_err("other");
-            assert_eq!((*rank, *is_joining), (Rank(2), false));
+            let Disagreement { rank, others_hold_state, message } =
+                outcome.as_ref().expect_err("other");
+            assert_eq!((*rank, *others_hold_state), (Rank(2), false));
             let text = "rank 2 has other training data than rank 0";
             assert!(message.starts_with(text), "{message}");
         }
@@ -100,8 +105,8 @@ mod tests {
     fn rank_with_state_is_the_reference_instead_of_rank_0() {
         let results = run_agreement(&[["e", "s"], ["d", "s"], ["d", "s"]], Some(1));
         for outcome in &results {
-            let Disagreement { rank, is_joining, .. } = outcome.as_ref().expect_err("other");
-            assert_eq!((*rank, *is_joining), (Rank(0), true));
+            let Disagreement { rank, others_hold_state, .. } = outcome.as_ref().expect_err("other");
+            assert_eq!((*rank, *others_hold_state), (Rank(0), true));
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Runs a process as a member of its *gang* (the job's ranks) across generations. In each
-//! generation it listens, connects to the others, agrees with them on the newest state, and trains.
-//! When the group breaks or pauses, it retains its state and waits for the next generation.
+//! Runs a process as a member of its *gang* (the job's ranks). A new *generation* starts each time
+//! the ranks form a process group. In each generation, the process listens, connects to the others,
+//! agrees with them on the newest state, and trains. When the group breaks or pauses, it retains
+//! its state and waits for the next generation.
 //!
 //! The state in memory is always complete: a step changes it only after all of its reductions have
 //! succeeded. When a group breaks, some members may have finished the current step and others not,
@@ -50,9 +51,9 @@ pub struct GangMember {
     pub tcp: TcpOptions,
     /// The job metadata written to checkpoint manifests.
     pub info: ManifestInfo,
-    /// The numeric fingerprint of this process.
+    /// Describes the hardware and versions that affect this process's bit-exact results.
     pub fingerprint: String,
-    /// A log of what the process was doing.
+    /// Records the *flight log*: this process's recent activities and collective operations.
     pub recorder: FlightRecorder,
 }
 
@@ -93,13 +94,13 @@ impl From<ControlError> for Interruption {
 
 impl GangMember {
     /// Trains in successive generations until the job is over for this process. `membership` is
-    /// `None` for a spare, which first waits to be assigned a rank.
+    /// `None` for a spare (a standby process), which first waits to be assigned a rank.
     pub fn run(
         &mut self,
         mut rank_state: RankState,
         membership: Option<Membership>,
     ) -> Result<TrainOutcome, TrainError> {
-        let mut next = match membership {
+        let mut next_membership = match membership {
             Some(membership) => membership,
             None => {
                 let fingerprint = self.fingerprint.clone();
@@ -111,22 +112,22 @@ impl GangMember {
 
         loop {
             let mut trainer = None;
-            let outcome = self.run_generation(&mut rank_state, &mut trainer, &next);
+            let outcome = self.run_generation(&mut rank_state, &mut trainer, &next_membership);
             let is_paused = matches!(outcome, Ok(TrainOutcome::Paused));
             // Close the group before reporting anything, because the next generation may start
             // immediately.
             drop(trainer);
 
-            next = match outcome {
+            next_membership = match outcome {
                 Ok(TrainOutcome::Paused) => {
                     self.control.report(&RankReport::Paused { step: rank_state.step() })?;
-                    self.wait_for_membership(Some(&next))?
+                    self.wait_for_membership(Some(&next_membership))?
                 }
                 Ok(end) => return Ok(end),
                 Err(Interruption::Superseded(membership)) => *membership,
                 Err(Interruption::Failed(error)) => return Err(*error),
                 Err(Interruption::Broken(error)) => {
-                    self.handle_broken_group(&rank_state, &next, &error)?
+                    self.handle_broken_group(&rank_state, &next_membership, &error)?
                 }
             };
 
@@ -135,9 +136,9 @@ impl GangMember {
             println!(
                 "generation {} is {status}; this process continues as {} of {} in generation {}{}",
                 self.recorder.snapshot().generation,
-                next.rank,
-                next.world_size,
-                next.generation,
+                next_membership.rank,
+                next_membership.world_size,
+                next_membership.generation,
                 rank_state
                     .state
                     .as_ref()
@@ -157,8 +158,8 @@ impl GangMember {
         self.control.report(&final_flight_log(&self.recorder, error))?;
 
         // If an order to regroup broke the group, there is nothing to report.
-        if let Some(next) = self.poll_newer_membership(membership) {
-            return Ok(next);
+        if let Some(next_membership) = self.poll_newer_membership(membership) {
+            return Ok(next_membership);
         }
 
         println!("the group broke: {error}");
@@ -186,7 +187,7 @@ impl GangMember {
         let mut mesh =
             Mesh::new(&rank_state.spec.parallel, &rank_state.table, membership.world_size)?;
         self.recorder.set_tag("agreeing on the state");
-        let SyncedState { state_source: origin, base } = synchronize_state(
+        let SyncedState { state_source, base } = synchronize_state(
             rank_state,
             &mut mesh,
             &mut communicator,
@@ -195,7 +196,7 @@ impl GangMember {
         )?;
         rank_state.load_frozen(&mesh, membership.rank.0)?;
         let step = rank_state.step();
-        if matches!(origin, StateSource::Members { .. }) && membership.rank == Rank(0) {
+        if matches!(state_source, StateSource::Members { .. }) && membership.rank == Rank(0) {
             println!(
                 "regrouped at step {} with {} ranks: connected in {:.0} ms, state ready in {:.0} ms",
                 step.0,
@@ -283,8 +284,8 @@ impl GangMember {
         let abort = listener.abort_handle();
         self.control.on_abort(move |reason| abort.abort(reason));
         // A regroup order may have arrived before the abort handler was installed.
-        if let Some(next) = self.poll_newer_membership(membership) {
-            return Err(Interruption::Superseded(Box::new(next)));
+        if let Some(next_membership) = self.poll_newer_membership(membership) {
+            return Err(Interruption::Superseded(Box::new(next_membership)));
         }
 
         let listen_address = listener.address();
@@ -341,7 +342,9 @@ impl GangMember {
         match check_agreement(&mut communicator, &inputs, rank_state.state.is_some())? {
             Ok(()) => Ok(communicator),
             // The other ranks retain their state and continue without the mismatched one.
-            Err(Disagreement { rank, is_joining: true, message }) if rank != membership.rank => {
+            Err(Disagreement { rank, others_hold_state: true, message })
+                if rank != membership.rank =>
+            {
                 let address = addresses.get(rank.0 as usize).copied().unwrap_or(listen_address);
                 let culprit = None;
                 Err(CollectiveError::PeerFailed { rank, address, culprit, message }.into())
@@ -373,8 +376,8 @@ impl GangMember {
             if let RankOrder::Regroup(order) = self.orders.next(ORDER_TIMEOUT)?
                 && membership.is_none_or(|membership| order.generation > membership.generation)
             {
-                let next: Membership = (*order).into();
-                return Ok(self.poll_newer_membership(&next).unwrap_or(next));
+                let next_membership: Membership = (*order).into();
+                return Ok(self.poll_newer_membership(&next_membership).unwrap_or(next_membership));
             }
         }
     }

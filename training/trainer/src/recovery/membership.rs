@@ -1,5 +1,6 @@
-//! A process's membership in one generation of a job's ranks. It comes first from the assignment,
-//! and later from regroup orders.
+//! A process's membership in one *generation* of a job. A new generation starts each time the ranks
+//! form a process group. The first membership comes from the process's assignment, and later ones
+//! from orders to regroup.
 
 use api::protocol::events::CheckpointInfo;
 use api::protocol::session::{Regroup, TrainAssignment};

@@ -36,10 +36,10 @@ pub struct RankState {
     pub last_step: u64,
     /// This rank's part of the training state. `None` before the first generation.
     pub state: Option<TrainState>,
-    /// A backup of another rank's part, if no third rank holds it.
+    /// A backup of another rank's part, kept when that part is not otherwise replicated.
     pub backup: Option<TrainState>,
-    /// The parts that this rank held before the mesh changed. Other ranks may need them until all
-    /// have received theirs.
+    /// The parts that this rank held before the state was redistributed. They are kept until every
+    /// rank has received its new part.
     pub previous_states: Vec<TrainState>,
     /// The gradients for the next update.
     pub update: PendingUpdate,

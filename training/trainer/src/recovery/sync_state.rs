@@ -1,5 +1,6 @@
-//! Synchronizes the training state before a generation's first step. Each rank gets its part from
-//! its own memory, from other ranks, from a checkpoint, or from the job's seed.
+//! Synchronizes the training state after the ranks form a new process group (a *generation*). Each
+//! rank publishes an *offer* that describes the state it holds. It then gets its part from its own
+//! memory, from other ranks, from a checkpoint, or from the job's seed.
 
 use api::fingerprint::{self, FingerprintChange};
 use api::protocol::control::ControlError;
@@ -65,7 +66,7 @@ pub fn synchronize_state(
         offers.push(offer);
     }
 
-    let checkpoint_step = membership.restore.as_ref().map(|fact| fact.step);
+    let checkpoint_step = membership.restore.as_ref().map(|checkpoint_info| checkpoint_info.step);
     let hosts: Vec<String> = offers.iter().map(|offer| offer.host.clone()).collect();
     *mesh = mesh.clone().with_hosts(&hosts);
     let target_layouts: Vec<Vec<StateLayout>> =
@@ -175,7 +176,8 @@ pub fn synchronize_state(
     for state in rank_state.state.iter_mut().chain(&mut rank_state.backup) {
         state.buffers_mut().into_iter().for_each(|buffer| buffer.move_to(&rank_state.device));
     }
-    // Sharded weights are gathered in f32, so a rounded copy would never be read.
+    // Keep a bf16 copy only of unsharded weights. Sharded weights are gathered in f32, so their
+    // copy would never be read.
     if let Some(state) = rank_state.state.as_mut().filter(|_| mesh.shards() == 1) {
         state.values.attach_bf16_copy();
     }
@@ -184,9 +186,10 @@ pub fn synchronize_state(
 
 /// Reads this rank's parts of a sharded checkpoint. `read` can read any rank's parts.
 ///
-/// The leader treats a rank with state as proof that the checkpoint is intact, and then blames the
-/// host of any rank that failed to read it. A rank therefore keeps its parts only if it can also
-/// read those that others found damaged.
+/// If any rank restores its state, the leader concludes that the checkpoint is intact, and blames
+/// the host of any rank that failed. With sharding, that could be wrong, because each rank reads
+/// different parts. A rank therefore succeeds only if it can also read the parts that other ranks
+/// found damaged.
 fn read_with_cross_check<T>(
     communicator: &mut dyn Communicator,
     read: impl Fn(Rank) -> Result<T, TrainError>,
@@ -235,12 +238,12 @@ fn read_state(
     checkpoints: CheckpointAccess<'_>,
 ) -> Result<(TrainState, Option<Manifest>), TrainError> {
     let mut state = TrainState::zeroed(layout, &rank_state.optimizer);
-    let Some(fact) = &membership.restore else { return Ok((state, None)) };
+    let Some(checkpoint_info) = &membership.restore else { return Ok((state, None)) };
 
-    let restore_error = |error| TrainError::restore(fact.step, error);
-    let mut restore =
-        CheckpointReader::with_store(checkpoints.0.clone(), fact).map_err(restore_error)?;
-    check_compatibility(rank_state, restore.manifest(), checkpoints.1, fact.step)?;
+    let restore_error = |error| TrainError::restore(checkpoint_info.step, error);
+    let mut restore = CheckpointReader::with_store(checkpoints.0.clone(), checkpoint_info)
+        .map_err(restore_error)?;
+    check_compatibility(rank_state, restore.manifest(), checkpoints.1, checkpoint_info.step)?;
     state.restore(&rank_state.table, &mut restore, membership.rank)?;
     Ok((state, Some(restore.manifest().clone())))
 }
@@ -300,6 +303,7 @@ fn transfer_state(
 
     for (index, state) in slots.into_iter().enumerate() {
         let replacement = match new_states.get_mut(index).map(Option::take) {
+            // The existing part already has the right step and layout.
             Some(None) => continue,
             replacement => replacement.flatten().map(|new_state| TrainState { step, ..new_state }),
         };
@@ -316,8 +320,9 @@ fn check_compatibility(
     info: &ManifestInfo,
     step: Step,
 ) -> Result<(), TrainError> {
-    // Only release ffd6ef9 had the threads in its fingerprints. Its digest includes the stop conditions, which may have
-    // changed since. `resume` cannot change the other settings.
+    // Skip the settings check for checkpoints from release ffd6ef9, the only one with `threads=` in
+    // its fingerprints. Its settings digest includes the stop conditions, which the user may have
+    // changed since. Skipping is safe because `resume` cannot change any other setting.
     let spec = &rank_state.spec;
     let base = rank_state.training.base();
     let has_legacy_digest = manifest.fingerprint.contains(" threads=")

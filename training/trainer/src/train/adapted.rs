@@ -14,7 +14,8 @@ use crate::channels::scratch_dir;
 use crate::error::TrainError;
 use crate::recovery::rank_state::RankState;
 
-/// Stores the model of a generation. Returns its key, hash and size, as [`CheckpointSaver::put_model`] does.
+/// Writes the combined model to the store. Returns its key, hash and size, as
+/// [`CheckpointSaver::put_model`] does.
 pub(super) fn write(
     rank_state: &RankState,
     generation: Generation,

@@ -41,6 +41,7 @@ impl MicrobatchLosses {
         rank: Rank,
         world_size: u32,
     ) -> Result<BadMicrobatches, CollectiveError> {
+        // After the two counts, each rank has a slot for its first bad microbatch (1-based, or 0).
         let mut counts = vec![0; 2 + world_size as usize];
         counts[0] = self.bad_count;
         counts[1] = self.total_count;

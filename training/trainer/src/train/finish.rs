@@ -16,13 +16,13 @@ impl Trainer {
     pub(super) fn save_and_stop(
         &mut self,
         rank_state: &RankState,
-        why: StopCause,
+        cause: StopCause,
     ) -> Result<TrainOutcome, TrainError> {
         self.save_and_report(rank_state)?;
         let step = rank_state.step();
         if self.is_rank_zero() {
             println!("stopped at step {}/{}", step.0, rank_state.last_step);
-            self.control.report(&RankReport::Stopped { step, cause: why })?;
+            self.control.report(&RankReport::Stopped { step, cause })?;
         }
 
         self.groups.world.lock().barrier()?;
@@ -42,6 +42,7 @@ impl Trainer {
         self.groups.world.lock().barrier()?;
         rank_state.backup = None;
 
+        // Of the ranks that hold the same part of the state, only the first supplies it.
         let holders = (0..self.mesh.ranks()).filter(|rank| self.mesh.replica(*rank).0 == 0);
         let holders: Vec<_> =
             holders.map(|rank| (Rank(rank), self.mesh.layout(&rank_state.table, rank))).collect();
@@ -104,7 +105,7 @@ impl Trainer {
             let step = state.step;
             let metrics = rank_state.progress.metrics.clone();
             let samples = learner_model.is_none().then_some(rank_state.progress.samples);
-            let fact = ModelArtifact {
+            let artifact = ModelArtifact {
                 key,
                 sha256,
                 bytes,
@@ -120,11 +121,12 @@ impl Trainer {
                 );
             }
             self.warn_if_loss_rose(rank_state)?;
-            println!("model written: sha256 {} ({} bytes)", fact.sha256, fact.bytes);
-            self.control.report(&RankReport::Finished(fact))?;
+            println!("model written: sha256 {} ({} bytes)", artifact.sha256, artifact.bytes);
+            self.control.report(&RankReport::Finished(artifact))?;
         }
 
-        // All ranks wait until the model is written, so that all fail if rank 0 fails.
+        // The other ranks serve rank 0's parameter requests here, until rank 0 arrives and requests
+        // nothing. All ranks thus wait until the model is written, and all fail if rank 0 fails.
         while self.gather_param(rank_state, &holders, None)?.is_some() {}
         self.groups.world.lock().barrier()?;
         saver.finish()?;
@@ -163,6 +165,7 @@ impl Trainer {
             return Err(missing_state_error());
         };
         let mut communicator = self.groups.world.lock();
+        // An index past the last entry means that there are no more requests.
         let mut index = [requested_entry.unwrap_or(table.entries.len()) as i64];
         if holders.len() > 1 {
             communicator.broadcast((&mut index).into(), Rank(0))?;
@@ -202,8 +205,8 @@ impl Trainer {
         self.report_busy("the last save")?;
         self.checkpoints.raise_priority()?;
         self.stage_checkpoint(rank_state)?;
-        for fact in self.checkpoints.flush(&mut *self.groups.world.lock())? {
-            self.control.report(&RankReport::Checkpoint(fact))?;
+        for checkpoint_info in self.checkpoints.flush(&mut *self.groups.world.lock())? {
+            self.control.report(&RankReport::Checkpoint(checkpoint_info))?;
         }
         Ok(())
     }

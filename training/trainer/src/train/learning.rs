@@ -14,7 +14,7 @@ use super::{Trainer, missing_state_error};
 use crate::error::TrainError;
 use crate::recovery::rank_state::RankState;
 
-/// A step can take less time than reporting it, so at most one step per interval is reported.
+/// A step can take less time than sending its report, so at most one step per interval is reported.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Shortest time between checkpoints, unless the job has changed `checkpoint.every_steps`.
 const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);

@@ -107,8 +107,8 @@ fn tree_sum(sums: &[f64]) -> f64 {
         [] => 0.0,
         [one] => *one,
         _ => {
-            let (gpu_gradients, right) = sums.split_at(sums.len().next_power_of_two() / 2);
-            tree_sum(gpu_gradients) + tree_sum(right)
+            let (left, right) = sums.split_at(sums.len().next_power_of_two() / 2);
+            tree_sum(left) + tree_sum(right)
         }
     }
 }

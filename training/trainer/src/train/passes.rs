@@ -87,6 +87,7 @@ impl Trainer {
             work_items.into_iter().zip(sums).filter_map(contributing).unzip();
 
         let (sums, extra) = PendingLossSums::read(&sums, extra);
+        // With nothing to download, the read did not wait for the GPU.
         if sums.is_empty() && extra.is_empty() {
             device.gpu().inspect(|gpu| gpu.wait());
         }
@@ -94,7 +95,8 @@ impl Trainer {
         Ok((work_items.into_iter().zip(sums).collect(), extra))
     }
 
-    /// Returns the step's loss sums across all ranks, followed by the sample ledger's sums.
+    /// Returns the step's loss sums across all ranks. They are followed by the sample counts and
+    /// hashes with which `samples.rs` verifies each epoch.
     pub(super) fn reduce_step_sums(
         &mut self,
         microbatch_sums: &MicrobatchSums,
@@ -143,6 +145,8 @@ impl Trainer {
             }
         }
 
+        // Use a separate weight cache, so that validation does not disturb training's prefetch
+        // order.
         let mut weights = BlockWeights::new(&self.mesh, &rank_state.table, self.membership.rank.0);
         std::mem::swap(&mut weights, &mut self.weights);
         let microbatch_sums = self.run_passes(rank_state, &work_items, None, &mut 0.0);
@@ -248,7 +252,7 @@ impl Trainer {
         }
 
         let mut microbatch_sums = passes.finish()?;
-        // All ranks of a tensor group have the same loss.
+        // All tensor-parallel ranks compute the same loss, so count it only on the first.
         microbatch_sums.retain(|_, _| self.mesh.tensor_rank(rank) == 0);
         Ok((0..work_items.len()).map(|work| microbatch_sums.remove(&work)).collect())
     }

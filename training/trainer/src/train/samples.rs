@@ -2,10 +2,11 @@
 //! fail or are replaced.
 //!
 //! Each rank counts and hashes samples at the point where it feeds them to the model. The sums go
-//! through the same reduction as the loss, so samples from a discarded step do not count. Hashes
-//! are added, so neither order nor rank matters, and they have 32 bits, so a step's sum is exact in
-//! an `f64`. A complete epoch's sum must equal the sum over all samples. If one sample is missing
-//! and another is duplicated, the check misses it with probability 2⁻³².
+//! through the same reduction as the loss, so samples from a discarded step do not count.
+//!
+//! Hashes are added, so neither order nor rank matters. Each hash has 32 bits, which keeps a step's
+//! sum exact in an `f64`. A complete epoch's sum must equal the sum over all samples. If one sample
+//! is missing and another is duplicated, the check misses it with probability 2⁻³².
 
 use std::ops::RangeInclusive;
 

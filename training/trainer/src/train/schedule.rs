@@ -1,6 +1,6 @@
 //! Learning rate schedules: linear warm-up, then a constant rate, or linear or cosine decay. The
-//! rate is a pure function of the step, so a resumed job continues exactly. The cosine is computed
-//! in Rust, because the system's could differ in the last bit between hosts.
+//! rate is a pure function of the step, so a resumed job continues exactly. The cosine comes from
+//! the `libm` crate, because the system's math library could round differently on different hosts.
 
 use std::f64::consts::PI;
 

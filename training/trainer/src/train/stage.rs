@@ -147,9 +147,10 @@ impl<'a> StagePasses<'a> {
         Ok(())
     }
 
-    /// Runs the backward pass for an earlier training forward pass. `completed_lane` is the lane
-    /// whose gradients it completes. With `defers_weight_gradients`, those are left for
-    /// [`StagePasses::add_deferred_gradients`], unless other stages need them.
+    /// Runs the backward pass for an earlier training forward pass. `completed_lane` is set if this
+    /// is a lane's last microbatch. With `defers_weight_gradients`, the weight gradients are left
+    /// for [`StagePasses::add_deferred_gradients`], unless the chunk shares tied weights with
+    /// another stage.
     pub(super) fn backward(
         &mut self,
         (chunk, microbatch): PassId,
@@ -170,7 +171,8 @@ impl<'a> StagePasses<'a> {
         let model = &self.rank_state.problem().model;
         let table = &self.rank_state.table;
         let tied_params = self.tied_params.clone();
-        // Add the later block's gradient first, matching the order on a single rank.
+        // For tied weights, first add the gradient from the later stage that uses them. A single
+        // rank adds in this order too, so the result is bit-identical.
         for TiedParams { block, user_chunk: to, .. } in
             tied_params.iter().copied().filter(|tie| tie.owner_chunk == chunk)
         {

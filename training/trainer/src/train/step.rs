@@ -1,7 +1,8 @@
 //! One optimiser step.
 //!
-//! On a GPU, everything up to the gradient's norm is only enqueued. Then the host waits, once, and downloads the losses
-//! and the norm together. It agrees with the other ranks, and enqueues the update.
+//! On a GPU, all work up to the gradient norm is enqueued without waiting. The host then waits
+//! once, and downloads the losses and the norm together. It combines these with the other ranks'
+//! values, and enqueues the update.
 
 use std::time::Instant;
 
@@ -42,6 +43,7 @@ impl Trainer {
             count: global_batch,
         };
         let (sums, norm) = self.compute_sums_and_norm(rank_state, step, step_samples, &mut time)?;
+        // The sums are: 0 loss, 1 targets, 2 samples, 3 tokens, 4 correct predictions.
         let target_count = sums[1].max(1.0);
         let loss = loss_and_accuracy(&sums)[0];
         let norm = norm / target_count;
@@ -62,9 +64,9 @@ impl Trainer {
                 let step = Step(step + 1);
                 self.control.report(&RankReport::Points(Evaluation { step, metrics }))?;
             }
-            let origin = self.find_bad_microbatches(&step_samples)?;
+            let bad_microbatches = self.find_bad_microbatches(&step_samples)?;
             rank_state.progress.samples = tally;
-            self.skip_step(rank_state, quantity, bad_value, origin)?;
+            self.skip_step(rank_state, quantity, bad_value, bad_microbatches)?;
             return Ok(None);
         }
 
@@ -135,9 +137,10 @@ impl Trainer {
             reduce_end.seconds_since(&compute_end) + all_reduce_start.elapsed().as_secs_f64();
         time.communication_mean = self.mean_wait_seconds;
         self.wait_micros = (time.communication * 1e6) as i64;
-        // Normalize per lane, because ranks may have different numbers of lanes.
+        // Report the time per lane (fixed group of microbatches), because ranks may have different
+        // numbers of lanes.
         let compute_seconds = (compute_end.seconds_since(&compute_start) - time.data).max(0.0);
-        self.microbatch_micros =
+        self.lane_compute_micros =
             (compute_seconds / self.lanes.assigned_lanes().len() as f64 * 1e6) as i64;
         Ok((sums, norm))
     }
@@ -179,6 +182,7 @@ impl Trainer {
         mut sums: Vec<f64>,
     ) -> Result<f64, TrainError> {
         if self.mesh.is_sharded() {
+            // Several ranks may hold the same shard. Count it only on the first.
             if self.mesh.replica(self.membership.rank.0).0 > 0 {
                 sums.fill(0.0);
             }
@@ -194,12 +198,12 @@ impl Trainer {
         step_samples: &StepSamples,
     ) -> Result<BadMicrobatches, TrainError> {
         let Membership { rank, world_size, .. } = self.membership;
-        let mut origin =
+        let mut bad_microbatches =
             self.losses.gather_bad_microbatches(self.groups.world.queue(), rank, world_size)?;
-        if let Some((_, microbatch)) = origin.first_bad {
-            origin.samples = self.draw_samples(step_samples, microbatch).1;
+        if let Some((_, microbatch)) = bad_microbatches.first_bad {
+            bad_microbatches.samples = self.draw_samples(step_samples, microbatch).1;
         }
-        Ok(origin)
+        Ok(bad_microbatches)
     }
 
     /// Skips the step's update if the job allows it, and fails otherwise. Every rank has the same
@@ -209,7 +213,7 @@ impl Trainer {
         rank_state: &mut RankState,
         quantity: &'static str,
         value: f64,
-        origin: BadMicrobatches,
+        bad_microbatches: BadMicrobatches,
     ) -> Result<(), TrainError> {
         let step = rank_state.step().0 + 1;
         let stop = &rank_state.spec.stop;
@@ -217,9 +221,15 @@ impl Trainer {
         if stop.divergence == DivergencePolicy::Stop
             || progress.skipped_steps >= stop.max_skips.get()
         {
-            let origin = Box::new(origin);
+            let bad_microbatches = Box::new(bad_microbatches);
             let skipped = progress.skipped_steps;
-            return Err(TrainError::Diverged { step, what: quantity, value, origin, skipped });
+            return Err(TrainError::Diverged {
+                step,
+                what: quantity,
+                value,
+                origin: bad_microbatches,
+                skipped,
+            });
         }
 
         progress.skipped_steps += 1;
@@ -227,7 +237,7 @@ impl Trainer {
         rank_state.apply_update(None);
         if self.is_rank_zero() {
             println!(
-                "step {step}/{} skipped: the {quantity} is {value}{origin}",
+                "step {step}/{} skipped: the {quantity} is {value}{bad_microbatches}",
                 rank_state.last_step
             );
         }

@@ -1,5 +1,5 @@
-//! Evicts cache entries in the background. Jobs and other programs also fill the disk, and a worker
-//! with a full disk gets no new task that would trigger an eviction.
+//! Evicts cache entries in the background. Eviction at task start is not enough: jobs and other
+//! programs also fill the disk, and a worker with a full disk gets no new tasks.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -89,15 +89,16 @@ fn project_folders(worker_folder: &Path) -> impl Iterator<Item = PathBuf> {
     projects.into_iter().flatten().flatten().map(|project| project.path())
 }
 
-/// Evicts from a project's home folder as the project's user, because that user can put symlinks
-/// anywhere in it.
+/// Evicts cache entries from a project's home folder, acting as the project's user. That user can
+/// put symlinks anywhere in the folder, which must not be followed with the worker's permissions.
 fn evict_from_home(home: &Path, bytes: u64) -> io::Result<bool> {
     // Open the folder first, because the user cannot enter its parents.
     let home_handle = File::open(home)?;
     let owner = home_handle.metadata()?;
 
     let eviction_thread = thread::Builder::new().spawn(move || {
-        // These calls affect only this thread. They report no error, so a second one reads the result.
+        // These calls affect only this thread. They report no error but return the previous id, so
+        // a second `setfsuid` shows whether the first worked.
         setfsgid(owner.gid().into());
         setfsuid(owner.uid().into());
         let has_switched_user = setfsuid(owner.uid().into()).as_raw() == owner.uid();

@@ -2,8 +2,9 @@
 //! they can safely be emptied.
 //!
 //! uv neither flushes nor verifies its cache, and reuses a damaged file even after `--refresh`. A
-//! marker with the boot id therefore exists while the folder may hold unflushed files. If a marker
-//! from another boot is found, the whole folder is emptied.
+//! marker file, named after the boot id, therefore exists while the folder may hold unflushed
+//! files. A marker from another boot means that the host may have crashed before the flush, so the
+//! whole folder is emptied.
 
 use std::fs::{self, File};
 use std::io;
@@ -94,6 +95,7 @@ impl DownloadCache {
         }
 
         syncfs(File::open(&self.0)?)?;
+        // Only markers remain. Remove them now that the deletions are on disk.
         self.contents()?.iter().try_for_each(fs::remove_file)
     }
 

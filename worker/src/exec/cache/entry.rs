@@ -100,8 +100,8 @@ impl CacheEntry {
         create_lock_file(&self.lock_path)
     }
 
-    /// Returns whether `lock` is still the file at the lock path. After an eviction, other
-    /// processes lock a new file.
+    /// Returns whether `lock` is still the file at the lock path. An eviction deletes that file, so
+    /// a lock on it no longer excludes other processes.
     pub(super) fn is_current_lock(&self, lock: &File) -> bool {
         match (lock.metadata(), self.lock_path.metadata()) {
             (Ok(open_metadata), Ok(path_metadata)) => {
@@ -155,7 +155,8 @@ impl CacheEntry {
     }
 }
 
-/// NFS needs read access for a shared lock, and write access for an exclusive one.
+/// Opens or creates a lock file for reading and writing. NFS needs read access for a shared lock,
+/// and write access for an exclusive one.
 pub(super) fn create_lock_file(path: &Path) -> io::Result<File> {
     fs::create_dir_all(path.with_file_name(""))?;
     File::options().read(true).write(true).create(true).truncate(false).open(path)

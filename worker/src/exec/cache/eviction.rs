@@ -20,6 +20,7 @@ pub(super) const CACHE_KINDS: [&str; 6] =
     [ENVIRONMENTS, EXTRA_PACKAGES, "modules", "images", "models", "builds"];
 /// Thousands of tiny entries would slow down every installation.
 const MAX_UNUSED_ENTRIES_PER_KIND: usize = 32;
+/// Caps the *reserve*: the disk space that the caches leave free for checkpoints and logs.
 const MAX_RESERVE_BYTES: u64 = 5 << 30;
 /// An entry used this recently is not evicted merely to restore the reserve.
 const RECENT_USE_WINDOW: Duration = Duration::from_secs(600);
@@ -128,8 +129,8 @@ impl CacheRoot {
         self.evict_matching(path, bytes, |_| true)
     }
 
-    /// Evicts entries until `path`'s disk has its reserve free. Recent entries are kept unless the
-    /// disk is almost full, or two jobs would keep evicting each other's.
+    /// Evicts entries until `path`'s disk has its reserve free. Recently used entries are kept
+    /// unless the disk is almost full. Otherwise two jobs would keep evicting each other's entries.
     pub(super) fn restore_reserve(&self, path: &Path) {
         let is_old = |time: SystemTime| time.elapsed().is_ok_and(|age| age > RECENT_USE_WINDOW);
         let space = DiskSpace::measure(path);
@@ -172,7 +173,8 @@ impl CacheRoot {
             }
         }
 
-        // Each kind's folder can be a symlink to a larger disk.
+        // The caches may span several disks, because each kind's folder can be a symlink. Count
+        // each disk once.
         let mut disks = Vec::from(CACHE_KINDS.map(|kind| self.0.join(kind)));
         disks.sort_by_cached_key(|path| device_of(path));
         disks.dedup_by_key(|path| device_of(path));
@@ -223,8 +225,8 @@ impl CacheRoot {
         }
         candidates.sort_by_cached_key(|candidate| (candidate.is_in_use(), candidate.last_use()));
 
-        // Environments are hard links into uv's cache, so evict that cache first or deleting them
-        // frees nothing.
+        // An environment's files are hard links into uv's cache, so deleting it frees nothing while
+        // that cache exists. Move uv's cache before the first environment.
         let uv_folder = self.0.join(ENVIRONMENTS).join(UV_DOWNLOADS);
         let uv_index = candidates.iter().position(|it| it.folder() == uv_folder && !it.is_in_use());
         let first_environment = candidates

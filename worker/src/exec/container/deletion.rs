@@ -18,7 +18,7 @@ pub(crate) fn force_remove_dir(folder: &Path) -> io::Result<()> {
 }
 
 /// Gives the owner full access to every folder in a tree. Programs create read-only folders, and
-/// the kernel leaves one behind that even its owner cannot read.
+/// overlayfs leaves a work folder behind that even its owner cannot read.
 fn grant_owner_access(folder: &Path) {
     let _ = fs::set_permissions(folder, Permissions::from_mode(0o700));
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {

@@ -17,16 +17,16 @@ use super::mounts::OverlayMount;
 /// A channel within both limits is copied, which takes a fraction of a second.
 const MAX_COPIED_BYTES: u64 = 64 << 20;
 const MAX_COPIED_FILES: usize = 2_000;
-/// The search for symlinks gives up after this many files without one. Datasets made of symlinks
-/// (git-annex, the Hugging Face cache) have one sooner.
+/// The search for symlinks gives up if none of the first this many files is a symlink. Datasets
+/// made of symlinks (git-annex, the Hugging Face cache) reveal a symlink well before that.
 const MAX_FILES_BEFORE_SYMLINK: usize = 10_000;
 
 /// Writes all files listed in $0 to the pipe $1_0, then to $1_1 and so on. $1_0 already exists, and
 /// each pipe is closed only after the next has been created.
 ///
-/// If a file is unreadable, the script writes the reason to $2 and aborts the job ($PPID), which
-/// would otherwise treat partial data as complete. Stop signals are ignored because the job may
-/// still read while it shuts down.
+/// If a file is unreadable (`xargs` exits with 123), the script writes the reason to $2 and aborts
+/// the job ($PPID), which would otherwise treat partial data as complete. Stop signals are ignored
+/// because the job may still read while it shuts down.
 const PIPE_WRITER_SCRIPT: &str = r#"
 trap "" TERM INT
 n=0
@@ -135,18 +135,22 @@ impl DataChannel<'_> {
         fs::create_dir_all(&self.destination)?;
         let root = self.root();
         let is_folder = self.source.is_dir();
-        let layer = |source: &Path| {
+        let overlay_of = |source: &Path| {
             OverlayMount::new(source, self.destination.clone(), self.changes_dir.clone())
         };
-        let whole_folder_layer = || {
-            Ok(Some(OverlayMount { retargeted_links: find_escaping_links(root), ..layer(root) }))
+        let whole_folder_overlay = || {
+            Ok(Some(OverlayMount {
+                retargeted_links: find_escaping_links(root),
+                ..overlay_of(root)
+            }))
         };
 
         let can_mount_whole = is_folder && self.shard.is_none() && !must_copy;
         let (shard_entries, other_entries) =
             match self.list_entries(if can_mount_whole { MAX_COPIED_FILES } else { usize::MAX }) {
-                // Unreadable files are not fatal, since the job may not need them.
-                Err(_) if can_mount_whole => return whole_folder_layer(),
+                // The folder has too many files to copy, or some are unreadable. Mount it either
+                // way, since the job may not need the unreadable ones.
+                Err(_) if can_mount_whole => return whole_folder_overlay(),
                 entries => self.split_by_shard(entries?),
             };
 
@@ -169,23 +173,24 @@ impl DataChannel<'_> {
             return copy_entries(root, &files, &self.destination).map(|()| None);
         }
         if can_mount_whole {
-            return whole_folder_layer();
+            return whole_folder_overlay();
         }
         if is_folder {
             let hidden_paths = paths_to_hide(&files, &to_paths(&other_entries));
             return Ok(Some(OverlayMount {
                 hidden_paths,
                 visible_files: Some(files),
-                ..layer(root)
+                ..overlay_of(root)
             }));
         }
 
-        // A mount needs a folder with only this file.
+        // The source is a single large file. An overlay needs a folder, so hard-link the file into
+        // an empty one.
         let folder = self.changes_dir.join("lower");
         fs::create_dir_all(&folder)?;
         let name = self.source.file_name().unwrap_or_default();
         match fs::hard_link(self.source.canonicalize()?, folder.join(name)) {
-            Ok(()) => Ok(Some(layer(&folder))),
+            Ok(()) => Ok(Some(overlay_of(&folder))),
             Err(_) => copy_entries(root, &files, &self.destination).map(|()| None),
         }
     }

@@ -69,8 +69,8 @@ impl OverlayMount {
             fs::create_dir_all(path.parent().unwrap_or(&path)).map(|()| path)
         };
 
-        // The user's folder may contain the cluster's. Hide it, or a directory walk would reach
-        // this mount again.
+        // The user's folder may contain the cluster's data folder, and thus this very mount. Hide
+        // the cluster's folder, or a directory walk would reach the mount again.
         let source = self.source.canonicalize()?;
         let folder = spec.folder.canonicalize()?;
         let cluster_dir =

@@ -11,7 +11,8 @@ use serde_json::Value;
 use super::OPT_ML;
 use crate::exec::namespace::mounts_in;
 
-/// The folders that package managers change. A job that installs something must not install it for the host.
+/// The folders that package managers change. They stay private, so that a job's installations do
+/// not affect the host.
 const SOFTWARE_DIRS: [&str; 13] = [
     "/",
     "/bin",
@@ -49,6 +50,7 @@ pub(super) fn host_folders(private_dirs: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
     };
 
     let mut folders = mounts_in(Path::new("/"));
+    // A folder that contains `bin` is treated as installed software rather than data.
     folders.retain(|mount_point| {
         !is_system_dir(mount_point) || mount_point.is_dir() && !mount_point.join("bin").exists()
     });

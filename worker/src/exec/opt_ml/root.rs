@@ -30,6 +30,7 @@ fn expects_root(script: &str) -> bool {
     let code = code.replace('\'', "\"").replace("(path=", "(");
     let contains_any = |patterns: &[&str]| patterns.iter().any(|pattern| code.contains(pattern));
     contains_any(&["extractall(\"..\"", "extractall(\"../\""])
+        // Exclude scripts whose paths show that they expect to start in `/opt/ml/code`.
         && !contains_any(&["../processing", "\"..\",\"processing", "/opt/ml/code"])
 }
 

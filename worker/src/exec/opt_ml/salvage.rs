@@ -28,8 +28,8 @@ pub(super) fn salvage_files(overlays_dir: &Path, salvage_dir: &Path) -> Option<S
     let files = find_written_files(overlays_dir);
     let names = summarize_paths(files.keys())?;
 
-    // Files owned by a project's user are not moved: that user could point symlinks at other files,
-    // and has a disk limit.
+    // Move the files only if the worker's user owns them. A project's user could redirect the move
+    // with symlinks. That user also has a disk limit.
     let retention_note = match (owner == geteuid().as_raw()).then(|| move_all(&files, salvage_dir))
     {
         Some(Ok(())) => {
@@ -85,8 +85,10 @@ fn find_written_files(overlays_dir: &Path) -> BTreeMap<PathBuf, PathBuf> {
     let mut files = BTreeMap::new();
     for overlay_dir in read_entries(overlays_dir).map(|it| it.path()) {
         let upper_dir = upper_dir(&overlay_dir);
+        // The symlink `temporary` or `path` names the folder that the overlay covered.
         if let Ok(folder) = fs::read_link(overlay_dir.join("temporary")) {
-            // A subfolder that also exists on the host may be a user's project.
+            // In a temporary folder, keep only files under a path that the request names, or in a
+            // subfolder that also exists on the host. Such a subfolder may be a user's project.
             let may_be_result = |path: &PathBuf| {
                 path.iter().next().is_some_and(|top_level| folder.join(top_level).is_dir())
                     || request_paths.iter().any(|request_path| {
@@ -101,8 +103,8 @@ fn find_written_files(overlays_dir: &Path) -> BTreeMap<PathBuf, PathBuf> {
                 list_files(&upper_dir).iter().map(|path| (folder.join(path), upper_dir.join(path))),
             );
 
-            // The `own` folder also holds copies of host files, and empty files that served as
-            // mount points.
+            // `own` is the private folder used where no overlay was possible. Skip its unchanged
+            // copies of host files, and the empty files that served as mount points.
             let private_dir = overlay_dir.join("own");
             let rebuilt_files = list_files(&private_dir)
                 .into_iter()

@@ -85,8 +85,8 @@ pub(super) fn isolate_host_folders(
         HOME_VARIABLES.iter().filter_map(|name| Some((*name, dir_from_variable(name)?))),
     );
     if !can_mount {
-        // Mirror each home at a new path, so that absolute paths such as the cluster's still
-        // resolve as before.
+        // Without mounts, give the job new home folders filled with symlinks to the original
+        // entries. Absolute paths, such as the cluster's folders, still resolve as before.
         for (name, home) in homes {
             let private_dir = changes_dir.join(name);
             fs::create_dir_all(&private_dir)?;
@@ -383,8 +383,9 @@ fn precreate_foreign_dirs(folder: &Path, upper: &Path, depth: u32) {
     }
 }
 
-/// Returns the folders that host processes created with `mkdtemp`. A job only knows such a name if
-/// it is meant to exchange files there.
+/// Returns the folders that host processes created with `mkdtemp`, recognized by mode 0700. These
+/// stay shared: their names are random, so a job knows such a name only if it is meant to exchange
+/// files there.
 fn find_mkdtemp_dirs(temp_dirs: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
     let is_private = |metadata: fs::Metadata| metadata.is_dir() && metadata.mode() & 0o777 == 0o700;
     let candidates = temp_dirs.iter().flat_map(|it| read_entries(it));

@@ -207,6 +207,7 @@ fn build_training_env(
         ("is_smddpmprun_installed", false.into()),
         ("is_smddprun_installed", false.into()),
         ("job_name", inputs.job_name.into()),
+        // 20 is Python's `logging.INFO`.
         ("log_level", toolkit_value_or("sagemaker_container_log_level", 20.into())),
         ("master_hostname", hosts[0].clone()),
         ("model_dir", absolute_path("model")),

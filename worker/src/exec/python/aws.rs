@@ -10,9 +10,9 @@
 //! imports.py        legacy; still hashed, so that the environments of stored models keep their names
 //! ```
 //!
-//! Only requirements.txt is required. Its comments can list the Python versions that support the
-//! package versions in the image's name (`preferred-python`), and the packages whose versions
-//! differ on other Pythons (`preferred-for`).
+//! Only requirements.txt is required. Its comments can hold two settings. `preferred-python` lists
+//! the Python versions on which the image's original package versions can be installed.
+//! `preferred-for` lists the packages that get other versions on any other Python.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -92,11 +92,11 @@ impl AwsImage {
                 environment,
                 &write_install_args(&toolkits, &scratch_dir.join("aws"))?,
             );
-            // The toolkits' only C code changes the host name for MPI. Skip it, so that no compiler
-            // is needed.
+            // The toolkits' only C code changes the host name for MPI. Replace the compiler and
+            // linker with `true`, which does nothing, so that no compiler is needed.
             install.arg("--no-deps").env("CC", "true").env("LDSHARED", "true");
-            // uv caches builds per config setting, so this build is not reused for other
-            // environments.
+            // uv caches builds per config setting. This dummy setting keeps other environments from
+            // reusing the incomplete build.
             install.arg("--config-setting=cohort=no-compiler");
             if let Err(problem) = run(install) {
                 eprintln!("cluster: scripts cannot import the toolkits of AWS: {problem}");
@@ -232,11 +232,11 @@ fn read_user_packages(folder: &Path, path_context: &PathContext) -> io::Result<R
         } else if name != "setup.py" {
             list = RequirementsList::read(&path, &path_context)?;
         } else if list.lines().all(|line| line.path() != Some(&path_context.working_dir)) {
-            let (before, after) = Default::default();
+            let (prefix, suffix) = Default::default();
             list.requirements.push(RequirementLine::Local {
-                prefix: before,
+                prefix,
                 path: path_context.working_dir.clone(),
-                suffix: after,
+                suffix,
             });
         }
     }

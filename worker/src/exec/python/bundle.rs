@@ -21,9 +21,11 @@ const CONSTRAINTS_FILE: &str = "cohort-constraints.txt";
 /// The folder that receives the local packages.
 const LOCAL_PACKAGES_DIR: &str = "local";
 
-/// Writes the requirements to `destination`, a folder in the model, as one file without includes
-/// plus the local packages as wheels. A `/./` in `file` marks the end of the command's working
-/// directory.
+/// Writes the requirements to `destination`, a folder in the model. Included files are merged into
+/// one file, and local packages are stored as wheels.
+///
+/// If `file` contains `/./`, the part before it is the working directory against which relative
+/// paths are resolved.
 pub(crate) fn bundle_requirements(
     file: &Path,
     destination: &Path,
@@ -93,14 +95,14 @@ fn write_portable_list(list: &RequirementsList, file: &Path, cache: &HostCache) 
     let mut local_count = 0;
     let mut render_line = |line: &RequirementLine| match line {
         RequirementLine::Text(text) => format!("{text}\n"),
-        RequirementLine::Local { prefix: before, path, suffix: after } => {
+        RequirementLine::Local { prefix, path, suffix } => {
             local_count += 1;
             let folder = destination.join(LOCAL_PACKAGES_DIR).join(local_count.to_string());
-            match bundle_package(path, before.starts_with("--find-links"), &folder, cache) {
+            match bundle_package(path, prefix.starts_with("--find-links"), &folder, cache) {
                 Ok(bundled_path) => {
                     let bundled_path =
                         bundled_path.strip_prefix(model_dir).unwrap_or(&bundled_path).display();
-                    format!("{}./{bundled_path}{after}\n", before.trim_start_matches("-e "))
+                    format!("{}./{bundled_path}{suffix}\n", prefix.trim_start_matches("-e "))
                 }
                 Err(error) => {
                     // Only warn, so that the model is still saved. A replica reports the path if it

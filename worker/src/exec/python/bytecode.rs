@@ -8,6 +8,7 @@ use super::indexes;
 /// Compiles bytecode ahead of time. Shared environments are read-only, so every process would
 /// otherwise recompile its imports.
 pub(super) fn compile_bytecode(environment: &Path) {
+    // If the user has set uv's own option, leave the decision to uv.
     if indexes::non_empty_env("UV_COMPILE_BYTECODE").is_none() {
         let mut compile = Command::new(environment.join("bin/python"));
         compile.args(["-I", "-S", "-c", python::file("bytecode.py").unwrap_or_default()]);

@@ -71,7 +71,8 @@ pub fn download_packages(
 
     let mut reports = Vec::new();
     for python in pythons {
-        // Any Python can resolve and download for another one.
+        // Fall back to any local Python, which can resolve and download packages for other versions
+        // too.
         let local_python =
             python.and_then(|it| create_venv(&uv, &environment, Some(&it.to_string())));
         let local_python = local_python.or_else(|| create_venv(&uv, &environment, None));
@@ -133,10 +134,10 @@ impl PackageDownloader<'_> {
         }
 
         let resolve = |uv: &Uv| {
-            let mut trials = PackageResolver::new(uv, environment, &constraints, scratch_dir);
-            let trial = trials.resolve_for(Some(python)).map_err(io::Error::other)?;
-            if trial.avoidable_builds.is_empty() {
-                return Ok(trial.packages);
+            let mut resolver = PackageResolver::new(uv, environment, &constraints, scratch_dir);
+            let resolution = resolver.resolve_for(Some(python)).map_err(io::Error::other)?;
+            if resolution.avoidable_builds.is_empty() {
+                return Ok(resolution.packages);
             }
 
             let mut other_pythons = constraints
@@ -146,7 +147,9 @@ impl PackageDownloader<'_> {
                 .into_iter()
                 .rev();
             let has_all_wheels = |candidate: &PythonVersion| {
-                trials.resolve_for(Some(*candidate)).is_ok_and(|it| it.avoidable_builds.is_empty())
+                resolver
+                    .resolve_for(Some(*candidate))
+                    .is_ok_and(|it| it.avoidable_builds.is_empty())
             };
             let advice = other_pythons
                 .find(has_all_wheels)
@@ -155,7 +158,7 @@ impl PackageDownloader<'_> {
                 });
             Err(io::Error::other(format!(
                 "there is no wheel of {} for Python {python}: {advice}, or set {COMPILE_VARIABLE}=1 to compile",
-                trial.avoidable_builds.join(", ")
+                resolution.avoidable_builds.join(", ")
             )))
         };
 
@@ -192,6 +195,7 @@ impl PackageDownloader<'_> {
         )?;
         self.run_pip(&["wheel", "--wheel-dir"], folder, &source_packages)?;
 
+        // Verify that the list now resolves from the folder alone.
         resolve(&uv.with_package_folder(folder)).map(drop)
     }
 

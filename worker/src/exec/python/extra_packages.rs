@@ -124,6 +124,7 @@ fn install(
     fs::write(&requirements_file, missing_lines.join("\n"))?;
 
     // Local builds such as `2.1.0+cpu` are not in the index, so they cannot be constraints.
+    // Comparing with an empty set yields pins for all installed packages.
     let mut versions = super::installed::missing_pins(installed_packages, &PackageVersions::new());
     versions.retain(|line| !line.contains('+'));
     fs::write(&constraints_file, versions.join("\n"))?;

@@ -10,7 +10,7 @@ use api::offline::is_offline;
 
 use super::list::file_url;
 
-/// Has the same effect as `worker.packages`.
+/// Names the folder that is the only package source, like the setting `worker.packages`.
 pub(crate) const PACKAGE_FOLDER_VARIABLE: &str = "COHORT_PACKAGES";
 /// Sets the index that uv uses instead of PyPI.
 pub(super) const UV_INDEX_VARIABLE: &str = "UV_DEFAULT_INDEX";

@@ -18,8 +18,9 @@ const PYTHON: &str = "python";
 /// Tools that choose the environment themselves, so their packages are unknown.
 const LAUNCHERS: [&str; 7] = ["uv", "uvx", "poetry", "pixi", "conda", "mamba", "micromamba"];
 
-/// Returns the packages that `program` would use. The interpreter is `program` itself, the one in
-/// its environment, or the one on `PATH`. `get_variable` reads the program's environment variables.
+/// Returns the packages that `program` would use. If `program` is not a Python interpreter, uses
+/// the Python of the virtual or conda environment that contains it, or else the Python on `PATH`.
+/// `get_variable` reads the program's environment variables.
 pub(in crate::exec) fn packages_for_program(
     program: &str,
     get_variable: impl Fn(&str) -> Option<std::ffi::OsString>,
@@ -68,7 +69,8 @@ pub(super) fn python_version(folder: &Path) -> Option<PythonVersion> {
 }
 
 /// Returns the `name==version` pins needed to bring `installed` to the versions in `required`.
-/// Skips packages from a file or from git, which cannot be pinned this way.
+/// Skips packages from a file or from git, which cannot be pinned. Their versions end in a `#`
+/// comment.
 pub(super) fn missing_pins(required: &PackageVersions, installed: &PackageVersions) -> Vec<String> {
     let is_missing = |(name, version): &(&String, &String)| {
         *name != PYTHON && !version.contains('#') && installed.get(*name) != Some(version)
@@ -85,15 +87,17 @@ fn resolve_shim(
         return Some(python);
     }
 
-    // Running a pyenv shim takes 0.1 s, so try its standard version lookup here first.
-    let root = install_prefix(&python);
+    // Running a pyenv shim takes 0.1 s, so first repeat pyenv's version lookup without running it.
+    let pyenv_root = install_prefix(&python);
     let working_dir = std::env::current_dir().unwrap_or_default();
-    let files =
-        working_dir.ancestors().map(|it| it.join(".python-version")).chain([root.join("version")]);
+    let version_files = working_dir
+        .ancestors()
+        .map(|it| it.join(".python-version"))
+        .chain([pyenv_root.join("version")]);
     let version = get_variable("PYENV_VERSION").and_then(|version| version.into_string().ok());
-    let version = version.or_else(|| files.flat_map(fs::read_to_string).next());
+    let version = version.or_else(|| version_files.flat_map(fs::read_to_string).next());
     let interpreter = version
-        .map(|it| root.join("versions").join(it.trim()).join("bin").join(file_name(&python)));
+        .map(|it| pyenv_root.join("versions").join(it.trim()).join("bin").join(file_name(&python)));
     if let Some(interpreter) = interpreter.filter(|interpreter| interpreter.is_file()) {
         return Some(interpreter);
     }
@@ -114,12 +118,13 @@ fn read_packages(python: &Path, mut folders: Vec<PathBuf>, home: Option<&Path>) 
     // Find a name such as `python3.12`. An environment may hold a copy of the interpreter under a
     // shorter name.
     let is_versioned = |name: &String| name.starts_with("python3.");
-    let version = Some(file_name(&real_path).to_owned()).filter(is_versioned);
-    let version = version.or_else(|| sorted_names(&env_prefix.join("lib")).find(is_versioned));
-    let Some(version) = version else { return PackageVersions::new() };
+    let versioned_name = Some(file_name(&real_path).to_owned()).filter(is_versioned);
+    let versioned_name =
+        versioned_name.or_else(|| sorted_names(&env_prefix.join("lib")).find(is_versioned));
+    let Some(versioned_name) = versioned_name else { return PackageVersions::new() };
 
     let site_dirs = |prefix: &Path| {
-        let libraries = ["lib", "lib64"].map(|name| prefix.join(name).join(&version));
+        let libraries = ["lib", "lib64"].map(|name| prefix.join(name).join(&versioned_name));
         libraries.map(|it| [it.join("site-packages"), it.join("dist-packages")]).concat()
     };
     folders.extend(venv_config.iter().flat_map(|_| site_dirs(env_prefix)));
@@ -131,7 +136,7 @@ fn read_packages(python: &Path, mut folders: Vec<PathBuf>, home: Option<&Path>) 
     }
 
     let mut packages =
-        PackageVersions::from([(PYTHON.to_owned(), version[PYTHON.len()..].to_owned())]);
+        PackageVersions::from([(PYTHON.to_owned(), versioned_name[PYTHON.len()..].to_owned())]);
     for folder in folders {
         for (name, version) in
             sorted_names(&folder).filter_map(|name| parse_metadata_entry(&folder, &name))

@@ -11,10 +11,12 @@ use crate::exec::cache::downloads::{DownloadCache, UV_DOWNLOADS};
 use crate::exec::container::deletion::force_remove_dir;
 use crate::exec::{ExecError, HostCache, file_error};
 
-/// A file system loses whole blocks.
+/// The file system block size. A power loss drops whole blocks, so a truncated file's length is a
+/// multiple of this size.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Runs `install` for a folder. If uv's cache turns out to be damaged, runs it once more with an empty one.
+/// Runs `install` for a folder. If uv's cache turns out to be damaged, installs again with an empty
+/// cache.
 pub(super) fn install_and_verify(
     environments: &HostCache,
     folder: &Path,
@@ -41,8 +43,8 @@ pub(super) fn install_and_verify(
     Ok(())
 }
 
-/// Checks an environment, and recompiles it if it is intact, since `RECORD` does not cover
-/// bytecode.
+/// Checks an environment and, if it is intact, regenerates its bytecode. `RECORD` does not cover
+/// bytecode, so damage there would go undetected.
 pub(super) fn inspect_and_recompile(environment: &Path) -> Integrity {
     let integrity = inspect_entry(environment);
     if integrity == Integrity::Intact {
@@ -54,20 +56,23 @@ pub(super) fn inspect_and_recompile(environment: &Path) -> Integrity {
 /// Checks an environment, or a cache entry with added packages.
 fn inspect_entry(entry: &Path) -> Integrity {
     let venv_config = entry.join("pyvenv.cfg");
-    if venv_config.exists() && is_blank(&venv_config) {
+    if venv_config.exists() && is_empty_or_zeroed(&venv_config) {
         return Integrity::Damaged;
     }
 
     let sites = children(&entry.join("lib")).map(|python| python.join("site-packages"));
     let sites = sites.chain([entry.join("site")]).filter(|site| site.is_dir());
-    sites.map(|site| inspect_site(&site)).max().unwrap_or(Integrity::Unknown)
+    // `max` picks the worst result.
+    sites.map(|site| inspect_site_packages(&site)).max().unwrap_or(Integrity::Unknown)
 }
 
-fn inspect_site(site: &Path) -> Integrity {
+fn inspect_site_packages(site: &Path) -> Integrity {
     // Several packages can install a file of the same name.
     let mut sizes = HashMap::<String, Vec<u64>>::new();
     for package in dist_infos(site) {
-        if is_blank(&package.join("METADATA")) || is_blank(&package.join("RECORD")) {
+        if is_empty_or_zeroed(&package.join("METADATA"))
+            || is_empty_or_zeroed(&package.join("RECORD"))
+        {
             return Integrity::Damaged;
         }
         for line in fs::read_to_string(package.join("RECORD")).unwrap_or_default().lines() {
@@ -93,7 +98,7 @@ fn inspect_file(path: &Path, recorded_sizes: &[u64]) -> Integrity {
     let is_short = recorded_sizes.iter().min().is_some_and(|size| length < *size);
     let is_truncated = is_short && length.is_multiple_of(BLOCK_BYTES);
     let is_code = path.extension().is_some_and(|suffix| suffix == "py" || suffix == "so");
-    if is_truncated || (is_code && length > 0 && is_blank(path)) {
+    if is_truncated || (is_code && length > 0 && is_empty_or_zeroed(path)) {
         Integrity::Damaged
     } else if recorded_sizes.contains(&length) || !length.is_multiple_of(BLOCK_BYTES) {
         Integrity::Intact
@@ -111,12 +116,14 @@ fn has_damaged_wheel(uv_cache: &Path) -> bool {
     };
     let wheels = children(uv_cache).filter(is_archive).flat_map(|archive| children(&archive));
     let mut packages = wheels.flat_map(|wheel| dist_infos(&wheel));
-    packages.any(|package| ["METADATA", "WHEEL"].iter().any(|name| is_blank(&package.join(name))))
+    packages.any(|package| {
+        ["METADATA", "WHEEL"].iter().any(|name| is_empty_or_zeroed(&package.join(name)))
+    })
 }
 
 /// Returns whether a file is empty or starts with a zero byte, a sign that its data never reached
 /// the disk.
-fn is_blank(path: &Path) -> bool {
+fn is_empty_or_zeroed(path: &Path) -> bool {
     let mut first_byte = [0];
     File::open(path)
         .and_then(|mut file| file.read(&mut first_byte))

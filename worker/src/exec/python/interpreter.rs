@@ -69,7 +69,7 @@ pub(super) struct InterpreterConstraints {
     /// Whether other versions are rejected. Installers do not enforce the range of a
     /// `pyproject.toml`.
     pub(super) is_range_enforced: bool,
-    /// The versions that support the package versions in an AWS image's name.
+    /// The Python versions that support the package versions given in the name of an AWS image.
     pub(super) preferred_pythons: PythonVersionSet,
     /// The contents of `.python-version`. If set, no other Python is used.
     pub(super) pinned_version: Option<String>,
@@ -94,7 +94,7 @@ pub(super) struct PackageResolver<'a> {
     constraints: &'a InterpreterConstraints,
     scratch_dir: &'a Path,
     /// Whether `name==version` has a wheel for some Python.
-    wheel_cache: BTreeMap<String, bool>,
+    has_wheel_by_pin: BTreeMap<String, bool>,
 }
 
 impl<'a> PackageResolver<'a> {
@@ -104,7 +104,7 @@ impl<'a> PackageResolver<'a> {
         constraints: &'a InterpreterConstraints,
         scratch_dir: &'a Path,
     ) -> Self {
-        Self { uv, environment, constraints, scratch_dir, wheel_cache: BTreeMap::new() }
+        Self { uv, environment, constraints, scratch_dir, has_wheel_by_pin: BTreeMap::new() }
     }
 
     /// Resolves for `python`, or for the environment's interpreter if `None`.
@@ -136,7 +136,7 @@ impl<'a> PackageResolver<'a> {
         let environment = self.environment;
         let scratch_dir = self.scratch_dir;
         let mut list = self.constraints.options.clone();
-        *self.wheel_cache.entry(pin.to_owned()).or_insert_with(|| {
+        *self.has_wheel_by_pin.entry(pin.to_owned()).or_insert_with(|| {
             list.requirements.push(RequirementLine::Text(pin.to_owned()));
             let Ok(mut uv_args) = write_install_args(&list, &scratch_dir.join("one")) else {
                 return false;
@@ -267,7 +267,8 @@ pub(super) fn create_compatible_venv(
         default_python,
         constraints.preferred_pythons,
     );
-    let is_on_host = |python: &&PythonVersion| {
+    // On success, this closure leaves an environment with that Python in place.
+    let try_installed_python = |python: &&PythonVersion| {
         let try_create =
             |request: Option<&str>| create_venv(uv, environment, request) == Some(**python);
         // A host can have two interpreters with the same version, and the default may not be the
@@ -275,7 +276,7 @@ pub(super) fn create_compatible_venv(
         **python == default_python && try_create(constraints.pinned_version.as_deref())
             || try_create(Some(&python.to_string()))
     };
-    let chosen_python = ranked_candidates.iter().find(is_on_host).copied();
+    let chosen_python = ranked_candidates.iter().find(try_installed_python).copied();
     let chosen_python = chosen_python.or_else(|| {
         create_venv_with_download(uv, environment, Some(&ranked_candidates.first()?.to_string()))
     });
@@ -292,31 +293,30 @@ pub(super) fn create_compatible_venv(
         });
     }
 
-    let folder = indexes::package_folder()
+    let package_folder = indexes::package_folder()
         .filter(|_| allowed_range.contains(default_python) && avoidable_builds.is_empty());
-    if let Some(folder) = folder {
+    if let Some(package_folder) = package_folder {
         let supported_range = PythonVersionSet::from_iter(ranked_candidates);
         return Err(io::Error::other(format!(
             "`{}` has its packages for Python {supported_range}, but this host has {default_python}: add them with `cluster packages --python {default_python}`",
-            folder.display()
+            package_folder.display()
         )));
     }
 
     let is_range_ignored =
         !constraints.is_range_enforced && !allowed_range.contains(default_python);
     if !is_last_resort && !is_range_ignored {
-        let obstacle =
-            (constraints.compile_policy == CompilePolicy::AlreadyFailed).then(
-                || match has_compiler() {
-                    true => "compiling has failed",
-                    false => "this host has no compiler",
-                },
-            );
+        let compile_obstacle = (constraints.compile_policy == CompilePolicy::AlreadyFailed).then(
+            || match has_compiler() {
+                true => "compiling has failed",
+                false => "this host has no compiler",
+            },
+        );
         return Err(io::Error::other(no_interpreter_message(
             &ranked_candidates,
             default_python,
             &avoidable_builds,
-            obstacle,
+            compile_obstacle,
         )));
     }
 
@@ -344,6 +344,7 @@ fn create_default_venv(
     declared_versions.retain(|_| {
         pinned_version.is_none() && constraints.allowed_pythons != PythonVersionSet::ANY
     });
+    // The default Python is not known yet, so 3.0 is passed as a placeholder.
     let declared_versions = Vec::from_iter(
         rank_candidates(declared_versions, PythonVersion(0), constraints.preferred_pythons)
             .iter()
@@ -384,13 +385,13 @@ fn rank_candidates(
     candidates
 }
 
-/// Formats a one-line error with advice. `candidates` is sorted best first, and `obstacle` says why
+/// Formats a one-line error with advice. `candidates` is sorted best first, and `compile_obstacle` says why
 /// compiling does not help.
 fn no_interpreter_message(
     candidates: &[PythonVersion],
     default_python: PythonVersion,
     avoidable_builds: &[String],
-    obstacle: Option<&str>,
+    compile_obstacle: Option<&str>,
 ) -> String {
     let advice = candidates
         .first()
@@ -399,14 +400,14 @@ fn no_interpreter_message(
         });
     let missing_wheels =
         format!("there is no wheel of {} for Python {default_python}", avoidable_builds.join(", "));
-    match obstacle {
+    match compile_obstacle {
         _ if avoidable_builds.is_empty() => {
             let supported_range = PythonVersionSet::from_iter(candidates.iter().copied());
             format!(
                 "it needs Python {supported_range}, but this host has {default_python}: {advice}"
             )
         }
-        Some(obstacle) => format!("{missing_wheels}, and {obstacle}: {advice}"),
+        Some(compile_obstacle) => format!("{missing_wheels}, and {compile_obstacle}: {advice}"),
         None => format!("{missing_wheels}: {advice}, or set {COMPILE_VARIABLE}=1 to compile"),
     }
 }

@@ -77,7 +77,8 @@ impl PathContext {
 
         let through_mount = |(mount_point, source): &(PathBuf, PathBuf)| {
             let rest = path.strip_prefix(mount_point).ok()?;
-            // A single-file channel is mounted as a folder that contains the file.
+            // An input channel (a named dataset) that is a single file is mounted as a folder
+            // containing that file.
             Some(source.parent().filter(|_| source.is_file()).unwrap_or(source).join(rest))
         };
         self.mounts.iter().find_map(through_mount).unwrap_or(path).components().collect()
@@ -89,7 +90,8 @@ impl PathContext {
 pub(super) enum RequirementLine {
     /// The line as the user wrote it. Variables stay unexpanded because they may be secrets.
     Text(String),
-    /// A line that refers to a local file or folder.
+    /// A line that refers to a local file or folder. `prefix` and `suffix` are the text around the
+    /// path.
     Local { prefix: String, path: PathBuf, suffix: String },
 }
 
@@ -198,7 +200,8 @@ impl RequirementsList {
         let mut words = words.into_iter();
         while let Some(word) = words.next() {
             let Some((option, has_value, inline_value)) = parse_option(&word) else {
-                // Pass unknown options on: uv supports some that pip lacks, and reports the rest.
+                // Pass unknown options to uv, which supports more options than pip and reports
+                // invalid ones.
                 let rest: Vec<String> = [word].into_iter().chain(words).collect();
                 self.requirements.push(RequirementLine::Text(rest.join(" ")));
                 break;
@@ -298,6 +301,8 @@ fn parse_local(
 ) -> Option<RequirementLine> {
     let line = expand_variables(line);
     let parts = PACKAGE_PATTERN.captures(&line)?;
+    // The capture groups are 1: `name @`, 2: the location, 3: the extras, 4: the marker and
+    // options.
     let part = |number| parts.get(number).map_or("", |capture| capture.as_str());
     // The fragment may hold the package name or a hash.
     let (location, fragment) = part(2).split_once('#').unwrap_or((part(2), ""));
@@ -358,16 +363,19 @@ pub(super) fn read_text(file: &Path) -> io::Result<String> {
     read_bytes().map(|bytes| decode(&bytes)).map_err(add_path_to_error)
 }
 
-/// Decodes by byte order mark, or else as UTF-8 with a fallback to Latin-1. A declared encoding is
-/// ignored, since the candidates differ only in characters that package names never contain.
+/// Decodes by byte order mark, or else as UTF-8 with a fallback to Latin-1. An encoding declaration
+/// in the file is ignored, because encodings differ only in characters that package names never
+/// contain.
 fn decode(bytes: &[u8]) -> String {
-    let decode_utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(unit).collect();
+    let decode_utf16 = |rest: &[u8], convert_unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(convert_unit).collect();
         String::from_utf16_lossy(&units)
     };
-    let decode_utf32 = |rest: &[u8], unit: fn([u8; 4]) -> u32| {
-        let units = rest.as_chunks().0.iter().copied().map(unit);
-        units.map(|unit| char::from_u32(unit).unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+    let decode_utf32 = |rest: &[u8], convert_unit: fn([u8; 4]) -> u32| {
+        let units = rest.as_chunks().0.iter().copied().map(convert_unit);
+        units
+            .map(|convert_unit| char::from_u32(convert_unit).unwrap_or(char::REPLACEMENT_CHARACTER))
+            .collect()
     };
 
     match bytes {
@@ -457,9 +465,11 @@ mod tests {
     #[test]
     fn every_encoding_gives_the_same_text() {
         let text = "\u{FEFF}a # é\r\n";
-        let encode_utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
-        let encode_utf32 =
-            |unit: fn(u32) -> [u8; 4]| text.chars().map(u32::from).flat_map(unit).collect();
+        let encode_utf16 =
+            |convert_unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(convert_unit).collect();
+        let encode_utf32 = |convert_unit: fn(u32) -> [u8; 4]| {
+            text.chars().map(u32::from).flat_map(convert_unit).collect()
+        };
         let encodings: [Vec<u8>; 6] = [
             text.into(),
             b"a # \xE9\r\n".into(),
@@ -476,6 +486,7 @@ mod tests {
     #[test]
     fn local_lines_round_trip() {
         let pieces = ["a", "é", "./b", "/", "-e ", "-f ", "[x]", " ", "\n", "\r", "#", "%", "==1"];
+        // A linear congruential generator keeps the test reproducible.
         let mut rng_state = 1_u64;
         let mut random_piece = || {
             rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -11,12 +11,14 @@ use regex::bytes::Regex;
 
 /// The name of the package.
 pub(super) const SKLEARN_PACKAGE: &str = "scikit-learn";
-/// How much of a file is searched. The version follows the arrays of the first estimator.
+/// How much of a file is searched. A pickle stores the version after the arrays of its first
+/// estimator.
 const MAX_SEARCHED_BYTES: u64 = 16 << 20;
 const MAX_FILES: usize = 64;
 const MAX_DEPTH: usize = 2;
 
-/// The key and its value are separated by a few pickle opcodes, ending with the value's length.
+/// Matches the `_sklearn_version` key and captures its value. Between them are a few pickle opcodes
+/// and the value's length.
 static VERSION_PATTERN: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(r"(?s-u)_sklearn_version.{0,12}?[\x00-\x1f]([0-9]+\.[0-9]+(?:\.[0-9]+)?)")
         .expect("a test uses it")

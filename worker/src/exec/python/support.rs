@@ -14,8 +14,8 @@ use super::{REQUIRES_PYTHON_KEY, indexes};
 pub struct PythonSupport {
     /// The version and path of each interpreter.
     pub interpreters: Vec<String>,
-    /// A message for each Python that should be installed, and one if the package folder is
-    /// unusable.
+    /// Messages about Python versions that should be installed, and about an unusable package
+    /// folder (the local folder of wheels to install from).
     pub problems: Vec<String>,
 }
 
@@ -86,12 +86,12 @@ fn check_package_folder(folder: &Path, host_pythons: &[PythonVersion]) -> Option
         PythonVersion::parse(&format!("3.{}", name.rsplit('-').nth(1)?.strip_prefix("cp3")?))
     };
     let wheel_pythons = BTreeSet::from_iter(wheels.iter().filter_map(wheel_python));
-    let newest = host_pythons.iter().max().filter(|_| !wheel_pythons.is_empty())?;
+    let newest_host_python = host_pythons.iter().max().filter(|_| !wheel_pythons.is_empty())?;
     (!host_pythons.iter().any(|python| wheel_pythons.contains(python))).then(|| {
         let wheel_pythons = Vec::from_iter(wheel_pythons.iter().map(PythonVersion::to_string)).join(", ");
         format!(
             "the folder of packages `{folder_name}` has wheels for Python {wheel_pythons}, which this host lacks: fill it with \
-             `cluster packages --python {newest}`"
+             `cluster packages --python {newest_host_python}`"
         )
     })
 }
@@ -105,11 +105,11 @@ fn check_builtin_lists(host_pythons: &[PythonVersion]) -> Vec<String> {
 
     let common_range =
         ranges.into_iter().fold(PythonVersionSet::ANY, PythonVersionSet::intersection);
-    let line = format!(
+    let message = format!(
         "no Python of this host fits the packages of {}: install Python {common_range}",
         names.join(", ")
     );
-    Vec::from_iter((!names.is_empty()).then_some(line))
+    Vec::from_iter((!names.is_empty()).then_some(message))
 }
 
 #[cfg(test)]
@@ -155,7 +155,10 @@ mod tests {
             assert!(check_builtin_lists(&[python]).is_empty(), "{python}");
         }
 
-        let line = check_builtin_lists(&[PythonVersion(9)]).concat();
-        assert!(line.contains("flows") && line.ends_with("install Python 3.10 to 3.13"), "{line}");
+        let message = check_builtin_lists(&[PythonVersion(9)]).concat();
+        assert!(
+            message.contains("flows") && message.ends_with("install Python 3.10 to 3.13"),
+            "{message}"
+        );
     }
 }

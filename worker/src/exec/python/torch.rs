@@ -12,7 +12,8 @@ use crate::host::gpu_use::{driver_cuda_version, has_driver, has_other_accelerato
 
 /// The environment variable that selects uv's PyTorch build. Users can set it too.
 pub(super) const BACKEND_VARIABLE: &str = "UV_TORCH_BACKEND";
-/// Builds newer than CUDA 12.6 have no kernels for GPUs below this, such as the V100.
+/// Builds newer than CUDA 12.6 have no kernels for GPUs with a lower compute capability, such as
+/// the V100.
 const MIN_COMPUTE_CAPABILITY: f32 = 7.5;
 
 /// The file in an environment that records the [`host_kind`] its build was chosen for.
@@ -21,9 +22,11 @@ const HOST_KIND_FILE: &str = "cohort-torch.txt";
 /// Returns the newest major CUDA version that the NVIDIA driver supports, or `None` without a
 /// driver.
 pub(super) fn cuda_major_version() -> Option<u32> {
+    // Assume CUDA 13 if the driver's version is unknown.
     has_driver().then(|| driver_cuda_version().unwrap_or(13))
 }
 
+/// Returns `cpu`, or the supported CUDA version in the form `cuda12`.
 pub(super) fn host_kind() -> String {
     cuda_major_version().map_or("cpu".into(), |cuda| format!("cuda{cuda}"))
 }

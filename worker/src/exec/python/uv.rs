@@ -22,8 +22,8 @@ use crate::exec::{ExecError, HostCache, file_error};
 const UV: &str = "uv";
 /// The version installed on hosts without a recent uv.
 pub(super) const PINNED_UV: &str = "uv==0.13.15";
-/// Earlier versions do not report which packages lack a wheel for a Python.
-const MIN_VERSION: [u32; 2] = [0, 11];
+/// As [major, minor]. Earlier versions of uv do not report which packages lack a wheel.
+const MIN_UV_VERSION: [u32; 2] = [0, 11];
 const INDEX_STRATEGY_VARIABLE: &str = "UV_INDEX_STRATEGY";
 const LINK_MODE_VARIABLE: &str = "UV_LINK_MODE";
 /// Extracts the uv binary from the newest uv wheel in folder $1 to $2. Unlike pip, this does not
@@ -38,7 +38,7 @@ pathlib.Path(sys.argv[2]).write_bytes(wheel.read(name))";
 #[derive(Clone)]
 pub(super) struct Uv<'a> {
     binary: PathBuf,
-    /// The credentials for private packages.
+    /// The credentials for private packages, as (secret name, URL with credentials).
     git_credentials: &'a [(String, String)],
     /// If set, the only source of packages.
     package_folder: Option<PathBuf>,
@@ -51,7 +51,7 @@ pub(super) struct Uv<'a> {
     _lease: Option<Arc<DownloadLease>>,
 }
 
-/// A package of a resolved list.
+/// A package that uv selected when resolving a requirements list.
 ///
 /// Source: "pylock.toml Specification" in the specifications of Python packaging.
 #[derive(Debug, Default, Deserialize)]
@@ -113,7 +113,8 @@ impl<'a> Uv<'a> {
         git_credentials: &'a [(String, String)],
     ) -> Result<Self, ExecError> {
         let mut uv = Self::find_binary(cache, git_credentials)?;
-        // In uv's offline mode, the cache that the user has filled is the source of the packages.
+        // In offline mode, uv installs from the user's pre-filled cache, so its cache folder must
+        // not be changed.
         if !cache.is_persistent() || indexes::is_uv_offline() {
             return Ok(uv);
         }
@@ -150,7 +151,7 @@ impl<'a> Uv<'a> {
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             Vec::from_iter(text.split([' ', '.']).filter_map(|it| it.parse::<u32>().ok()).take(2))
         });
-        if host_version.as_ref().is_some_and(|version| version[..] >= MIN_VERSION[..]) {
+        if host_version.as_ref().is_some_and(|version| version[..] >= MIN_UV_VERSION[..]) {
             return Ok(uv);
         }
 

@@ -32,11 +32,11 @@ pub(super) struct PythonVersionSet(u64);
 
 impl PythonVersionSet {
     pub(super) const ANY: Self = Self(u64::MAX);
-    /// The versions that run all of Cohort's Python code.
+    /// The versions that run all of Cohort's Python code: 3.10 and later.
     pub(super) const SUPPORTED_BY_COHORT: Self = Self(u64::MAX << 10);
-    /// The versions that run Cohort's model server.
+    /// The versions that run Cohort's model server: 3.9 and later.
     pub(super) const SUPPORTED_BY_SERVER: Self = Self(u64::MAX << 9);
-    /// The versions that every built-in requirements list supports.
+    /// The versions that every built-in requirements list supports: 3.10 to 3.13.
     pub(super) const SUPPORTED_BY_ALL_LISTS: Self = Self(0b1111 << 10);
 
     /// Parses `key = ">=3.10,<3.15"` from a pyproject.toml, a uv.lock or a requirements.txt
@@ -81,7 +81,8 @@ impl PythonVersionSet {
         self.0 & (1 << python.0) != 0
     }
 
-    /// Returns the versions worth trying, oldest first.
+    /// Returns the known versions in the set, oldest first. If there are none, returns the set's
+    /// lowest version.
     pub(super) fn candidates(self) -> Vec<PythonVersion> {
         let known_versions =
             Vec::from_iter(KNOWN_MINOR_VERSIONS.map(PythonVersion).filter(|it| self.contains(*it)));

@@ -44,9 +44,11 @@ pub(super) struct CurrentCgroup {
 }
 
 impl CurrentCgroup {
+    /// Finds this process's cgroup for `controller`. `root` is the file system root, which is `/`
+    /// except in tests.
     pub(super) fn find(root: &Path, controller: Controller) -> Option<Self> {
         let mounts = fs::read_to_string(root.join("proc/self/mountinfo")).ok()?;
-        let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
+        let memberships = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
         let lists_controller =
             |list: &str, separator| list.split(separator).any(|name| name == controller.name());
 
@@ -75,7 +77,7 @@ impl CurrentCgroup {
                 continue;
             }
 
-            let path = groups.lines().find_map(|line| {
+            let path = memberships.lines().find_map(|line| {
                 let (_, rest) = line.split_once(':')?;
                 let (list, path) = rest.split_once(':')?;
                 let is_match =

@@ -1,9 +1,12 @@
 //! BPF programs that restrict where the processes of a cgroup may connect and send.
 //!
 //! The programs run when a socket is created or given a destination, so there is no per-packet cost
-//! and no firewall change. Each socket's priority, which only root can set freely, is set to its
-//! project's tag. A loopback port is reachable if its listener has the same tag, even if the
-//! listener belongs to another worker's task.
+//! and no firewall change.
+//!
+//! Each project has a numeric tag, derived from its user ID. The tag is stored in the priority
+//! field of the project's sockets, because only root can set that field freely. A process can reach
+//! a loopback port if the listening socket has the same tag, even if it belongs to another worker's
+//! task.
 //!
 //! Sources: `include/uapi/linux/bpf.h` and `Documentation/bpf/standardization/instruction-set.rst` of Linux.
 
@@ -76,9 +79,9 @@ const REQUESTED_PROTOCOL: i16 = 36;
 
 /// The stack offset of an IPv6 `struct bpf_sock_tuple`. For an IPv4-mapped destination, its tail
 /// doubles as an IPv4 tuple.
-const TUPLE: i16 = -40;
-const DESTINATION: i16 = TUPLE + 16;
-const TUPLE_END: i16 = TUPLE + 36;
+const TUPLE_OFFSET: i16 = -40;
+const DESTINATION_OFFSET: i16 = TUPLE_OFFSET + 16;
+const TUPLE_END_OFFSET: i16 = TUPLE_OFFSET + 36;
 
 /// When a program runs: `enum bpf_attach_type`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -90,7 +93,7 @@ enum Hook {
     Send6 = 15,
 }
 
-/// `struct bpf_insn`.
+/// `struct bpf_insn`: the opcode, both register numbers, the offset and the immediate value.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Instruction(u8, u8, i16, i32);
@@ -103,7 +106,7 @@ const fn op(code: u8, dst: u8, src: u8, offset: i16, value: i32) -> Instruction 
 const ALLOW: [Instruction; 2] = [op(MOV_IMM, 0, 0, 0, 1), op(EXIT, 0, 0, 0, 0)];
 const DENY: [Instruction; 2] = [op(MOV_IMM, 0, 0, 0, 0), op(EXIT, 0, 0, 0, 0)];
 
-/// The loaded programs of one project.
+/// The loaded programs of one project, as (attach type, program).
 #[derive(Debug)]
 pub(super) struct NetworkFilter(Vec<(u32, OwnedFd)>);
 
@@ -115,7 +118,7 @@ impl NetworkFilter {
         let tag = (user << 4).max(16).cast_signed();
         let hooks = [Hook::Create, Hook::Connect4, Hook::Connect6, Hook::Send4, Hook::Send6];
         let programs = hooks.into_iter().map(|hook| {
-            // `enum bpf_prog_type`.
+            // 9 is `BPF_PROG_TYPE_CGROUP_SOCK`, and 18 is `BPF_PROG_TYPE_CGROUP_SOCK_ADDR`.
             let (program_type, code) = match hook {
                 Hook::Create => (9, socket_create_program(tag)),
                 _ => (18, destination_program(hook, tag, allowed_addresses)),
@@ -165,8 +168,9 @@ fn destination_program(hook: Hook, tag: i32, allowed_addresses: &[SocketAddr]) -
     code.push(op(JUMP_NE32, 0, 0, 2, 0));
     code.extend(ALLOW);
 
+    // Zero the tuple on the stack.
     code.push(op(MOV_IMM, 0, 0, 0, 0));
-    code.extend((TUPLE..0).step_by(4).map(|offset| op(STORE32, STACK_REG, 0, offset, 0)));
+    code.extend((TUPLE_OFFSET..0).step_by(4).map(|offset| op(STORE32, STACK_REG, 0, offset, 0)));
 
     // Copy the destination from the context to the stack, in IPv6 form.
     let context_offset = |offset: i16| {
@@ -177,18 +181,18 @@ fn destination_program(hook: Hook, tag: i32, allowed_addresses: &[SocketAddr]) -
             context_offset(offset)
                 .map_or(op(MOV_IMM, 0, 0, 0, mapped_word), |it| op(LOAD32, 0, CONTEXT_REG, it, 0)),
         );
-        code.push(op(STORE32, STACK_REG, 0, DESTINATION + offset, 0));
+        code.push(op(STORE32, STACK_REG, 0, DESTINATION_OFFSET + offset, 0));
     }
     code.push(op(LOAD32, PORT_REG, CONTEXT_REG, REQUESTED_PORT, 0));
-    code.push(op(STORE16, STACK_REG, PORT_REG, TUPLE_END - 2, 0));
+    code.push(op(STORE16, STACK_REG, PORT_REG, TUPLE_END_OFFSET - 2, 0));
 
     let mut add_rule = |subnet: Subnet, port: Option<u16>, action: &[Instruction]| {
         if !is_v4 || subnet.0.is_ipv4() || subnet == ANY_ADDRESS {
             code.extend(if_destination_matches(subnet, port, action));
         }
     };
-    // Port 0 means a send on a connected socket, which has no address. Nothing listens on that
-    // port.
+    // A send on a connected socket has no address, and appears here as port 0. Allowing it is safe,
+    // because nothing can listen on that port.
     add_rule(ANY_ADDRESS, Some(0), &ALLOW);
 
     // Rewrite the unspecified address to loopback, or the kernel would pick one of the host's
@@ -198,7 +202,7 @@ fn destination_program(hook: Hook, tag: i32, allowed_addresses: &[SocketAddr]) -
         let requested_offset = if is_v4 { REQUESTED_IP4 } else { REQUESTED_IP6 + offset };
         let replace = [
             op(MOV_IMM, 0, 0, 0, last_word),
-            op(STORE32, STACK_REG, 0, DESTINATION + offset, 0),
+            op(STORE32, STACK_REG, 0, DESTINATION_OFFSET + offset, 0),
             op(STORE32, CONTEXT_REG, 0, requested_offset, 0),
         ];
         add_rule(unspecified, None, &replace);
@@ -227,11 +231,13 @@ fn destination_program(hook: Hook, tag: i32, allowed_addresses: &[SocketAddr]) -
 /// Allows the destination if the socket that listens there has this tag.
 fn allow_project_listener(hook: Hook, is_v4: bool, tag: i32) -> Vec<Instruction> {
     const CURRENT_NETNS: i32 = -1;
+    // The size of the IPv4 or IPv6 tuple, in bytes.
     let size = if is_v4 { 12 } else { 36 };
     let mut code = vec![
+        // Look up the socket that listens at the destination.
         op(MOV_REG, 1, CONTEXT_REG, 0, 0),
         op(MOV_REG, 2, STACK_REG, 0, 0),
-        op(ADD, 2, 0, 0, i32::from(TUPLE_END) - size),
+        op(ADD, 2, 0, 0, i32::from(TUPLE_END_OFFSET) - size),
         op(MOV_IMM, 3, 0, 0, size),
         op(MOV_IMM, 4, 0, 0, CURRENT_NETNS),
         op(MOV_IMM, 5, 0, 0, 0),
@@ -240,6 +246,7 @@ fn allow_project_listener(hook: Hook, is_v4: bool, tag: i32) -> Vec<Instruction>
         op(CALL, 0, 0, 0, SK_LOOKUP_TCP),
         op(JUMP, 0, 0, 1, 0),
         op(CALL, 0, 0, 0, SK_LOOKUP_UDP),
+        // Jump past `ALLOW` if there is no such socket or its tag differs.
         op(JUMP_EQ, 0, 0, 6, 0),
         op(LOAD32, TAG_REG, 0, SOCKET_PRIORITY, 0),
         op(MOV_REG, 1, 0, 0, 0),
@@ -276,7 +283,7 @@ fn if_destination_matches(
         address_words(mask).into_iter().zip(address_words(ipv6_bits(ip)))
     {
         let test = [
-            op(LOAD32, 0, STACK_REG, DESTINATION + offset, 0),
+            op(LOAD32, 0, STACK_REG, DESTINATION_OFFSET + offset, 0),
             op(AND32, 0, 0, 0, mask),
             op(JUMP_NE32, 0, 0, code.len() as i16, word & mask),
         ];
@@ -305,6 +312,8 @@ fn load_program(program_type: u32, hook: Hook, code: &[Instruction]) -> io::Resu
     let mut request = [0; 72];
     let mut set_field =
         |offset: usize, bytes: &[u8]| request[offset..][..bytes.len()].copy_from_slice(bytes);
+    // The fields of `bpf_attr` are, in order: `prog_type`, `insn_cnt`, `insns`, `license`,
+    // `prog_name` and `expected_attach_type`.
     set_field(0, &program_type.to_ne_bytes());
     set_field(4, &(code.len() as u32).to_ne_bytes());
     set_field(8, &(code.as_ptr() as u64).to_ne_bytes());

@@ -1,6 +1,6 @@
-//! The cgroup in which all of a project's processes start under `--strict`. The group has no
-//! resource limits itself, but carries a [`NetworkFilter`], and each process gets rlimits that it
-//! cannot raise.
+//! The cgroup in which all of a project's processes start when `--strict` isolates projects from
+//! each other. The group has no resource limits itself, but carries a [`NetworkFilter`]. Each
+//! process also gets rlimits that it cannot raise.
 
 #![allow(
     unsafe_code,
@@ -96,7 +96,8 @@ impl ProjectGroup {
         Ok(project_group)
     }
 
-    /// Keeps a resource that the project's processes need alive until the group is dropped.
+    /// Keeps `guard` alive until the group is dropped. Use it for resources that the project's
+    /// processes need.
     pub(crate) fn hold_guard(&mut self, guard: impl Any + Send + Sync) {
         self.guards.push(Box::new(guard));
     }
@@ -115,6 +116,7 @@ impl ProjectGroup {
             for (resource, limit) in limits {
                 setrlimit(resource, limit, limit)?;
             }
+            // PID 0 means the writing process.
             procs_file.write_all(b"0")
         };
 

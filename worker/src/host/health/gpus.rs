@@ -3,8 +3,8 @@
 //! The driver initializes GPUs one at a time, so on a large host this can exceed the health check's
 //! timeout. The test then continues, and the next check picks up its result.
 //!
-//! A worker that serves a single command has no operator to repair its host, so it tests each GPU
-//! on first use instead ([`LazyGpuTest`]).
+//! A temporary worker started for a single CLI command has no operator to repair its host. Instead
+//! of failing the whole host, it tests each GPU on first use ([`LazyGpuTest`]).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -70,7 +70,7 @@ impl GpuTest {
     }
 }
 
-/// Tests each GPU once, before the first task that gets it. The default tests none.
+/// Tests each GPU once, before the first task that uses it. The `Default` instance tests nothing.
 #[derive(Default)]
 pub(crate) struct LazyGpuTest {
     binary: PathBuf,

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 /// The timeout for each socket operation.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes in each direction. They fit into any socket buffer, so that one thread can be both ends.
+/// The bytes sent in each direction. They fit in any socket buffer, so writes never block and one
+/// thread can act as both client and server.
 const TEST_BYTES: usize = 4 << 10;
 /// Connections from other processes may be ahead of ours in the queue.
 const MAX_ACCEPT_ATTEMPTS: usize = 8;
@@ -20,7 +21,7 @@ fn echo_round_trip(address: IpAddr) -> std::io::Result<()> {
     let mut client = TcpStream::connect_timeout(&listener.local_addr()?, CALL_TIMEOUT)?;
     let client_address = client.local_addr()?;
 
-    // The connection exists, so it is in the listener's queue.
+    // The connection is already in the listener's queue, so `accept` does not block.
     let accept_result = (0..MAX_ACCEPT_ATTEMPTS).find_map(|_| match listener.accept() {
         Ok((server, peer)) => (peer == client_address).then_some(Ok(server)),
         Err(error) => Some(Err(error)),

@@ -1,4 +1,4 @@
-//! Runs `cluster self-test` as a process. Its exit code is the result, its standard output says
+//! Runs `cluster self-test` as a child process. The exit code gives the result, and stdout says
 //! what failed.
 
 use std::path::Path;

@@ -1,10 +1,10 @@
 //! Azure: scheduled events, 30 seconds in advance for a spot eviction and 5 to 15 minutes for
 //! others.
 //!
-//! Every VM in an availability set or scale set receives the events of all of them, so the worker
-//! must know its own VM's name. After leaving, the worker acknowledges the event so that it starts
-//! immediately, unless it also affects another VM. See "Scheduled Events for Linux VMs" in the
-//! Azure documentation.
+//! Each VM in an availability set or scale set receives the events for the whole set, so the worker
+//! filters them by its VM's name. After leaving the cluster, the worker acknowledges the event,
+//! which lets Azure start it immediately. Events that also affect another VM are not acknowledged.
+//! See "Scheduled Events for Linux VMs" in the Azure documentation.
 
 use std::time::{Duration, SystemTime};
 
@@ -69,7 +69,7 @@ impl NoticePoller for AzurePoller {
     }
 }
 
-/// Checks the name: with a wrong one, no event would ever match.
+/// Rejects a malformed VM name, which would silently match no event.
 fn validate_vm_name(text: String) -> Result<String, MetadataError> {
     let is_legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     match !text.is_empty() && text.bytes().all(is_legal) {

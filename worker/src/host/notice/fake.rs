@@ -41,7 +41,7 @@ pub struct MetadataState {
     pub preempted: bool,
     /// GCP: instance/maintenance-event.
     pub maintenance: Option<String>,
-    /// Azure: the events, without the brackets.
+    /// Azure: the events, as comma-separated JSON objects.
     pub events: String,
 }
 
@@ -211,19 +211,19 @@ async fn gcp_response(
     };
 
     // The ETag is the hex-encoded value, so it changes whenever the value does.
-    let tag = |value: &str| value.bytes().map(|b| format!("{b:02x}")).collect::<String>();
+    let etag_of = |value: &str| value.bytes().map(|b| format!("{b:02x}")).collect::<String>();
     let last_etag = query.split('&').find_map(|pair| pair.strip_prefix("last_etag="));
     if query.contains("wait_for_change=true") {
         let has_changed = |state: &MetadataState| {
             state.behavior != ServerBehavior::Normal
-                || value(state).is_none_or(|v| Some(&*tag(&v)) != last_etag)
+                || value(state).is_none_or(|v| Some(&*etag_of(&v)) != last_etag)
         };
         let _ = state.wait_for(has_changed).await;
     }
 
     let current_value = value(&state.borrow());
     match current_value {
-        Some(current_value) => (200, Some(tag(&current_value)), current_value),
+        Some(current_value) => (200, Some(etag_of(&current_value)), current_value),
         None => (404, None, String::new()),
     }
 }
@@ -231,10 +231,10 @@ async fn gcp_response(
 fn azure_response(
     method: &Method,
     path: &str,
-    metadata: &str,
+    metadata_header: &str,
     state: &MetadataState,
 ) -> (u16, String) {
-    if metadata != "true" {
+    if metadata_header != "true" {
         return (400, "Bad request. Required metadata header not specified".into());
     }
     match (method, path) {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::metadata::MetadataError;
 use super::{NoticePoller, ReclaimNotice, Urgency};
 
-/// Number of bytes that are read.
+/// Anything beyond this size is ignored.
 const MAX_FILE_BYTES: u64 = 4 << 10;
 
 /// The `file` notice source.
@@ -46,7 +46,8 @@ impl NoticePoller for NoticeFile {
             return Ok(Some(notice));
         }
 
-        // The file may be half written, so wait until two polls see the same contents.
+        // A file without valid JSON also counts as a notice. It may be half written, though, so
+        // wait until two polls see the same contents.
         let is_unchanged = self.last_unparsed.as_ref() == Some(&text);
         self.last_unparsed = Some(text);
         Ok(is_unchanged.then(|| default_notice(&self.path)))

@@ -82,7 +82,8 @@ impl NoticePoller for GcpPoller {
     }
 
     async fn poll(&mut self) -> Result<Option<ReclaimNotice>, MetadataError> {
-        // Take the ETag, so that after a failure the next request returns immediately.
+        // Clear the stored ETag. If this request fails, the next one sends `NO_ETAG` and gets an
+        // immediate response.
         let etag = self.etag.take();
         let path = format!(
             "/computeMetadata/v1/instance/{}?wait_for_change=true&timeout_sec={}&last_etag={}",

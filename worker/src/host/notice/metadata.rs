@@ -78,7 +78,8 @@ pub(crate) struct MetadataServer {
 }
 
 impl MetadataServer {
-    /// Uses the configured endpoint, or the provider's `default_host` if it is empty.
+    /// Uses `configured_endpoint`, falling back to the provider's `default_host` if none is
+    /// configured.
     pub(crate) fn new(configured_endpoint: &str, default_host: &str) -> Self {
         let endpoint =
             if configured_endpoint.is_empty() { default_host } else { configured_endpoint };

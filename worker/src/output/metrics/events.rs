@@ -1,7 +1,8 @@
 //! Reads the scalars in one of TensorBoard's event files.
 //!
-//! Each record is its length, a checksum of the length, an `Event` in Protocol Buffers, and a checksum of that. The messages
-//! below have only the fields of TensorBoard's `event.proto`, `summary.proto` and `tensor.proto` that scalars need.
+//! A record consists of a length, the length's checksum, a protobuf `Event` and the event's
+//! checksum. The messages below keep only the fields of TensorBoard's `event.proto`,
+//! `summary.proto` and `tensor.proto` that scalars need.
 
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::time::Instant;
@@ -112,6 +113,7 @@ impl Value {
     }
 }
 
+/// Computes the masked CRC-32C of the TFRecord format.
 pub(super) fn checksum(bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c(bytes).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
 }
@@ -171,6 +173,7 @@ impl EventCursor {
             if !is_valid {
                 self.first_corrupt_offset.get_or_insert(self.offset);
             }
+            // After corruption, advance one byte at a time to find the next valid record.
             let advance = if is_valid { HEADER_BYTES + size + CHECKSUM_BYTES } else { 1 };
             file.seek_relative(advance.cast_signed() - bytes_read.cast_signed())?;
             self.offset += advance;
@@ -188,6 +191,7 @@ fn decode_scalars(record: &[u8], on_scalar: &mut impl FnMut(&str, Point)) {
         return;
     };
 
+    // Replace a missing or implausible timestamp with the current time.
     let time_ms = Some((wall_time * 1e3) as u64).filter(|time| (1..1 << 48).contains(time));
     let step = step.max(0).cast_unsigned();
     let time_ms = time_ms.unwrap_or_else(api::now_ms);

@@ -28,8 +28,9 @@ static STRING_OR_NON_FINITE: LazyLock<Regex> = LazyLock::new(|| {
 #[derive(Default)]
 pub(super) struct MetricsFile {
     path: PathBuf,
-    /// The number of bytes read so far. `last_bytes` holds the end of them.
+    /// The number of bytes read so far.
     offset: u64,
+    /// The bytes just before `offset`, used to detect that the file was rewritten.
     last_bytes: Vec<u8>,
     /// The incomplete line, capped at one byte over the limit.
     partial_line: Vec<u8>,
@@ -127,7 +128,8 @@ impl MetricsFile {
             let parse_metric = |(name, value): (String, &RawValue)| {
                 let text = value.get();
                 let value = text.trim_matches('"').trim().parse::<f64>().ok();
-                // Other languages write non-finite values as strings.
+                // Accept a quoted number only if it is non-finite, since JSON has no other way to
+                // write such values.
                 let accepted_value =
                     value.filter(|value| !text.starts_with('"') || !value.is_finite());
                 if accepted_value.is_none() && (value.is_some() || text.starts_with(['{', '['])) {

@@ -9,7 +9,8 @@ use std::path::Path;
 /// alone.
 const LOCK_FILE_COUNT: u32 = 256;
 
-/// Each task holds a shared lock on the file of its folder, and appends a byte when it starts.
+/// Each task holds a shared lock on its folder's lock file, and appends a byte when it starts. The
+/// lock reveals tasks that started earlier, and the file's length reveals those that start later.
 pub(super) struct FolderOccupancy {
     file: File,
     /// The file's length after this task's byte, if no other task was running at that time.

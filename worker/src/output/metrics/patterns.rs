@@ -13,7 +13,7 @@ static NON_FINITE_WORD: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(NON_FINITE_PATTERN).expect("it is valid"));
 static EXPONENT: LazyLock<Regex> =
     LazyLock::new(|| Regex::new("^[eE][-+]?[0-9]+").expect("it is valid"));
-/// Sample numbers in the formats that patterns typically expect.
+/// Placeholders that replace a `nan` or `inf` to test whether a pattern expects a number there.
 const SAMPLE_NUMBERS: [&str; 3] = ["0.0000", "0", "0.0000e-00"];
 /// The limit on `nan` and `inf` words tried per line.
 const MAX_NON_FINITE_WORDS: usize = 64;
@@ -66,9 +66,10 @@ fn match_number(pattern: &Regex, line: &str) -> Option<f64> {
     let captures = pattern.captures(line)?;
     let value = captures.get(1).or(captures.get(0))?;
     // Most patterns accept only digits, and would read 3.2e-05 as 3.2.
-    let exponent = EXPONENT.find(&line[value.end()..]).map_or(0, |exponent| exponent.end());
+    let exponent_length =
+        EXPONENT.find(&line[value.end()..]).map_or(0, |exponent_length| exponent_length.end());
     let parse = |text: &str| text.trim().parse().ok();
-    parse(&line[value.start()..value.end() + exponent]).or_else(|| parse(value.as_str()))
+    parse(&line[value.start()..value.end() + exponent_length]).or_else(|| parse(value.as_str()))
 }
 
 /// Returns a `nan` or `inf` that stands where the pattern expects a number. Most patterns accept

@@ -1,5 +1,8 @@
 //! Assigns sequence numbers to a task's metric points, enforces the limits, and spools the points
 //! to disk. Also tracks each metric's last value, which the leader stores in the command's record.
+//!
+//! A *command* is a workload that runs the user's own program. A *gap* records points that were
+//! dropped. The *generation* increases each time the ranks form a new process group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -26,7 +29,7 @@ const MAX_BURST_POINTS: f64 = 1_000_000.0;
 const MAX_BATCH_POINTS: u64 = 16 << 10;
 /// How many last values a command's record holds, and how many of those may come from TensorBoard.
 const MAX_LAST_VALUES: usize = 256;
-const MAX_LAST_SCALARS: usize = 64;
+const MAX_LAST_TENSORBOARD_VALUES: usize = 64;
 /// Each report rewrites the command's record, so the interval grows: a quarter of the task's age,
 /// within these bounds.
 const REPORT_INTERVAL_RANGE: (Duration, Duration) =
@@ -34,7 +37,7 @@ const REPORT_INTERVAL_RANGE: (Duration, Duration) =
 
 /// How long an idle replica's points may wait on disk if nobody reads them. They take less than 1
 /// KiB per second.
-const MAX_IDLE_HOLD: Duration = Duration::from_secs(1_800);
+const MAX_IDLE_UPLOAD_DELAY: Duration = Duration::from_secs(1_800);
 
 /// The key that holds the number of completed steps.
 const STEP_KEY: &str = "step";
@@ -101,7 +104,8 @@ struct RecorderState {
     started_at: Instant,
     /// When the last values were reported, and whether they have changed since.
     last_report: (Option<Instant>, bool),
-    /// Set if the workload has rules or marks to evaluate.
+    /// Set if the workload has rules (checks such as for overfitting) or metric milestones to
+    /// evaluate.
     watcher: Option<RuleWatcher>,
     /// For a rank, the generation in which it is currently training.
     training_generation: Option<Generation>,
@@ -154,7 +158,8 @@ impl MetricsRecorder {
         self.lock().watcher = Some(watcher);
     }
 
-    /// Checks the rules against a point that the leader stores.
+    /// Checks the rules against a point without recording it, because the leader stores that point
+    /// itself.
     pub(crate) fn check_logged_point(&self, name: &str, step: Option<u64>, value: f64) {
         self.lock().check_rules(name, step, value);
     }
@@ -208,8 +213,8 @@ impl MetricsRecorder {
 
     /// Records a report from a user's program, subject to the limits. Returns whether to forward it
     /// to the leader.
-    pub(crate) fn record_user_report(&self, line: &mut RankMessage) -> bool {
-        if let RankReport::Points(points) | RankReport::Evaluation(points) = &mut line.report {
+    pub(crate) fn record_user_report(&self, message: &mut RankMessage) -> bool {
+        if let RankReport::Points(points) | RankReport::Evaluation(points) = &mut message.report {
             let mut inner = self.lock();
             let step = Some(points.step.0);
             let time_ms = now_ms();
@@ -222,25 +227,26 @@ impl MetricsRecorder {
             return inner.generation_and_rank.1 == Rank(0);
         }
 
-        if let RankReport::Step(StepMetrics { loss: Some(loss), .. }) = &line.report {
+        if let RankReport::Step(StepMetrics { loss: Some(loss), .. }) = &message.report {
             self.lock().update_last_value(PointSource::Reports, "train:loss", *loss);
         }
-        self.record_report(line);
+        self.record_report(message);
         true
     }
 
     /// Returns whether the leader is recent enough to read merged logs.
     pub(crate) fn can_merge(&self) -> bool {
-        self.lock().ledger.leader_is_current()
+        self.lock().ledger.leader_reads_merged_logs()
     }
 
     /// Returns whether the points since `uploaded_at` may stay on disk because the replica is idle.
     pub(crate) fn can_defer_upload(&self, uploaded_at: Instant) -> bool {
         let inner = self.lock();
+        // How long the spool takes to fill at 1 KiB per second.
         let disk_capacity_time = Duration::from_secs(inner.spooler.max_bytes >> 10);
-        inner.ledger.leader_is_current()
+        inner.ledger.leader_reads_merged_logs()
             && inner.idle_since.is_some_and(|since| since <= uploaded_at)
-            && uploaded_at.elapsed() < MAX_IDLE_HOLD.min(disk_capacity_time)
+            && uploaded_at.elapsed() < MAX_IDLE_UPLOAD_DELAY.min(disk_capacity_time)
     }
 
     /// Records values that Cohort measured.
@@ -352,6 +358,7 @@ impl MetricsRecorder {
         let spooler = self.lock().spooler.clone();
         spooler.wait_for_capacity().await;
         let mut inner = self.lock();
+        // The end marker takes a sequence number of its own.
         inner.batch.end += 1;
         inner.batch.is_last = true;
         inner.flush();
@@ -407,7 +414,7 @@ impl RecorderState {
 
     fn update_last_value(&mut self, source: PointSource, name: &str, value: f64) {
         let (values, capacity) = match source {
-            PointSource::TensorBoard => (&mut self.latest_values[1], MAX_LAST_SCALARS),
+            PointSource::TensorBoard => (&mut self.latest_values[1], MAX_LAST_TENSORBOARD_VALUES),
             _ => (&mut self.latest_values[0], MAX_LAST_VALUES),
         };
 
@@ -434,7 +441,7 @@ impl RecorderState {
         time_ms: u64,
         value: f64,
     ) -> bool {
-        let Some(reason) = self.rejection_reason(name) else {
+        let Some(reason) = self.check_limits(name) else {
             self.push(source, name, self.generation_and_rank, step, time_ms, value);
             return true;
         };
@@ -454,9 +461,9 @@ impl RecorderState {
         false
     }
 
-    /// Returns why the next point of `name` must be dropped. Otherwise takes a token from the rate
-    /// limit.
-    fn rejection_reason(&mut self, name: &str) -> Option<&'static str> {
+    /// Returns the reason if the next point of `name` must be dropped. Otherwise counts the point
+    /// against the rate limit and returns `None`.
+    fn check_limits(&mut self, name: &str) -> Option<&'static str> {
         let is_new = !self.metrics.contains_key(name);
         if is_new && !is_valid_name(name) {
             self.warn_once("name", || {
@@ -518,15 +525,15 @@ impl RecorderState {
             }
         };
 
-        let is_counted = step.is_none();
-        metric.count += u64::from(is_counted);
+        let has_implicit_step = step.is_none();
+        metric.count += u64::from(has_implicit_step);
         let point = Point { step: step.unwrap_or(metric.count), time_ms, value };
-        let is_same = |Series { label, .. }: &&mut Series| {
+        let has_same_label = |Series { label, .. }: &&mut Series| {
             label.generation == generation
                 && label.rank == rank
-                && label.has_implicit_steps == is_counted
+                && label.has_implicit_steps == has_implicit_step
         };
-        match metric.series.iter_mut().find(is_same) {
+        match metric.series.iter_mut().find(has_same_label) {
             Some(series) => series.push(point),
             None => {
                 let name = name.to_owned();
@@ -534,7 +541,7 @@ impl RecorderState {
                     name,
                     generation,
                     rank,
-                    has_implicit_steps: is_counted,
+                    has_implicit_steps: has_implicit_step,
                 });
                 series.push(point);
                 metric.series.push(series);

@@ -3,6 +3,8 @@
 //! A folder may also hold files from earlier runs, other ranks and other jobs. Writers put the
 //! time, the host and usually their PID in the file name. Writers that omit the PID are recognized
 //! by the file they hold open.
+//!
+//! A *command* is a workload that runs the user's program, and a *task* is one of its processes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -27,7 +29,7 @@ const EVENT_FILE_MARKER: &str = "tfevents";
 const COMMON_LOG_DIRS: [&str; 6] =
     ["runs", "lightning_logs", "logs", "tb_logs", "tensorboard", "outputs"];
 const SKIPPED_DIRS: [&str; 3] = ["site-packages", "node_modules", "__pycache__"];
-/// Folders whose name is always a part of the names of their metrics.
+/// Dataset split folders. Their name always prefixes the metric name, as in `train/loss`.
 const SPLIT_DIRS: [&str; 8] =
     ["train", "training", "val", "valid", "validation", "eval", "evaluation", "test"];
 /// Limits on the entries visited, as (total, per folder). The thorough search applies where event
@@ -41,10 +43,10 @@ const MAX_FILES: usize = 1_000;
 const MAX_WORKING_DIRS: usize = 8;
 /// How long an exited process is remembered.
 const PROCESS_RETENTION_SECONDS: u64 = 600;
-/// In a shared folder, a file without a known writer counts only if it was created this shortly
-/// before the task exited.
+/// In a shared folder, a file with an unknown writer is read only if it is at most this old when
+/// the task exits.
 const MAX_ANONYMOUS_AGE_SECONDS: u64 = 30;
-/// The length of the prefix that identifies a file. It includes the creation time.
+/// How many leading bytes identify a file. They contain the first event's timestamp.
 const HEAD_BYTES: usize = 24;
 
 /// Where a program may write event files.
@@ -57,16 +59,16 @@ pub(crate) struct EventFolders {
     /// The initial working directories, as the process sees them.
     pub(crate) working_dirs: Vec<PathBuf>,
     /// Whether `working_dirs` are copies private to the command.
-    pub(crate) is_working_private: bool,
+    pub(crate) has_private_working_dirs: bool,
     /// For shared working directories, where tasks register that they use them.
     pub(crate) locks_dir: Option<PathBuf>,
-    /// If the command has several processes on this host, where they claim the files that they
-    /// read.
+    /// The folder in which tasks claim event files, so that each is read only once. Set if the
+    /// command has several processes on this host.
     pub(crate) claims_dir: Option<PathBuf>,
     /// The first process also reads the command's files whose writer is unknown.
     pub(crate) is_first_on_host: bool,
     /// Whether scalars can become the command's last values.
-    pub(crate) are_results: bool,
+    pub(crate) reports_last_values: bool,
 }
 
 /// Who may have written a file.
@@ -193,7 +195,7 @@ impl TensorBoardReader {
         }
 
         for folder in self.working_dirs.iter().filter(|folder| folder.parent().is_some()) {
-            let is_private = self.folders.is_working_private
+            let is_private = self.folders.has_private_working_dirs
                 && self.folders.working_dirs.iter().any(|start| folder.starts_with(start));
             let writers =
                 if is_private { PossibleWriters::Command } else { PossibleWriters::Anybody };
@@ -233,18 +235,21 @@ impl TensorBoardReader {
         let after_host = host.strip_prefix(&self.host);
         let writer_pid =
             after_host.and_then(|rest| rest.strip_prefix('.')?.split('.').next()?.parse().ok());
-        let is_ours = writer_pid.zip(created_at).is_some_and(|(pid, created_at): (i32, u64)| {
-            let lifetime = self.process_lifetimes.get(&pid);
-            pid == self.root_pid
-                || lifetime.is_some_and(|&(first_seen, last_seen)| {
-                    first_seen <= created_at + 2 && created_at <= last_seen + 2
-                })
-        });
+        // PIDs are reused, so the file must date from the process's lifetime, give or take 2
+        // seconds.
+        let has_our_pid =
+            writer_pid.zip(created_at).is_some_and(|(pid, created_at): (i32, u64)| {
+                let lifetime = self.process_lifetimes.get(&pid);
+                pid == self.root_pid
+                    || lifetime.is_some_and(|&(first_seen, last_seen)| {
+                        first_seen <= created_at + 2 && created_at <= last_seen + 2
+                    })
+            });
 
         // An older file was restored or copied before the task started.
         let modified_ms = file.mtime() * 1000 + file.mtime_nsec() / 1_000_000;
         let is_new = modified_ms > self.started_ms.cast_signed();
-        if !is_ours && !is_new || self.inodes.get(&inode).is_some_and(is_same) {
+        if !has_our_pid && !is_new || self.inodes.get(&inode).is_some_and(is_same) {
             return;
         }
 
@@ -253,7 +258,7 @@ impl TensorBoardReader {
             !open_files.appended.contains(&inode) && !open_files.rewritten.contains(&inode)
         };
         let is_anonymous = after_host.is_some() && writer_pid.is_none();
-        let is_ours = is_ours
+        let is_ours = has_our_pid
             || match writers {
                 PossibleWriters::Task => true,
                 PossibleWriters::Command if self.folders.claims_dir.is_none() => true,
@@ -302,38 +307,38 @@ impl TensorBoardReader {
         let Some(file) = file else { return true };
 
         if self.files.get(path).is_some_and(|tracked| tracked.head != Some(head)) {
-            self.identify(path, head);
+            self.match_moved_or_copied(path, head);
         }
-        let Some(EventFile { folder, position: Some(position), .. }) = self.files.get_mut(path)
+        let Some(EventFile { folder, position: Some(cursor), .. }) = self.files.get_mut(path)
         else {
             return true;
         };
 
         let read_result = file.metadata().and_then(|metadata| {
-            position.read((file, metadata.len()), deadline, is_final, |tag, point| {
+            cursor.read((file, metadata.len()), deadline, is_final, |tag, point| {
                 let name = self.names.name_for(recorder, folder, tag);
-                recorder.record_scalar(&name, point, self.folders.are_results);
+                recorder.record_scalar(&name, point, self.folders.reports_last_values);
             })
         });
 
-        if let Some(offset) = position.first_corrupt_offset {
+        if let Some(offset) = cursor.first_corrupt_offset {
             recorder.note_once("damage", || {
                 let name = quote_excerpt(file_name(path));
                 format!("the event file {name} is damaged or cut off at byte {offset}; its intact records are read")
             });
         }
-        // After an error, the next call continues.
+        // Ignore read errors, since the next call resumes from the cursor.
         read_result.unwrap_or(true)
     }
 
     /// Finds out whether a file with new content is a known one that was moved or copied.
-    fn identify(&mut self, path: &Path, head: [u8; HEAD_BYTES]) {
+    fn match_moved_or_copied(&mut self, path: &Path, head: [u8; HEAD_BYTES]) {
         let is_same = |(other, tracked): &(&PathBuf, &mut EventFile)| {
             tracked.head == Some(head)
                 && tracked.position.is_some()
                 && file_name(other) == file_name(path)
         };
-        let (folder, position) = match self.files.iter_mut().find(is_same) {
+        let (folder, cursor) = match self.files.iter_mut().find(is_same) {
             Some((other, _)) if other.exists() => (None, None),
             Some((_, moved)) => (Some(moved.folder.clone()), moved.position.take()),
             None => (None, self.claim(path, head).then(EventCursor::default)),
@@ -341,7 +346,7 @@ impl TensorBoardReader {
 
         if let Some(tracked) = self.files.get_mut(path) {
             let folder = folder.unwrap_or_else(|| tracked.folder.clone());
-            *tracked = EventFile { folder, head: Some(head), position };
+            *tracked = EventFile { folder, head: Some(head), position: cursor };
         }
     }
 

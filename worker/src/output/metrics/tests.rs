@@ -48,6 +48,7 @@ impl RecorderFixture {
         Segment::decode(&chunk.bytes, &|_| true).expect("a segment")
     }
 
+    /// Formats each series as `name [steps] [values]`.
     async fn curves(&self) -> Vec<String> {
         let series = self.finish().await.series;
         series
@@ -182,16 +183,14 @@ fn loss_record(step: i64, value: f32) -> Vec<u8> {
 
 /// Reads a file as it grows through `lengths`. Returns the scalars and the first corrupt offset.
 fn read_scalars(bytes: &[u8], lengths: &[usize]) -> (Vec<(u64, f64)>, Option<u64>) {
-    let mut position = EventCursor::default();
+    let mut cursor = EventCursor::default();
     let mut actual = Vec::new();
     for (index, length) in lengths.iter().chain([&bytes.len()]).enumerate() {
         let file = (Cursor::new(&bytes[..*length]), *length as u64);
         let add = |_: &str, point: Point| actual.push((point.step, point.value));
-        assert!(
-            position.read(file, distant_deadline(), index == lengths.len(), add).expect("reads")
-        );
+        assert!(cursor.read(file, distant_deadline(), index == lengths.len(), add).expect("reads"));
     }
-    (actual, position.first_corrupt_offset)
+    (actual, cursor.first_corrupt_offset)
 }
 
 #[test]
@@ -201,7 +200,7 @@ fn growing_or_corrupt_event_file_yields_each_intact_record_once() {
         let mut random_below = |end: usize| rng.next_u32() as usize % end;
         let mut bytes = Vec::new();
         let mut expected = Vec::new();
-        let mut damage = None;
+        let mut first_corrupt_offset = None;
         for step in 0..12 {
             let mut record = loss_record(step, step as f32);
             let offset = 1 + random_below(record.len() - 2);
@@ -212,19 +211,20 @@ fn growing_or_corrupt_event_file_yields_each_intact_record_once() {
                 _ => expected.push((step as u64, step as f64)),
             }
             if expected.len() <= step as usize {
-                damage.get_or_insert(bytes.len() as u64);
+                first_corrupt_offset.get_or_insert(bytes.len() as u64);
             }
             bytes.extend(record);
         }
 
         let mut lengths: Vec<usize> = (0..6).map(|_| random_below(bytes.len())).collect();
         lengths.sort_unstable();
-        assert_eq!(read_scalars(&bytes, &lengths), (expected, damage), "seed {seed}");
+        assert_eq!(read_scalars(&bytes, &lengths), (expected, first_corrupt_offset), "seed {seed}");
     }
 }
 
 #[test]
 fn tensors_with_one_number_are_scalars() {
+    // TensorFlow's type codes are 1 for f32, 2 for f64, 9 for i64 and 19 for f16.
     let tensor = |data_type| Tensor { data_type, ..Tensor::default() };
     for (tensor, plugin, expected) in [
         (Tensor { content: 0.5_f32.to_le_bytes().into(), ..tensor(1) }, "scalars", Some(0.5)),
@@ -254,12 +254,10 @@ async fn only_the_event_files_of_this_task_are_read_and_folders_are_not_mixed() 
         fs::write(folder.join(format!("events.out.tfevents.{name}")), bytes).expect("written");
     };
 
-    let working = vec![shared_dir.clone()];
-    let folders = EventFolders {
-        task_dirs: vec![task_dir.clone()],
-        working_dirs: working,
-        ..EventFolders::default()
-    };
+    let working_dirs = vec![shared_dir.clone()];
+    let folders =
+        EventFolders { task_dirs: vec![task_dir.clone()], working_dirs, ..EventFolders::default() };
+    // The task's PID is 77. Each file below has its own step, which shows whether it was read.
     let mut reader = TensorBoardReader::new(folders, Default::default(), 77, now * 1000 - 1000);
 
     write(&task_dir.join("train"), format!("{now}.{host}"), &[1]);

@@ -27,14 +27,14 @@ impl Ledger {
     }
 
     /// Records that `cluster exec` could not start the user's program.
-    pub(crate) fn setup_failed(&self, task: &TaskId) {
+    pub(crate) fn record_setup_failure(&self, task: &TaskId) {
         if let Some(setup) = self.lock().setup_mut(task) {
             setup.failure = Some(SetupFailure::Failed);
         }
     }
 
     /// Notifies the leader that a command's program is running.
-    pub(crate) fn setup_succeeded(&self, task: &TaskId) {
+    pub(crate) fn record_setup_success(&self, task: &TaskId) {
         let mut inner = self.lock();
         let pid =
             inner.setup_mut(task).filter(|setup| !setup.is_degraded).and_then(|setup| setup.pid);

@@ -1,4 +1,5 @@
-//! Tests which messages the ledger retains, resends and drops.
+//! Tests which messages the ledger retains, resends and drops. *Facts*, such as starts and exits,
+//! are retained until acknowledged. *Samples*, such as log lines, may be dropped.
 
 use super::*;
 use api::{Generation, Rank};
@@ -17,6 +18,7 @@ fn drain(ledger: &Ledger) -> Vec<(u64, WorkerMessage)> {
         .collect()
 }
 
+/// Formats each message with its sequence number. Numbers start at 2, because the hello is 1.
 fn summary(messages: &[(u64, WorkerMessage)]) -> Vec<String> {
     messages
         .iter()
@@ -95,8 +97,8 @@ fn leave_is_sent_first_and_awaited_only_while_connected() {
     ledger.begin_session();
     assert_eq!(summary(&drain(&ledger)), ["2 Ends: x", "3 r0 started"]);
 
-    // A withdrawn leave is also sent in each session, since the leader may still remember the
-    // leave.
+    // "Staying" is also repeated in each session, since the leader may still think that the worker
+    // is leaving.
     ledger.set_leave_reason(None);
     assert_eq!(summary(&drain(&ledger)), ["4 Staying"]);
     ledger.begin_session();
@@ -202,7 +204,7 @@ fn full_queue_evicts_superseded_checkpoints_first() {
     let ledger = Ledger::new();
     ledger.record_start(&task(0), 7);
     for step in 0..=MAX_FACTS as u64 {
-        let fact = CheckpointInfo {
+        let checkpoint = CheckpointInfo {
             step: api::Step(step),
             generation: Generation(1),
             manifest_key: String::new(),
@@ -210,16 +212,17 @@ fn full_queue_evicts_superseded_checkpoints_first() {
             bytes: 0,
             ..Default::default()
         };
-        let report = RankReport::Checkpoint(fact);
+        let report = RankReport::Checkpoint(checkpoint);
         ledger.report(&task(0), RankMessage { generation: Generation(1), report });
     }
 
     assert_eq!(ledger.pending_fact_count(), MAX_FACTS);
     let inner = ledger.lock();
     assert!(matches!(inner.facts[0].event, TaskEvent::Started { .. }));
-    let TaskEvent::Report { report: RankReport::Checkpoint(fact), .. } = &inner.facts[1].event
+    let TaskEvent::Report { report: RankReport::Checkpoint(checkpoint), .. } =
+        &inner.facts[1].event
     else {
         panic!("expected a checkpoint")
     };
-    assert_eq!(fact.step.0, 2, "steps 0 and 1 went, the newest stayed");
+    assert_eq!(checkpoint.step.0, 2, "steps 0 and 1 went, the newest stayed");
 }

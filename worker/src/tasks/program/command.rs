@@ -1,5 +1,8 @@
 //! Builds the exec plan and environment for a user's command. The user's program needs no
 //! Cohort-specific code, since it gets everything through its environment.
+//!
+//! The *exec plan* tells the launcher, `cluster exec`, how to prepare and start the program. A
+//! *jail* is a project's sandbox, and a *spare* is a standby process that can replace a lost rank.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -78,7 +81,8 @@ pub(super) fn build_program(
 
     let is_cleanup_task = tenancy.is_some_and(|it| it.is_cleanup_only);
     if is_cleanup_task {
-        // With the user's `PATH`, `rm` could be any binary.
+        // A cleanup task runs `rm`. Drop the user's `PATH`, which could resolve that name to any
+        // binary.
         assignment.spec.shell.clear();
     }
 
@@ -112,7 +116,8 @@ pub(super) fn build_program(
     let mlflow = mlflow::mlflow_variables(tracking_run, &spec, context);
 
     let launcher = Launcher::detect(&argv);
-    // SageMaker passes hyperparameters on as they are.
+    // Do not expand variables for a SageMaker API request, because SageMaker passes hyperparameters
+    // verbatim.
     let expands_arguments = spec.request.is_none() && replica.is_none();
     let peers = assignment.peers;
     let gpus = assignment.local_gpus;
@@ -120,18 +125,20 @@ pub(super) fn build_program(
         .then(|| folders.instance_layout_for(task, &spec, is_joining));
     environment.extend(folders.environment(task, layout.as_ref()));
 
-    let per_instance = ranks::mpi_processes(&spec, &machine);
-    let mpi = (is_mpi(&spec.argv) && peers.len() > 1 || per_instance.is_some()).then(|| {
-        let secret = secrets.mpi.reveal().to_owned();
-        let folder = folders.folder(&task.workload).join("mpi");
-        MpiGroup {
-            rank: rank.0,
-            peers: peers.clone(),
-            secret,
-            folder,
-            slots_per_instance: per_instance,
-        }
-    });
+    let mpi_processes_per_instance = ranks::mpi_processes(&spec, &machine);
+    let mpi = (is_mpi(&spec.argv) && peers.len() > 1 || mpi_processes_per_instance.is_some()).then(
+        || {
+            let secret = secrets.mpi.reveal().to_owned();
+            let folder = folders.folder(&task.workload).join("mpi");
+            MpiGroup {
+                rank: rank.0,
+                peers: peers.clone(),
+                secret,
+                folder,
+                slots_per_instance: mpi_processes_per_instance,
+            }
+        },
+    );
 
     // The SageMaker image classification algorithm trains with the `cluster` binary.
     environment.insert("COHORT_PROGRAM".into(), context.binary_path.to_string_lossy().into_owned());
@@ -161,7 +168,7 @@ pub(super) fn build_program(
     }
 
     let (folder, folder_warning) = command_context.folder(&spec);
-    let registry = context.app_access.tunnel.as_ref().map(|tunnel| ClusterRegistryAccess {
+    let registry = context.cluster_access.tunnel.as_ref().map(|tunnel| ClusterRegistryAccess {
         url: tunnel.url.clone(),
         key: format!("{}.{}", secrets.credential_id, secrets.credential.reveal()),
     });
@@ -231,18 +238,17 @@ pub(super) fn build_program(
         .reduce(|joined, next_note| format!("{joined}; {next_note}"))
         .map(|joined| format!("cluster: {joined}"));
 
-    let python = spec.python.map(|PythonSpec { requirements, force_reinstall: is_fresh }| {
-        PythonEnvironment {
+    let python =
+        spec.python.map(|PythonSpec { requirements, force_reinstall }| PythonEnvironment {
             cache: command_context.cache("environments"),
             requirements,
             command: task.workload.to_string(),
-            is_fresh,
-        }
-    });
-    let failure = opt_ml.as_ref().map(|opt_ml| opt_ml.folder.join("output/failure"));
+            is_fresh: force_reinstall,
+        });
+    let failure_file = opt_ml.as_ref().map(|opt_ml| opt_ml.folder.join("output/failure"));
 
     let model = model.map(|model| command_context.model(model));
-    let models = command_context.multi_model_dir();
+    let models_dir = command_context.multi_model_dir();
     let extra_packages =
         (model.is_some() && !has_own_packages).then(|| command_context.extra_packages());
     let store = match spec.channels.is_empty() && model.is_none() && original_packages.is_none() {
@@ -250,7 +256,8 @@ pub(super) fn build_program(
         false => TaskTenancy::store_config_for(command_context.tenancy, context),
     };
 
-    // The replica chooses between this image and the packages. A project must not use the worker's podman.
+    // The Triton image that Python packages can replace. The replica decides which to use. Tasks of
+    // a project get no such image, because they must not use the worker's podman.
     let replaced_image = spec.environment.get(python::triton::REPLACED_IMAGE_VARIABLE);
     let replaced_image =
         replaced_image.filter(|_| replica.is_some() && tenancy.is_none()).map(|name| ImageSpec {
@@ -260,13 +267,13 @@ pub(super) fn build_program(
             digest: None,
         });
     let container = spec.image.or(replaced_image).map(
-        |ImageSpec { name, always_pull: is_fresh, is_read_only, digest }| Container {
+        |ImageSpec { name, always_pull, is_read_only, digest }| Container {
             is_read_only,
             start_mode,
             image: Image {
                 cache: command_context.cache("images"),
                 name,
-                should_refresh: is_fresh,
+                should_refresh: always_pull,
                 digest,
                 registry,
             },
@@ -310,7 +317,7 @@ pub(super) fn build_program(
         environment: tenancy.map(|_| environment.clone()).unwrap_or_default(),
         client,
         saved_requirements: bundle,
-        models,
+        models: models_dir,
         network,
         working_overlay: private_workdir.clone(),
         protected_data: stored_data,
@@ -339,15 +346,17 @@ pub(super) fn build_program(
         watch,
         provenance,
         note,
-        failure_file: failure,
+        failure_file,
         serving,
         app,
         tenancy: tenancy.cloned(),
         environment,
-        // The processes of two launchers would select the same GPU.
+        // Expose all of the command's local GPUs, except under torchrun or accelerate. The children
+        // of two such launchers would select the same GPU.
         gpus: Some(gpus)
             .filter(|gpus| !gpus.is_empty() && launcher.is_none_or(|kind| kind == Launcher::Mpi)),
-        // `mpirun` may start the processes of this worker from another one.
+        // Under `mpirun`, only watch rank 0 for GPU use, because the other ranks' processes may be
+        // started from a different task.
         needs_gpu: machine.gpus > 0
             && machine.has_driver
             && (launcher != Some(Launcher::Mpi) || rank == Rank(0)),
@@ -400,13 +409,9 @@ impl CommandContext<'_> {
     }
 
     fn module(&self, name: &str) -> BuiltinModule {
-        let copies = self.cache("modules");
-        let environments = self.cache("environments");
-        BuiltinModule {
-            name: name.to_owned(),
-            package_cache: copies,
-            environment_cache: environments,
-        }
+        let package_cache = self.cache("modules");
+        let environment_cache = self.cache("environments");
+        BuiltinModule { name: name.to_owned(), package_cache, environment_cache }
     }
 
     fn extra_packages(&self) -> ExtraPackages {
@@ -433,22 +438,22 @@ impl CommandContext<'_> {
         (None, Some(format!("the folder {reason}; the command runs in the {fallback} folder")))
     }
 
-    /// Returns a private view of the user's folder. A project's user cannot write to that folder,
-    /// and so needs none.
+    /// Returns a private view of the user's folder. A jailed process cannot write to that folder
+    /// anyway, so it gets `None`.
     fn private_workdir(
         &self,
         folder: &Path,
         isolation: FolderIsolation,
         parent: Option<&str>,
-        is_one_process: bool,
+        is_only_process: bool,
     ) -> Option<WorkingFolder> {
         let runs_dir = self.context.folders.root();
         let cluster_dir = runs_dir.ancestors().nth(2)?;
         let run = (self.task, parent, isolation);
         let passthrough_dirs = self.passthrough_dirs();
-        self.jail()
-            .is_none()
-            .then(|| WorkingFolder::new(folder, cluster_dir, run, is_one_process, passthrough_dirs))
+        self.jail().is_none().then(|| {
+            WorkingFolder::new(folder, cluster_dir, run, is_only_process, passthrough_dirs)
+        })
     }
 
     /// Returns the cluster's folders, which must not be overlaid.
@@ -540,7 +545,7 @@ impl CommandContext<'_> {
 
         if spec.module() == Some(BUILD_MODULE) {
             let project = tenancy.map_or("default", |it| it.access_scope.project.as_str());
-            let url = context.app_access.tunnel.as_ref().map_or("", |tunnel| &tunnel.url);
+            let url = context.cluster_access.tunnel.as_ref().map_or("", |tunnel| &tunnel.url);
             secrets.extend(crate::exec::build::variables(
                 &self.cache("builds").0.join(project),
                 &context.folders.changes_dir(self.task),
@@ -618,10 +623,11 @@ fn event_folders(
     let mut event_dirs = EventFolders {
         task_dirs: vec![folders.tensorboard_dir(task)],
         working_dirs: working_dir.into_iter().collect(),
-        is_working_private: spec.source.is_some(),
+        has_private_working_dirs: spec.source.is_some(),
         locks_dir: spec.source.is_none().then(|| folders.cache("folders").0),
-        // Clients read SageMaker's final metrics by position, so no others may be added.
-        are_results: spec.request.is_none(),
+        // Clients read SageMaker's final metrics by position, so TensorBoard scalars must not be
+        // added to them.
+        reports_last_values: spec.request.is_none(),
         ..EventFolders::default()
     };
 
@@ -651,13 +657,14 @@ fn host_share<'a>(
     // Several workers may share a host's CPUs, unless Slurm has allocated CPUs to each.
     let host_ip = assignment.peers.get(assignment.rank.0 as usize).map(SocketAddr::ip);
     let host_ip = host_ip.or(assignment.spare.then_some(context.data_plane.address));
-    let ranks = assignment.peers.iter().filter(|peer| Some(peer.ip()) == host_ip).count() as u32;
+    let ranks_on_host =
+        assignment.peers.iter().filter(|peer| Some(peer.ip()) == host_ip).count() as u32;
     // A spare is not among the peers. It will replace one, unless the command can still grow.
     let adds_process = assignment.spare && assignment.world_size < assignment.spec.ranks.max();
     let processes_on_host = match std::env::var_os(SLURM_CPUS) {
         Some(_) => assignment.local_world_size,
-        None if adds_process => (ranks + 1).max(assignment.local_world_size),
-        None => ranks,
+        None if adds_process => (ranks_on_host + 1).max(assignment.local_world_size),
+        None => ranks_on_host,
     };
 
     let host = &context.resources;
@@ -685,7 +692,8 @@ fn serving_setup(
     folder: Option<&Path>,
     is_bundled_by_exec: bool,
 ) -> Option<ServingSetup> {
-    // SageMaker's API describes this itself, and the program of an image may be anything.
+    // SageMaker API requests specify serving themselves, and there is no way to know how to serve a
+    // custom image's model.
     if spec.request.is_some() || spec.image.is_some() || spec.model.is_some() {
         return None;
     }
@@ -697,7 +705,7 @@ fn serving_setup(
         force_reinstall: false,
     });
 
-    // Built-in algorithms and flows write their own requirements file.
+    // Built-in algorithms and data preparation flows write their own requirements file.
     let writes_requirements =
         LibraryAlgorithm::from_command(spec).is_some() || spec.module() == Some(FLOW);
     let generated_requirements =

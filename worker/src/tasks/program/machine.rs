@@ -12,7 +12,7 @@ pub(super) struct HostShare<'a> {
     pub(super) host: &'a HostResources,
     /// Number of processes of its workload on the host, including this one.
     pub(super) processes: u32,
-    /// Number of GPUs that it was granted.
+    /// The number of GPUs granted to the process.
     pub(super) gpus: u32,
     pub(super) has_driver: bool,
     /// Whether the host has accelerators that the worker does not manage.
@@ -150,6 +150,7 @@ mod tests {
 
     #[test]
     fn a_process_gets_its_share_of_the_threads() {
+        // Each case is (spec, processes on the host, expected threads).
         let cases = [
             (json!({}), 1, 8),
             (json!({}), 2, 1),

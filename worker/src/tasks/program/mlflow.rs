@@ -15,7 +15,7 @@ const SERVER_OVERRIDE_VARIABLES: [&str; 3] =
 
 /// Appears in the ARN of a SageMaker tracking server that is an alias for the cluster's own.
 const CLUSTER_ARN_MARKER: &str = ":000000000000:mlflow-tracking-server/";
-/// Gives `sdk.py` the URL for such an ARN.
+/// Tells Cohort's `sdk.py` which URL an ARN with that marker stands for.
 const URL_VARIABLE: &str = "COHORT_MLFLOW_URL";
 
 /// Returns the MLflow variables, which contain a secret unless the user or the worker's operator
@@ -50,25 +50,26 @@ fn cluster_arn(spec: &CommandSpec) -> Option<&String> {
 }
 
 /// Returns whether the worker was started in a shell with the variables from `cluster env`.
-fn has_credentials(worker_env: impl Fn(&str) -> Option<String>) -> bool {
+fn has_cluster_credentials(worker_env: impl Fn(&str) -> Option<String>) -> bool {
     worker_env(TrackingIdentity::TOKEN_VARIABLE)
         .is_some_and(|it| it.starts_with(TrackingIdentity::PREFIX))
 }
 
 /// Blanks the worker's token, which the process would otherwise inherit and send to the external
-/// server. The command's secrets are applied later.
+/// server. A token among the command's secrets still works, because secrets are applied later.
 fn mask_inherited_token(
     spec: &CommandSpec,
     worker_env: impl Fn(&str) -> Option<String>,
 ) -> BTreeMap<String, String> {
     let name = TrackingIdentity::TOKEN_VARIABLE;
-    let inherits =
-        spec.image.is_none() && !spec.environment.contains_key(name) && has_credentials(worker_env);
+    let inherits = spec.image.is_none()
+        && !spec.environment.contains_key(name)
+        && has_cluster_credentials(worker_env);
     inherits.then(|| (name.to_owned(), String::new())).into_iter().collect()
 }
 
 fn uses_external_server(spec: &CommandSpec, worker_env: impl Fn(&str) -> Option<String>) -> bool {
-    let inherits = spec.image.is_none() && !has_credentials(&worker_env);
+    let inherits = spec.image.is_none() && !has_cluster_credentials(&worker_env);
     let is_override =
         |name: &&str| *name != TrackingIdentity::URI_VARIABLE || cluster_arn(spec).is_none();
     SERVER_OVERRIDE_VARIABLES.into_iter().filter(is_override).any(|name| {

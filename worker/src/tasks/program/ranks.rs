@@ -13,11 +13,11 @@ use crate::exec::{StartMode, is_mpi};
 const RUN_ID_VARIABLE: &str = "TORCHELASTIC_RUN_ID";
 const NCCL_ERRORS_VARIABLE: &str = "TORCH_NCCL_ASYNC_ERROR_HANDLING";
 /// Tells `local_rank.py` to hide `LOCAL_RANK` from frameworks while `WORLD_SIZE` has this value.
-pub(super) const UNLAUNCHED_VARIABLE: &str = "COHORT_UNLAUNCHED";
+pub(super) const HIDE_LOCAL_RANK_VARIABLE: &str = "COHORT_UNLAUNCHED";
 /// The number of Python processes of a replica.
 pub(super) const SERVER_PROCESSES_VARIABLE: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";
 /// The hyperparameters with which SageMaker starts a script once for each GPU.
-const DISTRIBUTIONS: [&str; 2] =
+const TORCHRUN_HYPERPARAMETERS: [&str; 2] =
     ["sagemaker_torch_distributed_enabled", "sagemaker_pytorch_ddp_enabled"];
 
 /// A tool that spawns the actual training processes.
@@ -57,8 +57,9 @@ fn file_name(path: &str) -> &str {
 
 /// Returns whether this is a SageMaker script that expects torchrun.
 fn expects_torchrun(spec: &CommandSpec) -> bool {
-    let mut values =
-        DISTRIBUTIONS.iter().filter_map(|name| spec.hyperparameters.as_ref()?.get(*name));
+    let mut values = TORCHRUN_HYPERPARAMETERS
+        .iter()
+        .filter_map(|name| spec.hyperparameters.as_ref()?.get(*name));
     StartMode::from_spec(spec) == StartMode::Script
         && values.any(|value| value.eq_ignore_ascii_case("true"))
 }
@@ -83,34 +84,38 @@ pub(super) fn rank_variables(
     let CommandAssignment { spec, generation, rank, peers, .. } = assignment;
     let launcher = Launcher::detect(&spec.argv);
     let world_size = (peers.len() as u32).max(1);
-    let is_instance = spec.request.is_some();
+    let is_sagemaker_instance = spec.request.is_some();
     let has_gpus = machine.gpus > 0;
 
-    // Such a process sees only its own GPUs and would index them by local rank, so treat it as a
-    // separate node.
-    let is_node = is_instance || has_gpus && matches!(launcher, Some(Launcher::Accelerate(_)));
-    let (local_rank, local_world_size) =
-        if is_node { (0, 1) } else { (assignment.local_rank, assignment.local_world_size) };
-    let (node, nodes) = match is_node || launcher.is_some() {
+    // A SageMaker instance or an accelerate launcher sees only its own GPUs. A nonzero local rank
+    // would select the wrong GPU index, so each counts as a separate node.
+    let is_separate_node =
+        is_sagemaker_instance || has_gpus && matches!(launcher, Some(Launcher::Accelerate(_)));
+    let (local_rank, local_world_size) = if is_separate_node {
+        (0, 1)
+    } else {
+        (assignment.local_rank, assignment.local_world_size)
+    };
+    let (node_rank, node_count) = match is_separate_node || launcher.is_some() {
         true => (rank.0, world_size),
         false => (assignment.group_rank, assignment.group_world_size.max(1)),
     };
 
     let threads = threads_per_process(assignment, launcher, machine);
-    let place = TaskPlacement { task, world_size, local_rank, local_world_size, threads };
-    let mut env = task_environment(&place);
+    let placement = TaskPlacement { task, world_size, local_rank, local_world_size, threads };
+    let mut env = task_environment(&placement);
     env.extend(rendezvous_environment(peers, *rank));
     env.extend([
-        ("GROUP_RANK", node.to_string()),
-        ("GROUP_WORLD_SIZE", nodes.to_string()),
-        ("NODE_RANK", node.to_string()),
+        ("GROUP_RANK", node_rank.to_string()),
+        ("GROUP_WORLD_SIZE", node_count.to_string()),
+        ("NODE_RANK", node_rank.to_string()),
         ("ROLE_NAME", "default".to_owned()),
         ("ROLE_RANK", rank.0.to_string()),
         ("ROLE_WORLD_SIZE", world_size.to_string()),
         (RUN_ID_VARIABLE, task.workload.to_string()),
         ("TORCHELASTIC_RESTART_COUNT", generation.0.saturating_sub(1).to_string()),
         ("TORCHELASTIC_MAX_RESTARTS", spec.retries.to_string()),
-        // Process 0 serves PyTorch's store, since there is no agent.
+        // There is no torchelastic agent, so process 0 hosts PyTorch's rendezvous store.
         ("TORCHELASTIC_USE_AGENT_STORE", "False".to_owned()),
         (
             NCCL_ERRORS_VARIABLE,
@@ -123,19 +128,22 @@ pub(super) fn rank_variables(
         env.insert("ACCELERATE_USE_CPU", "true".to_owned());
     }
 
-    if (spec.ranks.max() == 1 || is_instance && machine.gpus > 1) && !expects_torchrun(spec) {
-        // Lightning starts no processes of its own if it finds this or `LOCAL_RANK`, which scripts need.
+    if (spec.ranks.max() == 1 || is_sagemaker_instance && machine.gpus > 1)
+        && !expects_torchrun(spec)
+    {
+        // Let Lightning spawn its own processes, which it skips if it sees the run ID or
+        // `LOCAL_RANK`. Scripts need `LOCAL_RANK`, so it is only hidden from frameworks.
         env.remove(RUN_ID_VARIABLE);
         if !spec.environment.contains_key("LOCAL_RANK") {
-            env.insert(UNLAUNCHED_VARIABLE, world_size.to_string());
+            env.insert(HIDE_LOCAL_RANK_VARIABLE, world_size.to_string());
         }
     }
 
     if launcher == Some(Launcher::Mpi) && world_size > 1 || mpi_processes(spec, machine).is_some() {
         // Remove the rank variables, since `mpirun` numbers its own processes.
-        let is_rank = |name: &str| name.ends_with("RANK") || name.ends_with("WORLD_SIZE");
+        let is_rank_variable = |name: &str| name.ends_with("RANK") || name.ends_with("WORLD_SIZE");
         env.retain(|name, _| {
-            name.starts_with("PET_") || *name != RUN_ID_VARIABLE && !is_rank(name)
+            name.starts_with("PET_") || *name != RUN_ID_VARIABLE && !is_rank_variable(name)
         });
     }
 
@@ -258,7 +266,7 @@ mod tests {
             RUN_ID_VARIABLE,
             "OMP_NUM_THREADS",
             "ACCELERATE_USE_CPU",
-            UNLAUNCHED_VARIABLE,
+            HIDE_LOCAL_RANK_VARIABLE,
         ];
         let values = names.map(|name| env.get(name).map_or("-", String::as_str));
         (build_argv(&assignment, &machine).join(" "), values.join(" "))
@@ -266,6 +274,7 @@ mod tests {
 
     #[test]
     fn each_kind_of_program_finds_its_variables() {
+        // `expected` lists the variables in the order of `names` above, with `-` for unset ones.
         for (command, ranks, gpus, request, expected) in [
             ("python a.py", 1, 0, Value::Null, "0 0 - 8 - 1"),
             ("python a.py", 4, 0, Value::Null, "1 1 a 1 true -"),
@@ -288,7 +297,7 @@ mod tests {
 
     #[test]
     fn pytorch_distribution_starts_one_process_per_gpu() {
-        for name in DISTRIBUTIONS {
+        for name in TORCHRUN_HYPERPARAMETERS {
             let start = |gpus| {
                 let (argv, variables) = argv_and_variables(
                     "python a.py",

@@ -135,7 +135,7 @@ async fn standalone_context(
     Ok(WorkerContext {
         version: String::new(),
         resources: resources::detect(&ResourceSources::from_host(), None).await,
-        first_use_check: LazyGpuTest::new(binary.clone(), HostResources::default()),
+        lazy_gpu_test: LazyGpuTest::new(binary.clone(), HostResources::default()),
         binary_path: binary,
         control_groups: ControlGroups::open("standalone"),
         fences: Default::default(),
@@ -145,7 +145,7 @@ async fn standalone_context(
         data_plane: DataPlane::from_config(&config),
         store: StoreSection::default(),
         serve: config.serve,
-        app_access: Default::default(),
+        cluster_access: Default::default(),
         tracking_url: String::new(),
         tracking_secret: Secret::new(""),
         watched_tasks: Default::default(),
@@ -159,7 +159,7 @@ async fn standalone_context(
         ),
         spooler,
         gpu_meter: GpuMeter::new(ResourceSources::from_host().nvidia_smi),
-        flight_logs: DiagnosticsWriter::new(store.clone()),
+        diagnostics_writer: DiagnosticsWriter::new(store.clone()),
         folders: Arc::new(RunFolders::new(dir.join("runs"), store, name)),
     })
 }

@@ -1,5 +1,5 @@
-//! Assigns a process its run folders. Processes that join a generation later share that
-//! generation's folders.
+//! Assigns a process its run folders. A *generation* numbers each (re)start of a workload.
+//! Processes that join a generation later share its folders.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -14,7 +14,7 @@ use tracing::warn;
 use super::{FolderLayout, HostRun, LogNotes, ProcessView, RunEntry, RunFolderLease, RunFolders};
 use crate::tenant::acting::FileIdentity;
 
-/// How much later than another process of its generation a process may start.
+/// How long an unused entry is kept, in case another process of its generation starts late.
 const MAX_START_DELAY: Duration = Duration::from_secs(60);
 
 /// How a process relates to its command's folders.

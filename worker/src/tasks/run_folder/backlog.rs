@@ -1,6 +1,7 @@
 //! Tracks the results that a running command has not stored yet. If a save is slow, the files are
-//! synced to this host's disk and recorded as a pending upload (`pending.rs`). A quick save avoids
-//! both costs.
+//! synced to this host's disk and recorded as a pending upload (`pending.rs`), so that they survive
+//! a worker restart. A quick save needs neither the sync nor the record. A *generation* numbers
+//! each (re)start of the command.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -23,7 +24,7 @@ use crate::tasks::saved_files::ProcessExits;
 /// The save state of one host or instance.
 #[derive(Default)]
 pub(super) struct SaveBacklog {
-    /// When the oldest save that has not succeeded started.
+    /// The start time of the oldest unfinished or failed save.
     pub(super) unsaved_since: Mutex<Option<Instant>>,
     /// The final save succeeded, so the folders may be cleaned up at any moment.
     pub(super) is_stored: AtomicBool,
@@ -59,8 +60,9 @@ impl RunFolderLease {
 
     /// Records that the process exited with code 0.
     pub(crate) fn record_success(&self, rank: FinishedRank) {
-        // Many programs exit with 0 after SIGTERM, with their work half done.
-        // Slurm and systemd send it to the worker and the program at once.
+        // Many programs exit with 0 after SIGTERM, with their work half done. Also check for a stop
+        // request, because Slurm and systemd signal the program directly, at the same time as the
+        // worker.
         let was_interrupted = self.stop_requested.load(Ordering::Relaxed)
             || lock(&self.run.exits).was_signalled(self.task.rank);
         if !self.is_app && !was_interrupted {
@@ -84,7 +86,8 @@ impl RunFolderLease {
             return layout;
         }
 
-        // A part that is not on the disk is saved as an empty folder.
+        // The markers do not exist on disk. Missing parts are saved as empty folders, which is all
+        // a marker is.
         layout.parts.extend(ranks.iter().map(|rank| LayoutPart::new(rank.entry(), rank.entry())));
         if layout.has_model() {
             let model = finished::model_entry(generation);
@@ -99,7 +102,7 @@ impl RunFolderLease {
 
     /// Writes or updates the record of what the folders contain.
     pub(crate) async fn record_unsaved(&self) -> Result<(), StoreError> {
-        // An app's files are instead recovered next to the stored ones (`unsaved.rs`).
+        // Apps such as notebooks need no record, because `unsaved.rs` recovers their files.
         if self.is_app || !self.run.is_ready.initialized() {
             return Ok(());
         }
@@ -116,7 +119,7 @@ impl RunFolderLease {
         let upload = PendingUpload {
             task: self.task.clone(),
             generation: self.run.generation,
-            writer: self.writer(),
+            writer: self.writer_name(),
             layout,
             snapshot,
             jail: self.run_as.jail(),
@@ -139,9 +142,10 @@ impl RunFolderLease {
         let layout = self.layout_with_finished();
         let has_active_process = self.has_active_process();
 
-        // The mounts of the processes will be gone after a restart, so no link is followed.
+        // Do not follow symlinks: they may point into the processes' mounts, which will be gone
+        // after a restart.
         let omissions = LogNotes::default();
-        let FolderListing { tree, locations: places, .. } =
+        let FolderListing { tree, locations, .. } =
             FolderListing::scan(&layout, None, &omissions).await?;
         let has_omissions = !omissions.take().is_empty();
 
@@ -157,20 +161,20 @@ impl RunFolderLease {
 
             let mut incomplete = Vec::new();
             for (name, file) in tree.files() {
-                let path = places.locate(name);
+                let path = locations.locate(name);
                 let inode = fs::metadata(&path)
                     .map(|metadata| (metadata.dev(), metadata.ino()))
                     .unwrap_or_default();
-                let was_open = previous.incomplete.contains(name);
+                let was_incomplete = previous.incomplete.contains(name);
                 let may_be_truncated = |exits: &ProcessExits| {
-                    exits.may_be_incomplete(inode, file.modified(), was_open)
+                    exits.may_be_incomplete(inode, file.modified(), was_incomplete)
                 };
                 let is_suspect = open_files.rewritten.contains(&inode)
                     || has_failed
                         && (may_be_truncated(&final_exits)
                             || may_be_truncated(&lock(&self.run.exits)));
                 let is_synced =
-                    !was_open && previous.tree.entries.get(name) == tree.entries.get(name);
+                    !was_incomplete && previous.tree.entries.get(name) == tree.entries.get(name);
 
                 if is_suspect
                     || !is_synced && File::open(path).and_then(|it| it.sync_all()).is_err()
@@ -199,7 +203,7 @@ impl RunFolderLease {
     /// Returns whether there were any.
     pub(super) async fn queue_superseded(&self) -> bool {
         let mut record = self.run.backlog.record.lock().await;
-        let upload = record.take_if(|upload| finished::has_entries(&upload.snapshot.tree));
+        let upload = record.take_if(|upload| finished::has_markers(&upload.snapshot.tree));
         let Some(upload) = upload else { return false };
         lock(&self.folders.pending.queue).push(upload);
         true

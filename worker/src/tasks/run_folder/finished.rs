@@ -1,6 +1,8 @@
-//! Keeps a finished program from running again if its command was stopped or restarted while its results waited for the store.
+//! Keeps a finished program from running again. That could happen if its workload is stopped or
+//! restarted before the results reach the store.
 //!
-//! The saved files then get these entries, which the next generation finds on any host and deletes with its first save:
+//! The markers below are added to the saved files. The next generation (restart) finds them on any
+//! host, and deletes them with its first save.
 //!
 //! ```text
 //! .finished/g1/ranks/0-of-2    an empty folder for each process that has run to its end
@@ -35,19 +37,19 @@ pub(super) fn model_entry(generation: Generation) -> String {
 }
 
 /// Removes the completion markers, leaving only the program's own files.
-pub(crate) fn remove_entries(tree: &mut FileTree) {
+pub(crate) fn remove_markers(tree: &mut FileTree) {
     tree.entries.retain(|path, _| !Path::new(path).starts_with(FINISHED_DIR));
 }
 
 /// Returns whether any process had completed when these files were listed.
-pub(crate) fn has_entries(tree: &FileTree) -> bool {
+pub(crate) fn has_markers(tree: &FileTree) -> bool {
     tree.entries.contains_key(FINISHED_DIR)
 }
 
 /// Records that the results of a finished program cannot be used.
 pub(crate) fn mark_incomplete(tree: &mut FileTree) {
-    if has_entries(tree) {
-        remove_entries(tree);
+    if has_markers(tree) {
+        remove_markers(tree);
         tree.entries.extend(
             [FINISHED_DIR, INCOMPLETE_MARKER].map(|path| (path.to_owned(), TreeEntry::Folder)),
         );
@@ -56,7 +58,7 @@ pub(crate) fn mark_incomplete(tree: &mut FileTree) {
 
 /// Returns why the program must run again although some or all of its processes had finished.
 pub(crate) fn reason_to_run_again(tree: &FileTree) -> Option<&'static str> {
-    if !has_entries(tree) || finished_model(tree).is_some() {
+    if !has_markers(tree) || finished_model(tree).is_some() {
         return None;
     }
 
@@ -100,6 +102,7 @@ mod tests {
                 }
             }
 
+            // The low three bits are the first generation's ranks, and the high three the second's.
             assert_eq!(
                 finished_model(&tree).is_some(),
                 subset % 8 == 7 || subset / 8 == 7,

@@ -53,8 +53,8 @@ pub(crate) struct LayoutPart {
     pub(crate) name: String,
     /// The local path, either absolute or relative to the root.
     pub(crate) path: PathBuf,
-    /// Whether symlinks that point outside the part are stored as their contents. In the output
-    /// folder they always are.
+    /// Whether a symlink that points outside the part is replaced by its target's contents.
+    /// Symlinks in the output folder are followed regardless of this flag.
     #[serde(rename = "follows")]
     pub(crate) follows_links: bool,
 }
@@ -142,8 +142,8 @@ impl FolderLayout {
         has_files && self.model_layout().is_some()
     }
 
-    /// Returns the paths, relative to the root, that an instance wrote next to its output folder
-    /// instead of into it.
+    /// Returns the paths, relative to the root, that an instance wrote to `output/` instead of
+    /// `output/data/`.
     pub(crate) fn misplaced_outputs(&self) -> Vec<PathBuf> {
         let output = Path::new(SAVED_OUTPUT);
         let entries = fs::read_dir(self.root.join(output)).into_iter().flatten().flatten();

@@ -1,4 +1,8 @@
 //! Restores a process's folders before it starts, and saves its results when it exits.
+//!
+//! A *command* runs a user's program, and a *generation* numbers each of its (re)starts. A *tree*
+//! is a manifest of saved files, and a *spare* is a standby process. A *view* gives access to files
+//! as a process sees them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -55,7 +59,8 @@ impl RunFolders {
             }
         };
 
-        // Each such generation writes a tree before its processes start, except for the first.
+        // A generation whose processes start together writes a tree first. Generation 1 may write
+        // none, so it is the default.
         let generations =
             trees.iter().filter_map(|tree| keys::parse_files_generation(command, &tree.key));
         Ok(generations
@@ -153,7 +158,8 @@ impl RunFolderLease {
             *periodic_save = Some(stop.clone().drop_guard());
             let run_as = self.run_as.clone();
             tokio::spawn(async move {
-                // Keep the identity's threads alive, in case this process exits before the others.
+                // Keep the threads that access files as the project's user alive, even if this
+                // process exits before the others.
                 let _run_as = run_as;
                 while tokio::time::timeout(SAVE_INTERVAL, stop.cancelled()).await.is_err() {
                     if let Some(files) = &mut *run.files.lock().await
@@ -170,7 +176,8 @@ impl RunFolderLease {
     }
 
     /// Returns the name under which the files are stored.
-    pub(super) fn writer(&self) -> Name {
+    pub(super) fn writer_name(&self) -> Name {
+        // The key has a rank (field 2) only if the process has its own folders.
         let instance_writer =
             self.key.2.and_then(|_| instance_name(&self.task, self.is_joining).parse().ok());
         instance_writer.unwrap_or_else(|| self.folders.worker.clone())
@@ -199,7 +206,7 @@ impl RunFolderLease {
         };
         self.run.source_ready.get_or_try_init(fetch_source).await?;
 
-        let writer = self.writer();
+        let writer = self.writer_name();
         while unsaved::marker_path(&layout.root).exists()
             && let Err(error) = unsaved::set_aside(store, task, layout).await
         {
@@ -356,8 +363,8 @@ impl RunFolderLease {
 
         let worst_outcome = *lock(&run.worst_outcome);
         let has_failed = worst_outcome.is_some_and(|(_, outcome)| outcome > ExitOutcome::Stopped);
-        // If the command continued after a failure, its processes have accepted the files as they
-        // are.
+        // Ignore failures in earlier generations. The processes that continued have accepted the
+        // files as they are.
         let mut exits =
             Some(std::mem::take(&mut *lock(&run.exits))).filter(|_| has_failed).unwrap_or_default();
         exits.has_failed = has_failed;
@@ -410,14 +417,14 @@ impl RunFolderLease {
             );
         }
 
-        let is_done = files.is_some() && save_result.is_ok() && model_generation.is_some();
-        if is_done {
+        let is_fully_saved = files.is_some() && save_result.is_ok() && model_generation.is_some();
+        if is_fully_saved {
             // Only apps have this marker.
             let _ = fs::remove_file(unsaved::marker_path(&run.layout.root));
         }
 
         let layout = run.layout.clone();
-        let host = folders.host_layout_for(task);
+        let host_layout = folders.host_layout_for(task);
         let changes: Vec<PathBuf> =
             views.iter().map(|(task, _)| folders.changes_dir(task)).collect();
         // No later process reuses a joining instance's folder.
@@ -442,8 +449,8 @@ impl RunFolderLease {
             changes.iter().try_for_each(|folder| force_remove_dir(folder))?;
             match layout.owner {
                 LayoutOwner::Host => return Ok(()),
-                LayoutOwner::Instance | LayoutOwner::Library if is_done => {
-                    layout.move_results_to(&host).and_then(|()| layout.clear())
+                LayoutOwner::Instance | LayoutOwner::Library if is_fully_saved => {
+                    layout.move_results_to(&host_layout).and_then(|()| layout.clear())
                 }
                 _ => layout.clear(),
             }?;
@@ -476,18 +483,19 @@ impl RunFolderLease {
             self.run.notes.add(text);
         }
 
-        let mut fact = None;
+        let mut artifact = None;
         if let Some((model, generation)) = self.run.layout.model_layout().zip(model_generation) {
-            fact = loop {
+            artifact = loop {
                 match self.save_model(&model, generation, view.clone(), requirements).await {
-                    Ok(fact) => break fact,
+                    Ok(artifact) => break artifact,
                     Err(error) => self.wait_to_retry_final_save(error, started_at).await?,
                 }
             };
         }
 
-        // If a stop arrived during the wait, the leader will not count this exit as a success. Save
-        // completion markers, so that the next generation can.
+        // If a stop arrived while waiting for the store, the leader will not count this exit as a
+        // success. Save completion markers, so that the next generation succeeds without rerunning
+        // the program.
         if self.stop_requested.load(Ordering::Relaxed)
             && self.run.backlog.record.lock().await.is_some()
         {
@@ -496,7 +504,7 @@ impl RunFolderLease {
                 self.wait_to_retry_final_save(error, started_at).await?;
             }
         }
-        Ok(fact)
+        Ok(artifact)
     }
 
     /// Saves this host's part of the model, bundled with its serving `requirements`. Returns `None`
@@ -521,7 +529,7 @@ impl RunFolderLease {
         }
 
         if let Some(requirements) = requirements.map(Path::to_owned) {
-            // The folder of the model may be a link.
+            // Bundle the requirements outside the model folder, which may be a symlink.
             let environment_dir = self.folders.changes_dir(task).join(ENVIRONMENT_DIR);
             if !self.is_bundled_by_exec {
                 let folder = environment_dir.clone();
@@ -537,22 +545,23 @@ impl RunFolderLease {
             listing = FolderListing::scan(&layout, view, notes).await?;
         }
 
-        let FolderListing { mut tree, locations: places, .. } = listing;
+        let FolderListing { mut tree, locations, .. } = listing;
         let key = keys::model(&task.workload, generation);
-        tree.compute_keys(&places, &key).await?;
-        let changed_files = tree.upload(store, &places, |_| false, &mut |_| ()).await?;
+        tree.compute_keys(&locations, &key).await?;
+        let changed_files = tree.upload(store, &locations, |_| false, &mut |_| ()).await?;
         if let Some(path) = changed_files.first() {
             let problem = "a process still writes to it".to_owned();
             return Err(StoreError::Host {
-                path: places.locate(path).display().to_string(),
+                path: locations.locate(path).display().to_string(),
                 problem,
             });
         }
 
-        let mut writer = self.writer();
+        let mut writer = self.writer_name();
         if generation != self.run.generation {
-            // Another host may still have an earlier rank 0's files. The last tree by name wins a
-            // conflict, so prefix the name with the modification time.
+            // Another host may still have the files of an earlier rank 0. In a conflict, the tree
+            // whose name sorts last wins. Prefix the name with the modification time, so that the
+            // newest files win.
             let model_files =
                 tree.files().filter(|(path, _)| !Path::new(path).starts_with(ENVIRONMENT_DIR));
             let newest_ms =

@@ -23,7 +23,7 @@ use super::view::ProcessView;
 use crate::exec::OPT_ML;
 use crate::paths::normalize;
 
-/// The limit on entries reached through symlinks. A tree can hold about twice as many.
+/// The limit on entries reached through symlinks, about half of what a `FileTree` can hold.
 const MAX_FOLLOWED_ENTRIES: usize = 500_000;
 /// Virtual filesystems, whose entries cannot be saved.
 const KERNEL_FOLDERS: [&str; 3] = ["/proc", "/sys", "/dev"];
@@ -74,6 +74,7 @@ struct PendingEntry {
     via_links: Vec<PathBuf>,
 }
 
+/// Walks one part of a layout, which is a folder or file to save.
 struct PartWalker<'a> {
     part: &'a LayoutPart,
     /// The paths by which the program may refer to the part, with the primary one first.
@@ -263,7 +264,8 @@ impl PartWalker<'_> {
             self.notes.add(format!("`{path}` links to `{target}`, and is saved as {saved_as}"));
         };
 
-        // The output is passed on without the checkpoints, so its symlinks must not leave it.
+        // The output folder is consumed on its own, without the checkpoints, so a symlink that
+        // leaves it would break.
         let is_output = !self.part.follows_links && Path::new(&link.name).starts_with(SAVED_OUTPUT);
         let stays_inside = |relative: &PathBuf| {
             let folder =
@@ -408,6 +410,7 @@ mod tests {
 
     #[test]
     fn links_survive_or_become_their_content() {
+        // In `tree`, `a=1` is a file with its contents, `b>a` is a symlink, and `d/` is a folder.
         for (script, tree, note) in [
             ("echo 1 > a; ln -s a b; ln -s gone c", "a=1 b>a c>gone", ""),
             ("mkdir d; ln -s /opt/ml/model/d/x d/y; ln -s ../model/d e", "d/ d/y>x e>d", ""),

@@ -25,20 +25,22 @@ struct NoteState {
 
 impl LogNotes {
     pub(crate) fn add(&self, text: String) {
-        let mut lines = lock(&self.0);
-        let text = match lines.seen.len() < MAX_NOTES || lines.seen.contains(&text) {
+        let mut state = lock(&self.0);
+        let text = match state.seen.len() < MAX_NOTES || state.seen.contains(&text) {
             true => text,
             false => format!("more files have such problems; only {MAX_NOTES} are named"),
         };
-        if lines.seen.insert(text.clone()) {
-            lines.pending.push(format!("cluster: {}", text.replace('\n', "\\n")));
+        if state.seen.insert(text.clone()) {
+            state.pending.push(format!("cluster: {}", text.replace('\n', "\\n")));
         }
     }
 
-    /// Warns about files in `current` that another host or instance also wrote. If two finish at
-    /// the same time, at least one sees the other's tree.
+    /// Warns about files in `current` that another host or instance also wrote. Each writer stores
+    /// its tree (file manifest) before this check, so of two simultaneous writers, at least one
+    /// sees the conflict.
     ///
-    /// The trees are stored in `folder` under the keys from `key_of`, and all started from `base`.
+    /// The trees are stored in `folder`, under the keys that `key_of` returns. All writers started
+    /// from `base`.
     pub(crate) async fn add_conflicts(
         &self,
         store: &Store,

@@ -30,15 +30,17 @@ pub(crate) struct FolderSnapshot {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct PendingUpload {
     pub(crate) task: TaskId,
-    /// The generation and the name under which the files are stored.
+    /// The (re)start of the command under which the files are stored.
     pub(crate) generation: Generation,
+    /// The name of the worker or instance that wrote the files.
     pub(crate) writer: Name,
     pub(crate) layout: FolderLayout,
     pub(crate) snapshot: FolderSnapshot,
-    /// The user who may read the files, unless that is the worker's own.
+    /// The project sandbox whose user must read the files. `None` if the worker reads them as
+    /// itself.
     pub(super) jail: Option<Jail>,
-    /// With `recorded_ms`, distinguishes the command from a later one with the same ID, in this
-    /// cluster or another.
+    /// The key that identifies the cluster's store. Together with `recorded_ms`, it distinguishes
+    /// the command from a later command with the same ID, in this cluster or another.
     pub(super) store_mark: Option<String>,
     pub(super) recorded_ms: u64,
     /// The last attempt's error, if it is not retryable.

@@ -81,7 +81,8 @@ impl RunFolderLease {
 /// Moves the result folders only. The command's folder stays, because the next task may already be
 /// using it.
 fn move_results(layout: &FolderLayout, target: &Path) -> io::Result<()> {
-    // The files leave the folder that hid them from other users.
+    // Make the target private, because the files are leaving a folder that hid them from other
+    // users.
     DirBuilder::new().recursive(true).mode(0o700).create(target)?;
     for folder in layout.result_folders() {
         match fs::rename(&folder, target.join(folder.file_name().unwrap_or_default())) {

@@ -1,5 +1,5 @@
-//! Recovers an app's files that never reached the store. Restoring its folder on the same host
-//! would otherwise delete them.
+//! Recovers the files of an app (such as a notebook) that never reached the store. Restoring its
+//! folder on the same host would otherwise delete them.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -26,9 +26,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Failures are logged once in this many rounds.
 const WARNING_ROUNDS: u64 = 30;
 
-/// Queues the uploads recorded by this worker's previous run. The leader holds those commands back
-/// until they are uploaded.
-pub(crate) fn queue_inherited(folders: &RunFolders, ledger: &Ledger) {
+/// Queues the uploads recorded by this worker's previous run. The leader does not restart the
+/// affected commands until their results are uploaded.
+pub(crate) fn queue_leftover_uploads(folders: &RunFolders, ledger: &Ledger) {
     for upload in folders.pending.read_all() {
         let reason = format!("`{}` was restarted", folders.worker);
         ledger.record_exit_with_saving(&upload.task, ExitCause::WorkerLost { reason }, true);
@@ -49,13 +49,16 @@ pub(crate) async fn upload_queued(
         for pending in queue {
             let task = &pending.task;
             let is_same_cluster = match (&pending.store_mark, folders.stores.marker()) {
-                // The leader's `store.uri` is wrong.
+                // The leader names no store marker, which means that its `store.uri` is wrong. Try
+                // again later.
                 (Some(_), None) => continue,
                 (recorded, current) => recorded.is_none() || *recorded == current,
             };
 
             let lookup = look_up_workload(&mut leader, &token, &task.workload).await;
             let is_deleted = matches!(lookup, WorkloadLookup::Deleted);
+            // Results are foreign if they belong to another cluster, or to an earlier command with
+            // the same ID.
             let (should_upload, is_foreign) = match lookup {
                 WorkloadLookup::NoResponse => continue,
                 _ if !is_same_cluster => (false, true),
@@ -76,7 +79,7 @@ pub(crate) async fn upload_queued(
                 Ok(UploadOutcome::Nothing)
             };
             let must_preserve =
-                finished::has_entries(&pending.snapshot.tree) && !is_foreign && !is_deleted;
+                finished::has_markers(&pending.snapshot.tree) && !is_foreign && !is_deleted;
             let preserve =
                 |reason: &str| drop(folders.move_to_unclaimed(task, &pending.layout, reason));
             match upload_result {
@@ -139,7 +142,8 @@ async fn try_upload(
     // Do not wait for the store, since the command could be deleted in the meantime.
     store.retry_window = Duration::ZERO;
 
-    // Check the marker, so that the only copy does not go to a bucket that is not the cluster's.
+    // Check that the bucket has the cluster's marker object, so that the only copy of the results
+    // does not go to the wrong bucket.
     if let Some(marker) = folders.stores.marker() {
         match folders.stores.worker_store().size(&marker).await {
             Ok(_) | Err(StoreError::Denied { .. }) => {

@@ -2,8 +2,9 @@
 //! symlinks are resolved in this view, so that they point where the program intended and never
 //! escape its image.
 //!
-//! When `cluster exec` has mounted everything, it connects to a socket and waits. The worker opens its root folder and its
-//! mount namespace, which then outlive the process.
+//! When the launcher, `cluster exec`, has mounted everything, it connects to a socket and waits.
+//! The worker then opens the launcher's root folder and mount namespace, which keeps them alive
+//! after the process exits.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -40,7 +41,7 @@ fn socket_address(metrics_file: &Path, generation: &str) -> io::Result<SocketAdd
     SocketAddr::from_abstract_name(format!("cohort-view-{}", api::hex(hash.finalize())))
 }
 
-/// Lets the worker open this process's view. For a replica, which saves nothing, no worker listens.
+/// Lets the worker open this process's view. Has no effect for a replica, which saves no files.
 pub(crate) fn offer_view() {
     let metrics_file = PathBuf::from(std::env::var_os(METRICS_FILE_VARIABLE).unwrap_or_default());
     let generation = std::env::var("COHORT_GENERATION").unwrap_or_default();

@@ -15,7 +15,7 @@ use crate::tasks::run_folder::{FileLocations, run_blocking};
 /// Attempts at a copy in one save.
 const COPY_ATTEMPTS: u32 = 3;
 /// A warning is logged after this many consecutive saves fail to copy a file.
-const MISSES_BEFORE_WARNING: u32 = 5;
+const FAILURES_BEFORE_WARNING: u32 = 5;
 
 impl SavedFiles {
     /// Points the listing at local copies of the files that changed during an earlier upload.
@@ -39,19 +39,19 @@ impl SavedFiles {
         let folder =
             tempfile::Builder::new().prefix(".copies").tempdir_in(&self.layout.root).ok()?;
 
-        for (index, (name, misses)) in self.unstable_files.iter_mut().enumerate() {
+        for (index, (name, failure_count)) in self.unstable_files.iter_mut().enumerate() {
             let original = locations.locate(name);
             let copy = folder.path().join(index.to_string());
             let target = copy.clone();
             match run_blocking(move || copy_complete(&original, &target)).await {
                 Ok(file) => {
-                    *misses = 0;
+                    *failure_count = 0;
                     tree.entries.insert(name.clone(), TreeEntry::File(file));
                     locations.set(name.clone(), copy);
                 }
                 Err(error) => {
-                    *misses += 1;
-                    if *misses == MISSES_BEFORE_WARNING {
+                    *failure_count += 1;
+                    if *failure_count == FAILURES_BEFORE_WARNING {
                         self.notes.add(format!("the newest `{name}` is not saved yet: {error}"));
                     }
                 }

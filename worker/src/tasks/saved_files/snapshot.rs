@@ -15,7 +15,7 @@ pub(crate) enum UploadOutcome {
     All,
     /// Some were incomplete or could not be listed.
     Partial,
-    /// The command is gone, or a later generation has begun without them.
+    /// The command is gone, or has been restarted without these files.
     Nothing,
 }
 
@@ -62,9 +62,11 @@ impl SavedFiles {
         let mut to_upload = FileTree::default();
         for (path, entry) in &mut tree.entries {
             let TreeEntry::File(file) = entry else { continue };
-            if let Some(stored) = same_file(&self.stored, path, file) {
+            if let Some(stored) = find_unchanged_file(&self.stored, path, file) {
                 file.key.clone_from(&stored.key);
-            } else if same_file(&on_disk.tree, path, file).is_some() && !incomplete.contains(path) {
+            } else if find_unchanged_file(&on_disk.tree, path, file).is_some()
+                && !incomplete.contains(path)
+            {
                 to_upload.entries.insert(path.clone(), entry.clone());
             }
         }
@@ -80,10 +82,11 @@ impl SavedFiles {
         incomplete.extend(
             tree.files().filter(|(_, file)| file.key.is_empty()).map(|(path, _)| path.clone()),
         );
-        let links = self.links_to(&tree, &incomplete);
+        let links = self.links_to_incomplete(&tree, &incomplete);
         self.revert_paths(&mut tree, incomplete.iter().chain(&links));
 
-        // If anything is missing, the program must run again, and may need the checkpoint that it has deleted.
+        // If anything is missing, the program must run again. It may then need a checkpoint that it
+        // had deleted, so the stored files are kept.
         let is_complete = incomplete.is_empty() && !has_omissions;
         if !is_complete {
             finished::mark_incomplete(&mut tree);
@@ -103,7 +106,11 @@ impl SavedFiles {
     }
 }
 
-fn same_file<'a>(tree: &'a FileTree, path: &str, file: &StoredFile) -> Option<&'a StoredFile> {
+fn find_unchanged_file<'a>(
+    tree: &'a FileTree,
+    path: &str,
+    file: &StoredFile,
+) -> Option<&'a StoredFile> {
     match tree.entries.get(path) {
         Some(TreeEntry::File(candidate)) if candidate.has_same_size_and_mtime(file) => {
             Some(candidate)

@@ -1,3 +1,4 @@
+// A generation is one (re)start of a program. Each generation here runs on a new host.
 use super::*;
 
 /// A store shared by a succession of hosts.
@@ -57,6 +58,7 @@ impl SavedFiles {
 
 fn killed_externally() -> ProcessExits {
     let mut exits = ProcessExits { has_failed: true, ..ProcessExits::default() };
+    // `Some(true)` means that SIGKILL ended the process.
     exits.record_failure(Rank(0), Some(true));
     exits
 }
@@ -73,6 +75,7 @@ async fn killed_program_finds_previous_checkpoint() {
     // The program is killed just after replacing one checkpoint with another.
     first.write_file("step-2", "2");
     fs::remove_file(first.path("step-1")).expect("removed");
+    // A half-written file.
     first.write_file("latest", "hal");
     first.link("last", "step-2");
     first.save_after_exit(killed_externally()).await;
@@ -87,6 +90,7 @@ async fn killed_program_finds_previous_checkpoint() {
 
 #[tokio::test]
 async fn complete_single_file_checkpoint_survives_kill() {
+    // Mimics a `torch.save` zip archive. Cutting it at 410 bytes removes the end record.
     let archive = |step: &str| format!("PK a/data.pkl{step:400}PK\x05\x06{}", "\0".repeat(18));
     let old = archive("1");
     let new = archive("2");

@@ -56,7 +56,8 @@ struct CheckpointConnection {
 }
 
 pub(super) async fn serve(task: Arc<StagingContext>, mut stream: UnixStream) {
-    // The task's byte budget bounds the queue.
+    // The channel can be unbounded, because each queued upload holds part of the task's limited
+    // byte budget.
     let (uploads, queue) = mpsc::unbounded_channel();
     let progress = watch::Sender::new(UploadProgress::default());
     tokio::spawn(upload_in_order(task.clone(), queue, progress.clone()));
@@ -169,7 +170,7 @@ impl CheckpointConnection {
         let metrics = valid_metrics.take(MAX_METRICS).collect();
         let (generation, restored_step) = {
             let state = lock(&self.task.state);
-            (state.generation, state.restore.as_ref().map(|fact| fact.step))
+            (state.generation, state.restore.as_ref().map(|checkpoint_info| checkpoint_info.step))
         };
         let options = SaverOptions {
             job: self.task.id.workload.clone(),
@@ -186,27 +187,27 @@ impl CheckpointConnection {
             SharedMemoryShard::new((&pieces[..], memory), options, step, &writer, metrics)
                 .map_err(|error| error.to_string())
         });
-        let mut shard = Some(shard_future.await.map_err(save_error)?);
+        let mut shard_to_upload = Some(shard_future.await.map_err(save_error)?);
 
         let submitted_step = self
             .latest_submitted
             .filter(|(submitted_generation, _)| *submitted_generation == generation)
             .map(|(_, step)| step);
-        // The program may retry a step after a failure. With several shards, the failure may have
-        // been in another shard.
+        // The program may retry a step after a failed upload. A sharded save may always be retried,
+        // because this connection cannot see whether another shard failed.
         let may_repeat = shards.is_some() || self.progress.borrow().last_error.is_some();
         let submitted_step =
             submitted_step.filter(|submitted_step| *submitted_step != step || !may_repeat);
         match submitted_step.max(restored_step).filter(|latest_step| step <= *latest_step) {
-            // Python's `Run` saves when it finishes, even if that step already has a periodic
-            // checkpoint.
-            Some(latest_step) if latest_step == step && shards.is_none() => shard = None,
+            // Skip without a warning: Python's `Run` saves when it finishes, even if that step
+            // already has a periodic checkpoint.
+            Some(latest_step) if latest_step == step && shards.is_none() => shard_to_upload = None,
             Some(latest_step) if latest_step == step => {
-                shard = None;
+                shard_to_upload = None;
                 self.task.warn_duplicate_step(step.0);
             }
             Some(latest_step) => {
-                shard = None;
+                shard_to_upload = None;
                 self.task.warn_not_saved(format!(
                     "step {} is not saved, because step {} has a checkpoint already: steps must increase",
                     step.0, latest_step.0
@@ -224,7 +225,7 @@ impl CheckpointConnection {
         self.task.pending_uploads.send_modify(|pending| *pending += 1);
         self.progress.send_modify(|progress| progress.pending += 1);
         // Cannot fail: the receiver outlives this sender.
-        let _ = self.uploads.send(QueuedUpload { step, shard, _permit });
+        let _ = self.uploads.send(QueuedUpload { step, shard: shard_to_upload, _permit });
         Ok(json!({}))
     }
 
@@ -264,6 +265,7 @@ fn available_memory_response(pid: u32, cgroup: &TaskGroup) -> Value {
     let host_free_bytes =
         parse_kilobytes(&meminfo, "MemAvailable:").map_or(u64::MAX, |size| size.0);
     let sharding_advice = "or shard the state over more hosts";
+    // (free bytes, where the limit applies, advice).
     let mut tightest_limit =
         (host_free_bytes, "on this host".to_owned(), format!("free memory, {sharding_advice}"));
 
@@ -275,7 +277,7 @@ fn available_memory_response(pid: u32, cgroup: &TaskGroup) -> Value {
     }
 
     let task_memory = cgroup
-        .memory_used()
+        .memory_limit_and_usage()
         .or_else(|| Some((cgroup.polled_memory_limit?, memory::group_usage(pid))));
     if let Some((limit, used)) = task_memory
         && limit.0.saturating_sub(used) < tightest_limit.0

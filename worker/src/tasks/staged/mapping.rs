@@ -1,5 +1,5 @@
-//! Maps a program's shared memory in such a way that the program can neither crash the worker nor
-//! get pages charged to it.
+//! Maps a program's shared memory safely. The program can neither crash the worker nor make the
+//! pages count against the worker's memory limit.
 
 #![allow(unsafe_code, reason = "memory that is shared with another process has no safe form")]
 
@@ -43,13 +43,14 @@ impl SharedMemoryMapping {
         let start = unsafe { mmap(None, length, protection, MapFlags::MAP_SHARED, file, 0) }?;
         let mapping = Self { start, size_bytes, is_writable };
 
-        // A missing page is charged to the process that touches it. This seal (Linux 5.1+) prevents
-        // pages from being removed.
+        // An unallocated page is charged to the first process that touches it, which could be the
+        // worker. This seal (Linux 5.1+) keeps the program from deallocating pages.
         match fcntl(file, FcntlArg::F_ADD_SEALS(SealFlag::F_SEAL_FUTURE_WRITE)) {
             Ok(_) | Err(Errno::EINVAL) => {}
             Err(error) => return Err(error.into()),
         }
 
+        // `blocks` counts 512-byte units.
         match file.metadata()?.blocks().saturating_mul(512) >= size_bytes as u64 {
             true => Ok(mapping),
             false => Err(io::Error::other("its pages are not allocated")),

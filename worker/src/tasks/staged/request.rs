@@ -83,6 +83,7 @@ pub(super) async fn receive_request(
         let Ok((bytes_read @ 1.., mut files)) = read_result else { return Ok(None) };
 
         if buffer.is_none() {
+            // Support for seals identifies a memfd.
             buffer = files.pop_if(|file| fcntl(&*file, FcntlArg::F_GET_SEALS).is_ok());
         }
         if !files.is_empty() {

@@ -199,8 +199,8 @@ impl Task {
         Ok(cause)
     }
 
-    /// Completes the task without running the program, which already finished in an earlier
-    /// generation.
+    /// Completes the task without running the program, which had already finished before the
+    /// command was restarted.
     async fn skip_process(self, log: &mut Option<OutputCapture>) -> ExitCause {
         let Self { id, context, .. } = self;
         let recorder =
@@ -250,10 +250,11 @@ fn classify_exit(
     live_state: &LiveTaskState,
     link: Option<&Arc<ProgramLink>>,
 ) -> Option<ProcessExit> {
-    let is_stopped = link.is_some_and(|link| link.has_stopped_early());
+    let has_stopped_early = link.is_some_and(|link| link.has_stopped_early());
     let outcome = match cause {
-        ExitCause::Completed if is_stopped => ExitOutcome::Stopped,
+        ExitCause::Completed if has_stopped_early => ExitOutcome::Stopped,
         ExitCause::Completed => ExitOutcome::Succeeded,
+        // 15 is SIGTERM, and 143 (128 + 15) is how a shell reports it.
         ExitCause::Signal { signal: 15, .. } | ExitCause::Code { code: 143, .. } => {
             ExitOutcome::Terminated
         }

@@ -1,5 +1,5 @@
-//! The handle through which the worker's agent sends orders (control messages) to a task, stops it
-//! or kills it.
+//! The handle through which the worker sends orders (control messages) to a task, stops it or kills
+//! it. A *generation* numbers each forming of a job's process group.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -85,7 +85,7 @@ impl LiveTaskState {
     }
 }
 
-/// Lets the agent control a running task.
+/// Lets the task manager control a running task.
 pub(crate) struct TaskHandle {
     orders: mpsc::Sender<RankOrder>,
     kill_sender: watch::Sender<Option<String>>,
@@ -217,8 +217,8 @@ impl TaskHandle {
                     .await
                 }
             };
-            if let (Some((flight_logs, job)), Ok(dump)) = (&save_to, &dump) {
-                flight_logs.save_stacks(job, dump);
+            if let (Some((diagnostics_writer, job)), Ok(dump)) = (&save_to, &dump) {
+                diagnostics_writer.save_stacks(job, dump);
             }
             on_result(dump);
         });
@@ -245,8 +245,8 @@ impl TaskHandle {
     /// Kills the task if it is still running after `grace_period` and is still in `only_generation`
     /// (if set).
     ///
-    /// With `only_generation`, the host is not going away, so the timer restarts while the process
-    /// waits for the store.
+    /// `only_generation` is set for stops ordered by the leader. These have no hard deadline such
+    /// as a host shutdown, so the timer restarts while the process waits for the store.
     fn schedule_kill(&self, grace_period: Duration, only_generation: Option<Generation>) {
         self.live_state.stop_requested.store(true, Ordering::Relaxed);
         let sender = self.kill_sender.clone();

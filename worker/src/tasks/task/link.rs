@@ -35,10 +35,10 @@ pub(super) struct ProgramLink {
     /// Whether the rank has stopped or was ordered to stop.
     pub(super) is_stopped: AtomicBool,
     /// Whether the program's training loop has finished.
-    pub(super) is_released: AtomicBool,
-    /// The number of flight log requests that the program has not responded to.
+    pub(super) has_finished_training: AtomicBool,
+    /// The number of unanswered requests for the flight log (the rank's recent operations).
     pub(super) pending_flight_requests: AtomicU32,
-    /// The last generation in which progress was reported.
+    /// The last generation (formation of the process group) in which progress was reported.
     last_progress_generation: Mutex<Option<Generation>>,
 }
 
@@ -58,7 +58,7 @@ impl ProgramLink {
             was_rank: AtomicBool::new(false),
             rank_finished: CancellationToken::new(),
             is_stopped: AtomicBool::new(false),
-            is_released: AtomicBool::new(false),
+            has_finished_training: AtomicBool::new(false),
             pending_flight_requests: AtomicU32::new(0),
             last_progress_generation: Mutex::default(),
         }
@@ -83,7 +83,8 @@ impl ProgramLink {
 
     /// Returns whether the program stopped before finishing its work, even if it exits with code 0.
     pub(super) fn has_stopped_early(&self) -> bool {
-        self.is_stopped.load(Ordering::Relaxed) && !self.is_released.load(Ordering::Relaxed)
+        self.is_stopped.load(Ordering::Relaxed)
+            && !self.has_finished_training.load(Ordering::Relaxed)
     }
 
     /// Notifies the leader that the program saved a checkpoint, at most once per generation.

@@ -66,8 +66,8 @@ impl OrderForwarder {
         mut socket_receiver: mpsc::Receiver<OwnedWriteHalf>,
     ) {
         let assignment = self.link.as_ref().and_then(|link| link.offer.initial_placement.clone());
-        // Replayed after the handshake: the assignment (unless the program is a spare), then the
-        // latest order of each kind.
+        // The orders to replay once the program connects: its assignment, then the latest order of
+        // each kind. A spare (standby process) has no assignment.
         let mut missed_orders =
             Vec::from_iter(assignment.map(|assignment| RankOrder::Regroup(Box::new(assignment))));
         // Keep the socket open, because the program interprets EOF as its worker exiting.
@@ -147,12 +147,12 @@ impl OrderForwarder {
     fn respond_without_flight_log(&self, request: u64) {
         if let Some(link) = self.link.as_ref().filter(|_| request != FINAL_FLIGHT_LOG_REQUEST) {
             let task = self.task.clone();
-            let why = "its program is not in a training loop".into();
+            let missing_reason = "its program is not in a training loop".into();
             link.ledger.queue_response(&WorkerMessage::Flight {
                 request,
                 task,
                 log: None,
-                missing_reason: why,
+                missing_reason,
             });
         }
     }
@@ -168,7 +168,8 @@ pub(super) async fn record_open_files(
     let folders = Arc::clone(folders);
     let task = task.clone();
     let descendants = group.descendants.clone();
-    let recording =
-        tokio::task::spawn_blocking(move || folders.before_signal(&task, &descendants, is_kill));
+    let recording = tokio::task::spawn_blocking(move || {
+        folders.record_open_files(&task, &descendants, is_kill)
+    });
     drop(recording.await);
 }

@@ -17,8 +17,8 @@ use super::link::ProgramLink;
 
 /// The maximum length of a report line.
 pub(super) const MAX_LINE_BYTES: usize = 512 << 10;
-/// Limits the reports per generation that the worker must retain until the leader has them. A rank
-/// sends about five.
+/// Limits the state reports per generation (one formation of the process group). The worker must
+/// retain them until the leader has them. A rank normally sends about five.
 const MAX_STATE_REPORTS: u32 = 64;
 /// A command's status shows only the first warning.
 const MAX_WARNINGS: u32 = 8;
@@ -38,7 +38,8 @@ pub(super) struct ReportValidator {
     /// The current generation, and the number of state reports received in it.
     state_reports: (Generation, u32),
     warning_count: u32,
-    /// The time up to which the lines read so far have consumed the rate limit.
+    /// Each line pushes this time forward by its cost. The reader sleeps once it is too far in the
+    /// future.
     budget_used_until: Instant,
 }
 
@@ -64,8 +65,8 @@ impl ReportValidator {
 
     /// Sanitizes a report in place. Returns whether to forward it, or an error describing the
     /// protocol violation.
-    pub(super) fn validate(&mut self, line: &mut RankMessage) -> Result<bool, String> {
-        let RankMessage { generation, report } = line;
+    pub(super) fn validate(&mut self, rank_message: &mut RankMessage) -> Result<bool, String> {
+        let RankMessage { generation, report } = rank_message;
         let link = &*self.link;
         let identity = self.link.live_state.process_identity();
         if *generation > identity.generation {
@@ -77,6 +78,8 @@ impl ReportValidator {
 
         let world_size = link.live_state.world_size();
         let is_valid_rank = |rank: &Rank| rank.0 < world_size;
+        // Only rank 0 reports steps, but this process may have been rank 0 in an earlier
+        // generation.
         let should_forward_step = identity.rank == Rank(0) || *generation < identity.generation;
 
         match report {
@@ -86,11 +89,12 @@ impl ReportValidator {
             RankReport::Evaluation(points) | RankReport::Points(points) => {
                 return validate_step(points.step).map(|()| true);
             }
-            RankReport::Busy { activity: what } => {
-                *what = truncate_message(what);
-                // A program must not suspend its own time limits.
-                if what == RankReport::BUSY_WITH_STORE {
-                    what.push_str(" (says the program)");
+            RankReport::Busy { activity } => {
+                *activity = truncate_message(activity);
+                // This exact text pauses the time limits. Alter it, so that a program cannot pause
+                // its own limits.
+                if activity == RankReport::BUSY_WITH_STORE {
+                    activity.push_str(" (says the program)");
                 }
                 return Ok(true);
             }
@@ -99,8 +103,8 @@ impl ReportValidator {
                 self.warning_count = self.warning_count.saturating_add(1);
                 return Ok(self.warning_count <= MAX_WARNINGS);
             }
-            RankReport::Stacks { missing_reason: absent, .. } => {
-                *absent = truncate_message(absent);
+            RankReport::Stacks { missing_reason, .. } => {
+                *missing_reason = truncate_message(missing_reason);
                 return Ok(true);
             }
             RankReport::Flight { request, log } => {
@@ -121,6 +125,7 @@ impl ReportValidator {
                     }
                 }
 
+                // Forward a flight log only if one was requested.
                 if *request != FINAL_FLIGHT_LOG_REQUEST {
                     let ordering = Ordering::Relaxed;
                     let decrement = |count: u32| count.checked_sub(1);
@@ -138,13 +143,11 @@ impl ReportValidator {
             RankReport::Listening { fingerprint, .. } | RankReport::Ready { fingerprint } => {
                 *fingerprint = truncate_message(fingerprint);
             }
-            RankReport::Broken { step, message, culprit_rank: blames }
-            | RankReport::Failed {
-                damaged_checkpoint: step, message, culprit_rank: blames, ..
-            } => {
+            RankReport::Broken { step, message, culprit_rank }
+            | RankReport::Failed { damaged_checkpoint: step, message, culprit_rank, .. } => {
                 step.map(validate_step).transpose()?;
                 *message = truncate_message(message);
-                *blames = blames.filter(is_valid_rank);
+                *culprit_rank = culprit_rank.filter(is_valid_rank);
             }
             RankReport::Running { step } | RankReport::Paused { step } => validate_step(*step)?,
             RankReport::Stopped { step, .. } => {
@@ -153,7 +156,7 @@ impl ReportValidator {
             }
             RankReport::Released { step } => {
                 validate_step(*step)?;
-                link.is_released.store(true, Ordering::Relaxed);
+                link.has_finished_training.store(true, Ordering::Relaxed);
                 link.leave_rank_mode();
             }
             RankReport::Data { .. }

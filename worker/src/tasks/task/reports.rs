@@ -28,7 +28,7 @@ pub(super) struct ReportReader {
     pub(super) id: TaskId,
     pub(super) ledger: Arc<Ledger>,
     pub(super) recorder: MetricsRecorder,
-    pub(super) flight_logs: DiagnosticsWriter,
+    pub(super) diagnostics_writer: DiagnosticsWriter,
     /// Holds the reason once a kill has been requested.
     pub(super) kill_request: watch::Receiver<Option<String>>,
     pub(super) reported_failure: Arc<Mutex<Option<ReportedFailure>>>,
@@ -66,55 +66,53 @@ impl ReportReader {
             if let Some(validator) = &mut validator {
                 validator.throttle(line.len()).await;
             }
-            let mut line: RankMessage = serde_json::from_slice(&line)
+            let mut rank_message: RankMessage = serde_json::from_slice(&line)
                 .map_err(|error| format!("it sent something that is not a report: {error}"))?;
             if let Some(validator) = &mut validator {
-                if !validator.validate(&mut line)? || !self.recorder.record_user_report(&mut line) {
+                if !validator.validate(&mut rank_message)?
+                    || !self.recorder.record_user_report(&mut rank_message)
+                {
                     continue;
                 }
             } else {
-                self.recorder.record_report(&line);
+                self.recorder.record_report(&rank_message);
             }
 
-            match line {
+            match rank_message {
                 RankMessage { report: RankReport::Flight { request, log }, .. } => {
                     self.handle_flight_log(request, log);
                 }
-                RankMessage {
-                    report: RankReport::Stacks { threads, missing_reason: absent },
-                    ..
-                } => {
-                    self.live_state.stack_response.deliver((threads, absent));
+                RankMessage { report: RankReport::Stacks { threads, missing_reason }, .. } => {
+                    self.live_state.stack_response.deliver((threads, missing_reason));
                 }
                 RankMessage { report: RankReport::Points(_), .. } => {}
                 RankMessage { report: RankReport::TransformProgress(progress), .. }
                     if !progress.is_finished =>
                 {
-                    self.ledger.report_once(&self.id, line);
+                    self.ledger.report_once(&self.id, rank_message);
                 }
-                // Never resend these: a new leader would count a long period's requests as a single
-                // interval.
+                // Never resend a replica's measurements. A new leader would receive the whole
+                // backlog at once, and count all its requests as a single interval.
                 RankMessage { report: RankReport::Measured { .. }, .. } => {
-                    self.ledger.report_once(&self.id, line);
+                    self.ledger.report_once(&self.id, rank_message);
                 }
-                line => {
-                    if line.report == RankReport::waiting_for_store() {
+                rank_message => {
+                    if rank_message.report == RankReport::waiting_for_store() {
                         self.live_state.store_wait_reported.notify_waiters();
                     }
-                    if let RankReport::Failed {
-                        message,
-                        retryable,
-                        damaged_checkpoint: damaged,
-                        ..
-                    } = &line.report
+                    if let RankReport::Failed { message, retryable, damaged_checkpoint, .. } =
+                        &rank_message.report
                     {
                         let message = message.clone();
                         let retryable = *retryable;
-                        let failure =
-                            ReportedFailure { message, retryable, damaged_step: *damaged };
+                        let failure = ReportedFailure {
+                            message,
+                            retryable,
+                            damaged_step: *damaged_checkpoint,
+                        };
                         *lock(&self.reported_failure) = Some(failure);
                     }
-                    self.ledger.report(&self.id, line);
+                    self.ledger.report(&self.id, rank_message);
                 }
             }
         }
@@ -124,7 +122,7 @@ impl ReportReader {
     fn handle_flight_log(&self, request: u64, log: Option<Box<FlightLog>>) {
         if request != FINAL_FLIGHT_LOG_REQUEST {
             let task = self.id.clone();
-            let why = match log {
+            let reason = match log {
                 Some(_) => String::new(),
                 None => "it has just been started".to_owned(),
             };
@@ -132,15 +130,15 @@ impl ReportReader {
                 request,
                 task,
                 log,
-                missing_reason: why,
+                missing_reason: reason,
             });
         }
 
         if let Some(mut log) = log {
             let kill_message =
-                || self.kill_request.borrow().as_ref().map(|why| format!("killed: {why}"));
+                || self.kill_request.borrow().as_ref().map(|reason| format!("killed: {reason}"));
             log.exit_reason = log.exit_reason.take().or_else(kill_message);
-            self.flight_logs.save_flight_log(&self.id, &log);
+            self.diagnostics_writer.save_flight_log(&self.id, &log);
         }
         self.final_flight_log.notify_one();
     }

@@ -38,7 +38,8 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_PENDING_HANDSHAKES: usize = 64;
 /// The delay after a failed `accept`, caused for example by too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Only the children of torchrun and mpirun have one of these. A script may have started the launcher.
+/// Variables that only the children of torchrun and mpirun have. They reveal a launcher even if a
+/// script started it.
 const LAUNCHER_VARIABLES: [&str; 3] =
     ["TORCHELASTIC_ERROR_FILE", "OMPI_COMM_WORLD_RANK", "MPI_LOCALRANKID"];
 

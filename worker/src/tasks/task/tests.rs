@@ -63,9 +63,9 @@ fn test_context(folder: &TempDir, control_groups: ControlGroups) -> Arc<WorkerCo
     let spooler = Spooler::start(worker_folder.logs_dir(), 1 << 20).expect("starts");
 
     Arc::new(WorkerContext {
-        first_use_check: Default::default(),
+        lazy_gpu_test: Default::default(),
         version: String::new(),
-        app_access: Default::default(),
+        cluster_access: Default::default(),
         tracking_url: String::new(),
         tracking_secret: Secret::new("tracking"),
         watched_tasks: Default::default(),
@@ -94,7 +94,7 @@ fn test_context(folder: &TempDir, control_groups: ControlGroups) -> Arc<WorkerCo
             store.clone(),
             "w1".parse().expect("a name"),
         )),
-        flight_logs: DiagnosticsWriter::new(store),
+        diagnostics_writer: DiagnosticsWriter::new(store),
     })
 }
 

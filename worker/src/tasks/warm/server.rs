@@ -1,4 +1,5 @@
-//! Starts, replaces and stops the fork server of each command on this host.
+//! Starts, replaces and stops the fork server of each command (user workload) on this host. A fork
+//! server preloads a program's Python imports, so that restarts are fast.
 //!
 //! A server starts like one of the command's processes, but without their resource limits. The
 //! worker sends it `ADDRESS SECRET`, then a line with all *records* (imports to preload) and *bans*
@@ -73,7 +74,7 @@ pub(super) struct ServerEndpoint {
     pub(super) pid: u32,
     /// Distinguishes the server from a later process with the same PID.
     pub(super) start_ticks: u64,
-    /// Keeps other commands of the same user out.
+    /// Keeps the same user's other commands from using this server.
     pub(super) secret: String,
 }
 
@@ -127,7 +128,8 @@ impl ForkServers {
 
     /// Stops the server of a finished command.
     pub(crate) fn stop_server(&self, command: &Name) {
-        // The command may have been resumed since the leader was queried.
+        // Keep a server that has processes: the command may have been resumed since the leader
+        // reported it as finished.
         lock(&self.0).retain(|(name, _), server| name != command || lock(server).process_count > 0);
     }
 }
@@ -183,16 +185,16 @@ impl ServerLaunchSpec {
             ..plan
         };
 
-        // Override this variable, because the worker uses it to find and kill a process's leftover
-        // descendants.
+        // The worker finds and kills a task's leftover descendants by this variable. Give the
+        // server a different value, so that it survives the task.
         for variables in [&mut launch.environment, &mut plan.environment] {
             if let Some(file) = variables.get_mut(METRICS_FILE_VARIABLE) {
                 *file = folder.join("unused").to_string_lossy().into_owned();
             }
         }
 
-        // Reserve space: a fork overwrites the environment shown by the kernel, and its own may be
-        // longer.
+        // Pad the server's environment. Each fork overwrites that memory (shown in
+        // `/proc/PID/environ`) with its own environment, which may be longer.
         launch.environment.insert("COHORT_WARM_ROOM".into(), " ".repeat(16 << 10));
         Self { spawner, launch, plan }
     }

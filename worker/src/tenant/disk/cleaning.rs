@@ -57,6 +57,7 @@ pub(super) fn delete_caches(project: &Path, mut needs_space: impl FnMut() -> boo
 
 /// Reserves some bytes and inodes in a folder, so that `rm` can start on a disk that a project has filled.
 pub(super) fn create_reserve_files(folder: &Path, disk_bytes: u64) {
+    // Each file takes at most 1/4096 of the disk.
     let bytes = MAX_RESERVE_FILE_BYTES.min(disk_bytes >> 12).cast_signed();
     if fs::create_dir(folder).is_ok() {
         for number in 0..RESERVE_FILE_COUNT {

@@ -13,11 +13,12 @@ use nix::sys::statvfs::statvfs;
 use crate::paths::fd_path;
 use crate::tenant::private::open_folder;
 
-/// Each level keeps two files open. A deeper tree could hide anything, so it counts as the whole disk.
+/// The recursion limit, needed because each level keeps two files open. A deeper tree cannot be
+/// measured, so it counts as filling the whole disk.
 const MAX_DEPTH: u32 = 200;
 
-/// A file system's size and free space. Running out of inodes also fills it, so each inode counts
-/// as its share of the bytes.
+/// A file system's size and free space. A file system without free inodes is also full, so inodes
+/// are converted to bytes at `bytes_per_inode`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskSpace {
     pub(super) size: u64,

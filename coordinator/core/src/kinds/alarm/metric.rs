@@ -23,8 +23,8 @@ pub static READ_METRIC: TaskType<ProjectMetricQuery, Vec<Option<Datapoint>>> =
 const MAX_DIMENSIONS: usize = 30;
 const MAX_NAME_CHARS: usize = 255;
 const MAX_VALUE_CHARS: usize = 1_024;
-/// Points from workers and gateways reach the store within this time. A more recent period would
-/// look quieter than it was.
+/// Data points from workers and gateways reach the store within this time. A more recent period
+/// could be missing points, and would look quieter than it was.
 const INGESTION_LAG_MS: u64 = 8_000;
 
 /// A metric of the cluster, or one that a user sends.
@@ -123,8 +123,8 @@ impl Metric {
             }
         }
 
-        // With an unknown dimension, the whole endpoint's values would be mistaken for those of a
-        // subset.
+        // Reject unknown dimensions. They would not narrow the query, so the user would mistake the
+        // whole endpoint's values for those of a subset.
         let known_dimensions =
             [Self::ENDPOINT_DIMENSION, Self::VARIANT_DIMENSION, Self::CONFIG_DIMENSION];
         let is_known =
@@ -169,8 +169,7 @@ impl Metric {
         )
     }
 
-    /// Returns the id of the run that stores the custom values that a project sends to this
-    /// namespace.
+    /// A project's custom metric values are stored as one run per namespace. Returns that run's id.
     pub fn run_id(&self, project: &str) -> String {
         let name = api::records::project_folder(project, &format!("metrics of {}", self.namespace));
         api::hex(&Sha256::digest(name)[..16])

@@ -9,7 +9,7 @@ use super::{AlarmState, AlarmVerdict};
 use crate::text::format_count;
 
 /// Number of extra, earlier periods that can substitute for newer ones without data.
-const SPARE_PERIODS: u32 = 2;
+const FALLBACK_PERIODS: u32 = 2;
 /// An alarm looks back for at most a week, as in CloudWatch.
 const MAX_LOOKBACK_SECONDS: u64 = 7 * 86_400;
 const MAX_PERIODS: u32 = 10_000;
@@ -112,6 +112,7 @@ impl AlarmRule {
     /// Returns the time between evaluations. It never exceeds the period, so every value falls in
     /// the latest period at least once.
     pub(super) fn interval_ms(&self) -> u64 {
+        // At most 10 s for periods under an hour, and otherwise 60 s.
         1_000 * if self.period_seconds < 3_600 { self.period_seconds.clamp(1, 10) } else { 60 }
     }
 
@@ -122,7 +123,7 @@ impl AlarmRule {
             metric: self.metric.clone(),
             statistic: self.statistic,
             period_seconds: self.period_seconds,
-            periods: self.periods + SPARE_PERIODS,
+            periods: self.periods + FALLBACK_PERIODS,
             end_ms: self.metric.complete_until(now_ms),
         }
     }
@@ -136,6 +137,8 @@ impl AlarmRule {
         }
     }
 
+    /// Returns whether the rule ignores this period because fewer than 10 samples are expected
+    /// beyond the percentile. For example, p90 needs 100 samples.
     fn has_few_samples(&self, point: &Datapoint) -> bool {
         let Statistic::Percentile(percent) = self.statistic else { return false };
         let tail = percent.min(100.0 - percent) / 100.0;
@@ -147,6 +150,7 @@ impl AlarmRule {
     pub fn evaluate(&self, periods: &[Option<Datapoint>]) -> Option<AlarmVerdict> {
         let period_count = self.periods as usize;
         let required_breaches = self.required_breaches() as usize;
+        // The age counts periods back from the newest, which has age 1.
         let points_with_age =
             periods.iter().rev().zip(1_usize..).filter_map(|(it, age)| Some(((*it)?, age)));
         let known_points: Vec<(Datapoint, usize)> = points_with_age.take(period_count).collect();
@@ -157,7 +161,8 @@ impl AlarmRule {
         let breach_count =
             known_points.iter().filter(|(point, _)| self.is_breach(point.value)).count();
         let missing_count = period_count - known_points.len();
-        // Every known point breaches, and enough time has passed for more data to have arrived.
+        // Every known point breaches, and the oldest is at least `required_breaches` periods old.
+        // The missing points would have arrived by now.
         let is_overdue = breach_count == known_points.len()
             && known_points.last().is_some_and(|(_, age)| *age >= required_breaches);
         let is_undecided = missing_count > 0 && breach_count == known_points.len();
@@ -245,6 +250,7 @@ mod tests {
             MissingDataPolicy::Breaching,
             MissingDataPolicy::NotBreaching,
         ];
+        // `expected` has one letter for each of the four policies.
         for (required_breaches, periods, expected) in [
             (3, "0-X-X", "OOOO"),
             (3, "----0", "OOOO"),
@@ -273,6 +279,7 @@ mod tests {
     fn a_percentile_of_few_samples_can_be_ignored() {
         let ignoring_rule =
             AlarmRule { ignores_few_samples: true, ..make_rule(1, MissingDataPolicy::Missing) };
+        // Each period has 99 samples. p90 needs 100, and p80 needs 50.
         assert_eq!(evaluate_pattern(&ignoring_rule, "XXXXX"), '=');
         assert_eq!(
             evaluate_pattern(

@@ -93,7 +93,8 @@ pub struct Findings {
     /// Number of untested columns beyond those listed.
     #[serde(skip_serializing_if = "is_zero")]
     pub more_untested: usize,
-    /// Whether later windows should be compared with this one, because the baseline is incomplete.
+    /// Whether the monitor should compare later data with the data of this analysis, because the
+    /// baseline is incomplete.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_reference: bool,
     /// Additional notes for the reader.

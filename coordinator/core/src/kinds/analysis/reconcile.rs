@@ -1,5 +1,6 @@
-//! Drives an analysis through its steps: gather the files, deploy the model, run the command, and
-//! read the findings.
+//! Drives an analysis through its steps: gather the files, deploy the model, run the command (the
+//! workload that runs the analysis program), and read the findings. If a monitor started the
+//! analysis, its *window* is the set of captured requests to check.
 
 use api::ids::{ModelId, Name};
 use api::protocol::command::{ApplyRequest, Precondition};
@@ -34,7 +35,8 @@ pub(super) fn reconcile(
     let mut plan = ReconcilePlan::default();
     let endpoint = view.children::<EndpointRecord>(KIND_ENDPOINT).pop();
     if record.status.ended_ms.is_none() {
-        // The command may be archived while its findings are being read.
+        // The command's record may be archived while its findings are being read, so also look it
+        // up by id.
         let find_archived = || view.get(KIND_COMMAND, record.status.command.as_ref()?.as_str());
         let command =
             view.children::<Workload<CommandSpec>>(KIND_COMMAND).pop().or_else(find_archived);
@@ -48,6 +50,7 @@ pub(super) fn reconcile(
         let status = &mut record.status;
         let is_failure = |outcome| match outcome {
             AnalysisOutcome::Violations => spec.must_pass,
+            // Having no data is a failure only outside a monitor.
             AnalysisOutcome::NoData => spec.window.is_none(),
             other => other == AnalysisOutcome::Failed,
         };
@@ -98,16 +101,17 @@ fn submit_command(
     let status = &mut record.status;
     if record.desired_state != DesiredState::Running {
         return Err((Phase::Stopped, "stopped by a user".into()));
-    } else if let Some(refusal) = &view.rejection {
-        return fail(refusal);
+    } else if let Some(rejection) = &view.rejection {
+        return fail(rejection);
     } else if status.is_submitted {
+        // This function runs only if the command does not exist.
         return fail("its command was deleted");
     }
 
     status.phase = Phase::Starting;
     let endpoint_window = spec.window.as_ref().filter(|it| !it.source.is_batch);
-    let settle_time = endpoint_window.map(|window| window.end_ms + CAPTURE_FLUSH_MS);
-    if let Some(time) = settle_time.filter(|time| *time > view.now.0) {
+    let capture_flushed_ms = endpoint_window.map(|window| window.end_ms + CAPTURE_FLUSH_MS);
+    if let Some(time) = capture_flushed_ms.filter(|time| *time > view.now.0) {
         status.reason = "waiting for the last requests".into();
         plan.wake_at = Some(Millis(time));
         return Ok(None);
@@ -124,8 +128,8 @@ fn submit_command(
     let user = needs_keys.then(|| record.owner.clone());
     let are_keys_optional = needs_keys && spec.model.is_none();
 
-    // Filter by cluster only in the default folder, because clusters may share an explicit URI on
-    // purpose.
+    // In the default capture folder, select only the files that carry this cluster's marker. An
+    // explicit URI is not filtered, because clusters may share it on purpose.
     let default_capture = default_folder_uri(view.store_uri, &record.project, "capture");
     let reads_default = window.as_ref().is_some_and(|window| window.source.uri == default_capture);
     let cluster_marker =
@@ -256,11 +260,12 @@ fn track_command(
     let status = &mut record.status;
     status.command = Some(id.clone());
 
-    let last_failure =
+    // Ignore a failure from an earlier generation (an earlier attempt to run the command).
+    let current_failure =
         command_status.first_cause.as_ref().filter(|it| it.generation == command_status.generation);
     match (
         publish::effective_phase(&spec.outputs, command_status),
-        last_failure.map(|failure| &failure.cause),
+        current_failure.map(|failure| &failure.cause),
     ) {
         (Phase::Succeeded, _) => {
             let metric = record.spec.window.as_ref().map(|it| (it.metric.clone(), it.time_ms));

@@ -1,8 +1,9 @@
 //! Selects the *window* of captured requests that a monitor execution checks.
 //!
 //! A window is a set of files rather than a time range, so a file that arrives late belongs to the
-//! next window. Each list of seen files is immutable. The leader commits the key of a new list only
-//! after its window has been checked.
+//! next window. The files already seen are listed in the object store, and each such list is
+//! immutable. The leader commits the store key of a new list only after its window has been
+//! checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use crate::kinds::alarm::Metric;
 use crate::kinds::task::TaskType;
 
-/// Finds the files and the keys that the command of an analysis needs.
+/// Finds the files and the access keys that an analysis program needs.
 pub static GATHER_INPUTS: TaskType<GatherRequest, GatheredInputs> =
     TaskType::light("gather the inputs");
-/// The channel with the requests of a window.
+/// The input channel (a named input of the program) with the requests of a window.
 pub const DATA_CHANNEL: &str = "data";
-/// The channel with their labels.
+/// The input channel with the ground truth labels of those requests.
 pub const LABELS_CHANNEL: &str = "labels";
 /// One hour, the period by which captured files are grouped into folders.
 pub const HOUR_MS: u64 = 3_600_000;
@@ -107,7 +108,8 @@ pub struct WindowCursor {
 pub struct GatherRequest {
     /// The window whose files to find.
     pub window: Option<CaptureWindow>,
-    /// The cluster's marker, if the window excludes files captured by other clusters.
+    /// The marker that identifies this cluster's captured files, if the window excludes those of
+    /// other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "mark")]
     pub cluster_marker: Option<String>,

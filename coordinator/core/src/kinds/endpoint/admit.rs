@@ -1,4 +1,7 @@
 //! Validates a request to create or update an endpoint, and starts the resulting deployment change.
+//!
+//! A *variant* is a model with its replicas and share of the traffic. A *shadow* variant gets
+//! copies of requests for comparison. A *rollout* shifts traffic to new variants gradually.
 
 use std::collections::BTreeSet;
 
@@ -38,6 +41,7 @@ pub(super) fn admit(
         match previous {
             Some(previous) => record.spec.clone_from(&previous.spec),
             None if matches!(edit, EndpointEdit::Rollback | EndpointEdit::EndShadow) => {
+                // These edits need an existing endpoint. The lookup produces the "not found" error.
                 return names::find_record(view.records(), KIND_ENDPOINT, name.as_str()).map(drop);
             }
             None => {}
@@ -53,6 +57,7 @@ pub(super) fn admit(
     {
         return Err(Rejection::Invalid(format!("the title of endpoint `{name}` must be its name")));
     }
+    // `true` means that the endpoint only hosts inference components, so nothing is deployed.
     if components::admit(record, previous, view)? {
         return Ok(());
     }
@@ -88,8 +93,9 @@ pub(super) fn admit(
             model::check_approved(view.records(), &find_model(&variant.model)?)?;
         }
 
-        // A client waiting for a rollout must not mistake its cancellation, or the end of another
-        // rollout, for success.
+        // If this request abandons a rollout, that is recorded as a failure below, and starting
+        // another rollout is rejected. A client waiting for the first rollout could otherwise
+        // conclude that it succeeded.
         let abandons_rollout = previous.is_some_and(|previous| {
             let has_same_models = VariantSpec::have_same_models(
                 &previous.spec.deployment.variants,
@@ -176,8 +182,8 @@ fn start_change(
         let unclaimed = || existing_variants().filter(|variant| !is_taken(&variant.workload));
         let same_name = unclaimed().find(|existing| existing.spec.name == spec.name);
 
-        // A variant with a new name takes over a removed variant's replicas, so that its model is
-        // also tested with their requests.
+        // A variant with a new name takes over the replicas of a removed variant, so that its model
+        // is also tested with the requests that those replicas received.
         let is_desired = |existing: &Variant| {
             desired_variants.iter().any(|variant| variant.name == existing.spec.name)
         };
@@ -233,13 +239,14 @@ fn start_change(
     status.modified_ms = now_ms;
     if let Some(superseded_change) = status.change.take() {
         status.abandon_change(&superseded_change, now_ms);
-        // The superseded change may already have modified the running variants' workloads.
+        // The superseded change may already have modified the running variants' workloads. Before a
+        // rollout, mark them pending so that they are submitted again.
         let running = status.variants.iter_mut().filter(|it| it.state == VariantState::Submitted);
         running.filter(|_| strategy.is_some()).for_each(|it| it.state = VariantState::Pending);
     }
 
     status.change = Some(DeploymentChange {
-        rollout: strategy.map(|strategy| Rollout::new_counts(strategy, &variants, now_ms)),
+        rollout: strategy.map(|strategy| Rollout::new(strategy, &variants, now_ms)),
         shadow,
         variants,
         started_ms: Some(now_ms),

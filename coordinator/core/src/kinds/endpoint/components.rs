@@ -14,6 +14,7 @@ use crate::text::{quoted, truncate_for_record};
 impl EndpointSpec {
     /// Returns whether the endpoint hosts inference components instead of models.
     pub fn is_host(&self) -> bool {
+        // Pools are a host's variants without a model.
         !self.deployment.pools.is_empty()
     }
 
@@ -31,7 +32,7 @@ fn list_components(host: &EndpointRecord, view: &ReconcileView<'_>) -> Vec<Endpo
 }
 
 /// Returns whether the endpoint is a component whose host is stopping or gone.
-pub(super) fn has_lost_host(record: &EndpointRecord, view: &ReconcileView<'_>) -> bool {
+pub(super) fn is_host_endpoint_gone(record: &EndpointRecord, view: &ReconcileView<'_>) -> bool {
     record.spec.host_id().is_some_and(|id| {
         let host = view.get::<EndpointRecord>(KIND_ENDPOINT, id);
         host.is_none_or(|host| {
@@ -67,7 +68,7 @@ pub(super) fn admit(
             "cannot become a component, or move to another endpoint: choose another name".into(),
         );
     }
-    if let Some(host) = spec.host_id().filter(|_| has_lost_host(record, view)) {
+    if let Some(host) = spec.host_id().filter(|_| is_host_endpoint_gone(record, view)) {
         let host = quoted(host);
         return reject(format!(
             "is a component of {host}, which is no running endpoint for components"
@@ -101,15 +102,15 @@ pub(super) fn reconcile(host: &mut EndpointRecord, view: &ReconcileView<'_>) -> 
     let status = &mut host.status;
     let has_components = !names.is_empty();
     if host.desired_state != DesiredState::Running {
-        // Pass through `Stopping` first, so that the stop request can still return the record, as
-        // for any endpoint.
-        let is_over = host.desired_state == DesiredState::Stopped
+        // Pass through `Stopping` first, as any endpoint does. The response to the stop request
+        // contains the record, so the record must not be removed at once.
+        let can_remove_record = host.desired_state == DesiredState::Stopped
             && status.phase == Phase::Stopping
             && !has_components;
         status.phase = Phase::Stopping;
         status.reason = "stopping its components".into();
         return ReconcilePlan {
-            remove_record: is_over,
+            remove_record: can_remove_record,
             blocks_deletion: has_components,
             ..ReconcilePlan::default()
         };

@@ -39,9 +39,9 @@ impl EndpointEdit {
                 mut targets,
                 gpus,
                 mut serving,
-                trial_mode: caution,
+                trial_mode,
             } => {
-                if matches!(caution, Some(TrialMode::Shadow(_))) {
+                if matches!(trial_mode, Some(TrialMode::Shadow(_))) {
                     shadow::check_no_change_in_progress(&endpoint.name, status)?;
                 }
 
@@ -56,8 +56,10 @@ impl EndpointEdit {
                     primary.serving.serverless = None;
                 }
 
-                let [sets_idle, sets_capture] =
+                let [sets_idle_timeout, sets_capture] =
                     ["idle", "capture"].map(|it| serving.contains_key(it));
+                // `first_uri` is a default for `uri` that applies only when capture is first
+                // enabled.
                 if let Some(Value::Object(capture)) = serving.get_mut("capture")
                     && let Some(uri) = capture.remove("first_uri")
                     && primary.serving.capture.is_none()
@@ -73,21 +75,29 @@ impl EndpointEdit {
                 targets.extend(
                     target_requests.map(|it| TargetPolicy::new(TrackedMetric::Requests, it.into())),
                 );
-                scaling::apply_deploy_options(spec, was_serverless, replicas, targets, sets_idle)
-                    .map_err(Rejection::Invalid)?;
+                scaling::apply_deploy_options(
+                    spec,
+                    was_serverless,
+                    replicas,
+                    targets,
+                    sets_idle_timeout,
+                )
+                .map_err(Rejection::Invalid)?;
 
                 let deployment = &mut spec.deployment;
-                // As in SageMaker, data capture applies to the whole endpoint. Adding a shadow
-                // leaves the other variants unchanged.
-                if sets_capture && !matches!(caution, Some(TrialMode::Shadow(_))) {
+                // As in SageMaker, data capture applies to the whole endpoint. The exception is
+                // adding a shadow (a variant that gets copies of requests), which leaves the other
+                // variants unchanged.
+                if sets_capture && !matches!(trial_mode, Some(TrialMode::Shadow(_))) {
                     let capture = deployment.variants[0].serving.capture.clone();
                     let all_variants = deployment.variants.iter_mut().chain(&mut deployment.shadow);
                     all_variants.for_each(|variant| variant.serving.capture.clone_from(&capture));
                 }
 
-                // Deploying the model of the shadow promotes it.
+                // Deploying the shadow's model makes it the primary model, so the shadow is
+                // removed.
                 deployment.shadow.take_if(|shadow| shadow.model == deployment.variants[0].model);
-                match caution {
+                match trial_mode {
                     Some(TrialMode::Rollout(strategy)) => deployment.strategy = Some(strategy),
                     Some(TrialMode::Shadow(percent)) => {
                         shadow::convert_to_shadow(
@@ -153,21 +163,23 @@ fn roll_back(endpoint: &mut EndpointRecord, records: &Records) -> Result<Option<
     let spec = &mut endpoint.spec;
     let status = &endpoint.status;
     // A change needs at least one replica, even if the variant has scaled to zero.
-    let with_a_replica =
+    let with_at_least_one_replica =
         |it: &Variant| VariantSpec { replicas: it.spec.replicas.max(1), ..it.spec.clone() };
-    let current_variants: Vec<_> = status.variants.iter().map(with_a_replica).collect();
-    let desired_variants: Vec<_> = status.newest_variants().iter().map(with_a_replica).collect();
+    let current_variants: Vec<_> = status.variants.iter().map(with_at_least_one_replica).collect();
+    let desired_variants: Vec<_> =
+        status.newest_variants().iter().map(with_at_least_one_replica).collect();
     let deployment = spec.next_deployment(status);
 
     // A repeated rollback request must not restore the model that is being rolled back.
     let is_rolling_back =
         status.change.as_ref().is_some_and(|change| change.rollback_index.is_some());
     let shadow = status.change.as_ref().and_then(|change| change.shadow.as_ref());
-    let has_shadow =
+    let is_current_shadow =
         |new: &Variant| status.shadow.as_ref().is_some_and(|it| it.workload == new.workload);
     let models_unchanged = status.rollout().is_none()
-        && shadow.is_none_or(has_shadow)
+        && shadow.is_none_or(is_current_shadow)
         && VariantSpec::have_same_models(&current_variants, &desired_variants);
+    // While a change to other models is in progress, a rollback just cancels that change.
     if !(current_variants.is_empty() || is_rolling_back || models_unchanged) {
         deployment.variants = current_variants;
         deployment.config = status.config.clone();
@@ -197,7 +209,7 @@ fn roll_back(endpoint: &mut EndpointRecord, records: &Records) -> Result<Option<
         let reason = match rejected_model {
             Some((model, Rejection::NotFound(_))) => format!("model `{model}` was deleted"),
             Some((_, Rejection::Invalid(reason))) => reason,
-            Some((_, refusal)) => return Err(refusal),
+            Some((_, rejection)) => return Err(rejection),
             None => {
                 deployment.variants = past_deployment.variants.clone();
                 deployment.config = past_deployment.config.clone();

@@ -1,4 +1,5 @@
-//! The default guard of a rollout: do the new replicas fail more often than the old ones?
+//! The default check for rolling back a gradual deployment: do the new replicas fail more often
+//! than the old ones?
 //!
 //! Both serve the same callers, so client errors affect them equally.
 
@@ -56,6 +57,7 @@ impl RequestCounts {
     /// Returns a reason to roll back if these counts are worse than `old`. `is_final` means that
     /// this rollout step will see no more requests.
     pub(super) fn regression_reason(&self, old: &Self, is_final: bool) -> Option<String> {
+        // (new errors, old errors, description, is server error)
         let error_kinds = [
             (self.failed, old.failed, "failed", true),
             (self.rejected, old.rejected, "were refused with 4xx", false),
@@ -66,7 +68,8 @@ impl RequestCounts {
         let old_total = old.requests;
         error_kinds.into_iter().find_map(|(new_errors, old_errors, description, is_server_error)| {
             let all_failed = is_final && is_server_error && new_errors == new_total && new_errors > 0 && old_errors == 0;
-            // Without old requests to compare with, the callers may be to blame.
+            // Client errors count only if the old replicas got requests to compare with. Otherwise
+            // the callers may be to blame.
             let has_enough_data = new_errors >= MIN_FAILURES && (is_server_error || old_total > 0);
             (all_failed || (has_enough_data && has_higher_error_rate([new_errors, new_total], [old_errors, old_total])))
                 .then(|| format!("{new_errors} of its {new_total} requests {description}, and {old_errors} of {old_total} with the old model"))
@@ -86,6 +89,7 @@ fn has_higher_error_rate(new: [u64; 2], old: [u64; 2]) -> bool {
                 pooled_rate * (1.0 - pooled_rate) * (1.0 / new_total + 1.0 / old_total),
             )
         }
+        // With no old requests, test against the tolerated rate alone.
         false => (0.0, TOLERATED_RATE_INCREASE * (1.0 - TOLERATED_RATE_INCREASE) / new_total),
     };
 

@@ -1,6 +1,6 @@
-//! Migrates endpoint records from releases up to 2e51e9c, in which replica workloads had the kind
-//! `endpoint` and SageMaker endpoints had the kind `resource`. Workloads keep their ids and
-//! placements, so no replica is restarted.
+//! Migrates endpoint records from releases up to commit 2e51e9c. In those releases, replica
+//! workloads had the record kind `endpoint`, and SageMaker endpoints had the kind `resource`.
+//! Workloads keep their ids and placements, so no replica is restarted.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +33,7 @@ pub(crate) fn migrate_workload(
     key: &RecordKey,
     json: &[u8],
 ) -> Result<Vec<RecordWrite>> {
+    // A record with a `deployment` is already a new-style endpoint. Only check that it parses.
     if from_slice::<Value>(json)?["spec"]["deployment"].is_object() {
         return from_slice::<EndpointRecord>(json).map(|_| Vec::new());
     }
@@ -86,6 +87,7 @@ struct LegacyState {
 #[derive(Deserialize)]
 struct LegacyVariant {
     name: String,
+    /// The name of the variant's replica workload.
     endpoint: Name,
     model: ModelId,
     weight: f64,
@@ -102,8 +104,8 @@ impl LegacyVariant {
     }
 }
 
-/// Converts a SageMaker API endpoint, even in the middle of a change, and makes its workloads its
-/// children.
+/// Converts a SageMaker API endpoint, even in the middle of an update. Its workloads become
+/// children of the new endpoint record.
 pub(crate) fn migrate_sagemaker_endpoint(
     records: &Records,
     key: &RecordKey,
@@ -155,15 +157,15 @@ pub(crate) fn migrate_sagemaker_endpoint(
             let variant_state =
                 if state.is_deployed { VariantState::Submitted } else { VariantState::Pending };
             let variants = convert_variants(desired_variants, variant_state);
-            let is_checked = !state.skips_check;
+            let waits_for_replicas = !state.skips_check;
             status.change = Some(DeploymentChange {
                 variants,
-                waits_for_replicas: is_checked,
+                waits_for_replicas,
                 ..DeploymentChange::default()
             });
         }
-        // Only the API frontend can locate the model data in S3, and an earlier import may be
-        // stale.
+        // The update had not imported its models yet, and cannot be resumed: only the API frontend
+        // can locate the model data in S3, and an earlier import may be stale.
         _ => {
             status.failure = Some(
                 "the cluster was upgraded before the models were read: update the endpoint again"
@@ -215,8 +217,8 @@ pub(crate) fn migrate_deployed_workload(
         return Ok(Vec::new());
     }
 
-    // A SageMaker endpoint can have the same name. If it has no variants, it failed because of this
-    // name conflict.
+    // A SageMaker endpoint may have the same name, and is kept if it has variants. One without
+    // variants failed because of this name conflict, and is overwritten.
     let existing_endpoint = records.get_live(KIND_ENDPOINT, child.name.as_str());
     let existing_endpoint = existing_endpoint
         .map(|existing_endpoint| from_slice::<EndpointRecord>(&existing_endpoint.json))

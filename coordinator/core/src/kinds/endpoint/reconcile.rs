@@ -1,5 +1,7 @@
 //! Moves an endpoint to its requested variants, and keeps them running. The workload engine starts,
-//! checks and replaces the replicas of each variant (`leader/replicas.rs`).
+//! checks and replaces the replicas of each variant (`leader/replicas.rs`). A *change* is an update
+//! of the variants that is in progress, and a *shadow* is a variant that only gets copies of
+//! requests.
 //!
 //! Invariants:
 //! - the variants in the status are replaced only by ready ones, so a failed change can roll back
@@ -42,26 +44,29 @@ pub(super) struct EndpointReconciler<'a> {
 pub(super) fn reconcile(record: &mut EndpointRecord, view: &ReconcileView<'_>) -> ReconcilePlan {
     let children: Vec<ReplicasRecord> = view.children(KIND_REPLICAS);
     let live_children = || children.iter().filter(|child| !child.status.phase.is_terminal());
-    let has_lost_host = components::has_lost_host(record, view);
+    let is_host_endpoint_gone = components::is_host_endpoint_gone(record, view);
     let status = &mut record.status;
 
     if record.desired_state != DesiredState::Running {
-        // The stop request returns the record, so the record is not removed immediately.
-        let is_over = record.desired_state == DesiredState::Stopped
+        // Pass through `Stopping` first. The response to the stop request contains the record, so
+        // the record must not be removed at once.
+        let can_remove_record = record.desired_state == DesiredState::Stopped
             && status.phase == Phase::Stopping
             && live_children().next().is_none();
         status.phase = Phase::Stopping;
         status.reason = "finishing open requests".into();
-        return ReconcilePlan { remove_record: is_over, ..ReconcilePlan::default() };
+        return ReconcilePlan { remove_record: can_remove_record, ..ReconcilePlan::default() };
     }
 
-    if has_lost_host {
-        // The leader stops children automatically only when a user has stopped their parent.
+    if is_host_endpoint_gone {
+        // This endpoint is an inference component, and the endpoint that hosts it is stopping or
+        // gone. Stop the replicas explicitly, because the leader does so only when a user stops
+        // their parent.
         let running_children =
             live_children().filter(|child| child.status.phase != Phase::Stopping);
         let stop =
             |it: &ReplicasRecord| ChildAction::Stop(RecordKey::new(KIND_REPLICAS, it.id.as_str()));
-        let is_over = status.phase == Phase::Stopping && live_children().next().is_none();
+        let can_remove_record = status.phase == Phase::Stopping && live_children().next().is_none();
         status.phase = Phase::Stopping;
         status.reason = "its endpoint is stopping".into();
         status.variants = Vec::new();
@@ -69,7 +74,7 @@ pub(super) fn reconcile(record: &mut EndpointRecord, view: &ReconcileView<'_>) -
         status.shadow = None;
         return ReconcilePlan {
             actions: running_children.map(stop).collect(),
-            remove_record: is_over,
+            remove_record: can_remove_record,
             ..ReconcilePlan::default()
         };
     }
@@ -95,6 +100,7 @@ pub(super) fn reconcile(record: &mut EndpointRecord, view: &ReconcileView<'_>) -
             Err(failure) => {
                 reconciler.plan.actions.clear();
                 status.abandon_change(&change, view.now.0);
+                // Roll back by submitting the current variants again.
                 let shadow = status.shadow.iter_mut().filter(|it| it.state != VariantState::Failed);
                 shadow.for_each(|variant| variant.state = VariantState::Pending);
                 status
@@ -114,7 +120,8 @@ pub(super) fn reconcile(record: &mut EndpointRecord, view: &ReconcileView<'_>) -
     status.record_roles(&record.spec.deployment);
 
     if let Some(switched_ms) = status.switched_ms {
-        // Coordinators may have missed the commit until this leader was elected.
+        // While there was no leader, coordinators may not have learned of the new routes. Wait from
+        // the traffic switch or from this leader's election, whichever is later.
         let propagated_at = Millis(switched_ms).max(view.leader_since).plus(ROUTE_PROPAGATION_MS);
         match view.now < propagated_at {
             true => reconciler.wake_at(propagated_at),
@@ -181,8 +188,9 @@ impl<'a> EndpointReconciler<'a> {
         let shadow = change.shadow.as_ref().map(|it| &it.spec);
         let new_variants =
             status.variants_needing_approval(change.variants.iter().map(|it| &it.spec), shadow);
-        // Cloning the records discards archive read errors, so that the change does not wait for
-        // the archive.
+        // The check may read archived records from the object store. `Records` remembers a failed
+        // read, which would hold up the change until the archive is readable. Checking on a clone
+        // confines such a failure to the clone.
         let check = |model| match model::check_approved(&self.view.records().clone(), &model) {
             Err(Rejection::Invalid(reason)) => Err(reason),
             _ => Ok(()),
@@ -197,10 +205,12 @@ impl<'a> EndpointReconciler<'a> {
         status: &mut EndpointStatus,
         change: &mut DeploymentChange,
     ) -> Result<Option<String>, String> {
+        // Fail if the leader rejected an action from the previous pass.
         self.view.rejection.clone().map_or(Ok(()), Err)?;
         let started_at = Millis(*change.started_ms.get_or_insert(self.view.now.0));
         let Some(mut rollout) = change.rollout.take() else {
             let timeout = self.spec.deployment.limit_seconds.map(|seconds| (started_at, seconds));
+            // `false`: do not insist on the replicas that the autoscaler requested.
             return self.start_replicas(change, timeout, false);
         };
 
@@ -210,13 +220,13 @@ impl<'a> EndpointReconciler<'a> {
     }
 
     /// Starts the replicas of a change, and returns the same as `advance_change`. `timeout` is a
-    /// start time and a number of seconds. With `needs_all`, the replicas that the autoscaler
-    /// requested must be ready too.
+    /// start time and a number of seconds. With `needs_all_replicas`, the replicas that the
+    /// autoscaler requested must be ready too.
     pub(super) fn start_replicas(
         &mut self,
         change: &mut DeploymentChange,
         timeout: Option<(Millis, u64)>,
-        needs_all: bool,
+        needs_all_replicas: bool,
     ) -> Result<Option<String>, String> {
         let started_at = Millis(change.started_ms.unwrap_or_default());
         let mut variants: Vec<&mut Variant> =
@@ -237,7 +247,7 @@ impl<'a> EndpointReconciler<'a> {
                     variant,
                     started_at,
                     timeout.is_some(),
-                    needs_all,
+                    needs_all_replicas,
                 )?);
             }
         }
@@ -275,27 +285,30 @@ impl<'a> EndpointReconciler<'a> {
         variant: &Variant,
         started_at: Millis,
         has_timeout: bool,
-        needs_all: bool,
+        needs_all_replicas: bool,
     ) -> Result<Option<String>, String> {
         let ReplicasRecord { spec, status, .. } = self.live_workload(variant)?;
-        if let Some(last_failure) = &status.first_cause
+        if let Some(failure) = &status.first_cause
             && status.failures > 0
-            && last_failure.time_ms >= started_at.0
-            && (!last_failure.cause.is_retryable()
+            && failure.time_ms >= started_at.0
+            && (!failure.cause.is_retryable()
                 || (has_timeout && status.failures >= MAX_REPLICA_FAILURES))
         {
-            return Err(last_failure.cause.to_string());
+            return Err(failure.cause.to_string());
         }
 
-        // The autoscaler may have asked for more replicas than there are slots.
-        let needs_all = needs_all
+        // With a timeout, all replicas must be ready. Autoscaled and serverless variants are
+        // exempt, because the autoscaler may have asked for more replicas than the workers have
+        // room for.
+        let needs_all_replicas = needs_all_replicas
             || has_timeout
                 && !self.spec.scaling.contains_key(&variant.spec.name)
                 && variant.spec.serving.serverless.is_none();
 
+        // `gang` lists the replicas that are placed on a worker.
         let placed_count = status.gang.len();
         let desired_count = spec.replicas() as usize;
-        let is_ready = (if needs_all { desired_count } else { 1 }..=desired_count)
+        let is_ready = (if needs_all_replicas { desired_count } else { 1 }..=desired_count)
             .contains(&placed_count)
             && status.gang.iter().all(|placement| spec.matches_placement(placement))
             && status.ready_replicas().count() == placed_count;
@@ -308,15 +321,15 @@ impl<'a> EndpointReconciler<'a> {
         let specs = |variants: &[Variant]| {
             variants.iter().map(|variant| variant.spec.clone()).collect::<Vec<_>>()
         };
-        let variants = specs(&previous_variants);
+        let previous_specs = specs(&previous_variants);
         if let Some(history_index) = change.rollback_index {
             status.history.truncate(history_index);
         } else if !(previous_variants.is_empty()
-            || VariantSpec::have_same_models(&variants, &specs(&status.variants)))
+            || VariantSpec::have_same_models(&previous_specs, &specs(&status.variants)))
         {
             let config = status.config.clone();
             let until_ms = self.view.now.0;
-            status.history.push(PastDeployment { variants, config, until_ms });
+            status.history.push(PastDeployment { variants: previous_specs, config, until_ms });
             status.history.drain(..status.history.len().saturating_sub(MAX_HISTORY_LEN));
         }
 

@@ -34,7 +34,8 @@ pub struct EndpointSpec {
     /// The autoscaling settings, keyed by variant name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scaling: BTreeMap<String, ScalingConfig>,
-    /// Set if the endpoint is an inference component.
+    /// Set if the endpoint is a SageMaker inference component: a model hosted under another
+    /// endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub component: Option<ComponentSpec>,
     /// An edit to apply to the existing spec. Appears only in requests.
@@ -56,7 +57,8 @@ pub struct Deployment {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<ComponentPool>,
     /// The change fails unless all replicas are ready within this time. With `None`, the change
-    /// waits indefinitely, and completes when the replicas that have a slot are ready.
+    /// waits indefinitely, and completes when all replicas that could be placed on a worker are
+    /// ready.
     pub limit_seconds: Option<u64>,
     /// A variant that gets copies of requests. Its share is its weight divided by the sum of the others.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -332,7 +334,8 @@ impl EndpointStatus {
         self.change.is_some() || self.switched_ms.is_some()
     }
 
-    /// Returns the current variants, then the change's variants, and then both shadows.
+    /// Returns the current variants, the change's variants, the current shadow and the change's
+    /// shadow, in that order.
     pub fn all_variants(&self) -> impl Iterator<Item = &Variant> {
         let next_variants = self.change.iter().flat_map(|change| &change.variants);
         let shadows = self.shadow.iter().chain(self.change.iter().flat_map(|it| &it.shadow));
@@ -351,9 +354,9 @@ impl EndpointStatus {
         variants: impl Iterator<Item = &'a VariantSpec>,
         shadow: Option<&'a VariantSpec>,
     ) -> Vec<&'a VariantSpec> {
-        let existing = self.shadow.as_ref().filter(|it| it.state != VariantState::Failed);
-        let shadow =
-            shadow.filter(|it| existing.is_none_or(|existing| existing.spec.model != it.model));
+        let current_shadow = self.shadow.as_ref().filter(|it| it.state != VariantState::Failed);
+        let shadow = shadow
+            .filter(|it| current_shadow.is_none_or(|existing| existing.spec.model != it.model));
         variants.chain(shadow).filter(|it| self.introduces_model(it)).collect()
     }
 
@@ -400,7 +403,8 @@ impl EndpointSpec {
         let shadow = status.shadow.as_ref().filter(|it| it.state != VariantState::Failed);
         next.shadow = shadow.map(|shadow| shadow.spec.clone());
 
-        // Variants that are still being rolled out must not get all requests as a side effect.
+        // During a rollout, start from the current variants. Starting from the new ones would give
+        // them all requests as a side effect.
         let keeps_current = status.change.is_none() || status.rollout().is_some();
         let base_variants = if keeps_current { &status.variants } else { status.newest_variants() };
         if !base_variants.is_empty() {
@@ -481,7 +485,8 @@ pub struct Rollout {
     pub share: f64,
     /// When the step began.
     pub since_ms: u64,
-    /// When the step's bake time ends. `None` while its replicas are starting.
+    /// When the step's bake time (its monitoring period) ends. `None` while its replicas are
+    /// starting.
     #[serde(rename = "baked_ms")]
     pub bake_until_ms: Option<u64>,
     /// The request counts of the current variants.

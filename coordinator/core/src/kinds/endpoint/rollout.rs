@@ -1,8 +1,8 @@
 //! Shifts traffic step by step to new variants, which have their own workloads.
 //!
-//! A step starts the new replicas that its share needs, routes that share to them once they are
-//! ready, and monitors them for a *bake time*. The current variants stay until the last step is
-//! over, so a rollback only has to drop the change.
+//! A step starts the new replicas that its share of the traffic needs. Once they are ready, it
+//! routes that share to them and monitors them for a *bake time*. The current variants stay until
+//! the last step is over, so a rollback only has to discard the new ones.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ const READY_TIMEOUT_SECONDS: u64 = 30 * 60;
 pub const ROLLOUT_ABANDONED: &str = "an update was given up before its end";
 
 impl Rollout {
-    pub(super) fn new_counts(strategy: RolloutStrategy, variants: &[Variant], now_ms: u64) -> Self {
+    pub(super) fn new(strategy: RolloutStrategy, variants: &[Variant], now_ms: u64) -> Self {
         let steps = strategy.step_count(max_variant_replicas(variants));
         Self { strategy, step: 1, steps, since_ms: now_ms, ..Self::default() }
     }
@@ -95,6 +95,7 @@ impl EndpointStatus {
     /// Routes all requests back to the current variants, if a rollout has shifted some.
     pub(super) fn abandon_change(&mut self, change: &DeploymentChange, now_ms: u64) {
         let Some(rollout) = &change.rollout else { return };
+        // Restore the full replica count (the fraction 1/1).
         self.variants.iter_mut().for_each(|variant| variant.resize((1, 1)));
         if rollout.share > 0.0 {
             self.switched_ms = Some(now_ms);
@@ -123,10 +124,10 @@ impl EndpointReconciler<'_> {
         let mut alarms =
             rollout.strategy.alarms.iter().filter_map(|it| find_active_alarm(it, self.view));
         let unreadable_alarm = alarms.find(|alarm| alarm.status.read_error.is_some());
-        let is_baked = unreadable_alarm.is_none()
+        let is_bake_over = unreadable_alarm.is_none()
             && rollout.bake_until_ms.is_some_and(|bake_end| now.0 >= bake_end);
 
-        self.check_guards(current_variants, change, rollout, is_baked).map_err(|reason| {
+        self.check_guards(current_variants, change, rollout, is_bake_over).map_err(|reason| {
             match rollout.share > 0.0 {
                 true => {
                     // Refer to the workload by id, because its name may equal the endpoint's.
@@ -149,7 +150,7 @@ impl EndpointReconciler<'_> {
                 child.status.ready_replicas().count() >= variant.target_replicas() as usize
             })
         };
-        if is_baked && rollout.step < rollout.steps && change.variants.iter().all(is_serving) {
+        if is_bake_over && rollout.step < rollout.steps && change.variants.iter().all(is_serving) {
             rollout.step += 1;
             rollout.since_ms = now.0;
             rollout.bake_until_ms = None;
@@ -160,6 +161,7 @@ impl EndpointReconciler<'_> {
         let (numerator, denominator) = strategy.share_after_step(rollout.step, replicas);
         change.variants.iter_mut().for_each(|variant| variant.resize((numerator, denominator)));
         for variant in current_variants {
+            // A rolling update shrinks the old variants by the share that earlier steps have moved.
             if matches!(strategy.shift, TrafficShift::Rolling(_)) {
                 variant.resize((
                     denominator - strategy.share_after_step(rollout.step - 1, replicas).0,
@@ -174,18 +176,19 @@ impl EndpointReconciler<'_> {
         let seconds = self.spec.deployment.limit_seconds.unwrap_or(READY_TIMEOUT_SECONDS);
         let since =
             Millis(rollout.bake_until_ms.unwrap_or(rollout.since_ms)).max(self.view.leader_since);
+        // `true`: all of the step's replicas must be ready.
         let is_ready = self.start_replicas(change, Some((since, seconds)), true)?.is_none();
 
         let models = change.variants.iter().map(|variant| format!("`{}`", variant.spec.model));
         let models = Vec::from_iter(models).join(" and ");
         let share = numerator as f64 / denominator as f64;
-        let step = format!("step {} of {}", rollout.step, rollout.steps);
+        let step_label = format!("step {} of {}", rollout.step, rollout.steps);
         if !is_ready {
             let replicas: u32 = change.variants.iter().map(Variant::target_replicas).sum();
             let replicas = format_count(replicas, "replica");
             let share = format_percent(share);
             return Ok(Some(format!(
-                "{step}: starting {models} with {replicas} for {share} of the requests"
+                "{step_label}: starting {models} with {replicas} for {share} of the requests"
             )));
         }
 
@@ -194,7 +197,7 @@ impl EndpointReconciler<'_> {
         rollout.share = share;
         if let Some(alarm) = unreadable_alarm.filter(|_| now >= bake_end) {
             return Ok(Some(format!(
-                "{step}: waiting until alarm `{}` can read its metric",
+                "{step_label}: waiting until alarm `{}` can read its metric",
                 alarm.id
             )));
         }
@@ -204,7 +207,7 @@ impl EndpointReconciler<'_> {
         let is_complete = now >= bake_end && rollout.step == rollout.steps;
         Ok((!is_complete).then(|| {
             format!(
-                "{step}: watching {models} with {} of the requests for {bake_time}",
+                "{step_label}: watching {models} with {} of the requests for {bake_time}",
                 format_percent(share)
             )
         }))
@@ -216,7 +219,7 @@ impl EndpointReconciler<'_> {
         current_variants: &[Variant],
         change: &DeploymentChange,
         rollout: &mut Rollout,
-        is_baked: bool,
+        is_bake_over: bool,
     ) -> Result<(), String> {
         let now = self.view.now;
         let started_at = Millis(change.started_ms.unwrap_or_default());
@@ -265,8 +268,9 @@ impl EndpointReconciler<'_> {
             now.0.saturating_sub(RECENT_WINDOW_MS),
         );
 
-        let is_due = is_baked || now.since(Millis(rollout.counted_until_ms)) >= PERSIST_INTERVAL_MS;
-        if is_due && (old_counts, new_counts) != (rollout.old_counts, rollout.new_counts) {
+        let should_persist =
+            is_bake_over || now.since(Millis(rollout.counted_until_ms)) >= PERSIST_INTERVAL_MS;
+        if should_persist && (old_counts, new_counts) != (rollout.old_counts, rollout.new_counts) {
             rollout.old_counts = old_counts;
             rollout.new_counts = new_counts;
             rollout.counted_until_ms = now.0;
@@ -276,7 +280,8 @@ impl EndpointReconciler<'_> {
             return Ok(());
         }
 
-        // A replica that crashes on a request reports no error for it.
+        // A replica that crashes on a request reports no error for it, so check for crashes too.
+        // Losing a worker is not the model's fault.
         let children =
             change.variants.iter().filter_map(|variant| self.find_child(&variant.workload));
         let mut failures = children.filter_map(|child| child.status.first_cause.as_ref());
@@ -287,7 +292,8 @@ impl EndpointReconciler<'_> {
         }
 
         new_counts
-            .regression_reason(&old_counts, is_baked)
+            .regression_reason(&old_counts, is_bake_over)
+            // `false`: the recent counts are never the step's final ones.
             .or_else(|| recent_counts.regression_reason(&old_counts, false))
             .map_or(Ok(()), Err)
     }

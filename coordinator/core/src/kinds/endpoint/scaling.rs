@@ -1,5 +1,5 @@
-//! The settings and state of the endpoint autoscaler. `scaling/decide.rs` chooses the number of
-//! replicas.
+//! The settings and state of the endpoint autoscaler. Each variant (one model with its replicas) is
+//! scaled separately. `scaling/decide.rs` chooses the number of replicas.
 
 mod check;
 mod decide;
@@ -35,7 +35,7 @@ pub struct ScalingConfig {
     pub min: u32,
     /// Maximum number of replicas.
     pub max: u32,
-    /// When a user has last set the limits. The leader fills it in.
+    /// When a user last set the limits. The leader fills it in.
     #[serde(rename = "limited_ms")]
     pub limits_set_ms: Option<u64>,
     /// The policies may not remove replicas for now.
@@ -74,10 +74,11 @@ pub struct ScalingState {
     /// When a target tracking policy last added replicas.
     #[serde(rename = "grown_ms")]
     pub(super) scaled_out_ms: Option<u64>,
-    /// Since when fewer replicas would be enough, and the most that were needed since then.
+    /// While fewer replicas would be enough: (when this period started in ms, the highest replica
+    /// count needed since).
     #[serde(rename = "low")]
     pub(super) low_load: Option<(u64, u32)>,
-    /// When an alarm has last changed the number of replicas, and their number before.
+    /// The last step that an alarm triggered: (its time in ms, the replica count before the step).
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "stepped")]
     last_alarm_step: Option<(u64, u32)>,
@@ -130,6 +131,7 @@ impl ScalingConfig {
     pub fn set_limits(&mut self, min: u32, max: u32) {
         self.min = min;
         self.max = max;
+        // The leader fills in the current time when it accepts the spec.
         self.limits_set_ms = None;
     }
 
@@ -137,7 +139,9 @@ impl ScalingConfig {
     pub fn ensure_default_policy(&mut self, serving: &ServingOptions) {
         if self.policies.is_empty() && self.steps.is_empty() {
             self.policies.push(match (&serving.asynchronous, &serving.serverless) {
+                // 10 queued requests per replica.
                 (Some(_), _) => TargetPolicy::new(TrackedMetric::Backlog, 10.0),
+                // 70 % of the provisioned concurrency in use.
                 (_, Some(_)) => TargetPolicy::new(TrackedMetric::Utilization, 0.7),
                 _ => TargetPolicy::default(),
             });

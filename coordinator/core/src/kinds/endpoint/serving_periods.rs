@@ -19,8 +19,9 @@ use crate::transaction::RecordKey;
 /// How many recent serving periods a model version keeps. Open periods are never dropped.
 const MAX_SERVING_PERIODS: usize = 1_000;
 
-/// Opens and closes serving periods when an endpoint's status changes. Served versions are in Raft;
-/// see `leader/archive.rs`.
+/// Opens and closes serving periods when an endpoint's status changes. A version that is being
+/// served stays in the Raft state and is not moved to the archive of old records; see
+/// `leader/archive.rs`.
 pub(super) fn record_serving_periods(
     draft: &mut DecisionBuilder,
     records: &Records,
@@ -32,7 +33,8 @@ pub(super) fn record_serving_periods(
     let before = parse_status(before);
     let after = parse_status(after);
 
-    // The clone tracks archive misses separately, so the endpoint does not wait for the archive.
+    // `Records` notes each read that needs the archive, which makes the caller wait for that
+    // record. Reading through a clone discards the note, so the endpoint update never waits.
     let load_model =
         |id: &str| Some(records.clone().read::<RecordOf<Model>>(KIND_MODEL, id).ok()??.1);
     let served_models = |status: &EndpointStatus| {
@@ -59,7 +61,9 @@ pub(super) fn record_serving_periods(
         match (open_period, served_now.contains(id)) {
             (Some(open_period), false) => open_period.until_ms = Some(now.0),
             (None, true) => {
-                // If the version was already being served, an earlier Cohort release deployed it.
+                // A version that was already served without an open period was deployed by a Cohort
+                // release that did not record periods. Use the endpoint's modification time as the
+                // start.
                 let deployed_ms =
                     Some(after.modified_ms).filter(|it| *it > 0 && served_before.contains(id));
                 let endpoint = endpoint.clone();

@@ -25,8 +25,9 @@ impl EndpointStatus {
         role.map_or((None, false), |role| (role.config.as_deref(), role.is_shadow))
     }
 
-    /// Appends changed roles to the history. A workload that is updated in place keeps its role
-    /// until the update completes.
+    /// Appends changed roles to the history. A role is the configuration that a workload serves,
+    /// and whether it is a shadow. A workload that is updated in place keeps its role until the
+    /// update completes.
     pub(super) fn record_roles(&mut self, deployment: &Deployment) {
         let mut new_roles: Vec<WorkloadRole> = Vec::new();
         let current = (&self.variants, &self.shadow, &self.config);
@@ -49,6 +50,7 @@ impl EndpointStatus {
             }
         }
 
+        // Skip roles that equal the workload's latest recorded role.
         new_roles.retain(|it| {
             self.role_at(&it.workload, u64::MAX) != (it.config.as_deref(), it.is_shadow)
         });
@@ -58,7 +60,7 @@ impl EndpointStatus {
 }
 
 /// Checks that a shadow can be added or removed now. Doing so during a rollout would complete that
-/// rollout without its guards.
+/// rollout without its safety checks.
 pub(super) fn check_no_change_in_progress(
     name: &Name,
     status: &EndpointStatus,
@@ -78,7 +80,7 @@ pub(super) fn convert_to_shadow(
     previous_spec: &EndpointSpec,
     status: &EndpointStatus,
     percent: u32,
-    has_replicas: bool,
+    has_explicit_replicas: bool,
 ) -> Result<(), Rejection> {
     if !(1..=100).contains(&percent) {
         return Err(Rejection::Invalid(format!(
@@ -102,7 +104,7 @@ pub(super) fn convert_to_shadow(
         .map_or(DEFAULT_SHADOW_NAME, |existing| &existing.spec.name)
         .to_owned();
     shadow.weight = share * deployment.variants.iter().map(|variant| variant.weight).sum::<f64>();
-    if !has_replicas {
+    if !has_explicit_replicas {
         shadow.replicas = shadow.replicas.saturating_mul(percent).div_ceil(100).max(1);
     }
 

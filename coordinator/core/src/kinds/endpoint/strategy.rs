@@ -1,5 +1,5 @@
-//! Rollout strategies: how traffic shifts to new variants with their own replicas, and what
-//! triggers a rollback.
+//! Rollout strategies: how traffic shifts from an endpoint's old replicas to its new ones, and what
+//! triggers a rollback. After each step the rollout *bakes*: it waits and watches for problems.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -14,7 +14,7 @@ use crate::text::quoted;
 const MAX_ALARMS: usize = 10;
 const MAX_BAKE_SECONDS: u64 = 7 * 86_400;
 
-/// The steps of a rollout, and its guards.
+/// The steps of a rollout, and the conditions under which it fails.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RolloutStrategy {
@@ -116,6 +116,7 @@ impl RolloutStrategy {
         }
 
         let (numerator, denominator) = self.first_step_share(replicas);
+        // A canary must leave some traffic for its second step.
         let max_numerator = denominator - u64::from(matches!(self.shift, TrafficShift::Canary(_)));
         if !(1..=max_numerator).contains(&numerator) {
             let unit =
@@ -160,7 +161,7 @@ impl RolloutStrategy {
     }
 }
 
-/// Returns the alarm with this title, unless it has ended.
+/// Returns the alarm with this title (its user-facing name), unless the alarm was stopped.
 pub(super) fn find_active_alarm(title: &str, view: &ReconcileView<'_>) -> Option<AlarmRecord> {
     let record = view.get::<AlarmRecord>(Alarm::NAME, alarm::name_from_title(title).as_str());
     record.filter(|record| record.status.ended_ms.is_none())

@@ -13,15 +13,15 @@ use serde::Serialize;
 pub struct VariantUsage {
     /// The number of requests reported by the replicas.
     pub requests: u64,
-    /// The total time that the replicas held slots.
+    /// The total time that the replicas occupied worker slots.
     pub replica_seconds: f64,
     /// The part of `replica_seconds` spent on workers without prices.
     pub unpriced_replica_seconds: f64,
     /// The cost of the priced time. `None` if no price is known.
     pub paid: Option<f64>,
-    /// `None` if there were no requests.
+    /// The mean replica time per request. `None` if there were no requests.
     pub replica_seconds_per_request: Option<f64>,
-    /// `None` if there were no requests or no price is known.
+    /// The mean cost per request. `None` if there were no requests or no price is known.
     pub paid_per_request: Option<f64>,
 }
 

@@ -63,7 +63,7 @@ pub struct WriteBatch {
     /// response.
     #[serde(rename = "key")]
     pub idempotency_key: Option<String>,
-    /// The number of the first record in the user's table, for messages.
+    /// The row number of this batch's first record in the user's table, for error messages.
     pub first_row: Option<u64>,
     /// Whether to validate the values without writing them.
     pub check_only: bool,
@@ -123,8 +123,8 @@ pub struct IdPage {
 /// The response to a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlushProgress {
-    /// Set if the flush outlasts one request: repeat the request with this value. `None` once the
-    /// files are written.
+    /// The position to flush up to. Set if the flush is not finished yet: repeat the request with
+    /// this value. `None` once the files are written.
     pub through: Option<u64>,
 }
 

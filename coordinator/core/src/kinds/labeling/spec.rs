@@ -161,8 +161,8 @@ impl LabelingSpec {
         requested_name.filter(|it| it.eq_ignore_ascii_case(name.as_str())).unwrap_or(name.as_str())
     }
 
-    /// Builds the editor command, or the data check that precedes it. The check needs no packages,
-    /// so it finds data errors quickly.
+    /// Builds the editor command, or the data check that precedes it. The check has no Python
+    /// packages to install, so it reports data errors quickly.
     pub(super) fn build_command(&self, name: &Name, is_editor: bool) -> CommandSpec {
         let job = json!({
             "name": self.title(name), "kind": self.task, "classes": self.classes, "attribute": self.attribute,
@@ -170,7 +170,7 @@ impl LabelingSpec {
             "data": self.data, "human_max": self.human_max, "percent_max": self.percent_max,
         });
 
-        let output = |(folder, when): (&str, PublishTime)| OutputSpec {
+        let output_spec = |(folder, when): (&str, PublishTime)| OutputSpec {
             folder: format!("{SAVED_OUTPUT}/{folder}"),
             uri: format!("{}/{folder}", self.results_uri(name)),
             form: OutputFormat::Objects,
@@ -185,14 +185,14 @@ impl LabelingSpec {
             (true, None) => "labeling.editor",
             (true, Some(_)) => "labeling.learning",
         };
-        let with_files = ObjectSelection { rule: SelectionRule::Augmented, buckets: None };
+        let manifest_with_files = ObjectSelection { rule: SelectionRule::Augmented, buckets: None };
         CommandSpec {
             app: is_editor,
             retries: if is_editor { MAX_EDITOR_RESTARTS } else { 0 },
             resources: if is_editor { self.resources.clone() } else { TaskResources::default() },
             channels: [("items".to_owned(), self.data.clone())].into(),
-            selections: [("items".to_owned(), with_files)].into(),
-            outputs: outputs.map(output).into(),
+            selections: [("items".to_owned(), manifest_with_files)].into(),
+            outputs: outputs.map(output_spec).into(),
             environment: [("COHORT_LABELING".to_owned(), job.to_string())].into(),
             ..CommandSpec::from_module(name.clone(), module, [""; 0])
         }

@@ -1,5 +1,5 @@
-//! Admission for model records: decides which version a request refers to, and applies the request
-//! to it.
+//! Handles requests to create or change a model: decides which version a request refers to,
+//! validates the request, and applies it.
 
 use api::ids::Name;
 use api::records::{DesiredState, KIND_MODEL};
@@ -41,8 +41,8 @@ pub(super) fn resolve_version_id(
         _ if spec.is_registered => find_identical_registration(name, spec, view),
         None if spec.job.is_some() => None,
         // Every pipeline run repeats the request, so reuse an identical version.
-        None if let Some(models) = &spec.combination => {
-            let requested = models.pin_versions(view)?;
+        None if let Some(combination) = &spec.combination => {
+            let requested = combination.pin_versions(view)?;
             let newest = find(view.records(), name.as_str()).ok();
             let newest = newest.filter(|it| {
                 it.desired_state != DesiredState::Deleted
@@ -100,6 +100,7 @@ fn find_version_for_source(
     current: Option<&RecordOf<Model>>,
 ) -> Result<Option<String>, Rejection> {
     match current.and_then(|model| Some((model, model.spec.source.as_ref()?))) {
+        // `created_ms == 0` asks for a new model.
         None if source.created_ms == 0 => Ok(None),
         Some(_) if source.created_ms == 0 => Err(name_taken_error(name)),
         Some((model, existing)) if existing.created_ms == source.created_ms => {
@@ -138,7 +139,8 @@ pub(super) fn admit(
     let group = model_group::read(view.records(), model.name.as_str())?;
     if group.is_none() && !model.spec.is_unversioned {
         match model_group::validate_spec(view.records(), &model.name, edit.group.clone(), None) {
-            // The title of the group is taken, not the name of the model.
+            // Report a conflict, because `Exists` would suggest that the model exists. It is the
+            // group's title that is taken.
             Err(Rejection::Exists(text)) => return Err(Rejection::Conflict(text)),
             result => result?,
         };
@@ -177,10 +179,10 @@ pub(super) fn admit(
 fn resolve_files(model: &mut RecordOf<Model>, view: &ReconcileView<'_>) -> Result<(), Rejection> {
     let name = &model.name;
     let spec = &mut model.spec;
-    if let (Some(models), None, None, None) =
+    if let (Some(combination), None, None, None) =
         (&spec.combination, &spec.files, &spec.source, &spec.from)
     {
-        spec.combination = Some(models.pin_versions(view)?);
+        spec.combination = Some(combination.pin_versions(view)?);
         return Ok(());
     }
 
@@ -222,8 +224,8 @@ fn resolve_files(model: &mut RecordOf<Model>, view: &ReconcileView<'_>) -> Resul
     }
 
     // This tag is the only record of which library trained the model.
-    let is_copy = spec.source.is_none() && files.artifact.program.is_some();
-    if let Some(algorithm) = original.tags.get("algorithm").filter(|_| is_copy) {
+    let is_copy_of_program_model = spec.source.is_none() && files.artifact.program.is_some();
+    if let Some(algorithm) = original.tags.get("algorithm").filter(|_| is_copy_of_program_model) {
         model.tags.entry("algorithm".into()).or_insert_with(|| algorithm.clone());
     }
     Ok(())
@@ -237,12 +239,13 @@ fn apply_edit(
     model.spec.annotations.apply_edit(edit)?;
     model.status.updated_ms = view.now.0;
 
-    let is_new = |requested: &Approval| !edit.is_automatic || *requested != approval(model);
-    let Some(approval) = edit.approval.filter(is_new) else { return Ok(()) };
-    let chars = edit.reason.chars().count();
-    if chars > MAX_REASON_CHARS {
+    let needs_review_entry =
+        |requested: &Approval| !edit.is_automatic || *requested != approval(model);
+    let Some(approval) = edit.approval.filter(needs_review_entry) else { return Ok(()) };
+    let reason_length = edit.reason.chars().count();
+    if reason_length > MAX_REASON_CHARS {
         return Err(format!(
-            "the reason has {chars} characters, expected at most {MAX_REASON_CHARS}"
+            "the reason has {reason_length} characters, expected at most {MAX_REASON_CHARS}"
         ));
     }
 

@@ -28,7 +28,8 @@ pub fn check_approved(records: &Records, model: &RecordOf<Model>) -> Result<(), 
         return check_approved(records, &package);
     }
 
-    // A container needs the approval of the version that it is a copy of.
+    // In a multi-container model, each container is a copy of another version, which must pass this
+    // check too.
     let containers =
         to_flat_record(model).fact.chain.into_iter().flat_map(|chain| chain.containers);
     for source_id in containers.filter_map(|container| container.source_version) {
@@ -50,6 +51,8 @@ pub fn check_approved(records: &Records, model: &RecordOf<Model>) -> Result<(), 
     }
 
     // Giving the same files another name must not bypass an approval policy or a rejection.
+    // Collect the versions with these files that require approval. If this version is still
+    // pending, also collect the rejected ones.
     let mut restricted_versions = Vec::new();
     for id in shared::versions(records, &to_flat_record(model).fact.key) {
         if let Some(other) = read_undeleted(records, &id)?

@@ -28,7 +28,8 @@ pub struct ModelCombination {
     /// The containers in order, each as `MODEL` or `CONTAINER=MODEL`. The stored record pins the
     /// versions that these resolved to at creation.
     pub models: Vec<String>,
-    /// See [`ContainerChain`].
+    /// Whether callers invoke each container directly, instead of the containers running in
+    /// sequence. See [`ContainerChain`].
     #[serde(default)]
     pub is_direct: bool,
 }
@@ -56,10 +57,10 @@ impl ModelCombination {
             return Err(CombinationError::ModelCount { count });
         }
 
-        for text in &self.models {
-            let (name, model) = text.split_once('=').unwrap_or((text, text));
+        for entry in &self.models {
+            let (name, model) = entry.split_once('=').unwrap_or((entry, entry));
             let name = parse_name(name).map_err(|error| CombinationError::InvalidName {
-                entry: quoted(text),
+                entry: quoted(entry),
                 source: error,
             })?;
             if containers.iter().any(|(other, _)| *other == name) {
@@ -108,9 +109,9 @@ impl ModelCombination {
         plan: &mut ReconcilePlan,
     ) -> Option<Result<ImportOutput, String>> {
         if let Some(result) = COMBINE_TASK.result(view, TASK_NAME) {
-            return Some(result.map(|fact| ImportOutput {
-                fingerprint: fact.sha256.clone(),
-                files: ModelFiles { algorithm: String::new(), artifact: fact },
+            return Some(result.map(|artifact| ImportOutput {
+                fingerprint: artifact.sha256.clone(),
+                files: ModelFiles { algorithm: String::new(), artifact },
             }));
         }
 

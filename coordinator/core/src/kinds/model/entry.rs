@@ -115,7 +115,7 @@ pub struct ModelEdit {
     /// Data to import, unless the version already has files.
     pub source: Option<SageMakerSource>,
     /// Whether the edit comes from a pipeline step, which repeats it on every run. Such an edit
-    /// neither duplicates the newest version nor overturns a decision.
+    /// reuses the newest version if that is identical, and cannot approve a rejected version.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_automatic: bool,
 }

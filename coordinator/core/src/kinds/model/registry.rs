@@ -11,8 +11,8 @@ use crate::kinds::{Kind, RecordOf};
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// Creates or updates the group of a version that was just admitted, and records whether the
-/// version shares files.
+/// Creates or updates the group of a version that has just passed validation. For a new version,
+/// also records whether it shares another version's files.
 pub(super) fn update_group(
     draft: &mut DecisionBuilder,
     records: &Records,
@@ -45,8 +45,9 @@ pub(super) fn update_group(
             }
         };
 
-        // Bump the revision, so that a client that read the group earlier cannot write the old
-        // policy back.
+        // Bump the revision of a new group (revision 0), and whenever approval becomes required. A
+        // client that read the group earlier then gets a conflict instead of restoring the old
+        // policy.
         if group.revision == 0 || (edit.requires_approval && !group.spec.requires_approval) {
             group.spec.requires_approval |= edit.requires_approval;
             group.revision += 1;
@@ -64,6 +65,7 @@ pub(super) fn update_group(
         draft.put(key, &group);
     }
 
+    // Revision 1 means that the version was just created.
     if version.revision == 1 {
         shared::record_shared_files(draft, &version);
     }

@@ -1,8 +1,9 @@
-//! Versions that share a folder in the store, because one was registered from another. The folder stays until the last of
-//! them is deleted.
+//! Tracks model versions that share a folder in the store. This happens when a version is
+//! registered from an existing version. The folder stays until the last version that uses it is
+//! deleted.
 //!
-//! Each such version has a name record `files/FOLDER#VERSION`, so they can be found without reading
-//! all models.
+//! Each such version has a name record (an index entry) `files/FOLDER#VERSION`, so a folder's
+//! versions can be found without reading all models.
 
 use api::records::{KIND_NAME, NameRecord};
 

@@ -1,4 +1,7 @@
 //! The monitor reconciler: starts analyses, records their results, and updates the monitor's alarm.
+//!
+//! Each run checks a *window* of captured request files. The *cursor* marks where the last window
+//! ended.
 
 use std::collections::BTreeSet;
 
@@ -86,7 +89,7 @@ pub(super) fn reconcile(record: &mut RecordOf<Monitor>, view: &ReconcileView<'_>
     plan
 }
 
-/// Returns the store folder that lists the files that the monitor has already seen.
+/// Returns the store folder that holds the monitor's list of already checked files.
 fn state_folder(monitor: &RecordOf<Monitor>) -> String {
     format!("monitors/{}-{}", monitor.id, monitor.created_ms)
 }
@@ -132,7 +135,8 @@ fn collect_finished_analysis(record: &mut RecordOf<Monitor>, view: &ReconcileVie
     } else {
         let (analysis_status, output) =
             analysis.map(|it| (it.status, it.spec.output)).unwrap_or_default();
-        // With too few rows the cursor stays, so that they are checked once more have arrived.
+        // If the run failed or had too few rows, the cursor does not advance, so the next run
+        // checks the same rows again.
         let window_was_checked =
             !matches!(outcome, AnalysisOutcome::NoData | AnalysisOutcome::Failed);
         if let Some(cursor) = analysis_status
@@ -230,7 +234,8 @@ fn update_capture_source(
     status: &mut MonitorStatus,
 ) {
     if let MonitorInput::Batches(uri) = &spec.input {
-        // Labels refer to ids that are in the responses.
+        // Labels are matched by ids that are in the responses, so a monitor with labels reads
+        // `output`.
         let folders = [if spec.labels.is_some() { "output" } else { "input" }.to_owned()].into();
         status.source = Some(CaptureSource { uri: uri.clone(), folders, is_batch: true });
     }
@@ -261,7 +266,8 @@ fn next_analysis_request(
     let spec = &record.spec;
     let status = &mut record.status;
 
-    // A command whose name ends with a number would get another id.
+    // The `r` keeps the name from ending in `-NUMBER`. With such a name, the analysis's workload
+    // would get an id that differs from the name.
     let name_prefix = format!("{:.44}", record.id);
     let name =
         format!("{}-r{}", name_prefix.trim_end_matches('-'), view.records().applied_index() + 1);
@@ -274,7 +280,7 @@ fn next_analysis_request(
         status.source.as_ref().filter(|it| !it.is_batch).and_then(|it| it.folders.first());
     let endpoint_name = first_folder.and_then(|folder| folder.split('/').next());
     let parts = [Some(spec.output.trim_end_matches('/')), endpoint_name, Some(title)];
-    let root = Vec::from_iter(parts.into_iter().flatten()).join("/");
+    let output_root = Vec::from_iter(parts.into_iter().flatten()).join("/");
 
     let model_to_query = |queries_model: bool| {
         let variants = endpoint.iter().flat_map(|it| it.status.routed_variants());
@@ -287,8 +293,9 @@ fn next_analysis_request(
 
     let is_baseline = lacks_baseline(spec, status);
     let analysis = if let Some(baseline) = spec.baseline.as_ref().filter(|_| is_baseline) {
+        // Do not retry a failed baseline.
         status.failure.is_none().then_some(())?;
-        let output = Some(format!("{root}/baselines/{name}{suffix}"));
+        let output = Some(format!("{output_root}/baselines/{name}{suffix}"));
         let base_spec = AnalysisSpec::from_command(baseline.command.clone());
         model_to_query(baseline.queries_model).map(|model| AnalysisSpec {
             model,
@@ -302,11 +309,12 @@ fn next_analysis_request(
         let namespace = format!("aws/sagemaker/{scope}/{}", spec.subject.namespace());
         let metric = Metric::new(&namespace, "violations", &dimensions);
 
-        let time_ms = take_due_run(spec, status, now)?;
+        let time_ms = start_due_run(spec, status, now)?;
         let (start_ms, end_ms, selection) = match spec.offsets {
             Some(offsets) => {
-                let before = |span: api::units::TimeSpan| time_ms.saturating_sub(span.as_millis());
-                (before(offsets.start), before(offsets.end), FileSelection::Hours)
+                let time_before =
+                    |span: api::units::TimeSpan| time_ms.saturating_sub(span.as_millis());
+                (time_before(offsets.start), time_before(offsets.end), FileSelection::Hours)
             }
             None => {
                 let cursor = status.cursor.clone();
@@ -328,7 +336,7 @@ fn next_analysis_request(
             source: status.source.clone().unwrap_or_default(),
             labels: spec.labels.clone(),
             selection,
-            manifests: format!("{root}/windows{suffix}"),
+            manifests: format!("{output_root}/windows{suffix}"),
             metric,
         };
 
@@ -336,7 +344,7 @@ fn next_analysis_request(
         command
             .channels
             .extend(status.baseline.clone().map(|(_, uri)| (BASELINE_CHANNEL.into(), uri)));
-        let output = Some(format!("{root}/{}", results_folder(time_ms, &suffix)));
+        let output = Some(format!("{output_root}/{}", results_folder(time_ms, &suffix)));
         let window = Some(window);
         let base_spec = AnalysisSpec { output, window, ..AnalysisSpec::from_command(command) };
         model_to_query(spec.queries_model).map(|model| AnalysisSpec { model, ..base_spec })
@@ -347,15 +355,17 @@ fn next_analysis_request(
             if spec.subject == MonitorSubject::Data
                 && analysis.command.module() == Some(ANALYZER_MODULE)
             {
-                // Query the endpoint itself, because a copy of its model would need a free slot.
-                let data =
+                // The analyzer queries the live endpoint, because running a copy of the model would
+                // need a free worker slot.
+                let baseline_data_uri =
                     spec.baseline.as_ref().and_then(|it| it.command.channels.get(DATA_CHANNEL));
                 let variables = [
                     ("watched_endpoint", endpoint.map(|it| it.id.clone())),
                     ("reference_uri", status.reference.clone()),
-                    // For baselines from earlier releases. Passed as a variable, not a channel,
-                    // because the data may be gone.
-                    ("baseline_data_uri", data.cloned()),
+                    // Needed for baselines computed by earlier releases. The data may have been
+                    // deleted, so it is passed as a variable rather than as a required input
+                    // channel.
+                    ("baseline_data_uri", baseline_data_uri.cloned()),
                 ];
                 let set_variables =
                     variables.into_iter().filter_map(|(name, value)| Some((name.into(), value?)));
@@ -410,16 +420,18 @@ fn model_variables(
 }
 
 /// Returns the time of the next due run, if any, and marks that run as started.
-fn take_due_run(spec: &MonitorSpec, status: &mut MonitorStatus, now: u64) -> Option<u64> {
+fn start_due_run(spec: &MonitorSpec, status: &mut MonitorStatus, now: u64) -> Option<u64> {
     let due = status.next_ms.filter(|next| *next <= now).zip(spec.parse_schedule().ok().flatten());
     if let Some((first_due, times)) = due {
-        // One window of new files covers all missed times. Fixed-hour windows need one run each.
+        // Without `offsets`, a run checks all new files, so a single run makes up for all missed
+        // runs. With `offsets`, each missed time has its own window and needs its own run.
         let newest = times.iter_backwards(first_due, now).next().filter(|_| spec.offsets.is_none());
         let time = newest.unwrap_or(first_due);
         status.next_ms = times.next_after(time);
         return Some(time);
     }
 
+    // No scheduled run is due. Start a run now if a user has requested one since the last start.
     (std::mem::replace(&mut status.requests_started, status.runs_requested) < status.runs_requested)
         .then_some(now)
 }

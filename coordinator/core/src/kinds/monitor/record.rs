@@ -12,7 +12,7 @@ use crate::kinds::analysis::{AnalysisOutcome, CaptureSource, HOUR_MS, WindowCurs
 use crate::kinds::child::ChildSpec;
 use crate::kinds::schedule::{ScheduleTimes, ScheduleTiming, TimingError};
 
-/// The channel through which a run receives the baseline that its monitor computed.
+/// The channel (named data input) through which a run receives the monitor's baseline.
 pub const BASELINE_CHANNEL: &str = "baseline";
 
 /// The specification of a monitor: what to check, and when.
@@ -23,14 +23,14 @@ pub struct MonitorSpec {
     pub subject: MonitorSubject,
     /// Where the monitored requests come from.
     pub input: MonitorInput,
-    /// The folder to which labels are sent.
+    /// The folder to which users upload ground truth labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::read")]
     pub labels: Option<String>,
     /// How long after a request its label may arrive.
     #[serde(default = "week")]
     pub labels_within: TimeSpan,
-    /// How to compute the baseline. `None` if the command brings its own.
+    /// How to compute the baseline. `None` if `command` already includes a baseline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub baseline: Option<BaselineSpec>,
     /// The command template for each run.
@@ -253,8 +253,8 @@ pub struct MonitorStatus {
     pub baseline: Option<(String, String)>,
     /// When the current baseline took effect.
     pub baseline_ms: u64,
-    /// The results folder of the run that serves as a reference for whatever the baseline lacks,
-    /// such as responses.
+    /// The results folder of an earlier run. Later runs compare against it for anything that the
+    /// baseline lacks, such as responses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
     /// Why the baseline could not be computed.

@@ -20,7 +20,7 @@ use crate::text::truncate_for_record;
 
 /// The only built-in algorithm whose models can be optimised.
 const IMAGE_CLASSIFICATION: &str = "image-classification";
-/// The channel that holds the verification data.
+/// The channel (named data input) that holds the verification data.
 const DATA_CHANNEL: &str = "data";
 /// The minimum and maximum number of requests used to verify a model.
 const ROW_RANGE: (u32, u32) = (20, 100_000);
@@ -48,7 +48,8 @@ pub struct OptimizationSpec {
     /// The column, key or array with the labels.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// Whether CSV data has a header row. `None` assumes one if there are names above numbers.
+    /// Whether CSV data has a header row. With `None`, the first row is a header if it has names in
+    /// columns that otherwise hold numbers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub header: Option<bool>,
     /// The content type of the requests. `None` infers it from the file names.
@@ -98,7 +99,7 @@ pub struct AcceptanceCriteria {
     pub tolerance: Option<f64>,
     /// The fraction of responses that must match.
     pub agreement: Option<f64>,
-    /// How much accuracy may be lost, or by which share the error of a regression may grow.
+    /// The maximum loss of accuracy. For regression, the maximum relative increase of the error.
     pub accuracy_loss: Option<f64>,
     /// The minimum speedup for a single request.
     pub speedup: Option<f64>,
@@ -153,7 +154,7 @@ impl OptimizationSpec {
             return Err(OptimizationSpecError::InvalidShape { shape });
         }
 
-        let types = [&self.content_type, &self.accept].into_iter().flatten();
+        let content_types = [&self.content_type, &self.accept].into_iter().flatten();
         let is_printable_ascii =
             |text: &String| text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
         let problems = [
@@ -165,7 +166,7 @@ impl OptimizationSpec {
                 OptimizationSpecError::AccuracyLossWithoutLabel,
             ),
             (
-                !types.into_iter().all(is_printable_ascii),
+                !content_types.into_iter().all(is_printable_ascii),
                 OptimizationSpecError::NonAsciiContentType,
             ),
         ];
@@ -183,6 +184,7 @@ impl OptimizationSpec {
         let string_options = [
             ("to", Some("$CLUSTER_MODEL_DIR".to_owned())),
             ("archive", compilation.map(|_| "$CLUSTER_OUTPUT_DIR".to_owned())),
+            // `CLUSTER_DATA_<CHANNEL>` is a channel's folder, and this channel is called `data`.
             ("data", (!self.data.is_empty()).then(|| "$CLUSTER_DATA_DATA".to_owned())),
             ("shapes", compilation.map(|it| json!(it.shapes).to_string())),
             ("label", self.label.clone()),
@@ -238,9 +240,9 @@ impl OptimizationSpec {
 
 /// Returns why a model cannot be optimised, if that is known without reading its files.
 pub(super) fn unsupported_reason(
-    ModelFiles { algorithm, artifact: fact }: &ModelFiles,
+    ModelFiles { algorithm, artifact }: &ModelFiles,
 ) -> Option<String> {
-    let Some(program) = &fact.program else {
+    let Some(program) = &artifact.program else {
         let text = format!(
             "it is a model of `{algorithm}`, expected one of `{IMAGE_CLASSIFICATION}` or of a program"
         );
@@ -248,8 +250,8 @@ pub(super) fn unsupported_reason(
     };
 
     let problems = [
-        (fact.chain.is_some(), "it has several containers: optimise each of their models"),
-        (fact.multi_model_uri.is_some(), "it stands for many models: optimise each of them"),
+        (artifact.chain.is_some(), "it has several containers: optimise each of their models"),
+        (artifact.multi_model_uri.is_some(), "it stands for many models: optimise each of them"),
         (program.module().is_some(), "it is optimised already"),
         (
             program.image.is_some() || !program.argv.is_empty(),

@@ -1,4 +1,5 @@
-//! Admission for pipeline runs: new runs, selective runs (of only some steps), and retries.
+//! Validates requests for pipeline runs: new runs, selective runs (of only some steps), and
+//! retries.
 
 use std::collections::BTreeMap;
 
@@ -46,6 +47,7 @@ pub(super) fn admit(
         let text = format!("pipeline `{}` was changed meanwhile: try again", key.id);
         return Err(Rejection::Conflict(text));
     }
+    // The request is a retry, but the run does not exist.
     if spec.retries > 0 {
         return Err(Rejection::NotFound(format!("no {KIND_PIPELINE_RUN} `{name}`")));
     }
@@ -93,7 +95,8 @@ fn admit_update(run: &mut RunRecord, previous: &RunRecord) -> Result<(), Rejecti
         *step = StepStatus {
             attempts: step.attempts,
             previous_attempts: step.attempts,
-            // A model or an endpoint does not stop with the run, and must not be created twice.
+            // A stopped step keeps its record. A model or endpoint that the step created outlives
+            // the stop, and must not be created again.
             record: step.record.take().filter(|_| step.state == StepState::Stopped),
             arguments: json!(step.each_items()),
             ..StepStatus::default()
@@ -105,11 +108,11 @@ fn admit_update(run: &mut RunRecord, previous: &RunRecord) -> Result<(), Rejecti
 /// Returns the initial status of each step that a selective run skips or reuses.
 fn select_steps(
     definition: &PipelineDefinition,
-    PipelineRunSpec { pipeline, selected_steps: only, source_run: reuse, .. }: &PipelineRunSpec,
+    PipelineRunSpec { pipeline, selected_steps, source_run, .. }: &PipelineRunSpec,
     view: &ReconcileView<'_>,
 ) -> Result<BTreeMap<String, StepStatus>, String> {
     let names: Vec<&str> = definition.steps.iter().map(|step| step.name.as_str()).collect();
-    if let Some(name) = only.iter().find(|name| !names.contains(&name.as_str())) {
+    if let Some(name) = selected_steps.iter().find(|name| !names.contains(&name.as_str())) {
         return Err(unknown_name_error("step", name, &names));
     }
 
@@ -118,11 +121,15 @@ fn select_steps(
         let run_record = run_record.filter(|run| run.spec.pipeline == *pipeline);
         run_record.ok_or_else(|| format!("it has no run {}", quoted(id)))
     };
-    let source = reuse.as_ref().map(find_run).transpose()?;
-    let dependencies = definition.transitive_dependencies(only);
+    let source = source_run.as_ref().map(find_run).transpose()?;
+    let dependencies = definition.transitive_dependencies(selected_steps);
 
     let mut steps = BTreeMap::new();
-    for step in definition.steps.iter().filter(|it| !only.is_empty() && !only.contains(&it.name)) {
+    for step in definition
+        .steps
+        .iter()
+        .filter(|it| !selected_steps.is_empty() && !selected_steps.contains(&it.name))
+    {
         let name = &step.name;
         if !dependencies.contains(name.as_str()) {
             let state = StepState::Skipped;
@@ -130,7 +137,9 @@ fn select_steps(
             steps.insert(name.clone(), StepStatus { state, reason, ..StepStatus::default() });
             continue;
         }
-        if let Some(selected) = step.after.iter().find(|dependency| only.contains(dependency)) {
+        if let Some(selected) =
+            step.after.iter().find(|dependency| selected_steps.contains(dependency))
+        {
             return Err(format!(
                 "step `{name}` is between `{selected}` and another selected step: select it, too"
             ));
@@ -149,14 +158,14 @@ fn select_steps(
             let source_status = source.status.steps.get(&name).cloned().unwrap_or_default();
             let from_run = source_status.from_run.clone().or(Some(source.id.clone()));
             let state = StepState::Reused;
-            let cache = String::new();
+            let cache_note = String::new();
             let not_cached_reason = String::new();
             steps.insert(
                 name,
                 StepStatus {
                     state,
                     from_run,
-                    cache_note: cache,
+                    cache_note,
                     not_cached_reason,
                     attempts: 0,
                     ..source_status
@@ -177,7 +186,7 @@ fn check_before_start(
     let context = RunContext { parameters: spec.parameters.clone(), ..RunContext::default() };
     let scope = context.scope();
 
-    // These steps may approve a model during the run.
+    // If any step could approve a model during the run, approvals cannot be checked in advance.
     let may_approve = definition.steps.iter().any(|step| match &step.action {
         StepAction::Start { kind, .. } => kind == KIND_MODEL,
         action => action.is_unowned() || matches!(action, StepAction::Callback { .. }),
@@ -204,7 +213,8 @@ fn check_before_start(
                 for model_record in
                     model_names.filter_map(|name| model::find(view.records(), name).ok())
                 {
-                    // An earlier step may make a newer version.
+                    // An earlier step may create a newer version. Check now only if there are no
+                    // earlier steps, or the step names an exact version.
                     let is_version_fixed =
                         step.after.is_empty() || models_in(&child).contains(&&*model_record.id);
                     if let (true, Err(reason)) =

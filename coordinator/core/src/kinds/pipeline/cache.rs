@@ -88,7 +88,8 @@ pub struct CacheLookup {
     pub dependencies: BTreeMap<String, StepStatus>,
     /// The steps to look up, in dependency order.
     pub steps: Vec<CacheCandidate>,
-    /// See [`PipelineDefinition`](super::PipelineDefinition).
+    /// The paths that do not count as code in a cache key; see
+    /// [`PipelineDefinition`](super::PipelineDefinition).
     #[serde(rename = "not_code")]
     pub non_code_paths: Vec<String>,
     /// The pipeline definition's `shell` variables.
@@ -105,7 +106,8 @@ pub struct CacheLookup {
 /// A step whose result may be cached.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CacheCandidate {
-    /// The name of the step, or of one element of an `each` step.
+    /// The step's name. An `each` step runs once per list element, and each element has its own
+    /// name.
     pub name: String,
     /// The steps that must have succeeded.
     pub after: Vec<String>,
@@ -114,7 +116,8 @@ pub struct CacheCandidate {
     pub ordering_only: Vec<String>,
     /// The [`StepAction`], with expressions still unresolved.
     pub action: Value,
-    /// The resolved model and group names of a request, or why they could not be resolved.
+    /// For a SageMaker request, what its model and model group names resolve to, or why they could
+    /// not be resolved.
     #[serde(rename = "meant")]
     pub resolved_names: Result<Vec<Value>, String>,
     /// The list element, for an `each` step.

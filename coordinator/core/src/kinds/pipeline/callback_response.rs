@@ -1,5 +1,5 @@
-//! Responses to pipeline callback steps. Each response is a record whose id is the callback token,
-//! so there can be only one, and it records who sent it.
+//! Responses to pipeline callback steps. Each response is stored as a record, which also shows who
+//! sent it. The record's id is the callback token, so a callback cannot get two responses.
 
 use std::collections::BTreeMap;
 
@@ -99,6 +99,7 @@ impl Kind for CallbackResponseKind {
 
         let snapshot = view.get::<RecordOf<PipelineCopy>>(KIND_PIPELINE_COPY, &response.run);
         let mut steps = snapshot.ok_or_else(not_found)?.spec.definition.steps.into_iter();
+        // An element of an `each` step is named `STEP[INDEX]`.
         let step = steps.find(|step| response.step.split('[').next() == Some(&step.name));
         if let Some(StepAction::Callback { outputs, .. }) = step.map(|step| step.action)
             && response.failure.is_none()

@@ -1,4 +1,7 @@
 //! Validates a pipeline definition and its parameters before anything runs.
+//!
+//! An `each` step runs once per element of a list. A *property file* is a JSON file that a step
+//! writes and later steps read values from.
 
 mod error;
 
@@ -64,22 +67,22 @@ pub(super) fn check_parallel(limit: Option<u32>) -> Result<(), PipelineError> {
 
 fn check_names<'a>(
     names: impl Iterator<Item = &'a str>,
-    noun: &'static str,
+    role: &'static str,
 ) -> Result<(), PipelineError> {
     let mut seen = BTreeSet::new();
     for name in names {
         let has_valid_chars =
             name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
-        let max_length = if noun == "step" { 64 } else { 256 };
+        let max_length = if role == "step" { 64 } else { 256 };
         if !has_valid_chars || !(1..=max_length).contains(&name.len()) {
             return Err(PipelineError::InvalidName {
-                role: noun,
+                role,
                 name: quoted(name),
                 max_bytes: max_length,
             });
         }
         if !seen.insert(name) {
-            return Err(PipelineError::DuplicateName { role: noun, name: name.to_owned() });
+            return Err(PipelineError::DuplicateName { role, name: name.to_owned() });
         }
     }
     Ok(())
@@ -88,19 +91,16 @@ fn check_names<'a>(
 /// Validates parameter names, and coerces defaults and choices to the declared types.
 fn normalize_parameters(
     parameters: &mut [PipelineParameter],
-    noun: &'static str,
+    role: &'static str,
 ) -> Result<(), PipelineError> {
-    check_names(parameters.iter().map(|it| it.name.as_str()), noun)?;
+    check_names(parameters.iter().map(|it| it.name.as_str()), role)?;
     for parameter in parameters {
-        let error_message = |problem| PipelineError::InvalidValue {
-            role: noun,
-            name: parameter.name.clone(),
-            problem,
-        };
+        let invalid_value_error =
+            |problem| PipelineError::InvalidValue { role, name: parameter.name.clone(), problem };
         let choices = parameter.choices.iter().map(|choice| parameter.value_type.coerce(choice));
-        parameter.choices = choices.collect::<Result<_, _>>().map_err(error_message)?;
+        parameter.choices = choices.collect::<Result<_, _>>().map_err(invalid_value_error)?;
         let default = parameter.default.as_ref().map(|default| parameter.coerce(default));
-        parameter.default = default.transpose().map_err(error_message)?;
+        parameter.default = default.transpose().map_err(invalid_value_error)?;
     }
     Ok(())
 }
@@ -120,47 +120,47 @@ pub fn resolve_parameters(
 pub(super) fn resolve_values(
     declared: &[PipelineParameter],
     provided: &BTreeMap<String, Value>,
-    noun: &'static str,
+    role: &'static str,
 ) -> Result<BTreeMap<String, Value>, PipelineError> {
     let names: Vec<&str> = declared.iter().map(|it| it.name.as_str()).collect();
     if let Some(name) = provided.keys().find(|name| !names.contains(&name.as_str())) {
         return Err(PipelineError::UndeclaredName {
-            role: noun,
+            role,
             name: name.clone(),
             declared: names.iter().copied().map(str::to_owned).collect(),
         });
     }
 
-    let value = |parameter: &PipelineParameter| {
-        let PipelineParameter { name, default, value_type: of, .. } = parameter;
+    let resolve_entry = |parameter: &PipelineParameter| {
+        let PipelineParameter { name, default, value_type, .. } = parameter;
         let missing = || PipelineError::MissingValue {
-            role: noun,
+            role,
             name: name.clone(),
-            expected: of.description(),
+            expected: value_type.description(),
         };
         let value = parameter.coerce(provided.get(name).or(default.as_ref()).ok_or_else(missing)?);
         Ok((
             name.clone(),
             value.map_err(|problem| PipelineError::InvalidValue {
-                role: noun,
+                role,
                 name: name.clone(),
                 problem,
             })?,
         ))
     };
-    declared.iter().map(value).collect()
+    declared.iter().map(resolve_entry).collect()
 }
 
-pub(super) fn unknown_name_error(noun: &str, name: &str, known_names: &[&str]) -> String {
+pub(super) fn unknown_name_error(role: &str, name: &str, known_names: &[&str]) -> String {
     match api::document::closest_name(name, known_names) {
         Some(suggestion) => {
-            format!("there is no {noun} {}: did you mean `{suggestion}`?", quoted(name))
+            format!("there is no {role} {}: did you mean `{suggestion}`?", quoted(name))
         }
         None if known_names.is_empty() => {
-            format!("there is no {noun} {}, nor any other", quoted(name))
+            format!("there is no {role} {}, nor any other", quoted(name))
         }
         None => format!(
-            "there is no {noun} {}, only {}",
+            "there is no {role} {}, only {}",
             quoted(name),
             crate::text::format_name_list(known_names)
         ),
@@ -241,11 +241,11 @@ impl StepValidator<'_> {
         let mut action = json!(step.action);
         let mut each = json!(step.each);
         let mut after: BTreeSet<String> = step.after.iter().cloned().collect();
-        for (value, has_item) in [(&mut action, step.each.is_some()), (&mut each, false)] {
+        for (value, may_use_item) in [(&mut action, step.each.is_some()), (&mut each, false)] {
             // Check twice: as written, and again with property files replaced by their URIs.
             for _ in 0..2 {
                 for reference in references(value)? {
-                    self.check_reference(&reference, has_item)?;
+                    self.check_reference(&reference, may_use_item)?;
                     after.extend((reference.root == PathRoot::Steps).then_some(reference.name));
                 }
                 self.expand_property_files(value);
@@ -302,15 +302,15 @@ impl StepValidator<'_> {
     fn check_reference(
         &self,
         GetExpression { root, name, path }: &GetExpression,
-        has_item: bool,
+        may_use_item: bool,
     ) -> Result<(), String> {
-        let check_known = |noun, known_names: Vec<&str>| match known_names.contains(&name.as_str())
+        let check_known = |role, known_names: Vec<&str>| match known_names.contains(&name.as_str())
         {
             true => Ok(()),
-            false => Err(unknown_name_error(noun, name, &known_names)),
+            false => Err(unknown_name_error(role, name, &known_names)),
         };
         match root {
-            PathRoot::Item if has_item => Ok(()),
+            PathRoot::Item if may_use_item => Ok(()),
             PathRoot::Item => Err("there is no item here: only a step with `each` has one".into()),
             PathRoot::Parameters => check_known(
                 "parameter",
@@ -381,31 +381,33 @@ impl StepValidator<'_> {
             Condition::In(_, list) => {
                 let actual_type =
                     self.type_of(list).filter(|actual_type| *actual_type != ParameterType::List);
-                let error_message = |it: ParameterType| {
+                let not_a_list_error = |it: ParameterType| {
                     Err(format!("found {} after `in`, expected a list", it.description()))
                 };
-                return actual_type.map_or(Ok(()), error_message);
+                return actual_type.map_or(Ok(()), not_a_list_error);
             }
         };
 
-        // Picks a sample value of the operand's type. A string expression has none, because it
-        // could hold anything.
-        let example = |value: &Value| match self.type_of(value)? {
+        // Picks a sample value of the operand's type, to try the comparison on. A string expression
+        // gets no sample, because its string might hold a number or a boolean.
+        let sample_value = |value: &Value| match self.type_of(value)? {
+            // Expressions are JSON objects, so anything else is a literal.
             _ if !value.is_object() => Some(value.clone()),
             ParameterType::String => None,
             ParameterType::Integer | ParameterType::Float => Some(json!(1)),
             ParameterType::Boolean => Some(json!(true)),
             ParameterType::List => Some(json!([])),
         };
-        let (left_example, right_example) = match (example(left), example(right)) {
+        let (left_sample, right_sample) = match (sample_value(left), sample_value(right)) {
             (Some(left), Some(right)) => (left, right),
             (Some(sample), None) | (None, Some(sample)) => (sample.clone(), sample),
             (None, None) => return Ok(()),
         };
 
-        operator.compare(&left_example, &right_example).map(drop).map_err(|_| {
+        operator.compare(&left_sample, &right_sample).map(drop).map_err(|_| {
             let describe_operand = |value: &Value| match self.type_of(value) {
                 Some(actual_type) if value.is_object() => {
+                    // Drop the examples that follow the comma.
                     actual_type.description().split(',').take(1).collect()
                 }
                 None if value.is_object() => "a value".to_owned(),
@@ -447,7 +449,7 @@ fn sort_topologically(steps: Vec<PipelineStep>) -> Result<Vec<PipelineStep>, Pip
 
     // Every remaining step depends on another remaining step, so following them leads to a cycle.
     let mut path = Vec::new();
-    let mut next = unmet_dependencies.iter().position(|unmet_dependencies| *unmet_dependencies > 0);
+    let mut next = unmet_dependencies.iter().position(|unmet_count| *unmet_count > 0);
     while let Some(index) = next {
         if let Some(cycle_start) = path.iter().position(|seen| *seen == index) {
             let names = path[cycle_start..].iter().skip(1).take(20).chain([&index]);
@@ -467,6 +469,7 @@ impl<A> PipelineDefinition<A> {
     /// Returns the direct and indirect dependencies of `steps`.
     pub fn transitive_dependencies<'a>(&'a self, steps: &[String]) -> BTreeSet<&'a str> {
         let mut dependencies = BTreeSet::new();
+        // The steps are in dependency order, so one backward pass is enough.
         for step in self.steps.iter().rev() {
             if steps.contains(&step.name) || dependencies.contains(step.name.as_str()) {
                 dependencies.extend(step.after.iter().map(String::as_str));

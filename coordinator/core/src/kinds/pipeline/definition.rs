@@ -10,8 +10,8 @@ use api::spec::command::SourceId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A pipeline's steps and parameters. The engine uses raw JSON for `A`, so that it parses only the
-/// actions that it needs.
+/// A pipeline's steps and parameters. `A` is the type of a step's action. The engine sets it to raw
+/// JSON, and parses only the actions that it needs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PipelineDefinition<A = StepAction> {
@@ -98,15 +98,16 @@ pub struct PipelineStep<A = StepAction> {
     /// If set, this step and its dependents are skipped unless a condition step has this outcome.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub branch: Option<Branch>,
-    /// A list. The step runs once for each element, which is `{"Get": "Item"}`.
+    /// A list. The step runs once per element, and reads the current element with
+    /// `{"Get": "Item"}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<Value>,
     /// The URIs of the step's JSON files, exposed as `PropertyFiles.NAME`. The URIs may use the
     /// step's other properties.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, Value>,
-    /// The cache policy. `None` if the step always runs. Applies only to steps whose records the
-    /// run owns.
+    /// The cache policy. `None` if the step always runs. Applies only to steps that create a
+    /// record, and not if that record outlives the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CachePolicy>,
     /// The retry policy. `None` means a single attempt.
@@ -146,8 +147,8 @@ pub enum StepAction {
     Start {
         /// The record's kind.
         kind: String,
-        /// A [`ChildSpec`](crate::kinds::child::ChildSpec). The run generates its name, unless it
-        /// is unowned.
+        /// A [`ChildSpec`](crate::kinds::child::ChildSpec). The run generates the record's name,
+        /// unless `is_unowned` is set.
         child: Value,
         /// Whether the record outlives the run, as models and endpoints do.
         #[serde(default, skip_serializing_if = "is_default")]
@@ -250,7 +251,7 @@ pub struct RetryPolicy {
     pub interval_ms: u64,
     /// The factor by which each further delay grows.
     pub backoff: f64,
-    /// No attempt begins later than this after the first.
+    /// No retry starts more than this long after the first attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expire_ms: Option<u64>,
     /// Whether to skip retries when the program exited with a code or the request was rejected, as

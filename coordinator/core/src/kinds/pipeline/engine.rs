@@ -1,12 +1,12 @@
 //! The pipeline engine: decides which steps of a run start, and when the run ends.
 //!
-//! Invariant: a step's record is created in the same transaction that stores it in the run's
-//! status, so no step starts twice, even if the leader changes. Tasks only read data or write the
-//! cache.
+//! Invariant: one transaction both creates a step's record and notes it in the run's status, so no
+//! step starts twice, even if the leader changes. Background tasks are safe to repeat, because they
+//! only read data or write the cache.
 //!
-//! A run can have thousands of steps and is reconciled whenever one changes. So its definition is a
-//! separate record that is written once, actions are parsed only for steps that progress, and only
-//! changed children are read.
+//! A run can have thousands of steps, and is reconciled whenever a step changes. To keep this
+//! cheap, the definition is a separate record that is written once, actions are parsed only when
+//! needed, and only changed children are read.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +45,7 @@ pub(super) struct PipelineSnapshot {
     pub(super) sender: Option<RequestSender>,
 }
 
-/// A step, or one element of an `each` step.
+/// A step, or one element of an `each` step (a step that runs once per element of a list).
 #[derive(Clone)]
 pub(super) struct StepInstance<'a> {
     pub(super) step: &'a RawStep,
@@ -105,6 +105,7 @@ pub(super) fn reconcile(
         status: &mut run.status,
         is_stopping: run.desired_state != DesiredState::Running,
         changed_children: view.changed_children().collect(),
+        // A task's name starts with its step's name.
         steps_with_tasks: view.task_names().filter_map(|task| task.split(' ').next()).collect(),
         tasks: RefCell::default(),
         actions: Vec::new(),
@@ -121,6 +122,7 @@ fn snapshot_pipeline(run: &mut RecordOf<PipelineRun>, view: &ReconcileView<'_>) 
     let status = &mut run.status;
     match (saved_pipeline.zip(run.id.parse().ok()), &view.rejection) {
         (Some((pipeline, id)), None)
+            // `total` is 0 until the snapshot has been taken.
             if status.total == 0 && run.desired_state == DesiredState::Running =>
         {
             status.phase = Phase::Running;
@@ -158,7 +160,7 @@ impl<'a> PipelineEngine<'a> {
         let pending_lookups = self.apply_lookup_results();
         let limit = self.spec.parallel.or(self.snapshot.definition.parallel).unwrap_or(u32::MAX);
         let running = self.leaf_statuses().filter(|(_, it)| it.state == StepState::Running).count();
-        let mut free_slots = (limit as usize).saturating_sub(running);
+        let mut remaining_parallelism = (limit as usize).saturating_sub(running);
         let mut needs_lookup = Vec::new();
         let mut is_halted = self.is_stopping || self.first_failure().is_some();
 
@@ -176,13 +178,14 @@ impl<'a> PipelineEngine<'a> {
                     continue;
                 }
 
+                // An empty `cache_note` means that the cache has not been checked yet.
                 if step.cache.is_some() && status.is_none_or(|it| it.cache_note.is_empty()) {
                     needs_lookup.extend(
                         (!pending_lookups.contains(instance.name.as_str())).then_some(instance),
                     );
                     continue;
                 }
-                self.start_attempt(&instance, &mut free_slots);
+                self.start_attempt(&instance, &mut remaining_parallelism);
                 is_halted |= self.step_state(&instance.name) == StepState::Failed;
             }
             self.finish_each_step(step);
@@ -195,11 +198,11 @@ impl<'a> PipelineEngine<'a> {
         self.handle_rejection();
         self.update_run_status();
 
-        let due = self.status.steps.values().filter_map(|step| step.due_ms);
-        let wake = due.filter(|due| *due > self.view.now.0).min().map(Millis);
+        let due_times = self.status.steps.values().filter_map(|step| step.due_ms);
+        let wake_at = due_times.filter(|due| *due > self.view.now.0).min().map(Millis);
         let actions = self.actions.into_iter().map(|(_, action)| action).collect();
         let tasks = if self.status.ended_ms.is_some() { Vec::new() } else { self.tasks.take() };
-        ReconcilePlan { actions, tasks, wake_at: wake, ..ReconcilePlan::default() }
+        ReconcilePlan { actions, tasks, wake_at, ..ReconcilePlan::default() }
     }
 
     pub(super) fn step_state(&self, name: &str) -> StepState {
@@ -238,8 +241,9 @@ impl<'a> PipelineEngine<'a> {
         failed.min_by_key(|(_, step)| step.ended_ms)
     }
 
-    /// Returns whether a step or its elements may start. Also skips the step or resolves its `each`
-    /// list when that is due.
+    /// Returns whether a step or its elements may start. Marks the step as skipped if its branch
+    /// was not taken or a dependency was skipped. Resolves its `each` list once the dependencies
+    /// have succeeded.
     fn is_ready(&mut self, step: &'a RawStep) -> bool {
         match self.step_state(&step.name) {
             StepState::Pending => {}
@@ -289,7 +293,7 @@ impl<'a> PipelineEngine<'a> {
         }
 
         let instance = StepInstance { step, name: step.name.clone(), item: None };
-        let items = self.in_scope(&instance, "", |scope| scope.resolve(each))?;
+        let items = self.with_step_scope(&instance, "", |scope| scope.resolve(each))?;
         let type_error = || format!("`each` is {}, expected a list", truncated_json(&items));
         let total =
             self.total_steps() + items.as_array().ok_or_else(type_error)?.len().saturating_sub(1);
@@ -326,8 +330,9 @@ impl<'a> PipelineEngine<'a> {
         }
     }
 
-    /// Handles rejected actions. A single action fails its step; with several, the run switches to
-    /// starting steps one at a time.
+    /// Handles the leader's rejection of the planned actions. If there was one action, its step
+    /// fails. If there were several, the cause is unknown, so the run switches to starting steps
+    /// one at a time.
     fn handle_rejection(&mut self) {
         let Some(reason) = &self.view.rejection else { return };
         let actions = std::mem::take(&mut self.actions);
@@ -335,6 +340,7 @@ impl<'a> PipelineEngine<'a> {
             self.step_status_mut(&instance.name).record = None;
         }
         match actions.as_slice() {
+            // `false`: a rejection is not an infrastructure error.
             [(instance, _)] => self.fail(instance, reason, false),
             _ => self.status.starts_one_at_a_time = true,
         }
@@ -405,10 +411,11 @@ impl<'a> PipelineEngine<'a> {
         self.status.total = total;
         if phase.is_terminal() {
             self.status.ended_ms = Some(now);
-            let is_open = |step: &&RawStep| self.step_state(&step.name) == StepState::Running;
-            let open_steps: Vec<_> =
-                self.snapshot.definition.steps.iter().filter(is_open).collect();
-            for step in open_steps {
+            let is_still_running =
+                |step: &&RawStep| self.step_state(&step.name) == StepState::Running;
+            let unfinished_each_steps: Vec<_> =
+                self.snapshot.definition.steps.iter().filter(is_still_running).collect();
+            for step in unfinished_each_steps {
                 let states: Vec<_> =
                     self.instances(step).iter().map(|it| self.step_state(&it.name)).collect();
                 let failed = states.iter().filter(|state| **state == StepState::Failed).count();

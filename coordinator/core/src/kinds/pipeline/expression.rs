@@ -106,8 +106,11 @@ pub fn json_get_expr(uri: Value, path: &str) -> Value {
 
 pub(super) enum Expression<'a> {
     Get(GetExpression),
+    /// The separator, and the values to join.
     Join(&'a str, &'a [Value]),
+    /// The file's URI, and the JSON path within the file.
     JsonGet(&'a Value, &'a str),
+    /// The base folder for relative paths, and the values to join.
     Address(&'a str, &'a [Value]),
 }
 
@@ -223,7 +226,7 @@ impl RunContext {
         variables: &BTreeMap<String, String>,
         now_ms: u64,
     ) -> Self {
-        let time = |ms: u64| {
+        let format_time = |ms: u64| {
             let time = jiff::Timestamp::from_millisecond(ms as i64).unwrap_or_default();
             json!(format!("{time:.3}"))
         };
@@ -231,8 +234,8 @@ impl RunContext {
         let values = [
             json!(run.spec.pipeline),
             json!(run.id),
-            time(run.created_ms),
-            time(now_ms),
+            format_time(run.created_ms),
+            format_time(now_ms),
             json!(run.tags),
         ];
 
@@ -267,7 +270,7 @@ pub struct StepScope<'a> {
     pub context: &'a RunContext,
     /// The statuses of earlier steps.
     pub steps: &'a BTreeMap<String, StepStatus>,
-    /// The list element, for an `each` step.
+    /// The current list element, for an `each` step (a step that runs once per element).
     pub item: Option<&'a Value>,
     /// The name of the step's record.
     pub name: &'a str,
@@ -283,19 +286,19 @@ impl StepScope<'_> {
     /// # Errors
     /// See [`ResolveError`].
     pub fn resolve(&self, value: &Value) -> Result<Value, ResolveError> {
-        self.resolve_within(value, &Cell::new(MAX_RESOLVED_BYTES))
+        self.resolve_with_budget(value, &Cell::new(MAX_RESOLVED_BYTES))
     }
 
     /// Resolves `value`, subtracting the size of each expression's output from `byte_budget`.
-    fn resolve_within(
+    fn resolve_with_budget(
         &self,
         value: &Value,
         byte_budget: &Cell<usize>,
     ) -> Result<Value, ResolveError> {
-        let resolve = |value: &Value| self.resolve_within(value, byte_budget);
+        let resolve = |value: &Value| self.resolve_with_budget(value, byte_budget);
         let resolve_all =
             |values: &[Value]| values.iter().map(resolve).collect::<Result<Vec<_>, _>>();
-        let spend = |bytes: usize| {
+        let consume_budget = |bytes: usize| {
             byte_budget.get().checked_sub(bytes).map(|rest| byte_budget.set(rest)).ok_or_else(
                 || {
                     let max_mib = MAX_RESOLVED_BYTES >> 20;
@@ -305,34 +308,41 @@ impl StepScope<'_> {
                 },
             )
         };
-        let charge = |value: Value| spend(value.to_string().len()).map(|()| value);
+        let charge_to_budget =
+            |value: Value| consume_budget(value.to_string().len()).map(|()| value);
 
         Ok(match (Expression::parse(value)?, value) {
-            (Some(Expression::Get(reference)), _) => charge(self.lookup(&reference)?)?,
+            (Some(Expression::Get(reference)), _) => charge_to_budget(self.lookup(&reference)?)?,
             (Some(Expression::Join(separator, values)), _) => {
                 let strings = Vec::from_iter(resolve_all(values)?.iter().map(to_plain_string));
-                spend(strings.iter().map(|text| text.len() + separator.len()).sum())?;
+                consume_budget(strings.iter().map(|text| text.len() + separator.len()).sum())?;
                 strings.join(separator).into()
             }
             (Some(Expression::Address(folder, values)), _) => {
                 let values = resolve_all(values)?;
                 let rest: String = values.iter().skip(1).map(to_plain_string).collect();
-                let absolute = |first: &Value| match to_plain_string(first) + &rest {
-                    joined if let Err(problem) = spend(folder.len() + joined.len()) => Err(problem),
+                let to_absolute_uri = |first: &Value| match to_plain_string(first) + &rest {
+                    joined if let Err(problem) = consume_budget(folder.len() + joined.len()) => {
+                        Err(problem)
+                    }
                     empty if empty.is_empty() => Err("an address is empty".to_owned()),
                     uri if uri.contains("://") => Ok(json!(uri)),
                     path if path.starts_with('/') => Ok(json!(format!("file://{path}"))),
                     path => Ok(json!(format!("file://{folder}/{path}"))),
                 };
                 match values.first().unwrap_or(&json!("")) {
-                    Value::Array(list) => list.iter().map(absolute).collect::<Result<_, _>>()?,
-                    first => absolute(first)?,
+                    Value::Array(list) => {
+                        list.iter().map(to_absolute_uri).collect::<Result<_, _>>()?
+                    }
+                    first => to_absolute_uri(first)?,
                 }
             }
             (Some(Expression::JsonGet(uri, path)), _) => {
                 let file =
                     FileValueRef { uri: to_plain_string(&resolve(uri)?), path: path.to_owned() };
-                charge((self.read_file_value)(&file).ok_or(ResolveError::NeedsFile(file))??)?
+                charge_to_budget(
+                    (self.read_file_value)(&file).ok_or(ResolveError::NeedsFile(file))??,
+                )?
             }
             (None, Value::Array(elements)) => resolve_all(elements)?.into(),
             (None, Value::Object(fields)) => {
@@ -398,7 +408,8 @@ impl StepScope<'_> {
                 let type_error =
                     || format!("found {} after `in`, expected a list", truncated_json(&list));
                 let elements = list.as_array().ok_or_else(type_error)?.iter();
-                // A list may mix types, but a value that fits none of them must not choose a branch.
+                // A list may mix types, so prefer a match, then a mismatch, then a type error. If
+                // no element is comparable, the condition fails instead of counting as false.
                 let holds = (elements.map(|other| Operator::Equal.compare(&value, other)))
                     .max_by_key(|result| result.as_ref().ok().copied())
                     .unwrap_or(Ok(false))?;

@@ -8,7 +8,8 @@ use super::record::{PipelineRunStatus, StepStatus};
 /// A step as it is displayed.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StepNode {
-    /// The step's name, or `NAME[INDEX]` for an element.
+    /// The step's name. An `each` step runs once per list element, and each element is named
+    /// `NAME[INDEX]`.
     pub name: String,
     /// The type of step, such as `command`, `tuning`, `training` or `condition`.
     pub kind: String,

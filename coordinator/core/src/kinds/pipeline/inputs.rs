@@ -1,5 +1,8 @@
-//! Extracts from a step's action everything that its cached result depends on. The lookup task
-//! later adds the content digests.
+//! Extracts from a pipeline step's action everything that its cached result depends on. The lookup
+//! task later adds the content digests.
+//!
+//! A *mention* is a URI or path in a program's arguments or code, which the program might read
+//! directly.
 //!
 //! Invariant: every field of an action goes into the cache key unchanged, unless this file explains
 //! why it has no effect.
@@ -65,7 +68,7 @@ const JOB_NAME_POINTERS: [&str; 5] = [
 const DATABASE_EXTENSIONS: [&str; 3] = [".db", ".sqlite", ".sqlite3"];
 /// Fields that name a model.
 pub(super) const MODEL_FIELDS: [&str; 3] = ["model", "from", "ModelName"];
-/// The key, among a step's resolved names, for the name and digest of an image that the project
+/// The JSON key under which `resolved_names` holds `[name, digest]` of an image that the project
 /// hosts.
 pub(super) const HOSTED_IMAGE_KEY: &str = "kept_image";
 /// Maximum number of URIs and paths mentioned in a step's arguments. They are stored in the run's
@@ -90,7 +93,7 @@ struct ScanContext<'a> {
     rule: Option<SelectionRule>,
     /// The folder of the enclosing command.
     folder: &'a str,
-    /// Whether the program is built into Cohort, and so reads only its channels.
+    /// Whether the program is built into Cohort, and so reads only its declared data inputs.
     is_built_in: bool,
     /// Whether the value belongs to an option or variable that names a service, not a data source.
     is_service: bool,
@@ -114,8 +117,8 @@ pub struct CacheKeyParts {
     variables: Vec<String>,
     /// The names of the images whose digests are in the key.
     hosted_images: Vec<String>,
-    /// Whether caching goes by age or by SageMaker's rules. If so, inputs that the cache cannot
-    /// check do not cause a miss.
+    /// Whether a hit is allowed although some inputs cannot be checked. True for SageMaker steps,
+    /// and for steps whose results expire after a set time.
     is_lenient: bool,
 }
 
@@ -163,6 +166,7 @@ impl CacheKeyParts {
             parts.add_mentions(folders)?;
         }
 
+        // Drop the `[INDEX]` from the name of an `each` step's element.
         let name = step.name.split('[').next();
         parts.inputs.settings = digest(&json!([name, step.item, action, lookup.outputs]));
         parts.inputs.side_effects = parts.side_effect_digest(step, lookup);
@@ -221,21 +225,22 @@ impl CacheKeyParts {
         let is_setting = context.role == ValueRole::Setting;
         let mut rule = context.rule;
 
-        let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
+        let string_field =
+            |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
         let attribute_names = fields.get("AttributeNames").and_then(Value::as_array);
         let attribute_names = attribute_names.into_iter().flatten().filter_map(Value::as_str);
         if attribute_names
-            .chain(manifest_attributes(text("content_type")))
+            .chain(manifest_attributes(string_field("content_type")))
             .any(|it| it.ends_with(REFERENCE_SUFFIX))
         {
             return Err(UncacheableError::ManifestFiles);
         }
 
-        if is_setting && text("S3DataType") == "ManifestFile" {
+        if is_setting && string_field("S3DataType") == "ManifestFile" {
             rule = Some(SelectionRule::Manifest);
         }
         if is_setting && (fields.contains_key("argv") || fields.contains_key("algorithm")) {
-            text("folder").clone_into(&mut folder);
+            string_field("folder").clone_into(&mut folder);
             is_built_in = self.scan_workload(fields)?;
         }
         if is_setting {
@@ -298,6 +303,7 @@ impl CacheKeyParts {
         }
 
         let is_cohort_module = |word: &str| word.starts_with(COHORT_PYTHON_PACKAGE);
+        // In `python -m MODULE`, `argv[2]` is the module.
         let is_built_in =
             fields.get("argv").is_none_or(|argv| argv[2].as_str().is_some_and(is_cohort_module));
         self.uses_shell |= !is_built_in && environments.is_empty();
@@ -314,11 +320,11 @@ impl CacheKeyParts {
         find_mentions(text).into_iter().try_for_each(|it| self.add_mention(it, false))
     }
 
-    /// Records the URIs and paths in a source file. The step may never use them, so one that cannot
-    /// be checked does not cause a miss.
+    /// Records the URIs and paths in a source file. The step may never use them, so a mention that
+    /// cannot be checked does not cause a miss.
     pub fn add_code_mentions(&mut self, path: &str, text: &str) {
         let first_new = self.inputs.mentioned.len();
-        let was_lenient = std::mem::replace(&mut self.is_lenient, true);
+        let previously_allowed_unchecked = std::mem::replace(&mut self.is_lenient, true);
 
         let lines =
             text.lines().map(str::trim).filter(|it| !it.starts_with('#') && !it.starts_with("//"));
@@ -342,6 +348,7 @@ impl CacheKeyParts {
                 Mention::Variable(name) if name != "HOME" => continue,
                 mention => mention,
             };
+            // A mention can add two entries: a database and its write-ahead log.
             if self.inputs.mentioned.len() + 2 > MAX_MENTIONS
                 || self.add_mention(mention, false).is_err()
             {
@@ -349,7 +356,7 @@ impl CacheKeyParts {
             }
         }
 
-        self.is_lenient = was_lenient;
+        self.is_lenient = previously_allowed_unchecked;
         for mentioned in &mut self.inputs.mentioned[first_new..] {
             mentioned.is_guess = true;
             mentioned.is_in_code = true;
@@ -361,7 +368,7 @@ impl CacheKeyParts {
         mention: Mention<'_>,
         is_service: bool,
     ) -> Result<(), UncacheableError> {
-        let server = |scheme: &str| format!("the server of its {scheme:.20}:// address");
+        let describe_server = |scheme: &str| format!("the server of its {scheme:.20}:// address");
         let (uri, is_guess) = match mention {
             Mention::Uri(uri) => (uri.to_owned(), false),
             Mention::Database(path) if is_service => {
@@ -375,8 +382,12 @@ impl CacheKeyParts {
             Mention::Unverifiable(word) => {
                 return self.handle_unverifiable(format!("the files at {word:.80}"), is_service);
             }
-            Mention::Server(scheme) => return self.handle_unverifiable(server(scheme), is_service),
-            Mention::Service(scheme) => return self.handle_unverifiable(server(scheme), true),
+            Mention::Server(scheme) => {
+                return self.handle_unverifiable(describe_server(scheme), is_service);
+            }
+            Mention::Service(scheme) => {
+                return self.handle_unverifiable(describe_server(scheme), true);
+            }
             Mention::Registry(uri) => {
                 return Err(UncacheableError::UnpinnedVersion { uri: uri.to_string() });
             }
@@ -386,10 +397,10 @@ impl CacheKeyParts {
         let is_database = matches!(mention, Mention::Database(_))
             || (uri.starts_with("file://")
                 && DATABASE_EXTENSIONS.iter().any(|it| uri.ends_with(it)));
-        let journal = is_database.then(|| format!("{uri}-wal"));
+        let wal_uri = is_database.then(|| format!("{uri}-wal"));
         self.inputs.add_mentioned_uri(uri, is_guess);
-        if let Some(journal) = journal {
-            self.inputs.add_mentioned_uri(journal, true);
+        if let Some(wal_uri) = wal_uri {
+            self.inputs.add_mentioned_uri(wal_uri, true);
         }
 
         if self.inputs.mentioned.len() > MAX_MENTIONS {
@@ -398,8 +409,8 @@ impl CacheKeyParts {
         Ok(())
     }
 
-    /// Handles an input that the cache cannot check. This is a miss, except for services and
-    /// lenient steps, whose hits list it as unchecked.
+    /// Handles an input that the cache cannot check. This normally makes the step uncacheable. For
+    /// a service, or with `allows_unchecked_inputs`, the input is only listed as unchecked.
     fn handle_unverifiable(
         &mut self,
         description: String,
@@ -423,8 +434,8 @@ impl CacheKeyParts {
         matching_root.map_or_else(|| uri.to_owned(), |(label, rest)| format!("{label}{rest}"))
     }
 
-    /// Hashes the dependencies whose outputs the step does not read. The step must be waiting for
-    /// their side effects.
+    /// Hashes the identities of the dependencies whose outputs the step does not read. The step
+    /// presumably needs their side effects, so it must rerun whenever they do.
     fn side_effect_digest(&self, step: &CacheCandidate, lookup: &CacheLookup) -> String {
         let is_read = |output: &DataLocation| {
             let mut read_data = self.inputs.data.iter().chain(&self.inputs.mentioned);
@@ -449,6 +460,7 @@ fn with_elements<'a>(
     steps: &'a BTreeMap<String, StepStatus>,
     name: &str,
 ) -> impl Iterator<Item = &'a StepStatus> + use<'a> {
+    // The backslash follows `[` in ASCII, so this range covers every `NAME[INDEX]`.
     let elements = steps.range(format!("{name}[")..format!("{name}\\"));
     steps.get(name).into_iter().chain(elements.map(|(_, status)| status))
 }
@@ -458,7 +470,7 @@ fn with_elements<'a>(
 fn labeled_outputs(status: &StepStatus, run: &str) -> Vec<(String, String)> {
     let run = status.from_run.as_deref().unwrap_or(run);
     let jobs = JOB_NAME_POINTERS.iter().filter_map(|it| status.properties.pointer(it)?.as_str());
-    let origin = |DataLocation { uri, rule, .. }: DataLocation| {
+    let root_and_label = |DataLocation { uri, rule, .. }: DataLocation| {
         let root = uri.trim_end_matches('/').to_owned();
         let is_attempt = |(_, end): &(&str, &str)| rule.is_none() && end.parse::<u32>().is_ok();
         let attempt_split = root.rsplit_once('.').filter(is_attempt).filter(|_| root.contains(run));
@@ -467,7 +479,7 @@ fn labeled_outputs(status: &StepStatus, run: &str) -> Vec<(String, String)> {
         (root, label.replace(run, "{run}"))
     };
 
-    output_locations(&status.properties).into_iter().map(origin).collect()
+    output_locations(&status.properties).into_iter().map(root_and_label).collect()
 }
 
 impl StepInputs {
@@ -520,10 +532,10 @@ pub(super) fn find_fields<'a>(value: &'a Value, keys: &[&str]) -> Vec<(&'a str, 
     match value {
         Value::Array(items) => items.iter().flat_map(|it| find_fields(it, keys)).collect(),
         Value::Object(fields) => {
-            let is_map = |name: &str| {
+            let is_user_defined_map = |name: &str| {
                 ARGUMENT_FIELDS.contains(&name) || ["channels", "metrics"].contains(&name)
             };
-            let fields = fields.iter().filter(|(name, _)| !is_map(name));
+            let fields = fields.iter().filter(|(name, _)| !is_user_defined_map(name));
             let matches = fields.flat_map(|(name, inner)| {
                 let direct_match = keys.contains(&name.as_str()).then_some((name.as_str(), inner));
                 direct_match.into_iter().chain(find_fields(inner, keys))

@@ -20,8 +20,8 @@ use crate::kinds::function::{self, Function};
 use crate::kinds::model::{self, Approval, Model};
 use crate::kinds::{Kind, RecordOf, image};
 
-/// Request fields whose names stand for files that can change: a model, a group's baselines, and a
-/// function.
+/// SageMaker request fields that refer to changeable files indirectly, by name: a model, a model
+/// group (for its baselines), and a function.
 const INDIRECT_FIELDS: [&str; 3] = ["ModelName", "ModelPackageGroupName", "FunctionName"];
 /// Fields that hold an image name, or an object with a `name`.
 const IMAGE_FIELDS: [&str; 4] = ["image", "Image", "ImageUri", "TrainingImage"];
@@ -92,13 +92,15 @@ impl<'a> PipelineEngine<'a> {
     /// Validates a cache hit against the model records, which only the leader can read.
     fn validate_hit(&self, entry: CacheEntry) -> Result<CacheEntry, String> {
         let produced_model = entry.properties["model"].as_str();
-        if let Some(model) = produced_model.filter(|model| self.version_of(model).is_empty()) {
+        if let Some(model) =
+            produced_model.filter(|model| self.model_version_identity(model).is_empty())
+        {
             return Err(format!("its model `{model}` was deleted"));
         }
 
         let needs_approval = [KIND_TRANSFORM, Analysis::NAME].contains(&entry.record.kind.as_str());
         for (name, version) in &entry.inputs.models {
-            if self.version_of(name) != *version {
+            if self.model_version_identity(name) != *version {
                 return Err(format!("`{name}` means another model than in run `{}`", entry.run));
             }
             if let Some(record) = self.find_model(name).filter(|_| needs_approval) {
@@ -110,14 +112,15 @@ impl<'a> PipelineEngine<'a> {
     }
 
     fn find_model(&self, name: &str) -> Option<RecordOf<Model>> {
-        // SageMaker's names can have capitals, and so can aliases.
+        // Record names are lowercase, whereas SageMaker names can have capitals. An alias keeps its
+        // case.
         let (name, alias) = name.split_at(name.find('@').unwrap_or(name.len()));
         model::find(self.view.records(), &(name.to_lowercase() + alias)).ok()
     }
 
     /// Identifies the version that a model name resolves to, or returns an empty string. Includes
     /// the creation time, because ids can be reused after a deletion.
-    pub(super) fn version_of(&self, name: &str) -> String {
+    pub(super) fn model_version_identity(&self, name: &str) -> String {
         let is_usable = |it: &RecordOf<Model>| {
             it.desired_state != DesiredState::Deleted
                 && !matches!(model::state(it), model::ModelState::Failed(_))
@@ -152,7 +155,8 @@ impl<'a> PipelineEngine<'a> {
             let name = name.parse().map(qualify).map_or(name.clone(), String::from);
             let versions: Vec<RecordOf<Model>> = self.view.list(KIND_MODEL, &format!("{name}:"));
             if key == "ModelName" {
-                // A model with a source gets a new version when its data have changed.
+                // An imported model gets a new version whenever its S3 data changes, so identify it
+                // by its request rather than by its version.
                 let spec = model::sagemaker_version(&versions).map(|it| &it.spec);
                 let source = spec.and_then(|spec| spec.source.as_ref());
                 let request = source.map(|source| &source.request);
@@ -192,16 +196,18 @@ impl<'a> PipelineEngine<'a> {
             scope.resolve(name).map(|it| to_plain_string(&it)).map_err(unresolved_error)
         };
 
-        // A model of an earlier step does not exist yet. That step has the image in its own key.
+        // Skip models that an earlier step has yet to create. That step's own cache key covers the
+        // image.
         let models = find_fields(action, &MODEL_FIELDS)
             .into_iter()
             .filter_map(|(_, it)| resolve_string(it).ok());
         let models =
             Vec::from_iter(models.filter_map(|name| self.find_model(&name)).map(|it| it.spec));
 
-        let searched = json!([action, resolved_names, models]);
-        for (_, field) in
-            find_fields(&searched, &IMAGE_FIELDS).into_iter().filter(|(_, field)| !field.is_null())
+        let values_to_search = json!([action, resolved_names, models]);
+        for (_, field) in find_fields(&values_to_search, &IMAGE_FIELDS)
+            .into_iter()
+            .filter(|(_, field)| !field.is_null())
         {
             let name = resolve_string(field.get("name").unwrap_or(field))?;
             resolved_names.extend(
@@ -256,8 +262,8 @@ impl<'a> PipelineEngine<'a> {
         let names: Vec<&str> = instances.iter().map(|instance| instance.name.as_str()).collect();
         let name = format!("{LOOKUP_TASK_PREFIX}{}", names.join(" "));
 
-        // A hit is unlikely right after a step that actually ran, so such a step's dependents are
-        // not included.
+        // A step is unlikely to be a hit if one of its dependencies was executed in this run. Look
+        // ahead only from the other steps.
         let has_run = |name: &String| self.step_state(name) == StepState::Succeeded;
         let likely_hits =
             instances.iter().filter(|instance| !instance.step.after.iter().any(has_run));
@@ -287,6 +293,7 @@ impl<'a> PipelineEngine<'a> {
 
         let lookup = CacheLookup {
             pipeline: self.spec.pipeline.clone(),
+            // The leader fills this in.
             project_prefix: String::new(),
             run: self.id.to_owned(),
             context: self.context.clone(),

@@ -114,15 +114,16 @@ pub(super) fn find_mentions(text: &str) -> Vec<Mention<'_>> {
     while let Some(slash) = text[position..].find('/').map(|offset| position + offset) {
         let (before, rest) = text.split_at(slash);
         let length = rest.find(is_delimiter).unwrap_or(rest.len());
-        let head = before.strip_suffix(':').unwrap_or_default();
-        let is_scheme = |it: char| it.is_ascii_alphanumeric() || it == '+';
-        let start = head.trim_end_matches(is_scheme).len();
-        let scheme = &head[start..];
-        let word = text[start..slash + length].trim_end_matches([']', '}']);
+        let before_colon = before.strip_suffix(':').unwrap_or_default();
+        let is_scheme_char = |it: char| it.is_ascii_alphanumeric() || it == '+';
+        let scheme_start = before_colon.trim_end_matches(is_scheme_char).len();
+        let scheme = &before_colon[scheme_start..];
+        let word = text[scheme_start..slash + length].trim_end_matches([']', '}']);
         position = slash + length;
 
         if !scheme.is_empty() && rest.starts_with("//") {
-            mentions.extend(classify_uri(&text[..start], scheme, word));
+            mentions.extend(classify_uri(&text[..scheme_start], scheme, word));
+        // An MLflow registry URI, `models:/…`.
         } else if scheme == "models" {
             let is_pinned = word.rsplit('/').next().is_some_and(|it| it.parse::<u64>().is_ok());
             mentions.extend((!is_pinned).then_some(Mention::Registry(word)));
@@ -137,9 +138,10 @@ pub(super) fn find_mentions(text: &str) -> Vec<Mention<'_>> {
         }
     }
 
-    let sigils =
+    let expansion_starts =
         text.match_indices(['$', '~']).filter(|(position, _)| can_start_path(&text[..*position]));
-    mentions.extend(sigils.filter_map(|(position, _)| classify_expansion(text, position)));
+    mentions
+        .extend(expansion_starts.filter_map(|(position, _)| classify_expansion(text, position)));
     mentions
 }
 
@@ -150,7 +152,7 @@ fn classify_uri<'a>(before: &str, scheme: &'a str, word: &'a str) -> Option<Ment
     }
 
     let rest = word.split_once("://")?.1;
-    // As in `${1#file://}`.
+    // A bare scheme, as in the shell expansion `${1#file://}`, is not a URI.
     if rest.is_empty() || rest.starts_with('}') {
         return None;
     }
@@ -230,13 +232,13 @@ fn classify_path(word: &str) -> Option<Mention<'_>> {
     }
 
     let is_below = |folder: &&str| std::path::Path::new(literal_prefix).starts_with(folder);
-    let has_programs = |prefix: &&str| {
+    let is_program_folder = |prefix: &&str| {
         let folder = literal_prefix.strip_prefix(prefix).and_then(|it| it.strip_prefix('/'));
         let folder = folder.and_then(|it| it.split('/').next());
         literal_prefix == *prefix || folder.is_some_and(|it| PROGRAM_FOLDERS.contains(&it))
     };
     let is_system =
-        NON_DATA_FOLDERS.iter().any(is_below) || INSTALL_PREFIXES.iter().any(has_programs);
+        NON_DATA_FOLDERS.iter().any(is_below) || INSTALL_PREFIXES.iter().any(is_program_folder);
     (!is_system || TEMP_FOLDERS.iter().any(is_below)).then_some(Mention::Path(literal_prefix))
 }
 
@@ -310,6 +312,7 @@ mod tests {
     #[test]
     fn uri_is_found_between_arbitrary_words() {
         let pieces = ["/", ":", "=", "s3", "é", "*", "]", "models", "\"", " ", ".", "$", "~", "{"];
+        // Each pseudo-random number selects a sequence of pieces, one per digit.
         for mut number in (0..3_000_u64).map(|it| it.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24) {
             let mut text = String::new();
             while number > 0 {

@@ -47,8 +47,8 @@ pub fn names_for_kind(kind: &str) -> &'static [&'static str] {
     }
 }
 
-/// Rejects a property path that the step cannot have. The SageMaker frontend checks the paths of
-/// request steps.
+/// Rejects a property path that the step cannot have. For `StepAction::Request` steps, the
+/// SageMaker frontend checks the path instead.
 pub(super) fn check_path(step: &PipelineStep, path: &[Part]) -> Result<(), String> {
     let check_segment = |noun: &str, index: usize, known_names: &[&str]| {
         let name = match path.get(index) {
@@ -87,7 +87,7 @@ pub(super) fn check_path(step: &PipelineStep, path: &[Part]) -> Result<(), Strin
         }
     }
 
-    match (path, element_type(step, &path[..1])) {
+    match (path, single_result_type(step, &path[..1])) {
         ([Part::Name(name), _, ..], Some(_)) => {
             Err(format!("the property `{name}` of step `{}` has no parts", step.name))
         }
@@ -97,10 +97,11 @@ pub(super) fn check_path(step: &PipelineStep, path: &[Part]) -> Result<(), Strin
 
 /// Returns a property's type, if it is known before a run.
 pub(super) fn type_of(step: &PipelineStep, path: &[Part]) -> Option<ParameterType> {
-    if step.each.is_some() { Some(ParameterType::List) } else { element_type(step, path) }
+    if step.each.is_some() { Some(ParameterType::List) } else { single_result_type(step, path) }
 }
 
-fn element_type(step: &PipelineStep, path: &[Part]) -> Option<ParameterType> {
+/// Returns a property's type for one execution of the step, ignoring `each`.
+fn single_result_type(step: &PipelineStep, path: &[Part]) -> Option<ParameterType> {
     match (&step.action, path) {
         (StepAction::Condition(_), _) => Some(ParameterType::Boolean),
         (StepAction::Callback { outputs, .. }, [_, Part::Name(name)]) => {
@@ -131,11 +132,13 @@ pub(super) fn terminal_state(kind: &str, row: &ListRow) -> Option<(Phase, String
         return (!row.columns.contains_key("changing")).then_some(outcome);
     }
 
-    // A monitor is running once it has its baseline.
+    // A monitor never finishes. Its step succeeds once the monitor is running, which means that it
+    // has its baseline.
     if kind == KIND_MONITOR && row.phase == Phase::Running {
         return Some((Phase::Succeeded, String::new()));
     }
-    // SageMaker accepts a model whose data are not there yet.
+    // A queued model is waiting for its data to appear in S3. SageMaker accepts such a model, so
+    // the step succeeds.
     if kind == KIND_MODEL && row.phase == Phase::Queued {
         return Some((Phase::Succeeded, String::new()));
     }
@@ -155,7 +158,7 @@ pub(super) fn is_infrastructure_error(view: &ReconcileView<'_>, key: &RecordKey)
                 ExitCause::WorkerLost { .. } | ExitCause::Killed { .. } | ExitCause::Signal { .. }
             )
         );
-        is_lost || publish::has_failed(&status)
+        is_lost || publish::failed_to_publish(&status)
     })
 }
 
@@ -209,10 +212,14 @@ pub(super) fn describe_metric_sources(
 
 /// Returns the properties of a record that succeeded. A command's final metrics are available once
 /// its results are published.
-pub(super) fn for_record(view: &ReconcileView<'_>, key: &RecordKey, row: &ListRow) -> Value {
+pub(super) fn properties_from_record(
+    view: &ReconcileView<'_>,
+    key: &RecordKey,
+    row: &ListRow,
+) -> Value {
     let record: Value = view.get(&key.kind, &key.id).unwrap_or_default();
     let column = |name: &str| row.columns.get(name).cloned().unwrap_or_default();
-    let value =
+    let property_value =
         |name: &str| match (name, key.kind.as_str()) {
             ("id", _) | ("model", KIND_MODEL) => json!(key.id),
             ("name", _) => record["name"].clone(),
@@ -240,6 +247,7 @@ pub(super) fn for_record(view: &ReconcileView<'_>, key: &RecordKey, row: &ListRo
             _ => column(name),
         };
 
-    let properties = names_for_kind(&key.kind).iter().map(|name| ((*name).to_owned(), value(name)));
+    let properties =
+        names_for_kind(&key.kind).iter().map(|name| ((*name).to_owned(), property_value(name)));
     Value::Object(properties.filter(|(_, value)| !value.is_null()).collect())
 }

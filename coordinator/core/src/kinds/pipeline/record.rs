@@ -132,15 +132,15 @@ pub struct PipelineRunStatus {
     pub phase: Phase,
     /// One sentence on what the run is doing or why it ended.
     pub reason: String,
-    /// The steps that no longer wait for others, by name. An `each` step has an entry `NAME`, plus
-    /// `NAME[INDEX]` for each element.
+    /// The status of each step that is no longer waiting for its dependencies. An `each` step,
+    /// which runs once per list element, has an entry `NAME` plus `NAME[INDEX]` for each element.
     pub steps: BTreeMap<String, StepStatus>,
     /// The number of steps and elements that have ended.
     pub done: usize,
     /// The number of steps and elements known so far.
     pub total: usize,
-    /// Set after the leader has rejected one of several new records. To find out which, the run
-    /// creates one at a time.
+    /// Whether the run creates step records one at a time. Set after the leader rejects a batch of
+    /// new records, to find the record that caused the rejection.
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "starts_singly")]
     pub starts_one_at_a_time: bool,
@@ -164,7 +164,7 @@ pub struct StepStatus {
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "former_attempts")]
     pub previous_attempts: u32,
-    /// When the first attempt since that retry started.
+    /// When the first attempt started. Reset when a user retries the run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_ms: Option<u64>,
     /// When the step ended.
@@ -204,6 +204,7 @@ pub struct StepStatus {
 impl StepStatus {
     /// Returns the resolved list of an `each` step.
     pub fn each_items(&self) -> Option<&[Value]> {
+        // A step with a token is a callback, whose `arguments` are not an `each` list.
         self.arguments.as_array().filter(|_| self.token.is_none()).map(Vec::as_slice)
     }
 }
@@ -225,7 +226,7 @@ pub enum StepState {
     Succeeded,
     /// Took the result of an earlier run with the same code and data.
     Cached,
-    /// Took the result from the run that a selective run names.
+    /// Took the result from the run named in `source_run`.
     Reused,
     /// On a branch that was not taken, or not selected.
     Skipped,

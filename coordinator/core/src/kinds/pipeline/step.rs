@@ -1,5 +1,7 @@
-//! Drives one step of a pipeline run: starts its attempts, tracks its record, and collects its
-//! result.
+//! Drives one step of a pipeline run: starts its attempts, tracks the record (job, model, ...) that
+//! it creates, and collects its result.
+//!
+//! An *unowned* record, such as a model or endpoint, outlives the run.
 
 use std::collections::BTreeMap;
 
@@ -26,10 +28,10 @@ use crate::kinds::{self, ChildAction, Kind, RecordOf};
 use crate::names;
 use crate::transaction::RecordKey;
 
-/// Limits on the number and total size of the records that one plan creates.
+/// Limits on the number and total size of the records created in one reconcile pass.
 const MAX_STARTS_PER_PLAN: usize = 64;
 const MAX_START_BYTES: usize = 256 << 10;
-/// Maximum size of a step's reason. One record may hold thousands of them.
+/// Maximum size of a step's reason. A run's record may hold thousands of reasons.
 const MAX_REASON_BYTES: usize = 600;
 /// Maximum total size of all steps' properties and lists.
 const MAX_RESULT_BYTES: usize = 1 << 20;
@@ -38,17 +40,24 @@ const SMALL_RESULT_BYTES: usize = 400;
 const MAX_RETRY_DELAY_MS: f64 = 24.0 * 3_600_000.0;
 
 impl<'a> PipelineEngine<'a> {
-    /// Starts the next attempt, unless it needs one of the run's parallel slots and none is free.
-    pub(super) fn start_attempt(&mut self, instance: &StepInstance<'a>, free_slots: &mut usize) {
-        let has_record = StepAction::creates_record(&instance.step.action);
-        if has_record && *free_slots == 0 {
+    /// Starts the next attempt. A step that creates a record waits while the run is at its limit of
+    /// parallel steps.
+    pub(super) fn start_attempt(
+        &mut self,
+        instance: &StepInstance<'a>,
+        remaining_parallelism: &mut usize,
+    ) {
+        let creates_record = StepAction::creates_record(&instance.step.action);
+        if creates_record && *remaining_parallelism == 0 {
             return;
         }
-        *free_slots -= usize::from(has_record);
+        *remaining_parallelism -= usize::from(creates_record);
 
         let is_unowned = self.parse_action(instance).is_ok_and(|action| action.is_unowned());
         let now = self.view.now.0;
         let status = self.step_status_mut(&instance.name);
+        // When a stopped run resumes, keep tracking an unowned record. An automatic retry (`due_ms`
+        // is set) creates a new record.
         status.record = status.record.take().filter(|_| is_unowned && status.due_ms.is_none());
         status.attempts += u32::from(status.record.is_none());
         status.state = StepState::Running;
@@ -73,6 +82,7 @@ impl<'a> PipelineEngine<'a> {
             _ => Ok(()),
         };
         if let Err(ResolveError::Invalid(reason)) = result {
+            // `false`: this is not an infrastructure error.
             self.fail(instance, &reason, false);
         }
     }
@@ -109,10 +119,10 @@ impl<'a> PipelineEngine<'a> {
     }
 
     /// Calls `evaluate` with the step's expression scope.
-    pub(super) fn in_scope<T>(
+    pub(super) fn with_step_scope<T>(
         &self,
         instance: &StepInstance<'_>,
-        name: &str,
+        record_name: &str,
         evaluate: impl FnOnce(&StepScope<'_>) -> T,
     ) -> T {
         let read_file_value = |file: &FileValueRef| {
@@ -130,7 +140,7 @@ impl<'a> PipelineEngine<'a> {
             context,
             steps,
             item,
-            name,
+            name: record_name,
             output: &self.output_uri(instance),
             read_file_value: &read_file_value,
         })
@@ -164,6 +174,7 @@ impl<'a> PipelineEngine<'a> {
 
         let sanitize =
             |it: char| if it.is_ascii_alphanumeric() { it.to_ascii_lowercase() } else { '-' };
+        // Leave room for `-` and 8 hash digits.
         let base: String = base.chars().map(sanitize).take(max_length - 9).collect();
         let hash = digest(&json!([self.id, instance.name, self.attempt_number(instance)]));
         format!("{}-{hash:.8}", base.trim_matches('-')).trim_start_matches('-').to_owned()
@@ -176,10 +187,11 @@ impl<'a> PipelineEngine<'a> {
     /// Creates the step's record, or directly performs an action that needs none.
     fn launch(&mut self, instance: &StepInstance<'a>) -> Result<(), ResolveError> {
         let resolve =
-            |name: &str, value| self.in_scope(instance, name, |scope| scope.resolve(value));
+            |name: &str, value| self.with_step_scope(instance, name, |scope| scope.resolve(value));
         let action = self.parse_action(instance)?;
         match &action {
             StepAction::Start { child, is_unowned, .. } => {
+                // Names have at most 63 characters. The run id and step name make this one unique.
                 let name =
                     self.record_name(instance, &format!("{}-{}", self.id, instance.name), 63, true);
                 let mut resolved = resolve(&name, child)?;
@@ -187,7 +199,8 @@ impl<'a> PipelineEngine<'a> {
                 let has_no_expressions = resolved == *child;
                 let mut child = parse_child(&resolved)?;
 
-                // Only the algorithm knows which values it allows.
+                // The values of the expressions are only known now, so check them against the
+                // algorithm's schema.
                 if let ChildSpec::Workload(WorkloadSpec::Job(job)) = &child
                     && !has_no_expressions
                 {
@@ -220,20 +233,20 @@ impl<'a> PipelineEngine<'a> {
                 }
                 self.create_child(instance, child, *is_unowned, &resolved)
             }
-            StepAction::Request { operation, arguments, name_field: name_member, is_unowned } => {
-                let prefix = name_member.as_ref().and_then(|field| arguments.get(field));
+            StepAction::Request { operation, arguments, name_field, is_unowned } => {
+                let prefix = name_field.as_ref().and_then(|field| arguments.get(field));
                 let base = match prefix {
                     Some(prefix) => {
                         format!("{}-{}", to_plain_string(&resolve("", prefix)?), self.id)
                     }
                     None => format!("pipelines-{}-{}", self.id, instance.name),
                 };
-                let is_short = operation.contains("Tuning") || operation.contains("AutoML");
-                let max_length = if is_short { 32 } else { 63 };
+                let needs_short_name = operation.contains("Tuning") || operation.contains("AutoML");
+                let max_length = if needs_short_name { 32 } else { 63 };
                 let name = self.record_name(instance, &base, max_length, false);
 
                 let mut arguments = resolve(&name, arguments)?;
-                if let Some((fields, field)) = arguments.as_object_mut().zip(name_member.clone()) {
+                if let Some((fields, field)) = arguments.as_object_mut().zip(name_field.clone()) {
                     fields.insert(field, name.into());
                 }
 
@@ -251,7 +264,7 @@ impl<'a> PipelineEngine<'a> {
             }
             StepAction::Condition(conditions) => {
                 let (outcomes, descriptions) =
-                    self.in_scope(instance, "", |scope| scope.evaluate_all(conditions))?;
+                    self.with_step_scope(instance, "", |scope| scope.evaluate_all(conditions))?;
                 let outcome = !outcomes.contains(&false);
                 let metric_sources =
                     properties::describe_metric_sources(self.view, &self.status.steps, conditions);
@@ -291,14 +304,15 @@ impl<'a> PipelineEngine<'a> {
         resolved: &Value,
     ) -> Result<(), ResolveError> {
         let bytes = json!(child).to_string().len();
-        // Actions do not see each other, so two versions of a model would get the same number.
+        // Allow one unowned record per plan. Ids are computed before any action is applied, so two
+        // versions of a model would get the same number.
         let has_unowned =
             self.actions.iter().any(|(_, it)| matches!(it, ChildAction::ApplyUnowned(_)));
-        let is_full = self.actions.len() >= MAX_STARTS_PER_PLAN
+        let is_plan_full = self.actions.len() >= MAX_STARTS_PER_PLAN
             || self.action_bytes + bytes > MAX_START_BYTES
             || self.status.starts_one_at_a_time
             || (is_unowned && has_unowned);
-        if is_full && !self.actions.is_empty() {
+        if is_plan_full && !self.actions.is_empty() {
             return Ok(());
         }
 
@@ -326,7 +340,7 @@ impl<'a> PipelineEngine<'a> {
             }
         };
 
-        let version = |name: &str| (name.to_owned(), self.version_of(name));
+        let version = |name: &str| (name.to_owned(), self.model_version_identity(name));
         let models: BTreeMap<_, _> = models_in(resolved).into_iter().map(version).collect();
         let status = self.step_status_mut(&instance.name);
         status.record = Some(RecordRef { kind, id });
@@ -407,7 +421,7 @@ impl<'a> PipelineEngine<'a> {
                 };
                 response?
             }
-            _ => properties::for_record(view, &key, &row),
+            _ => properties::properties_from_record(view, &key, &row),
         };
 
         let inputs = self.status.steps.get(&instance.name).and_then(|status| status.inputs.clone());
@@ -415,7 +429,9 @@ impl<'a> PipelineEngine<'a> {
             inputs.filter(|it| !self.is_stopping && self.names_resolve_unchanged(instance, it))
         {
             let produced_model = properties["model"].as_str();
-            inputs.models.extend(produced_model.map(|id| (id.to_owned(), self.version_of(id))));
+            inputs
+                .models
+                .extend(produced_model.map(|id| (id.to_owned(), self.model_version_identity(id))));
             let store_request = || {
                 let run = self.id.to_owned();
                 let outputs = cache::output_locations(&properties);
@@ -448,8 +464,8 @@ impl<'a> PipelineEngine<'a> {
         let Some(response) =
             view.get::<RecordOf<CallbackResponseKind>>(CallbackResponseKind::NAME, token)
         else {
-            let is_late = status.due_ms.is_some_and(|due| due <= view.now.0);
-            return if is_late {
+            let has_timed_out = status.due_ms.is_some_and(|due| due <= view.now.0);
+            return if has_timed_out {
                 Err("no answer has come in time".to_owned().into())
             } else {
                 Ok(())
@@ -526,20 +542,20 @@ impl<'a> PipelineEngine<'a> {
             .retry
             .as_ref()
             .filter(|it| is_infrastructure_error || !it.only_infrastructure_errors);
-        let due = retry.filter(|retry| attempts_made < retry.attempts && !is_stopping).and_then(
-            |retry| {
+        let retry_at_ms = retry
+            .filter(|retry| attempts_made < retry.attempts && !is_stopping)
+            .and_then(|retry| {
                 let delay_ms =
                     retry.interval_ms as f64 * retry.backoff.powf(f64::from(attempts_made - 1));
-                let due = now + delay_ms.min(MAX_RETRY_DELAY_MS) as u64;
-                let elapsed_ms = due.saturating_sub(status.started_ms.unwrap_or(now));
-                retry.expire_ms.is_none_or(|limit| elapsed_ms <= limit).then_some(due)
-            },
-        );
+                let retry_at_ms = now + delay_ms.min(MAX_RETRY_DELAY_MS) as u64;
+                let elapsed_ms = retry_at_ms.saturating_sub(status.started_ms.unwrap_or(now));
+                retry.expire_ms.is_none_or(|limit| elapsed_ms <= limit).then_some(retry_at_ms)
+            });
 
-        match due {
+        match retry_at_ms {
             Some(_) => {
                 (status.state, status.reason, status.due_ms) =
-                    (StepState::Retrying, truncate_reason(reason), due)
+                    (StepState::Retrying, truncate_reason(reason), retry_at_ms)
             }
             None => self.finish_step(&instance.name, StepState::Failed, reason),
         }

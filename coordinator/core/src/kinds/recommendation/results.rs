@@ -34,7 +34,8 @@ pub struct LoadTestMetrics {
 pub struct LoadTestResult {
     /// The setting that was tested.
     pub setting: DeploymentSetting,
-    /// The replicas' hourly price, if their workers have prices. Each thread counts as a slot.
+    /// The replicas' hourly price, if their workers have prices. Each thread is priced as one
+    /// worker slot.
     pub price: Option<f64>,
     /// The measurements. `None` if the test failed.
     #[serde(rename = "measured")]
@@ -56,7 +57,7 @@ impl DeploymentSetting {
     }
 
     /// Returns whether `other` needs at least as many slots of the same instance type.
-    pub(super) fn is_within(&self, other: &Self) -> bool {
+    pub(super) fn needs_no_more_slots_than(&self, other: &Self) -> bool {
         self.instance == other.instance && self.replicas <= other.replicas
     }
 
@@ -80,14 +81,14 @@ impl fmt::Display for DeploymentSetting {
 }
 
 impl LoadTestResult {
-    pub(super) fn new(setting: DeploymentSetting, replicas: &JobStatus) -> Self {
-        let slot_prices = replicas
+    pub(super) fn new(setting: DeploymentSetting, replica_status: &JobStatus) -> Self {
+        let slot_prices = replica_status
             .gang
             .iter()
-            .map(|placement| Some(replicas.rates.get(&placement.worker)?.prices?.paid));
+            .map(|placement| Some(replica_status.rates.get(&placement.worker)?.prices?.paid));
         let price = slot_prices
             .sum::<Option<f64>>()
-            .filter(|_| replicas.gang.len() == setting.replicas as usize);
+            .filter(|_| replica_status.gang.len() == setting.replicas as usize);
         Self {
             price: price.map(|price| price * f64::from(setting.threads)),
             setting,
@@ -97,7 +98,8 @@ impl LoadTestResult {
 
     pub(super) fn record_metrics(&mut self, metrics: LoadTestMetrics, spec: &RecommendationSpec) {
         let limits = [(spec.p99, metrics.p99_ms), (spec.p95, metrics.p95_ms)];
-        // In a short test, a queue that grows for ever may not show in the latency yet.
+        // Check the capacity too. Above it the queue grows without bound, but a short test may end
+        // before the latency shows that.
         self.meets_targets = metrics.errors == 0
             && metrics.capacity >= metrics.rate
             && limits
@@ -152,9 +154,10 @@ impl LoadTestResult {
             Some(_) => "too slow".into(),
         };
 
-        let machine = instance.as_ref().map(|it| format!(" {}", it.name)).unwrap_or_default();
+        let instance_suffix =
+            instance.as_ref().map(|it| format!(" {}", it.name)).unwrap_or_default();
         let cells = [
-            Some(format!("{replicas}{machine}")),
+            Some(format!("{replicas}{instance_suffix}")),
             Some(threads.to_string()),
             batch_max.map(|batch_size| batch_size.to_string()),
             Some(self.setting.cores().to_string()),

@@ -50,7 +50,7 @@ pub enum AttributeSection {
     Settings,
     /// Data channels and logged data.
     Data,
-    /// The commit and the folder.
+    /// The Git commit and the source folder.
     Source,
     /// Python packages, the image and the version of Cohort.
     Packages,
@@ -305,6 +305,8 @@ impl Run {
             WorkloadSpec::Command(command) => {
                 fields["channels"] = Value::Null;
 
+                // Parameters have their own section, so remove them from the command line. Going
+                // backwards keeps the remaining indices valid.
                 let mut without_parameters = command.clone();
                 let mut options = Vec::from_iter(options::by_name(&command.argv));
                 options.retain(|(name, _)| self.parameters.contains_key(name));
@@ -322,7 +324,8 @@ impl Run {
             WorkloadSpec::Replicas(_) => BTreeMap::new(),
         };
 
-        // Channel URIs are known before the run starts.
+        // Add the input data URIs from the specification, so that they are shown even before the
+        // run starts.
         channels
             .iter()
             .for_each(|(name, uri)| attributes.add(AttributeSection::Data, name, Some(uri)));

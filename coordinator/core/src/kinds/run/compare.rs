@@ -26,8 +26,8 @@ impl ComparisonRow {
         self.shortened_values(|value| value)
     }
 
-    /// Formats the values and then applies `shorten`. Returns the full values if different ones
-    /// would look equal.
+    /// Formats the values and then applies `shorten`. If shortening would make different values
+    /// look equal, returns the full values instead.
     pub fn shortened_values(&self, shorten: impl Fn(String) -> String) -> Vec<Option<String>> {
         let shorten_value =
             |value: &Option<String>| Some(shorten(self.section.format_value(value.as_ref()?)));
@@ -52,11 +52,12 @@ pub fn compare(runs: &[Run], package_lists: &PackageLists) -> Vec<ComparisonRow>
     }
 
     let to_row = |((section, name), values): ((AttributeSection, String), Vec<Option<String>>)| {
-        // The versions 1.1 and 1.10 of a package are not the same.
-        let has_numbers =
+        // Only parameters and settings are compared as numbers. Package versions such as 1.1 and
+        // 1.10 must stay distinct.
+        let compares_numerically =
             matches!(section, AttributeSection::Parameters | AttributeSection::Settings);
         let differs = values.windows(2).any(|pair| match pair {
-            [Some(left), Some(right)] if has_numbers => !is_same_value(left, right),
+            [Some(left), Some(right)] if compares_numerically => !is_same_value(left, right),
             _ => pair[0] != pair[1],
         });
         ComparisonRow { section, name, values, differs }
@@ -67,10 +68,10 @@ pub fn compare(runs: &[Run], package_lists: &PackageLists) -> Vec<ComparisonRow>
 /// Returns whether two parameter values are equivalent, like `1e-3` and `0.001`, or `True` and
 /// `true`.
 pub fn is_same_value(left: &str, right: &str) -> bool {
-    let is_both = |word| [left, right].iter().all(|text| text.eq_ignore_ascii_case(word));
+    let both_equal = |word| [left, right].iter().all(|text| text.eq_ignore_ascii_case(word));
     left == right
-        || is_both("true")
-        || is_both("false")
+        || both_equal("true")
+        || both_equal("false")
         || parse_decimal(left).is_some_and(|left| Some(left) == parse_decimal(right))
 }
 
@@ -86,8 +87,8 @@ fn parse_decimal(text: &str) -> Option<(bool, String, i64)> {
         return None;
     }
 
-    let zeros = digits.len() - digits.trim_end_matches('0').len();
-    let exponent = i64::from(exponent) + zeros as i64 - fraction.len() as i64;
+    let trailing_zeros = digits.len() - digits.trim_end_matches('0').len();
+    let exponent = i64::from(exponent) + trailing_zeros as i64 - fraction.len() as i64;
     Some(match digits.trim_matches('0') {
         "" => (false, String::new(), 0),
         digits => (text.starts_with('-'), digits.to_owned(), exponent),
@@ -157,10 +158,11 @@ mod tests {
                 &status("2", 0.500_002),
             ),
         ];
-        let list = |version: &str| [("six".into(), "1".into()), ("numpy".into(), version.into())];
+        let package_list =
+            |version: &str| [("six".into(), "1".into()), ("numpy".into(), version.into())];
         let package_lists = PackageLists::from([
-            ("1".into(), list("1.1").into()),
-            ("2".into(), list("1.10").into()),
+            ("1".into(), package_list("1.1").into()),
+            ("2".into(), package_list("1.10").into()),
         ]);
 
         let rows = compare(&runs, &package_lists);

@@ -12,8 +12,8 @@ use crate::decision::{Millis, Rejection};
 use crate::kinds::RecordOf;
 use crate::text::quoted;
 
-/// Returns whether a request only discards or restores a run.
-pub(crate) fn only_discards(edit: &RunEdit) -> bool {
+/// Returns whether a request only discards (soft-deletes) or restores a run.
+pub(crate) fn only_discards_or_restores(edit: &RunEdit) -> bool {
     let run = edit.run.clone();
     let is_discarded = edit.is_discarded;
     is_discarded.is_some() && *edit == RunEdit { run, is_discarded, ..RunEdit::default() }
@@ -42,7 +42,8 @@ pub(crate) fn apply_edit(
     for (name, value) in edit.parameters {
         match tracking.parameters.entry(name) {
             Entry::Occupied(existing) if *existing.get() != value && !edit.replaces_parameters => {
-                // MLflow's clients look for the first sentence.
+                // MLflow clients match on the first sentence of this message, so it must not
+                // change.
                 return Err(Rejection::Invalid(format!(
                     "Changing param values is not allowed. Run `{}` has {} = {}, found {}: log it under another name",
                     edit.run,
@@ -138,8 +139,8 @@ pub(crate) fn change_tags(
     }
 }
 
-/// Checks that the current details match `expected`, then applies `changes`. A `null` value removes
-/// a detail.
+/// Updates a run's details (frontend-specific data), provided that their current values match
+/// `expected`. A `null` in `changes` removes a detail.
 pub(crate) fn change_details(
     details: &mut BTreeMap<String, Value>,
     expected: &BTreeMap<String, Value>,

@@ -1,4 +1,5 @@
-//! A unified view of jobs, commands and external runs, shared by all frontends.
+//! A unified view of runs, shared by all frontends. A run is a training job, a command (a user
+//! program on the cluster), or a program outside the cluster that logs to it.
 
 use std::collections::BTreeMap;
 
@@ -43,8 +44,8 @@ pub struct Run {
     /// The logged data. In runs returned by a client, `is_discarded` is also true if the experiment
     /// is discarded.
     pub tracking: RunTracking,
-    /// The specification and status, or `None` for an external run. The status's own `tracking` is
-    /// empty.
+    /// The specification and status, or `None` for an external run. The status's tracking data has
+    /// been moved to the `tracking` field above.
     pub workload: Option<(WorkloadSpec, JobStatus)>,
 }
 

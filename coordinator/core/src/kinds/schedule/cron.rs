@@ -18,7 +18,8 @@ const WEEKDAY_FIELD: usize = 4;
 #[derive(Debug)]
 pub(super) struct Cron {
     pattern: croner::Cron,
-    /// The `N` in a day field `L-N`. The pattern then matches every day that this could be in any
+    /// The `N` in a day field `L-N` (`N` days before the month's last day). `croner` lacks this
+    /// form, so `pattern` matches all candidate days and `matches_day` picks the right day for each
     /// month.
     last_day_offset: Option<i8>,
 }
@@ -56,6 +57,7 @@ impl Cron {
             }
             (None, [name]) if name.starts_with('@') => (*name).to_owned(),
             (None, [_, _, _, _, _]) | (Some(_), [_, _, _, _, _, _]) => {
+                // The leading 0 is the seconds field.
                 format!("0 {}", Vec::from_iter((0..fields.len()).map(rewrite_field)).join(" "))
             }
             _ => {
@@ -75,6 +77,7 @@ impl Cron {
             .build();
         let weekdays =
             if aws_body.is_some() { "1 to 7 or SUN to SAT" } else { "0 to 7 or sun to sat" };
+        // (field name, allowed values, largest step)
         let ranges = [
             ("minute", "0 to 59", 60),
             ("hour", "0 to 23", 24),
@@ -116,6 +119,7 @@ impl Cron {
 
     /// Returns the first occurrence after `time`.
     pub(super) fn next_after(&self, time: &ZonedDateTime) -> Option<ZonedDateTime> {
+        // `false` excludes the starting time itself.
         let mut occurrence = self.pattern.find_next_occurrence(time, false).ok()?;
         while !self.matches_day(&occurrence) {
             occurrence =
@@ -126,6 +130,7 @@ impl Cron {
 
     /// Returns the last occurrence at or before `time`.
     pub(super) fn at_or_before(&self, time: &ZonedDateTime) -> Option<ZonedDateTime> {
+        // `true` includes the starting time itself.
         let mut occurrence = self.pattern.find_previous_occurrence(time, true).ok()?;
         while !self.matches_day(&occurrence) {
             let midnight = occurrence.start_of_day().ok()?;
@@ -147,21 +152,23 @@ fn days_before_last(day: &str) -> Option<i8> {
 /// Rewrites the AWS field at `index` into a form that `croner` supports.
 fn rewrite_aws_field(index: usize, field: &str) -> String {
     if let Some(days) = days_before_last(field).filter(|_| index == DAY_FIELD) {
+        // A month has 28 to 31 days.
         return format!("{}-{}", (28 - days).max(1), 31 - days);
     }
 
     let part = |part: &str| match (index, part) {
         // The last day of the week.
         (WEEKDAY_FIELD, "L") => "SAT".to_owned(),
-        _ => split_range(index, part).unwrap_or_else(|| part.to_owned()),
+        _ => split_wrapping_range(index, part).unwrap_or_else(|| part.to_owned()),
     };
     Vec::from_iter(field.split(',').map(part)).join(",")
 }
 
 /// Splits a range that wraps around into two: the hours `22-5/3` become `22-23/3,1-5/3`.
-fn split_range(index: usize, part: &str) -> Option<String> {
+fn split_wrapping_range(index: usize, part: &str) -> Option<String> {
     let (low, high) = *FIELD_RANGES.get(index)?;
-    let value = |text: &str| {
+    let parse_value = |text: &str| {
+        // Only the month field, whose maximum is 12, accepts names.
         let month = (1..).zip(MONTHS).find(|(_, name)| high == 12 && *name == text);
         let number = month.map_or_else(|| text.parse::<u32>().ok(), |(number, _)| Some(number));
         number.filter(|number| (low..=high).contains(number))
@@ -169,8 +176,8 @@ fn split_range(index: usize, part: &str) -> Option<String> {
 
     let (range, step) = part.split_once('/').unwrap_or((part, "1"));
     let (first, last) = range.split_once('-')?;
-    let first = value(first)?;
-    let last = value(last)?;
+    let first = parse_value(first)?;
+    let last = parse_value(last)?;
     let step = step.parse::<u32>().ok().filter(|step| *step > 0 && first > last)?;
 
     let wrapped_start = low + (step - 1 - (high - first) % step);

@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn run_times_follow_local_time() {
         for (cron, from, expected) in [
-            // 02:30 does not exist on the first case's day, and occurs twice on the second's.
+            // Daylight saving time: 02:30 is skipped on March 29, and occurs twice on October 25.
             ("30 2 * * *", "03-28T12", "03-29T03:00:00+02:00 03-30T02:30:00+02:00"),
             ("30 2 * * *", "10-24T12", "10-25T02:30:00+02:00 10-26T02:30:00+01:00"),
             ("30 * * * *", "10-25T00", "10-25T02:30:00+02:00 10-25T02:30:00+01:00"),
@@ -304,7 +304,7 @@ mod tests {
         }
     }
 
-    /// Otherwise a schedule would run at other times after an outage.
+    /// Missed runs are found by iterating backwards, which must give the regular run times.
     #[test]
     fn iterating_backwards_gives_the_same_times() {
         for zone in ["Europe/Berlin", "Australia/Lord_Howe", "America/Santiago"] {

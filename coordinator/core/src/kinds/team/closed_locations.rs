@@ -1,10 +1,10 @@
-//! Storage locations that are closed to all projects: backups and previous stores, which hold every
-//! project's data.
+//! Storage locations that no project may access ("closed" locations). These are backups and the
+//! cluster's previous stores, which hold every project's data.
 
 use api::spec::buckets::{is_object_uri, object_path};
 use serde::{Deserialize, Serialize};
 
-use super::{read, resident_row, store_uri, webhooks};
+use super::{never_archived_row, read, store_uri, webhooks};
 use crate::decision::Rejection;
 use crate::kinds::{Kind, KindHooks, ListRow, ReconcileView, RecordOf};
 use crate::records::Records;
@@ -25,7 +25,7 @@ pub struct ClosedLocations;
 pub struct ClosedLocationsSpec {
     /// The closed folders and bucket URIs, as produced by [`normalize_uri`].
     pub closed: Vec<String>,
-    /// Whether unclaimed buckets are closed too.
+    /// Whether strict mode is on. It also closes the buckets that no project has claimed.
     pub is_strict: bool,
     /// The allowed webhook destinations in strict mode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -73,7 +73,7 @@ impl Kind for ClosedLocations {
 
     fn row(record: &RecordOf<Self>) -> ListRow {
         let strict_note = if record.spec.is_strict { ", and all unclaimed buckets" } else { "" };
-        resident_row::<Self>(
+        never_archived_row::<Self>(
             record,
             &format!("{} closed{strict_note}", record.spec.closed.len()),
             Vec::new(),
@@ -135,7 +135,8 @@ pub(crate) fn find_overlap(records: &Records, uri: &str) -> Option<String> {
     let store = &store_uri(records);
     let normalized = normalize_uri(uri);
 
-    // The key `mon` also selects `monday/`. Bucket and file names only match in full.
+    // An object key is a plain prefix: `s3://b/mon` also selects `s3://b/monday/`. Bucket names and
+    // local paths only match in full.
     let is_prefix = is_object_uri(uri)
         && !uri.ends_with('/')
         && object_path(&normalized).is_some_and(|path| path.contains('/'));

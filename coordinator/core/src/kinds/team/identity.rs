@@ -1,16 +1,17 @@
-//! Worker identities, and the invitations through which hosts obtain them. Deleting either record
-//! revokes it.
+//! Worker identities, and the invitations through which hosts obtain them. An identity or
+//! invitation is revoked by deleting its record.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{read, resident_row, roles_enabled};
+use super::{never_archived_row, read, roles_enabled};
 use crate::decision::{Millis, Rejection};
 use crate::kinds::{Kind, KindHooks, ListRow, ReconcilePlan, ReconcileView, RecordOf};
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// The record kind that lets the worker with the same name connect without the cluster's token.
+/// The record kind for a worker's own credentials, which replace the shared cluster token. The
+/// record is named after the worker.
 #[derive(Debug)]
 pub struct WorkerIdentity;
 
@@ -35,12 +36,12 @@ pub struct IdentitySpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "former")]
     pub previous: Option<CredentialHashes>,
-    /// The only project that the worker may serve, because that project's jobs can read its key.
-    /// Never changes once set.
+    /// The only project that the worker may serve. That project's jobs can read the worker's key,
+    /// so the key must not give access to other projects. Never changes once set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
-    /// The invitation that the host joined with. It is revoked with the identity, because the host
-    /// still has it.
+    /// The invitation that the host joined with. Revoking the identity also revokes the invitation,
+    /// or the host could use it to join again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<String>,
 }
@@ -109,11 +110,11 @@ impl Kind for WorkerIdentity {
             record.spec.project = Some(project);
         }
 
-        let has_ended = |id: &String| read::<Invitation>(view.records(), id).is_none();
+        let is_expired_or_revoked = |id: &String| read::<Invitation>(view.records(), id).is_none();
         match previous {
             Some(previous) => record.spec.invitation.clone_from(&previous.spec.invitation),
-            // The invitation ended while the host was joining.
-            None if record.spec.invitation.as_ref().is_some_and(has_ended) => {
+            // The invitation expired or was revoked while the host was joining.
+            None if record.spec.invitation.as_ref().is_some_and(is_expired_or_revoked) => {
                 let message = "the invitation has ended: `cluster invite` creates another one";
                 return Err(Rejection::Conflict(message.into()));
             }
@@ -133,7 +134,7 @@ impl Kind for WorkerIdentity {
             Some(_) => "renewed: the worker has not connected with its new files yet",
             None => "valid",
         };
-        resident_row::<Self>(record, reason, Vec::new())
+        never_archived_row::<Self>(record, reason, Vec::new())
     }
 }
 
@@ -142,8 +143,8 @@ impl Kind for WorkerIdentity {
 #[derive(Debug)]
 pub struct Invitation;
 
-/// A certificate issued in advance for a host that has yet to join. Coordinators cannot sign one,
-/// because they lack the authority's key.
+/// A certificate issued in advance for a host that has yet to join. Coordinators cannot issue
+/// certificates on demand, because they lack the certificate authority's private key.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssuedCertificate {
@@ -184,7 +185,7 @@ impl Kind for Invitation {
 
     fn row(record: &RecordOf<Self>) -> ListRow {
         let InvitationSpec { expires_ms, max_uses, use_count, .. } = &record.spec;
-        resident_row::<Self>(
+        never_archived_row::<Self>(
             record,
             &format!("used {use_count} of {max_uses} times"),
             vec![json!(expires_ms)],

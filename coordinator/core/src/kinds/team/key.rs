@@ -1,4 +1,4 @@
-//! Users' API keys. A record holds no secret: the secret is derived from its id and the cluster's
+//! Users' API keys. A key's secret is not stored: it is derived from the key's id and the cluster's
 //! token. Deleting the record revokes the key.
 
 use api::ids::Name;
@@ -6,7 +6,7 @@ use api::records::{AnyRecord, RecordRef};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{User, read, read_all, resident_row};
+use super::{User, never_archived_row, read, read_all};
 use crate::decision::{Millis, Rejection};
 use crate::draft::DecisionBuilder;
 use crate::kinds::KindHooks;
@@ -45,7 +45,11 @@ pub struct ApiKeySpec {
 
 /// Binds a removed endpoint's keys to its project, so that they do not work for another project
 /// that reuses the name.
-pub(crate) fn bind_keys(draft: &mut DecisionBuilder, records: &Records, endpoint: &AnyRecord) {
+pub(crate) fn bind_endpoint_keys_to_project(
+    draft: &mut DecisionBuilder,
+    records: &Records,
+    endpoint: &AnyRecord,
+) {
     for mut key in read_all::<ApiKey>(records) {
         if key.spec.endpoint.as_ref() == Some(&endpoint.name) && key.spec.project.is_none() {
             key.spec.project = Some(endpoint.project().to_owned());
@@ -73,8 +77,8 @@ impl Kind for ApiKey {
     type Status = bool;
 
     fn id(_: &Name, _: &ApiKeySpec, view: &ReconcileView<'_>) -> Result<String, Rejection> {
-        // The id includes the time, because a cluster restored from a backup reuses transaction
-        // numbers.
+        // The Raft log index alone is not unique, because a cluster restored from a backup reuses
+        // indexes. So the id also includes the time.
         Ok(format!("key-{:x}{:x}", view.now.0, view.records().applied_index()))
     }
 
@@ -123,7 +127,7 @@ impl Kind for ApiKey {
     fn row(key: &RecordOf<Self>) -> ListRow {
         let ApiKeySpec { expires_ms, endpoint, rate, .. } = &key.spec;
         let values = vec![json!(expires_ms), json!(endpoint), json!(rate)];
-        resident_row::<Self>(key, if key.status { "expired" } else { "valid" }, values)
+        never_archived_row::<Self>(key, if key.status { "expired" } else { "valid" }, values)
     }
 
     fn reconcile(key: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
@@ -132,11 +136,7 @@ impl Kind for ApiKey {
         };
         key.status = expires_at <= view.now;
         let remove_at = expires_at.max(Millis(key.created_ms)).plus(EXPIRED_RETENTION_MS);
-        let wake = Some(if key.status { remove_at } else { expires_at });
-        ReconcilePlan {
-            wake_at: wake,
-            remove_record: remove_at <= view.now,
-            ..ReconcilePlan::default()
-        }
+        let wake_at = Some(if key.status { remove_at } else { expires_at });
+        ReconcilePlan { wake_at, remove_record: remove_at <= view.now, ..ReconcilePlan::default() }
     }
 }

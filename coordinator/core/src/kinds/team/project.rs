@@ -1,4 +1,5 @@
-//! Projects. Every record belongs to one. The default project needs no record.
+//! Projects, which own records and have their own quota and budget. The default project exists even
+//! without a project record.
 
 mod error;
 
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub use self::error::ProjectSpecError;
-use super::{CLUSTER_WIDE_KINDS, User, key, read, read_all, resident_row, tombstones};
+use super::{CLUSTER_WIDE_KINDS, User, key, never_archived_row, read, read_all, tombstones};
 use crate::decision::Rejection;
 use crate::kinds::KindHooks;
 use crate::kinds::task::TaskType;
@@ -84,7 +85,8 @@ impl ProjectSpec {
 pub struct RemovedProjectFiles {
     /// The name of the project.
     pub project: String,
-    /// The new name for the project's folder. It is not a valid project name.
+    /// The new name for the project's folder. It is not a valid project name, so no later project
+    /// can inherit the folder.
     pub folder: String,
     /// Identifies this cluster's part of the store, in which other clusters may have a project with
     /// the same name.
@@ -128,20 +130,26 @@ pub(crate) fn is_from_removed_project(records: &Records, name: &str, version: u6
         && tombstones::read(records, Project::NAME, name).is_some_and(|it| version <= it.version)
 }
 
-/// Keeps a deleted project's name taken until its files are moved aside. A failure is reported as a
-/// warning without a level.
-fn set_aside(record: &mut RecordOf<Project>, view: &ReconcileView<'_>) -> ReconcilePlan {
+/// Keeps a deleted project's record, and so its name, until its files are moved aside. A failure is
+/// stored in `status.warning`. Unlike a budget warning, it has no `status.level`.
+fn plan_moving_files_aside(
+    record: &mut RecordOf<Project>,
+    view: &ReconcileView<'_>,
+) -> ReconcilePlan {
     if record.status.level.is_some() {
         record.status = BudgetStatus::default();
     }
 
-    let hold_plan = ReconcilePlan { blocks_deletion: true, ..ReconcilePlan::default() };
+    let block_deletion_plan = ReconcilePlan { blocks_deletion: true, ..ReconcilePlan::default() };
     match SET_ASIDE_TASK.result(view, SET_ASIDE_TASK.description) {
         Some(Ok(())) => ReconcilePlan::default(),
         Some(Err(reason)) => {
             record.status.warning =
                 Some(truncate_for_record(&format!("cannot {SET_ASIDE_TASK}: {reason}")));
-            ReconcilePlan { wake_at: Some(view.now.plus(SET_ASIDE_RETRY_MS)), ..hold_plan }
+            ReconcilePlan {
+                wake_at: Some(view.now.plus(SET_ASIDE_RETRY_MS)),
+                ..block_deletion_plan
+            }
         }
         None => {
             let ownership = StoreOwnership::from_records(view.records());
@@ -149,14 +157,14 @@ fn set_aside(record: &mut RecordOf<Project>, view: &ReconcileView<'_>) -> Reconc
                 RemovedProjectFiles { ownership, ..RemovedProjectFiles::from_record(record) };
             ReconcilePlan {
                 tasks: vec![SET_ASIDE_TASK.task(SET_ASIDE_TASK.description, &files)],
-                ..hold_plan
+                ..block_deletion_plan
             }
         }
     }
 }
 
-/// Checks that nothing refers to the project, so that a later one with the same name inherits
-/// nothing. Archived records are checked outside the decision core.
+/// Checks that nothing refers to the project, so that a later project with the same name inherits
+/// nothing. This covers only the records in Raft; archived records are checked elsewhere.
 fn check_empty(records: &Records, name: &str) -> Result<(), Rejection> {
     if name == DEFAULT_PROJECT {
         return Err(Rejection::Conflict("the default project cannot be removed".into()));
@@ -233,7 +241,7 @@ impl Kind for Project {
     fn row(record: &RecordOf<Self>) -> ListRow {
         let values = [json!(record.spec.description)].into_iter();
         let values = values.chain(record.status.level.map(|level| json!(level)));
-        resident_row::<Self>(
+        never_archived_row::<Self>(
             record,
             record.status.warning.as_deref().unwrap_or("created"),
             values.collect(),
@@ -242,7 +250,7 @@ impl Kind for Project {
 
     fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
         if record.desired_state == DesiredState::Deleted {
-            return set_aside(record, view);
+            return plan_moving_files_aside(record, view);
         }
 
         let budget = record.spec.budget;

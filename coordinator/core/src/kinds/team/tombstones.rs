@@ -39,6 +39,7 @@ pub(crate) fn names(records: &Records, kind: &str) -> Vec<String> {
 }
 
 pub(super) fn write(draft: &mut DecisionBuilder, kind: &str, name: &str, now: Millis) {
+    // `version` is not serialized. `read` takes it from the stored entry.
     draft.put(key(kind, name), &Tombstone { removed_ms: now.0, version: 0 });
 }
 

@@ -6,7 +6,7 @@ use api::caller::Role;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{project, read_all, resident_row};
+use super::{never_archived_row, project, read_all};
 use crate::decision::Rejection;
 use crate::kinds::{Kind, KindHooks, ListRow, ReconcileView, RecordOf, team};
 use crate::records::Records;
@@ -120,7 +120,7 @@ impl Kind for User {
     }
 
     fn row(user: &RecordOf<Self>) -> ListRow {
-        resident_row::<Self>(
+        never_archived_row::<Self>(
             user,
             &user.spec.summary(),
             vec![json!(user.spec.title), json!(user.spec.subject)],

@@ -1,5 +1,5 @@
-//! The allowlist of webhook destinations in strict mode. A host name can resolve to anything, so
-//! the decision is based on its IP addresses.
+//! The allowlist of webhook destinations, which applies after `cluster roles on --strict`. A host
+//! name could point to an internal address, so its resolved IP addresses are checked too.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -95,6 +95,7 @@ fn is_public(address: IpAddr) -> bool {
     };
     match address.to_canonical() {
         IpAddr::V4(_) => !is_in(&PRIVATE_NETWORKS),
+        // `2000::/3` is the global unicast range.
         IpAddr::V6(_) => is_in(&["2000::/3"]) && !is_in(&TUNNEL_NETWORKS),
     }
 }
@@ -128,6 +129,7 @@ pub(crate) fn check_host(records: &Records, host: &str) -> Result<(), String> {
                 (HostPattern::Name(name), HostPattern::Name(_)) => rule.matches_name(name),
                 (HostPattern::Name(_), HostPattern::Network(..)) => true,
                 (HostPattern::Network(address, _), _) => {
+                    // Only the rule `*` matches the empty name.
                     rule.contains_address((*address).into())
                         || (rule.matches_name("") && is_public((*address).into()))
                 }

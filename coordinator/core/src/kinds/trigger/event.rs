@@ -1,5 +1,5 @@
-//! Events queued for a trigger. Each is a separate record, so that queuing one adds little to the
-//! transaction that caused it.
+//! Events queued for a trigger. Each event is a separate record, so the transaction that causes it
+//! writes only that small record instead of the whole queue.
 
 use api::ids::Name;
 use api::records::{DesiredState, Phase};
@@ -63,6 +63,7 @@ impl TriggerEvent {
 
     /// Returns the keys of a trigger's queued events, oldest first.
     pub(crate) fn queued_keys<'a>(records: &'a Records, trigger: &str) -> Vec<&'a RecordKey> {
+        // Sequence numbers are zero-padded, so the prefix `.0` excludes the dropped-event counter.
         records
             .list_live(Self::NAME, &format!("{trigger}.0"))
             .map(|(key, _)| key)
@@ -98,6 +99,7 @@ impl Kind for TriggerEvent {
         _view: &ReconcileView<'_>,
     ) -> Result<(), Rejection> {
         let rejection = || Rejection::Invalid("only a trigger can create an event".into());
+        // An event must have a parent, which is its trigger.
         event.parent.as_ref().map(drop).ok_or_else(rejection)
     }
 

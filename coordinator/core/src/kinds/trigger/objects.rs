@@ -141,8 +141,8 @@ pub(super) fn listing_folder(trigger: &RecordOf<Trigger>) -> String {
     format!("triggers/{}-{}", trigger.id, trigger.created_ms)
 }
 
-/// Scans for new objects, unless their events would only queue up. Objects that arrive during a run
-/// thus share the next run.
+/// Scans for new objects. No scan runs while the trigger could not handle new events anyway, so
+/// objects that arrive during a run are batched into the next run.
 pub(super) fn scan_for_new_objects(
     trigger: &mut RecordOf<Trigger>,
     view: &ReconcileView<'_>,
@@ -158,16 +158,16 @@ pub(super) fn scan_for_new_objects(
         matches!(spec.target, TriggerTarget::Start { overlap: OverlapPolicy::Wait, .. })
             && !status.runs.can_start(OverlapPolicy::Wait);
     let is_busy = spec.paused || would_wait || status.queued_events > 0;
-    // Any action causes another reconcile. Waiting for it keeps a rejection from being attributed
-    // to the wrong action.
+    // The first scan runs even if the trigger is busy. If the plan already has an action, leave the
+    // scan to the reconcile that follows it, so that a rejection is not blamed on the wrong action.
     if is_busy && status.seen_list_key.is_some() || !plan.actions.is_empty() {
         return;
     }
 
-    let mut wake_at =
+    let mut schedule_wakeup =
         |time: u64| plan.wake_at = plan.wake_at.into_iter().chain([Millis(time)]).min();
     if now < status.next_scan_ms {
-        return wake_at(status.next_scan_ms);
+        return schedule_wakeup(status.next_scan_ms);
     }
 
     let listing_key = status.seen_list_key.clone();
@@ -181,12 +181,13 @@ pub(super) fn scan_for_new_objects(
             status.scan_error =
                 Some(truncate_for_record(&format!("cannot look for new objects: {error}")));
             status.next_scan_ms = now + objects.scan_interval.as_millis();
-            wake_at(status.next_scan_ms);
+            schedule_wakeup(status.next_scan_ms);
         }
-        // The task result holds the next scan time, so a scan that finds nothing commits nothing.
+        // Nothing changed. Keep the finished task, which holds the next scan time, instead of
+        // writing that time to the status. An empty scan then needs no Raft commit.
         Ok(ScanResult { listing_key: None, next_scan_ms, .. }) => {
             status.scan_error = None;
-            wake_at(next_scan_ms);
+            schedule_wakeup(next_scan_ms);
             plan.tasks.extend((now < next_scan_ms).then_some(task));
         }
         Ok(ScanResult { listing_key, events, next_scan_ms }) => {

@@ -23,8 +23,8 @@ use crate::transaction::RecordKey;
 pub static DELIVER_TASK: TaskType<WebhookDelivery, ()> = TaskType::light("call a webhook");
 /// The environment variable that gives a command its event's fields as JSON.
 const EVENT_VARIABLE: &str = "CLUSTER_EVENT";
-/// How many of the oldest events are attempted. This bounds the requests to a receiver that is
-/// down.
+/// Only this many of the oldest events are attempted. This limits the requests sent to a webhook
+/// that is down.
 const MAX_CANDIDATE_EVENTS: usize = 20;
 /// The delay after a failed attempt starts at the minimum and doubles up to the maximum.
 const MIN_BACKOFF_MS: u64 = 1_000;
@@ -33,7 +33,8 @@ const MAX_BACKOFF_MS: u64 = 600_000;
 const MAX_ATTEMPTS: u32 = 150;
 /// How many abandoned events the status keeps.
 const MAX_RECORDED_FAILURES: usize = 10;
-/// Bounds the loops that the leader cannot see, such as a run that writes the objects for which its trigger waits.
+/// Limits trigger loops that the leader cannot detect, such as a run that writes objects that its
+/// own trigger watches.
 const MAX_RUNS_PER_HOUR: u32 = 1_000;
 const HOUR_MS: u64 = 3_600_000;
 
@@ -70,7 +71,8 @@ pub(super) fn process_next_event(
     let now = view.now.0;
     let queued_keys = TriggerEvent::queued_keys(view.records(), id);
     let candidates = &queued_keys[..queued_keys.len().min(MAX_CANDIDATE_EVENTS)];
-    // An event that a user has deleted stays while the archive cannot be read. Deleting it again would not remove it.
+    // Ignore events that are marked as deleted. Their removal is delayed while the record archive
+    // is unreadable, and deleting them again would not help.
     let read_event = |key: &RecordKey| {
         let event = view.get::<RecordOf<TriggerEvent>>(&key.kind, &key.id);
         event.filter(|event| event.desired_state == DesiredState::Running)
@@ -78,10 +80,10 @@ pub(super) fn process_next_event(
 
     status.queued_events = queued_keys.len();
     status.retries.retain(|id, _| candidates.iter().any(|key| key.id == *id));
-    let lost_counter_key = TriggerEvent::key(id, TriggerEvent::DROPPED_NUMBER);
-    if let Some(lost_counter) = read_event(&lost_counter_key) {
-        status.dropped_events += lost_counter.spec.dropped_count.unwrap_or_default();
-        plan.actions.push(ChildAction::Delete(lost_counter_key));
+    let dropped_counter_key = TriggerEvent::key(id, TriggerEvent::DROPPED_NUMBER);
+    if let Some(dropped_counter) = read_event(&dropped_counter_key) {
+        status.dropped_events += dropped_counter.spec.dropped_count.unwrap_or_default();
+        plan.actions.push(ChildAction::Delete(dropped_counter_key));
     }
 
     if spec.paused {
@@ -118,6 +120,7 @@ pub(super) fn process_next_event(
                 queue.status.runs.started_count += 1;
                 queue.remove(key);
             }
+            // A delivery error is not permanent (`false`), so the event is retried.
             Some(Err(error)) => queue.record_failure(&event, &error, false),
             None => {
                 let hash = blake3::hash(format!("{created_ms} {}", event.id).as_bytes());
@@ -135,7 +138,7 @@ pub(super) fn process_next_event(
                 queue.plan.tasks.push(DELIVER_TASK.task(task_name, &input));
             }
         },
-        TriggerTarget::Start { run, bindings: pass, overlap } => {
+        TriggerTarget::Start { run, bindings, overlap } => {
             let skip_count = match overlap {
                 OverlapPolicy::Skip if !queue.status.runs.can_start(*overlap) => candidates.len(),
                 OverlapPolicy::Replace => candidates.len().min(queued_keys.len() - 1),
@@ -166,9 +169,11 @@ pub(super) fn process_next_event(
             }
             let event_json = json!(fields).to_string();
             match (
-                starter::build_run(run, pass, &fields, EVENT_VARIABLE, event_json, view),
+                starter::build_run(run, bindings, &fields, EVENT_VARIABLE, event_json, view),
                 &view.rejection,
             ) {
+                // A run that cannot be built is a permanent failure (`true`). A rejection is
+                // retried.
                 (Err(error), _) => queue.record_failure(&event, &error, true),
                 (_, Some(error)) => queue.record_failure(&event, error, false),
                 (Ok(run), None) => {
@@ -199,16 +204,16 @@ impl EventQueue<'_> {
         self.status.queued_events -= 1;
     }
 
-    /// Schedules a retry of a failed event, or abandons it. `is_final` means that another attempt
-    /// would fail too.
-    fn record_failure(&mut self, event: &RecordOf<TriggerEvent>, error: &str, is_final: bool) {
+    /// Schedules a retry of a failed event, or abandons it. `is_permanent` means that another
+    /// attempt would fail too.
+    fn record_failure(&mut self, event: &RecordOf<TriggerEvent>, error: &str, is_permanent: bool) {
         let attempts = self.status.retries.get(&event.id).map_or(0, |it| it.attempts) + 1;
         let subject = event.spec.subject.clone();
         let time_ms = self.now;
         let mut failure =
             EventFailure { event: subject, attempts, reason: truncate_for_record(error), time_ms };
 
-        if !is_final && attempts < MAX_ATTEMPTS {
+        if !is_permanent && attempts < MAX_ATTEMPTS {
             failure.time_ms += (MIN_BACKOFF_MS << (attempts - 1).min(20)).min(MAX_BACKOFF_MS);
             self.status.retries.insert(event.id.clone(), failure);
             return;

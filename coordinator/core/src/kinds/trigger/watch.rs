@@ -18,12 +18,13 @@ use crate::transaction::RecordKey;
 /// Fields that identify a record, rather than describe what happened to it.
 const IDENTITY_FIELDS: [&str; 9] =
     ["kind", "id", "name", "user", "parent", "created", "experiment", "pipeline", "tags."];
-/// Fields that only serve the index.
+/// Fields that exist only for the search index.
 const INDEX_ONLY_FIELDS: [&str; 3] = ["text", "inputs", "outputs"];
 /// The prefix of event fields that hold a value from before the change.
 const PREVIOUS_PREFIX: &str = "previous.";
 const MAX_WATCHED_FIELDS: usize = 32;
-/// Beyond this size, an event gets only the fields that its trigger names and those without a dot.
+/// Beyond this size, an event omits nested fields (such as `metrics.loss`), unless its trigger
+/// watches or passes them.
 const MAX_EVENT_FIELDS_BYTES: usize = 16 << 10;
 
 /// The record changes that a trigger waits for.
@@ -135,7 +136,7 @@ impl CompiledWatch {
         let predicates = conditions.iter().map(FieldFilter::new).collect::<Result<_, _>>().ok()?;
 
         let passed_fields = match &trigger.spec.target {
-            TriggerTarget::Start { bindings: pass, .. } => Some(pass.values().cloned().collect()),
+            TriggerTarget::Start { bindings, .. } => Some(bindings.values().cloned().collect()),
             TriggerTarget::Webhook { .. } => None,
         };
         Some(Self { watch: watch.clone(), predicates, passed_fields })
@@ -145,8 +146,11 @@ impl CompiledWatch {
         self.watch.kinds.iter().any(|watched_kind| watched_kind == kind)
     }
 
-    /// Returns the event, still without a number, that a change causes for this trigger. A change
-    /// that a user requested does not count as caused by the triggers that led to the record.
+    /// Returns the event, still without a number, that a change causes for this trigger.
+    ///
+    /// The event's *chain* lists the triggers that led to the change. To prevent loops, a trigger
+    /// that starts runs ignores changes whose chain includes it. A change that a user requested has
+    /// an empty chain.
     pub(crate) fn event_for_change(
         &self,
         trigger: &str,

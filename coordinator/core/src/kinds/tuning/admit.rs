@@ -14,7 +14,8 @@ use crate::kinds::{Kind, ReconcileView, RecordOf};
 use crate::names;
 use crate::text::quoted;
 
-/// Maximum size of one trial's parameter names and values. A record holds up to 270 trials.
+/// Maximum size of one trial's parameter names and values. It is small because a single record
+/// holds up to 270 trials.
 const MAX_TRIAL_PARAMETER_BYTES: usize = 8 << 10;
 
 pub(super) fn admit(
@@ -42,7 +43,7 @@ pub(super) fn admit(
 /// Validates everything that does not depend on other records or on an algorithm's schema.
 ///
 /// # Errors
-/// A message that names the key.
+/// Returns an error that names the invalid setting.
 pub fn validate_spec(spec: &TuningSpec) -> Result<(), TuningSpecError> {
     let check_count = |key: &'static str, count: usize, max_count: usize| match (1..=max_count)
         .contains(&count)
@@ -131,7 +132,8 @@ fn json_len(text: &str) -> usize {
     serde_json::Value::from(text).to_string().len()
 }
 
-/// Validates the parents of a warm start, and records their best trial.
+/// Validates a warm start's parents (the earlier searches that it continues), and records their
+/// best trial.
 fn apply_warm_start(
     record: &mut RecordOf<Tuning>,
     view: &ReconcileView<'_>,
@@ -146,6 +148,7 @@ fn apply_warm_start(
         let parent: RecordOf<Tuning> =
             view.get(Tuning::NAME, id).ok_or_else(|| reject("it cannot be read".into()))?;
         let describe_goal = |search_spec: &TuningSpec| {
+            // `to_loss` negates an objective that is maximized.
             let verb = if search_spec.to_loss(1.0) > 0.0 { "minimizes" } else { "maximizes" };
             format!("{verb} {}", quoted(&search_spec.objective_name()))
         };

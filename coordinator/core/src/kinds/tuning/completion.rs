@@ -11,7 +11,8 @@ use crate::text::{format_count, format_name_list, quoted, truncate_for_record};
 
 /// If no trial has reported the objective, the search fails after this many have succeeded.
 const MAX_SUCCESSES_WITHOUT_OBJECTIVE: u32 = 3;
-/// Such a search also fails once this many of its first trials have ended in any way.
+/// If no trial has reported the objective, the search also fails once its first this many trials
+/// have ended, whatever their outcome.
 const MAX_TRIALS_WITHOUT_OBJECTIVE: u32 = 10;
 /// A search has converged if its best value improved by at most this fraction over the convergence
 /// window.
@@ -44,6 +45,7 @@ pub(super) fn apply_completion_criteria(
     let Some(stop_reason) = status.end_reason.as_ref().and_then(trial_stop_reason) else { return };
     for trial_index in 0..status.trials.len() {
         let trial = &mut status.trials[trial_index];
+        // An unfinished trial that has a reason is already being stopped.
         if trial.ended_ms.is_some() || !trial.reason.is_empty() {
             continue;
         }
@@ -57,6 +59,7 @@ pub(super) fn apply_completion_criteria(
     }
 }
 
+/// Returns the reason given to running trials when they are stopped, or `None` if they may finish.
 pub(super) fn trial_stop_reason(end_reason: &SearchEndReason) -> Option<&'static str> {
     match end_reason {
         SearchEndReason::Trials
@@ -78,11 +81,13 @@ fn immediate_end_reason(record: &RecordOf<Tuning>, now: Millis) -> Option<Search
         return Some(SearchEndReason::Stopped);
     }
 
-    // Crashing trials end first, so count only the trials before the earliest unfinished one.
+    // Crashing trials end sooner than healthy ones, so the ended trials are a biased sample. Count
+    // only those before the earliest unfinished trial.
     let unfinished_trials = status.trials.iter().filter(|trial| trial.ended_ms.is_none());
     let finished_prefix_len =
         unfinished_trials.map(|trial| trial.number - 1).min().unwrap_or(status.counts.created);
-    // The first trials of a grid share values, so their failures say nothing about the others.
+    // A grid's first trials share most parameter values, so one bad value can make them all fail
+    // while later trials would work.
     let has_enough_trials = finished_prefix_len >= MAX_TRIALS_WITHOUT_OBJECTIVE
         && spec.strategy != SearchStrategy::Grid;
     let has_enough_evidence = has_enough_trials
@@ -131,9 +136,9 @@ fn has_converged(spec: &TuningSpec, status: &TuningStatus) -> bool {
         .improvements
         .iter()
         .rfind(|(finished_at_improvement, _)| finished_at_improvement + window <= finished_count);
-    let endpoints =
+    let window_bounds =
         before_window.zip(status.improvements.last()).filter(|_| finished_count >= 2 * window);
-    endpoints.is_some_and(|((_, earlier_best), (_, current_best))| {
+    window_bounds.is_some_and(|((_, earlier_best), (_, current_best))| {
         (current_best - earlier_best).abs() <= CONVERGENCE_THRESHOLD * earlier_best.abs()
     })
 }

@@ -24,7 +24,8 @@ const MAX_IMPROVEMENTS: usize = 100;
 /// How many metric names are kept for the message about a missing objective.
 const MAX_OTHER_METRICS: usize = 11;
 
-/// A request for a metric's last point. A run's record may lack values logged in its last seconds.
+/// A request for a metric's last point. The run's record is not enough, because it may lack values
+/// logged in the run's final seconds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ObjectiveRequest {
     /// A run that has ended.
@@ -63,7 +64,8 @@ pub(super) fn update_trials(
         let key = trial.run.as_ref().map(RecordKey::from);
         let needs_update =
             |key| view.changed_children().any(|it| it == key) || is_task_started(view, &task_name);
-        // A new leader knows nothing of a run that was deleted.
+        // A run deleted before this leader took over is not among the changed children, so check
+        // that it still exists.
         let exists = |key: &RecordKey| view.records().get_live(&key.kind, &key.id).is_some();
         if key.as_ref().is_some_and(|key| !needs_update(key) && exists(key)) {
             continue;
@@ -118,8 +120,8 @@ fn last_reported_value(
     Workload { spec, status: run, .. }: &Workload<WorkloadSpec>,
     metric: &str,
 ) -> Option<f64> {
-    // Only the metrics saved with a job's model are certain to be final: a failing leader loses the
-    // most recent others.
+    // A job that hit a limit without saving a model has no reliable last value. Only metrics saved
+    // with a model are certain to be final; other recent values are lost if the leader fails.
     if matches!(spec, WorkloadSpec::Job(_)) && run.exceeded_limit.is_some() && run.model.is_none() {
         return None;
     }

@@ -1,5 +1,5 @@
-//! Moves a search's finished trials into separate page records, because the search record is
-//! rewritten in full on every change.
+//! Moves a hyperparameter search's finished trials into separate page records. This keeps the
+//! search's own record small, which matters because it is rewritten in full on every change.
 
 use api::ids::Name;
 use api::protocol::command::ApplyRequest;

@@ -34,11 +34,12 @@ pub(super) fn propose_next_trial(
     let spec = &record.spec;
     let counts = record.status.counts;
     let is_adaptive = spec.strategy.sampling_method() == SamplingMethod::Bayesian;
-    // Which trials have ended depends on timing. For reproducibility, a seeded proposal uses
-    // exactly the trials up to this number.
-    let horizon = (is_adaptive && spec.seed.is_some())
+    // Which trials have ended depends on timing. To be reproducible, a seeded search waits for all
+    // trials up to this number and ignores the results of later trials.
+    let last_usable_trial = (is_adaptive && spec.seed.is_some())
         .then(|| (counts.created + 1).saturating_sub(spec.parallel));
-    let blocks_proposal = |trial: &Trial| trial.ended_ms.is_none() && Some(trial.number) <= horizon;
+    let blocks_proposal =
+        |trial: &Trial| trial.ended_ms.is_none() && Some(trial.number) <= last_usable_trial;
     let can_start_trial =
         counts.running_count() < spec.parallel && !record.status.trials.iter().any(blocks_proposal);
     if is_adaptive && !can_start_trial {
@@ -55,7 +56,7 @@ pub(super) fn propose_next_trial(
             PROPOSE_TASK.task(
                 &task_name,
                 &ProposalRequest {
-                    search: build_search_history(record, view, batch_start, horizon),
+                    search: build_search_history(record, view, batch_start, last_usable_trial),
                     count,
                 },
             )
@@ -92,12 +93,12 @@ pub(super) fn propose_next_trial(
 }
 
 /// Builds the sampler's history from the warm start and this search's first `trial_count` trials.
-/// Trials after `horizon` count as running.
+/// Trials after `last_usable_trial` count as running.
 fn build_search_history(
     record: &mut RecordOf<Tuning>,
     view: &ReconcileView<'_>,
     trial_count: u32,
-    horizon: Option<u32>,
+    last_usable_trial: Option<u32>,
 ) -> SearchState {
     let mut trials = warm_start_trials(record, view);
     let spec = &record.spec;
@@ -105,8 +106,8 @@ fn build_search_history(
         page::read_all_trials(record, view).iter().filter(|trial| trial.number <= trial_count)
     {
         let sampler_trial = trial.to_sampler_trial(spec);
-        let is_after_horizon = horizon.is_some_and(|last| trial.number > last);
-        let outcome = if is_after_horizon { TrialOutcome::Pending } else { sampler_trial.outcome };
+        let is_too_recent = last_usable_trial.is_some_and(|last| trial.number > last);
+        let outcome = if is_too_recent { TrialOutcome::Pending } else { sampler_trial.outcome };
         trials.push(space::SampledTrial { outcome, ..sampler_trial });
     }
 
@@ -119,14 +120,14 @@ fn build_search_history(
     }
 }
 
-/// Returns, for each parent definition, the index of the new search's definition that learns from
-/// it.
+/// Maps each job definition of `parent` (an earlier search, used for a warm start) to the index of
+/// the matching definition in `new_spec`.
 pub(super) fn match_definitions(parent: &TuningSpec, new_spec: &TuningSpec) -> Vec<Option<usize>> {
-    let is_single = parent.definitions.len() == 1 && new_spec.definitions.len() == 1;
+    let both_have_one_definition = parent.definitions.len() == 1 && new_spec.definitions.len() == 1;
     let find_match = |parent_definition: &super::TrialDefinition| {
         new_spec.definitions.iter().position(|definition| {
             let is_shared = |name| parent_definition.space.ranges().contains_key(name);
-            (is_single || definition.name == parent_definition.name)
+            (both_have_one_definition || definition.name == parent_definition.name)
                 && definition.space.ranges().keys().any(is_shared)
         })
     };
@@ -151,7 +152,8 @@ fn warm_start_trials(
         let matched_definitions = match_definitions(&parent.spec, spec);
         let fixed_parameters =
             Vec::from_iter(parent.spec.definitions.iter().map(template::fixed_parameters));
-        // A trial that was stopped before it had a value, or only because its search ended, says nothing about its point.
+        // Skip trials that were stopped before reporting a value, or only because their search
+        // ended. They say nothing about their hyperparameters.
         let search_stop_reason =
             parent.status.end_reason.as_ref().and_then(completion::trial_stop_reason);
         let is_informative = |trial: &Trial| {

@@ -85,6 +85,7 @@ impl TuningSpec {
         let tier = |trial: &Trial| {
             (trial.value().is_none(), trial.value().is_some() && trial.was_stopped_early)
         };
+        // Adding 0.0 turns -0.0 into 0.0, which `total_cmp` would otherwise order differently.
         let loss = |trial: &Trial| trial.value().map_or(0.0, |value| self.to_loss(value) + 0.0);
         let by_tier = tier(left).cmp(&tier(right));
         by_tier.then(loss(left).total_cmp(&loss(right))).then(left.number.cmp(&right.number))
@@ -125,11 +126,12 @@ pub struct TrialDefinition {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TrialTemplate {
-    /// A job, whose hyperparameters or keys such as `batch.global` are set, or a command with `{name}` in its arguments
-    /// or variables. Its name is replaced.
+    /// A job or a command (a user program). In a job, each trial sets hyperparameters or keys such
+    /// as `batch.global`. In a command, it fills in `{name}` in the arguments and variables. Each
+    /// trial gets its own name.
     Workload(Box<WorkloadSpec>),
-    /// A `CreateTrainingJob`, whose `HyperParameters` are set. `-001-` and eight digits are added to its
-    /// `TrainingJobName`.
+    /// A `CreateTrainingJob` request. Each trial sets its `HyperParameters`, and appends the trial
+    /// number and an eight-digit hash to its `TrainingJobName`.
     Request(SageMakerRequest),
 }
 
@@ -161,7 +163,7 @@ impl SearchStrategy {
     }
 }
 
-/// Hyperband's resource: how often a trial has reported the objective, which is usually once per epoch.
+/// Hyperband's resource: how many times a trial has reported the objective, usually once per epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HyperbandResource {
@@ -198,8 +200,8 @@ pub struct CompletionCriteria {
 pub struct WarmStart {
     /// The ids of the earlier searches, which must have ended.
     pub parents: Vec<String>,
-    /// Whether the parents used different data or code, so that their results only guide the
-    /// search. Otherwise they count as its own.
+    /// Whether the earlier searches used different data or code, so that their results only guide
+    /// the sampler. Otherwise their trials count as results of this search.
     #[serde(default)]
     pub is_transfer: bool,
 }

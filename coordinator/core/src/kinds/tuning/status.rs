@@ -43,10 +43,10 @@ pub struct TuningStatus {
     pub decided_ms: Option<u64>,
     /// When the search ended.
     pub ended_ms: Option<u64>,
-    /// Each new best value, with the number of trials that had ended then.
+    /// One entry per improvement: (the number of trials that had ended, the new best value).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub improvements: Vec<(u32, f64)>,
-    /// The metric names that trials reported, kept until one reports the objective.
+    /// The metric names that trials reported. Cleared once a trial reports the objective.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_metrics: Vec<String>,
     /// Recent trials' losses for early stopping, keyed by how many times they had reported the
@@ -155,8 +155,8 @@ pub struct Trial {
     /// When the trial ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
-    /// Whether the search, a rule or a user stopped the trial early. Reaching its own limit does
-    /// not count.
+    /// Whether the search, an early stopping rule or a user stopped the trial. False for a trial
+    /// that stopped at its own time or resource limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "is_cut_short")]
     pub was_stopped_early: bool,

@@ -1,8 +1,8 @@
 //! Early stopping of trials. Trials are compared at the n-th objective value that each reports.
 //!
 //! Hyperband is asynchronous successive halving (Li et al., 2020), in the variant that stops trials
-//! and never pauses them. So it works for any program, and does not disturb a learning rate
-//! schedule.
+//! and never pauses them. Programs therefore need no support for resuming, and their learning rate
+//! schedules run uninterrupted. A *rung* is a report count at which trials are compared.
 
 use api::display::format_metric;
 use api::records::{JobStatus, Phase};
@@ -29,7 +29,7 @@ fn rungs(spec: &TuningSpec) -> impl Iterator<Item = u64> {
 }
 
 /// Returns the points at which a running trial must report its objective to the search.
-pub(super) fn report_points(spec: &TuningSpec, objective: &str) -> Option<MilestoneSchedule> {
+pub(super) fn report_schedule(spec: &TuningSpec, objective: &str) -> Option<MilestoneSchedule> {
     if spec.strategy == SearchStrategy::Hyperband {
         let past_max_resource = spec.resource.max.map(|max| max.saturating_add(1));
         return Some(MilestoneSchedule {
@@ -100,7 +100,8 @@ fn apply_median_rule(
 ) -> Option<String> {
     let mut means =
         status.rungs.get(&report.count).filter(|means| means.len() >= MIN_MEDIAN_TRIALS)?.clone();
-    // If no earlier trial went further, this one has probably finished and is saving its model.
+    // If no earlier trial reported more values, this trial has probably finished training and is
+    // saving its model, so let it finish.
     status.rungs.keys().next_back().filter(|last| **last > report.count)?;
 
     means.sort_by(f64::total_cmp);
@@ -111,6 +112,7 @@ fn apply_median_rule(
         return Some(format!("the objective is not finite {count_suffix}"));
     };
 
+    // `to_loss` is its own inverse, so this converts back to objective values.
     let [best_label, median_label] = [best, median].map(|loss| format_metric(spec.to_loss(loss)));
     (best > median)
         .then(|| format!("{best_label} is worse than the median {median_label} {count_suffix}"))

@@ -35,8 +35,8 @@ pub(super) fn trial_hash(id: &str, created_ms: u64, number: u32) -> u32 {
     u32::from_be_bytes([a, b, c, d])
 }
 
-/// Returns the name of a trial's run. Each trial has its own, so that a model name never moves to a
-/// worse trial.
+/// Returns a unique name for a trial's run. Models are named after their runs, so with a shared
+/// name, a worse trial's model could become the newest version.
 pub(super) fn trial_run_name(
     record: &RecordOf<Tuning>,
     definition_index: usize,
@@ -90,7 +90,7 @@ pub(super) fn submit_next_trial(
         match view.rejection.clone().map_or(prepared_child, Err) {
             Ok(mut child) => {
                 if let (ChildSpec::Workload(run), Some(report_points)) =
-                    (&mut child, stopping::report_points(spec, &definition.objective))
+                    (&mut child, stopping::report_schedule(spec, &definition.objective))
                 {
                     run.set_milestones(report_points);
                 }
@@ -181,10 +181,10 @@ pub fn is_job_key(parameter: &str) -> bool {
 /// Fails if a key does not exist, or the resulting job is invalid.
 pub fn job_with_parameters(
     template: &JobSpec,
-    point: &ParameterValues,
+    parameter_values: &ParameterValues,
 ) -> Result<JobSpec, TrialJobError> {
     let mut job = json!(template);
-    for (name, text) in point {
+    for (name, text) in parameter_values {
         let path = if is_job_key(name) { name.clone() } else { format!("hyperparameters.{name}") };
         let mut slot = &mut job;
         for key in path.split('.') {
@@ -212,13 +212,17 @@ pub fn job_with_parameters(
     Ok(job)
 }
 
-fn command_with_parameters(template: &CommandSpec, point: &ParameterValues) -> CommandSpec {
+fn command_with_parameters(
+    template: &CommandSpec,
+    parameter_values: &ParameterValues,
+) -> CommandSpec {
     let mut command = template.clone();
     let hyperparameter_values = command.hyperparameters.iter_mut().flat_map(BTreeMap::values_mut);
     for text in
         command.argv.iter_mut().chain(command.environment.values_mut()).chain(hyperparameter_values)
     {
-        *text = substitute_placeholders(text, |name| point.get(name).map(String::as_str));
+        *text =
+            substitute_placeholders(text, |name| parameter_values.get(name).map(String::as_str));
     }
     command
 }
@@ -249,6 +253,7 @@ pub fn sample_values(range: &ParameterRange) -> Vec<String> {
             (0..count).map(|index| range.nth(index)).collect()
         }
         (_, Some(count)) => [0, 1, count - 1].map(|index| range.nth(index)).into(),
+        // Both ends of a continuous range, and a point in between.
         (_, None) => [0.0, 0.37, 1.0].map(|position| range.value_at(position)).into(),
     }
 }
@@ -267,7 +272,7 @@ pub(super) fn validate_template(definition: &TrialDefinition) -> Result<(), Stri
     };
 
     if let Some(title) = spec.clone().take_experiment() {
-        experiment::check_title(&title).map_err(|refusal| refusal.to_string())?;
+        experiment::check_title(&title).map_err(|rejection| rejection.to_string())?;
     }
     match spec {
         WorkloadSpec::Job(job) => ranges.iter().try_for_each(|(name, range)| {
@@ -289,7 +294,8 @@ fn check_command(command: &CommandSpec, names: &[&str]) -> Result<(), String> {
     let hyperparameter_values = command.hyperparameters.iter().flat_map(BTreeMap::values);
     for text in command.argv.iter().chain(command.environment.values()).chain(hyperparameter_values)
     {
-        // Only a whole value is checked for unknown names. Other braces may belong to the program.
+        // Report an unknown placeholder only if it is the entire value. Braces within a longer
+        // value may be meant for the program.
         let value = text.split_once('=').filter(|(key, _)| !key.contains(' '));
         let value = value.map_or(text.as_str(), |(_, value)| value);
         let placeholder = value.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));

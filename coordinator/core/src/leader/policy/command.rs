@@ -73,8 +73,8 @@ pub(super) fn build_assignment(
     let origin = api::provenance::Origin { git: None, ..spec.origin.clone() };
     let parent = workload.parent.as_ref().map(|parent| parent.id.clone());
     // A pipeline step writes to `OUTPUTS/RUN/STEP`. Extract the `OUTPUTS` root.
-    let outputs = spec.outputs.first().zip(parent.as_ref()).and_then(|(output, run)| {
-        output.uri.rsplit_once(&format!("/{run}/")).map(|(outputs, _)| outputs.to_owned())
+    let outputs_root = spec.outputs.first().zip(parent.as_ref()).and_then(|(output, run)| {
+        output.uri.rsplit_once(&format!("/{run}/")).map(|(outputs_root, _)| outputs_root.to_owned())
     });
 
     Assignment::Command(CommandAssignment {
@@ -104,7 +104,7 @@ pub(super) fn build_assignment(
         watch: spec.metric_watch(),
         folder_isolation: spec.folder_isolation,
         parent,
-        outputs,
+        outputs: outputs_root,
         world_size: workload.gang().len() as u32,
         restore: workload.status.checkpoint.clone(),
         secret: None,
@@ -146,16 +146,16 @@ impl Leader {
         spec: &CommandSpec,
     ) {
         let now = self.now;
-        let is_saving = self.workers.is_saving(&command.id);
+        let is_saving = self.workers.is_uploading(&command.id);
         let mut presence = self.locate_tasks(command, now);
         let is_inherited =
             self.gangs.get(&command.id).is_some_and(|gang| !gang.is_placed_by_this_leader());
         if is_inherited && command.phase() == Phase::Starting {
-            // The previous leader's start orders may have been lost, and completed processes are
-            // recorded, so treat missing ones as unstarted. The exception is a slot that was given
-            // to another workload: that leader knew the process was lost.
+            // The previous leader's start orders may have been lost. A completed process would be
+            // in the record, so a missing process is assumed not to have started. If its slot was
+            // given to another workload, however, the previous leader must have seen it die.
             let is_still_available =
-                |placement: &mut Placement| self.is_still_free(command, placement);
+                |placement: &mut Placement| self.placement_still_fits(command, placement);
             presence.unstarted.extend(presence.missing.extract_if(.., is_still_available));
         }
 
@@ -191,7 +191,8 @@ impl Leader {
                 if let Some(relocation) = relocation {
                     return self.requeue_elsewhere(draft, command, &relocation);
                 }
-                // A command that will restart waits for the upload in the queue instead.
+                // A command that will fail first waits for its files to be uploaded. A command that
+                // will restart is requeued now, and waits for the upload there.
                 if is_saving && !outcome.should_restart {
                     return draft.explain_wait(
                         &command.id,
@@ -286,9 +287,9 @@ impl Leader {
         let now = self.now;
         if running_count > 0 {
             let Some(gang) = self.gangs.get_mut(&command.id) else { return };
-            let started_at = *gang.ending_since.get_or_insert(now);
+            let stop_started_at = *gang.awaiting_exit_since.get_or_insert(now);
             gang.must_be_killed |=
-                !outcome.should_restart && now.since(started_at) >= EXIT_GRACE_MS;
+                !outcome.should_restart && now.since(stop_started_at) >= EXIT_GRACE_MS;
             // A rank that is waiting for its next process group never exits on its own.
             gang.must_be_killed |= gang.has_waiting_rank();
             self.send_stop_with_reason(draft, command, description);
@@ -305,8 +306,8 @@ impl Leader {
         let was_killed =
             |it: &GenerationFailure| matches!(it.cause, ExitCause::Signal { signal: 9, .. });
         let (phase, mut reason) = match (outcome.should_restart, outcome.failure_count) {
-            // Saved files count as progress, so the command keeps restarting despite the early
-            // kills.
+            // The command keeps being killed early, but it saves files in between, which counts as
+            // progress. So it still restarts, with a hint about memory.
             (true, _)
                 if early_failures > EARLY_KILL_RETRIES
                     && outcome.cause.as_ref().is_some_and(was_killed) =>

@@ -69,11 +69,11 @@ impl Scheduler {
         self.project_quotas.values().any(|limits| !limits.quota.is_empty())
     }
 
-    /// Returns whether the quota is a hard limit for this running workload and its project exceeds
-    /// it.
+    /// Returns whether the workload's project is over its quota, and the workload may not borrow
+    /// beyond it.
     pub(in crate::leader) fn exceeds_quota(&self, workload: &Workload) -> bool {
         let quota = self.quota(workload.project());
-        let limited_usage = || self.usage().usage_against_limit(workload, quota);
+        let limited_usage = || self.usage().usage_against_quota(workload, quota);
         !quota.is_empty()
             && limited_usage()
                 .is_some_and(|used| used.count_fitting(quota, ResourceAmount::default()) == 0)
@@ -94,7 +94,7 @@ impl Scheduler {
 
         // A failed update may always be rolled back.
         let is_rollback = matches!(spec, WorkloadSpec::Replicas(it) if endpoint.gang().iter().any(|placement| it.matches_placement(placement)));
-        let Some(used) = self.usage().usage_against_limit(endpoint, quota).filter(|_| !is_rollback)
+        let Some(used) = self.usage().usage_against_quota(endpoint, quota).filter(|_| !is_rollback)
         else {
             return Ok(());
         };
@@ -103,6 +103,7 @@ impl Scheduler {
         let fitting_replicas = updated_endpoint
             .demand_per_task()
             .count_fitting(quota, used - endpoint.resource_usage());
+        // Also allow replicas that do not grow in any resource that the quota limits.
         if fitting_replicas >= replicas
             || growth_per_replica.count_fitting(quota, ResourceAmount::from_quota(quota)) > 0
         {
@@ -134,7 +135,7 @@ impl Scheduler {
         let workload = workload_from_spec(spec, model);
         let demand = workload.min_demand();
         let priority = workload.priority();
-        let has_priority = workload.queueing().is_some();
+        let has_priority = workload.queue_options().is_some();
         let (violation, limit, flag) = match quota {
             Quota { gpus: Some(gpus), .. } if demand.gpus > u64::from(gpus) => {
                 let violation = format!("needs {}", format_count(demand.gpus, "GPU"));

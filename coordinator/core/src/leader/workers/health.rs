@@ -1,13 +1,13 @@
 //! Runs health checks on suspect hosts, which get no new tasks until they pass. Their running tasks
 //! continue.
 //!
-//! A single dead rank says nothing about its host, and is replaced there at once. A host is checked
-//! when its worker returns after being lost, when ranks repeatedly die on it in ways that programs
-//! do not cause themselves, or when the worker reports that its last check failed. This state is
-//! not persisted: the worker remembers a failed check and reports it to the next leader.
+//! A single dead rank is no evidence against its host, and is restarted there at once. A host is
+//! checked when its worker returns after being lost, when ranks repeatedly die on it of causes such
+//! as signals or device errors, or when the worker reports that its last check failed. This state
+//! is not persisted: the worker remembers a failed check and reports it to the next leader.
 //!
-//! A host also gets no new tasks while it is cordoned (`cordon.rs`), and is checked when its cordon
-//! expires.
+//! A host also gets no new tasks while it is cordoned (temporarily excluded after repeated setup
+//! failures, see `cordon.rs`). It is checked when the cordon expires.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ const CHECK_RESPONSE_TIMEOUT_MS: u64 = 15_000;
 const INITIAL_BACKOFF_MS: u64 = 2_000;
 /// Upper bound on the backoff, so that a repaired host gets tasks again within this time.
 const MAX_BACKOFF_MS: u64 = 60_000;
-/// Limit on the jobs whose history mentions one check.
+/// Maximum number of jobs that are notified about a check.
 const MAX_NOTIFIED_JOBS: usize = 16;
 /// Prefixes of the accelerator driver errors that appear in a rank's error message.
 const DEVICE_ERROR_PREFIXES: [&str; 3] = ["CUDA_ERROR_", "CUBLAS_STATUS_", "CUDNN_STATUS_"];
@@ -57,7 +57,7 @@ pub(in crate::leader) struct HostHealth {
 struct PendingCheck {
     /// Why the host is checked.
     reason: String,
-    /// Jobs whose history mentions the check.
+    /// The jobs to notify about the check.
     jobs: BTreeSet<Name>,
     /// When the check was requested, or `None` if no request is outstanding in this session.
     requested_at: Option<Millis>,
@@ -119,6 +119,7 @@ impl HostHealth {
     fn record_death(&mut self, now: Millis) -> bool {
         let is_recent = |time: Millis| now.since(time) < DEATHS_WINDOW_MS;
         self.deaths.retain(|death| is_recent(*death));
+        // Forget earlier passes after a whole window with neither a pass nor a death.
         self.recent_passes = self
             .recent_passes
             .filter(|(_, passed_at)| is_recent(*passed_at) || !self.deaths.is_empty());
@@ -165,6 +166,7 @@ impl PendingCheck {
     fn record_failure(&mut self, error: &str, now: Millis) {
         self.requested_at = None;
         self.last_error = Some(truncate_for_record(error));
+        // Cap the exponent so that the shift cannot overflow.
         let backoff_ms =
             (INITIAL_BACKOFF_MS << self.consecutive_failures.min(16)).min(MAX_BACKOFF_MS);
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
@@ -237,6 +239,7 @@ impl WorkerRegistry {
                 "{deaths} died there within {minutes} minutes, the last one of `{job}`: {exit_description}"
             );
             host.require_check(&reason, now);
+            // The dead rank may no longer be among the worker's tasks, so add its job explicitly.
             host.health.require_check(&reason, std::iter::once(job.clone()), now);
         }
     }
@@ -277,7 +280,9 @@ impl WorkerRegistry {
             None => {
                 check.requested_at = Some(now);
                 let reason = check.reason.clone();
+                // The request time doubles as the request id.
                 draft.send(session, CoordinatorMessage::Check { request: now.0, reason });
+                // Notify jobs only about the first attempt.
                 if check.consecutive_failures > 0 {
                     return None;
                 }
@@ -289,10 +294,10 @@ impl WorkerRegistry {
         }
     }
 
-    /// Returns whether `request` identifies the worker's outstanding health check.
-    pub(in crate::leader) fn awaits_check(&self, name: &Name, request: u64) -> bool {
+    /// Returns whether `request_id` identifies the worker's outstanding health check.
+    pub(in crate::leader) fn awaits_check(&self, name: &Name, request_id: u64) -> bool {
         let check = self.workers.get(name).and_then(|worker| worker.health.check.as_ref());
-        check.is_some_and(|check| check.requested_at == Some(Millis(request)))
+        check.is_some_and(|check| check.requested_at == Some(Millis(request_id)))
     }
 
     /// Applies the result of a health check. The host has passed if there are no failures.
@@ -329,10 +334,10 @@ impl WorkerRegistry {
         let backoff_seconds = check.next_attempt_at.since(now) / 1_000;
 
         // A repeated result is not added to the job histories again.
-        let is_new = check.last_error != previous_error;
+        let is_new_error = check.last_error != previous_error;
         let text = format!("the host of `{name}` failed its check: {}", truncate_for_record(error));
         draft.explain_inaction(format!("{text}; next check in {backoff_seconds} s"));
-        is_new.then(|| HealthNotice { jobs: check.jobs.clone(), text })
+        is_new_error.then(|| HealthNotice { jobs: check.jobs.clone(), text })
     }
 
     /// Finds an attached worker whose slots are unused because its host is being checked or is
@@ -344,6 +349,7 @@ impl WorkerRegistry {
             .workers
             .iter()
             .filter(|(_, worker)| is_attached(worker) && !worker.health.is_healthy());
+        // Prefer a host that is only being checked to one that has failed.
         let (name, Worker { health, .. }) =
             unhealthy.min_by_key(|(_, worker)| worker.health.has_failed())?;
 

@@ -1,9 +1,10 @@
-//! Tracks workers that are shutting down, draining or avoided. An avoided worker keeps its tasks
-//! but gets no new ones.
+//! Tracks workers that are shutting down, draining or avoided. An avoided worker
+//! (`LeaveScope::Cordon`) keeps its tasks but gets no new ones.
 //!
-//! A worker's own notice is not persisted, because the worker repeats it in each session. A user's
-//! request is persisted until the worker confirms it, and is resent on reconnect, so that it
-//! survives both a broken session and a leader change.
+//! A worker announces these states in a leave notice. The notice is not persisted, because the
+//! worker repeats it in each session. A user's drain or undrain request is persisted until the
+//! worker confirms it, and is resent on reconnect. It therefore survives both a broken session and
+//! a leader change.
 
 use api::ids::Name;
 use api::protocol::session::{CoordinatorMessage, LeaveScope};
@@ -54,11 +55,11 @@ impl DrainRequest {
     }
 
     fn to_record(self, incarnation: u64) -> DrainRecord {
-        let (drains, until_ms) = match self {
+        let (should_drain, until_ms) = match self {
             Self::Drain { until } => (true, until.map(|until| until.0)),
             Self::Undrain => (false, None),
         };
-        DrainRecord { incarnation, should_drain: drains, until_ms }
+        DrainRecord { incarnation, should_drain, until_ms }
     }
 
     fn from_record(record: DrainRecord) -> Self {
@@ -81,7 +82,7 @@ impl LeaveState {
     }
 
     /// Returns whether the worker announced a shutdown or drain, so that its absence is expected.
-    pub(super) fn is_announced(&self) -> bool {
+    pub(super) fn is_departure_announced(&self) -> bool {
         self.notice.as_ref().is_some_and(|notice| notice.scope != LeaveScope::Cordon)
     }
 
@@ -180,15 +181,15 @@ impl WorkerRegistry {
         scope: LeaveScope,
         cause: &str,
     ) -> Option<String> {
-        let state = self.workers.get_mut(worker)?;
-        let (is_new, confirms_request) = state.record_leave_notice(scope, cause);
-        let departure = state.departure_phrase();
+        let worker_entry = self.workers.get_mut(worker)?;
+        let (is_new, confirms_request) = worker_entry.record_leave_notice(scope, cause);
+        let departure = worker_entry.departure_phrase();
 
         if confirms_request {
             draft.delete(drain_key(worker));
         }
         if is_new {
-            let tasks = format_count(state.tasks.len(), "task");
+            let tasks = format_count(worker_entry.tasks.len(), "task");
             draft.explain_inaction(format!("worker `{worker}` with {tasks} {departure}"));
         }
         Some(departure)
@@ -196,19 +197,19 @@ impl WorkerRegistry {
 
     /// Handles a worker's notice that it is not leaving.
     pub(in crate::leader) fn mark_staying(&mut self, draft: &mut DecisionBuilder, worker: &Name) {
-        let Some(state) = self.workers.get_mut(worker) else { return };
-        state.leave_state.notice = None;
-        match state.leave_state.pending_request {
+        let Some(worker_entry) = self.workers.get_mut(worker) else { return };
+        worker_entry.leave_state.notice = None;
+        match worker_entry.leave_state.pending_request {
             // The notice was sent before the worker received the drain order.
             Some(DrainRequest::Drain { .. }) => return,
             Some(DrainRequest::Undrain) => {
-                state.leave_state.pending_request = None;
+                worker_entry.leave_state.pending_request = None;
                 draft.delete(drain_key(worker));
             }
             None => {}
         }
 
-        if std::mem::take(&mut state.is_leaving) {
+        if std::mem::take(&mut worker_entry.is_leaving) {
             draft.explain_inaction(format!("worker `{worker}` accepts tasks again"));
         }
     }
@@ -224,6 +225,7 @@ impl WorkerRegistry {
         let stored_request =
             records.read::<DrainRecord>(KIND_DRAIN, worker.as_str()).ok().flatten();
         let Some((_, record)) = stored_request else { return LeaveState::default() };
+        // The request applied to an earlier process of this worker, which has restarted since.
         if record.incarnation != incarnation {
             draft.delete(drain_key(worker));
             return LeaveState::default();
@@ -259,9 +261,9 @@ impl WorkerRegistry {
         worker: &Name,
         now: Millis,
     ) {
-        if let Some(state) = self.workers.get(worker)
+        if let Some(worker_entry) = self.workers.get(worker)
             && let (Some(session), Some(request)) =
-                (state.session, state.leave_state.pending_request)
+                (worker_entry.session, worker_entry.leave_state.pending_request)
         {
             draft.send(session, request.to_message(now));
         }

@@ -59,11 +59,11 @@ impl WorkerRegistry {
     /// Updates the roster, and returns the transaction that records the changes.
     pub(in crate::leader) fn update_roster(
         &mut self,
-        leader_since: Millis,
+        leadership_started_at: Millis,
         now: Millis,
     ) -> Option<Transaction> {
         let mut draft = DecisionBuilder::default();
-        for view in self.roster_changes(leader_since, now) {
+        for view in self.roster_changes(leadership_started_at, now) {
             draft.put(roster_key(&view.name), &view);
             self.roster.insert(view.name.clone(), view);
         }
@@ -78,19 +78,19 @@ impl WorkerRegistry {
         draft.finish().transaction
     }
 
-    fn roster_changes(&self, leader_since: Millis, now: Millis) -> Vec<WorkerView> {
+    fn roster_changes(&self, leadership_started_at: Millis, now: Millis) -> Vec<WorkerView> {
         let is_attached = |view: &WorkerView| view.state == WorkerState::Attached;
         let mut changes = Vec::new();
         for (name, worker) in &self.workers {
-            let entry = self.roster.get(name).filter(|it| is_attached(it));
+            let attached_entry = self.roster.get(name).filter(|it| is_attached(it));
             let is_unchanged =
-                entry.is_some_and(|it| it.host == worker.host && it.slots == worker.slots);
+                attached_entry.is_some_and(|it| it.host == worker.host && it.slots == worker.slots);
 
             // Record a shutdown at once, because the cluster may stop before the session closes.
             let is_gone = worker.is_lost || worker.leave_state.is_shutting_down();
             let (state, reason) = match is_gone {
-                true if entry.is_none() => continue,
-                true if worker.leave_state.is_announced() => {
+                true if attached_entry.is_none() => continue,
+                true if worker.leave_state.is_departure_announced() => {
                     (WorkerState::Left, worker.leave_state.cause())
                 }
                 true => (WorkerState::Lost, "it has stopped answering"),
@@ -98,6 +98,7 @@ impl WorkerRegistry {
                 false => (WorkerState::Attached, ""),
             };
             let last_seen = is_gone.then_some(worker.last_heard_at);
+            // The 0 is the number of used slots, which the roster does not store.
             changes.push(to_roster_entry(
                 self.build_view(name, worker, 0, now),
                 state,
@@ -113,7 +114,7 @@ impl WorkerRegistry {
                 .values()
                 .filter(|it| is_attached(it) && !self.workers.contains_key(&it.name));
             changes.extend(missing_workers.map(|it| {
-                to_roster_entry(it.clone(), WorkerState::Lost, Some(leader_since), reason)
+                to_roster_entry(it.clone(), WorkerState::Lost, Some(leadership_started_at), reason)
             }));
         }
 
@@ -129,6 +130,8 @@ impl WorkerRegistry {
         let absent_workers = self.roster.values().filter_map(|view| {
             let last_seen =
                 view.last_seen_ms.filter(|last_seen| excess > 0 || is_expired(*last_seen))?;
+            // The tuple sorts in eviction order: expired first, then left before lost, then oldest
+            // first.
             Some((!is_expired(last_seen), view.state == WorkerState::Lost, last_seen, &view.name))
         });
         let mut absent_workers = Vec::from_iter(absent_workers);
@@ -143,7 +146,7 @@ impl WorkerRegistry {
             .collect()
     }
 
-    /// Completes the views of the known workers with the absent workers of the roster.
+    /// Returns the live workers in `views`, plus the workers that appear only in the roster.
     pub(in crate::leader) fn merge_with_roster(&self, views: Vec<WorkerView>) -> Vec<WorkerView> {
         let mut merged_views = self.roster.clone();
         for view in merged_views.values_mut().filter(|it| it.state == WorkerState::Attached) {

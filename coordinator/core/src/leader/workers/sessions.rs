@@ -1,4 +1,8 @@
-//! Opens and closes the sessions of workers, and renews and expires their leases.
+//! Opens and closes worker sessions, and renews and expires worker leases.
+//!
+//! A worker opens each session with a hello message. Its `incarnation` identifies the worker
+//! process and changes on restart. The grace period is the time that a new leader gives workers to
+//! connect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,10 +67,10 @@ impl WorkerRegistry {
             ));
         }
 
-        // A restart closes the old process's session. If that session is still active, there are
-        // two workers, and they would keep killing each other's tasks.
-        let is_fresh = silence_ms <= self.heartbeat_ms * LIVENESS_HEARTBEATS;
-        if is_connected && is_fresh && previous.incarnation != hello.incarnation {
+        // A restart closes the old process's session. If that session is still active, two worker
+        // processes share this name, and each attach would kill the other's tasks.
+        let has_recent_heartbeat = silence_ms <= self.heartbeat_ms * LIVENESS_HEARTBEATS;
+        if is_connected && has_recent_heartbeat && previous.incarnation != hello.incarnation {
             return Err(format!(
                 "another worker named `{}` runs on host `{}` and reported {silence_ms} ms ago: give each \
                  worker its own worker.name, or stop one; after a restart, the worker can attach as \
@@ -87,7 +91,14 @@ impl WorkerRegistry {
         now: Millis,
     ) -> AttachOutcome {
         let WorkerHello {
-            name, host, slots, mut resources, price, incarnation, tasks: views, ..
+            name,
+            host,
+            slots,
+            mut resources,
+            price,
+            incarnation,
+            tasks: reported_tasks,
+            ..
         } = hello;
         resources.labels.insert(WORKER_LABEL.to_owned(), name.to_string());
 
@@ -109,7 +120,8 @@ impl WorkerRegistry {
         let mut leave_state = LeaveState::default();
         if previous.as_ref().is_none_or(|previous| previous.incarnation != incarnation) {
             leave_state = Self::restore_leave_state(draft, records, &name, incarnation);
-            // A worker that was told to accept tasks again may not know it yet.
+            // This includes a pending undrain request, because the worker stays drained until it
+            // receives that request.
             is_leaving = leave_state.has_pending_request();
         }
 
@@ -117,7 +129,7 @@ impl WorkerRegistry {
         let mut known_tasks = BTreeMap::new();
         let mut lost_in_restart = None;
         if let Some(previous) = previous {
-            // A restarted worker is still on the same host.
+            // Keep the host's health state, even if the worker process has restarted.
             health = previous.health;
             health.reset_check_request();
             if previous.incarnation == incarnation {
@@ -125,18 +137,20 @@ impl WorkerRegistry {
                 leave_state = previous.leave_state;
                 known_tasks = previous.tasks;
             } else {
-                // An operator often restarts the worker after a repair.
+                // A restart often follows a repair, so end the cordon (the host's temporary
+                // exclusion from new tasks) early.
                 health.cordon.expire(now);
                 let reason = format!("`{name}` was restarted");
                 lost_in_restart = Some(LostTasks { tasks: previous.tasks, reason });
             }
         }
 
-        let tasks = views.iter().map(|view| {
+        let tasks = reported_tasks.iter().map(|view| {
             let previous_state = known_tasks.remove(&view.task);
             (view.task.clone(), TaskState::from_view(view, previous_state))
         });
         let tasks: BTreeMap<TaskId, TaskState> = tasks.collect();
+        // `known_tasks` now holds only the tasks that the worker did not report.
         let unstarted_tasks =
             known_tasks.extract_if(.., |_, task| task.stage == TaskStage::StartRequested);
         let lost_starts = unstarted_tasks.map(|(task, _)| task).collect();
@@ -149,7 +163,7 @@ impl WorkerRegistry {
             health.require_check("it was lost and is back", std::iter::empty(), now);
         }
         if let Some(reason) = hello.unhealthy_reason {
-            let jobs = views.iter().map(|view| view.task.workload.clone());
+            let jobs = reported_tasks.iter().map(|view| view.task.workload.clone());
             health.require_check(&reason, jobs, now);
         }
 
@@ -177,7 +191,7 @@ impl WorkerRegistry {
         };
         self.workers.insert(name, worker);
 
-        AttachOutcome { reported_tasks: views, task_count, lost_starts, lost_tasks }
+        AttachOutcome { reported_tasks, task_count, lost_starts, lost_tasks }
     }
 
     /// Handles a closed session. The worker keeps its lease.
@@ -187,7 +201,8 @@ impl WorkerRegistry {
             && worker.session == Some(session)
         {
             worker.session = None;
-            // Without tasks there is nothing to wait for.
+            // If the worker shut down with no tasks left, there is no need to wait for its lease to
+            // expire.
             worker.is_lost = worker.leave_state.is_shutting_down() && worker.tasks.is_empty();
             let lease = TimeSpan::millis(self.lease_ms);
             draft.explain_inaction(match worker.is_lost {
@@ -210,7 +225,8 @@ impl WorkerRegistry {
         Some(name)
     }
 
-    /// Extends the leases, the running health checks and the grace period by a pause of the leader.
+    /// Extends the leases, the running health checks and the grace period by the time for which the
+    /// leader process was paused.
     pub(in crate::leader) fn extend_deadlines(&mut self, pause_ms: u64, now: Millis) {
         let shift = |timestamp: &mut Millis| *timestamp = timestamp.plus(pause_ms).min(now);
         for worker in self.workers.values_mut().filter(|worker| !worker.is_lost) {

@@ -1,5 +1,5 @@
-//! Counts the failed and successful task setups on each host, and cordons hosts (closes them to new
-//! tasks) by the rules in `cordon.rs`.
+//! Counts the failed and successful setups (a task's preparation before it runs) on each host.
+//! Cordons hosts, which closes them to new tasks, by the rules in `cordon.rs`.
 
 use api::ids::{Name, TaskId};
 
@@ -19,12 +19,13 @@ impl WorkerRegistry {
         reason: String,
         now: Millis,
     ) {
-        let key = workload.setup_key();
+        let setup_key = workload.setup_key();
         let other_workers = self.workers.iter().filter(|(name, _)| *name != worker);
         let works_elsewhere = other_workers
             .flat_map(|(_, other_worker)| other_worker.tasks.values())
-            .any(|task| task.completed_setup == Some(key));
-        let failure = HostFailure { workload: workload.id.clone(), key, reason, works_elsewhere };
+            .any(|task| task.completed_setup == Some(setup_key));
+        let failure =
+            HostFailure { workload: workload.id.clone(), key: setup_key, reason, works_elsewhere };
 
         let Some(host) = self.workers.get_mut(worker) else { return };
         host.health.cordon.record_failure(failure);
@@ -42,14 +43,14 @@ impl WorkerRegistry {
     ) {
         let state = self.task_mut(worker, task);
         let Some(state) = state.filter(|state| state.completed_setup.is_none()) else { return };
-        let key = *state.completed_setup.insert(workload.setup_key());
+        let setup_key = *state.completed_setup.insert(workload.setup_key());
 
         for (name, host) in &mut self.workers {
             let cordon = &mut host.health.cordon;
             if name == worker {
                 cordon.record_success();
             } else {
-                cordon.record_success_elsewhere(key);
+                cordon.record_success_elsewhere(setup_key);
             }
         }
         self.impose_cordons(draft, now);
@@ -66,12 +67,12 @@ impl WorkerRegistry {
     /// data is on only one host from closing the rest of the cluster.
     fn impose_cordons(&mut self, draft: &mut DecisionBuilder, now: Millis) {
         let live_workers = || self.workers.values().filter(|worker| !worker.is_lost);
-        let limit = live_workers().count().div_ceil(2);
+        let max_cordoned = live_workers().count().div_ceil(2);
         let mut cordoned_count =
             live_workers().filter(|worker| worker.health.cordon.reason().is_some()).count();
 
         for (name, worker) in &mut self.workers {
-            if cordoned_count < limit
+            if cordoned_count < max_cordoned
                 && let Some(reason) = worker.health.cordon.impose_if_due(now)
             {
                 draft.explain_inaction(format!("worker `{name}` is {reason}"));
@@ -84,15 +85,15 @@ impl WorkerRegistry {
         self.workers.values().any(|worker| worker.health.cordon.reason().is_some())
     }
 
-    /// Suspends the cordons of the workers that the workload has not tried, because its data may
-    /// exist only there, and a user error should fail fast. Returns whether any cordon was
-    /// suspended.
+    /// Suspends the cordons of the workers that the workload has not tried. Its data may exist only
+    /// on those workers. If the failure is a user error instead, trying them lets the workload fail
+    /// without waiting for the cordons to expire. Returns whether any cordon was suspended.
     pub(in crate::leader) fn suspend_cordons(
         &mut self,
         draft: &mut DecisionBuilder,
         workload: &Workload,
     ) -> bool {
-        let mut has_opened_hosts = false;
+        let mut has_suspended_any = false;
         for (name, worker) in &mut self.workers {
             if !workload.status.setup.failures.contains_key(name) && worker.health.cordon.suspend()
             {
@@ -100,9 +101,9 @@ impl WorkerRegistry {
                     "worker `{name}` is probed early: `{}` has no other host left",
                     workload.id
                 ));
-                has_opened_hosts = true;
+                has_suspended_any = true;
             }
         }
-        has_opened_hosts
+        has_suspended_any
     }
 }

@@ -1,6 +1,7 @@
 //! Tracks the tasks on each worker: what they have reported, and which orders they were sent.
 //!
-//! The method that sends an order also marks it as sent. Reports about unlisted tasks are ignored.
+//! An order is a message from the leader to a task. The method that sends an order also marks it as
+//! sent. Reports about tasks that are not in the worker's task list are ignored.
 
 use std::net::SocketAddr;
 
@@ -20,6 +21,7 @@ impl WorkerRegistry {
         self.advance_stage(worker, task, TaskStage::Started);
     }
 
+    /// Records that a spare (a standby process that can become a rank) is ready.
     pub(in crate::leader) fn mark_spare_ready(
         &mut self,
         worker: &Name,
@@ -69,16 +71,17 @@ impl WorkerRegistry {
         }
     }
 
-    /// Frees the task's slot and returns its last state. With `is_saving`, the worker still uploads its files.
+    /// Frees the task's slot and returns its last state. `is_uploading` means that the worker is
+    /// still uploading the task's files.
     pub(in crate::leader) fn remove_exited_task(
         &mut self,
         worker: &Name,
         task: &TaskId,
-        is_saving: bool,
+        is_uploading: bool,
         now: Millis,
     ) -> Option<TaskState> {
         let worker = self.workers.get_mut(worker)?;
-        if is_saving {
+        if is_uploading {
             worker.pending_uploads.insert(task.clone(), now);
         }
         worker.tasks.remove(task)
@@ -138,7 +141,7 @@ impl WorkerRegistry {
         draft.send(session, order);
     }
 
-    /// Sends the addresses of all ranks to those that lack them.
+    /// Sends the peer addresses to each rank that has not received them yet.
     pub(in crate::leader) fn send_peers(
         &mut self,
         draft: &mut DecisionBuilder,
@@ -161,7 +164,7 @@ impl WorkerRegistry {
         }
     }
 
-    /// Orders a live task to join another generation.
+    /// Orders a live task to join another generation (incarnation of the job's group of ranks).
     pub(in crate::leader) fn regroup_task(
         &mut self,
         draft: &mut DecisionBuilder,

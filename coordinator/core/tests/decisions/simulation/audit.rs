@@ -33,8 +33,8 @@ pub fn object_uri(number: u64) -> String {
 /// The events that really happened outside the leader.
 #[derive(Default)]
 pub struct GroundTruth {
-    /// The plain processes that finished their work, each with the workers that still remember
-    /// this.
+    /// The plain processes (those that are not training ranks) that finished their work. Each maps
+    /// to the workers that still remember that it finished.
     pub finished_tasks: BTreeMap<TaskId, Vec<&'static str>>,
     /// The workloads in which a rank has run the last training step.
     pub trained_workloads: BTreeSet<Name>,
@@ -136,9 +136,9 @@ impl Audit {
         }
 
         for (name, step) in new["steps"].as_object().into_iter().flatten() {
-            let is_new = old["steps"][name]["state"] != step["state"];
-            coverage.count_if("steps cached", is_new && step["state"] == "cached");
-            coverage.count_if("steps retried", is_new && step["state"] == "retrying");
+            let has_state_changed = old["steps"][name]["state"] != step["state"];
+            coverage.count_if("steps cached", has_state_changed && step["state"] == "cached");
+            coverage.count_if("steps retried", has_state_changed && step["state"] == "retrying");
         }
         coverage.count_if("missed times", old["missed"] != new["missed"]);
 
@@ -147,6 +147,7 @@ impl Audit {
         };
         let old = &old.status;
         let new = &new.status;
+        // A regroup continues from the surviving ranks' state. It is also counted in `restarts`.
         let regroups = new.regroups - old.regroups;
         let is_program = kind == "command";
         coverage.add("regroups", regroups);

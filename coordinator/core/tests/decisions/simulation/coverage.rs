@@ -1,12 +1,12 @@
-//! Counts how often the simulation reaches interesting events. Seeds that no longer reach them test
-//! nothing.
+//! Counts how often the simulation reaches interesting events, so that a test fails if its seeds
+//! stop reaching them. A theme is a family of scenarios in `steps.txt`.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use coordinator_core::kinds::KINDS;
 
-/// The number of seeds that must also reach the rare events.
+/// A run with at least this many seeds must also reach the rare events.
 pub const FULL_COVERAGE_SEEDS: u64 = 1_000;
 
 /// The kinds that only a full-coverage run must create, each with the reason.
@@ -32,7 +32,7 @@ const COMMON_EVENTS: &[&str] = &[
     "evicted",
 ];
 
-/// Minimum event counts for 100 seeds of the `gangs` theme.
+/// Minimum event counts for 100 seeds of the `gangs` theme, which exercises multi-rank jobs.
 const GANG_EVENT_MINIMUMS: &[(&str, u64)] = &[
     ("job succeeded", 1),
     ("job failed", 1),

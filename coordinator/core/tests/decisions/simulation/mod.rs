@@ -1,7 +1,7 @@
-//! A simulation of the whole control plane. A seed expands to a list of steps (see `steps.txt`):
-//! requests of every kind, worker and task activity, and faults. `world` executes the steps, and
-//! `audit` checks every commit against an independent model. Then the faults stop, and the cluster
-//! must settle.
+//! A simulation of the whole control plane. A seed selects a theme (a family of scenarios in
+//! `steps.txt`) and expands to a list of steps: requests of every kind, worker and task activity,
+//! and faults. `world` executes the steps, and `audit` checks every commit against an independent
+//! model. Then the faults stop, and the cluster must reach a stable state.
 //!
 //! A failure prints its seed and the shortest list of steps that was found to fail in the same way.
 //! `docs/reference/tests.md` lists the variables that choose the seeds, or replay such a list.
@@ -30,6 +30,7 @@ const MAX_SHRINK_ATTEMPTS: u64 = 1_000;
 fn every_theme_keeps_the_invariants_and_settles() {
     let grammar = StepGrammar::load();
     let seeds = 0..grammar.theme_count();
+    // One seed per theme, on one thread.
     run_seeds(&grammar, seeds, 1).check_all_kinds();
 }
 
@@ -78,14 +79,15 @@ fn many_seeds() {
 #[test]
 fn replaying_printed_steps_gives_the_same_log() {
     let steps = StepGrammar::load().generate_steps(0);
-    let log = |steps| {
+    let raft_log_for = |steps| {
+        // `false`: do not record a transcript.
         let mut world = World::new(false);
         world.run_steps(steps);
         world.harness.log
     };
 
     let printed_steps: String = steps.iter().map(|step| format!("{step}\n")).collect();
-    assert!(log(&steps) == log(&plan::parse(&printed_steps)));
+    assert!(raft_log_for(&steps) == raft_log_for(&plan::parse(&printed_steps)));
 }
 
 fn env_number(variable: &str) -> Option<u64> {

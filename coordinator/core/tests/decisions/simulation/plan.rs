@@ -22,12 +22,12 @@ impl fmt::Display for SimulationStep {
 
 /// Parses steps in their printed form.
 pub fn parse(text: &str) -> Vec<SimulationStep> {
-    let step = |line: &str| {
+    let parse_step = |line: &str| {
         let (seed, text) = line.split_once(' ')?;
         Some(SimulationStep { seed: seed.parse().ok()?, text: text.to_owned() })
     };
     content_lines(text)
-        .map(|line| step(line).unwrap_or_else(|| panic!("`{line}` is no step")))
+        .map(|line| parse_step(line).unwrap_or_else(|| panic!("`{line}` is no step")))
         .collect()
 }
 
@@ -59,7 +59,8 @@ impl StepGrammar {
         self.0["theme"].len() as u64
     }
 
-    /// Returns the seed's theme. Themes rotate, so a few seeds cover all of them.
+    /// Returns the seed's theme, which is the top-level rule that it expands. Themes rotate, so a
+    /// few seeds cover all of them.
     pub fn theme(&self, seed: u64) -> &str {
         &self.0["theme"][(seed % self.theme_count()) as usize]
     }
@@ -72,16 +73,30 @@ impl StepGrammar {
         steps.map(|text| SimulationStep { seed: rng.below(1_000), text: text.to_owned() }).collect()
     }
 
-    /// Expands the rules and choices in `text` into `output`. `turn` is the number of earlier seeds
-    /// with this theme.
-    fn expand(&self, mut text: &str, turn: u64, rng: &mut SimulationRng, output: &mut String) {
+    /// Expands `text` into `output`. `<a|b>` is a random choice, `$name` is a rule, and `$name*3`
+    /// repeats a rule.
+    ///
+    /// `theme_round` is the number of earlier seeds with this theme. Rules named `fixed-…` use it
+    /// to cycle through their alternatives instead of choosing at random.
+    fn expand(
+        &self,
+        mut text: &str,
+        theme_round: u64,
+        rng: &mut SimulationRng,
+        output: &mut String,
+    ) {
         while let Some(offset) = text.find(['$', '<']) {
             output.push_str(&text[..offset]);
             let rest = &text[offset + 1..];
             if text[offset..].starts_with('<') {
                 let (choices, after) = rest.split_once('>').expect("a choice ends with `>`");
                 let choices: Vec<&str> = choices.split('|').collect();
-                self.expand(choices[rng.below(choices.len() as u64) as usize], turn, rng, output);
+                self.expand(
+                    choices[rng.below(choices.len() as u64) as usize],
+                    theme_round,
+                    rng,
+                    output,
+                );
                 text = after;
                 continue;
             }
@@ -97,11 +112,11 @@ impl StepGrammar {
                 output.extend((repetition > 0).then_some(';'));
                 let choice_count = choices.len() as u64;
                 let choice_index = if name.starts_with("fixed-") {
-                    turn % choice_count
+                    theme_round % choice_count
                 } else {
                     rng.below(choice_count)
                 };
-                self.expand(&choices[choice_index as usize], turn, rng, output);
+                self.expand(&choices[choice_index as usize], theme_round, rng, output);
             }
             text = after;
         }

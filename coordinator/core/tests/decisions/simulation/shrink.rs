@@ -39,6 +39,7 @@ impl fmt::Display for SimulationFailure {
 }
 
 pub fn run_steps(steps: &[SimulationStep]) -> Result<Coverage, SimulationFailure> {
+    // `false`: do not record a transcript.
     let mut world = World::new(false);
     catch_failure(&mut world, steps).map(|()| world.coverage)
 }
@@ -65,8 +66,8 @@ pub fn shrink(
     minimize(steps, attempts_left, |steps| same_failure(steps).map(|it| it.steps_started))
 }
 
-/// Removes ever smaller chunks, starting from the end. `fails_after` returns the number of items
-/// after which a list fails, or `None` if it passes.
+/// Removes ever smaller chunks, starting from the end, as long as the list still fails.
+/// `fails_after` returns how many items ran up to the failure, or `None` if the list passes.
 fn minimize<T: Clone>(
     mut items: Vec<T>,
     mut attempts_left: u64,
@@ -96,7 +97,8 @@ fn minimize<T: Clone>(
 
 fn catch_failure(world: &mut World, steps: &[SimulationStep]) -> Result<(), SimulationFailure> {
     static HOOK: Once = Once::new();
-    // Shrinking would print hundreds of panics. Panics in other tests are still printed.
+    // Capture simulation panics silently, because shrinking causes hundreds of them. Panics in
+    // other tests are still printed.
     HOOK.call_once(|| {
         let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {

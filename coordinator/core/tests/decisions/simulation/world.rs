@@ -26,7 +26,7 @@ use super::plan::SimulationStep;
 use super::rng::SimulationRng;
 use crate::support::LeaderHarness;
 
-/// The simulation begins shortly before midnight, because costs are recorded per day.
+/// The simulation starts shortly before midnight, so that the per-day cost records span two days.
 const START_MS: u64 = 86_400_000 - 20_000;
 
 /// The delay before the leader retries a record whose archive read failed.
@@ -48,7 +48,8 @@ pub struct World {
     store: SimulatedStore,
     workers: BTreeMap<&'static str, SimulatedWorker>,
     session_count: u64,
-    /// Whether the ranks on `w3` have different numerics from the others.
+    /// Whether the ranks on `w3` report a different numeric fingerprint, meaning that their
+    /// floating-point results would differ.
     has_mixed_numerics: bool,
     /// The time by which the leader has retried everything that needed the archive index.
     caught_up_at: Millis,
@@ -102,7 +103,8 @@ impl World {
         let name = || argument.parse().expect("a name");
 
         match verb {
-            // Clients. Some verbs take the kinds from which they pick a record.
+            // Clients. For `stop`, `delete` and similar verbs, the argument lists the record kinds
+            // to pick from.
             "as" => self.clients.change_caller(argument),
             "submit" => self.send_submit(argument),
             "apply" => self.send_apply(argument),
@@ -159,7 +161,7 @@ impl World {
         }
     }
 
-    /// Advances every healthy component by one step.
+    /// Advances every healthy component by one step, and then the clock by `milliseconds`.
     fn run_round(&mut self, milliseconds: u64) {
         self.deliver_from_all_workers(usize::MAX);
         self.finish_all_tasks();
@@ -171,7 +173,7 @@ impl World {
         self.advance_time(milliseconds);
     }
 
-    /// Advances the clock. Every worker that is able to sends a heartbeat.
+    /// Advances the clock. Every connected worker that is not frozen sends a heartbeat.
     fn advance_time(&mut self, milliseconds: u64) {
         self.harness.now = self.harness.now.plus(milliseconds);
         self.send_heartbeats();

@@ -143,7 +143,8 @@ impl MockArchiver {
     }
 }
 
-/// Applies a transaction to records that are never archived, and checks that readers see no difference.
+/// Applies a transaction to `unarchived`, a copy of the records that is never archived. Asserts
+/// that reading the copy gives the same results as reading `records`.
 pub fn assert_archiving_is_transparent(
     records: &Records,
     unarchived: &mut Records,

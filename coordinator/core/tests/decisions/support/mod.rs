@@ -1,6 +1,6 @@
 //! A minimal in-memory coordinator around the decision core. For each input it decides, commits and
-//! applies, with a tick after every commit, and returns the effects. The golden scripts and the
-//! simulation share it.
+//! applies, and returns the effects. Every commit is followed by a `LeaderInput::Committed`, called
+//! a tick here. The golden scripts and the simulation share this harness.
 
 pub mod archive;
 mod workloads;
@@ -46,7 +46,7 @@ pub struct LeaderHarness {
     pub leader: Leader,
     pub now: Millis,
     pub log: Vec<Transaction>,
-    /// Whether the leader cannot read the archive.
+    /// Whether the archive index is lagging, so that the leader's archive reads fail.
     pub is_index_behind: bool,
     /// The retention period that the next leader will use.
     pub retention_ms: Option<u64>,
@@ -54,7 +54,7 @@ pub struct LeaderHarness {
     archiver: archive::MockArchiver,
     /// A copy of the records that is never archived, for comparison.
     unarchived: Records,
-    workloads: WorkloadChecker,
+    workload_checker: WorkloadChecker,
     node_id: u64,
     request_count: u64,
 }
@@ -63,7 +63,7 @@ pub struct LeaderHarness {
 pub struct RollbackPoint {
     records: Records,
     unarchived: Records,
-    workloads: WorkloadChecker,
+    workload_checker: WorkloadChecker,
     log_position: usize,
 }
 
@@ -88,6 +88,7 @@ fn create_leader(
 impl LeaderHarness {
     pub fn new() -> Self {
         let records = Records::default();
+        // 2026-01-01 00:00 UTC.
         let now = Millis(1_767_225_600_000);
         let leader = create_leader(1, &records, now, None);
         let index = Arc::<archive::MockArchiveIndex>::default();
@@ -102,7 +103,7 @@ impl LeaderHarness {
             index,
             archiver: Default::default(),
             unarchived: Records::default(),
-            workloads: WorkloadChecker::default(),
+            workload_checker: WorkloadChecker::default(),
             node_id: 1,
             request_count: 0,
         }
@@ -121,7 +122,7 @@ impl LeaderHarness {
         RollbackPoint {
             records,
             unarchived,
-            workloads: self.workloads.clone(),
+            workload_checker: self.workload_checker.clone(),
             log_position: self.log.len(),
         }
     }
@@ -132,7 +133,7 @@ impl LeaderHarness {
         let later_transactions = self.log.split_off(rollback_point.log_position);
         self.records = rollback_point.records;
         self.unarchived = rollback_point.unarchived;
-        self.workloads = rollback_point.workloads;
+        self.workload_checker = rollback_point.workload_checker;
         for transaction in &later_transactions[..committed] {
             self.apply(transaction);
         }
@@ -182,16 +183,19 @@ impl LeaderHarness {
             assert!(steps[0].decision.transaction.is_none(), "refused and written: {message}");
         }
 
-        let ticks_before = steps.len();
+        let initial_step_count = steps.len();
         while steps.last().is_some_and(|step| step.decision.transaction.is_some()) {
-            assert!(steps.len() - ticks_before < MAX_TICKS_PER_INPUT, "the decisions never settle");
+            assert!(
+                steps.len() - initial_step_count < MAX_TICKS_PER_INPUT,
+                "the decisions never settle"
+            );
             let mut step = self.decide(LeaderInput::Committed, None);
             step.is_tick = true;
             steps.push(step);
         }
 
         if steps[0].outcome.is_some() {
-            self.workloads.check_settled(&self.records);
+            self.workload_checker.check_settled(&self.records);
         }
         steps
     }
@@ -242,14 +246,14 @@ impl LeaderHarness {
         archive::assert_archiving_is_transparent(&self.records, &mut self.unarchived, transaction);
 
         self.log.push(decoded);
-        self.workloads.check_transaction(&self.records, transaction)
+        self.workload_checker.check_transaction(&self.records, transaction)
     }
 
     pub fn endpoint(&self, name: &str) -> Option<ReplicasRecord> {
         self.records.read(KIND_REPLICAS, name).expect("readable").map(|(_, endpoint)| endpoint)
     }
 
-    pub fn endpoints(&self) -> Vec<ReplicasRecord> {
+    pub fn replicas_records(&self) -> Vec<ReplicasRecord> {
         let list = self.records.list(KIND_REPLICAS, "");
         let ids: Vec<String> = list.map(|(key, _)| key.id.clone()).collect();
         ids.iter().filter_map(|id| self.endpoint(id)).collect()

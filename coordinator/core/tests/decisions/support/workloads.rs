@@ -20,7 +20,7 @@ pub type DecodedWorkload = Rc<Workload<WorkloadSpec>>;
 pub struct WorkloadChecker {
     workloads: BTreeMap<String, DecodedWorkload>,
     /// The step of each workload's last checkpoint.
-    checkpoints: BTreeMap<String, Step>,
+    last_checkpoint_steps: BTreeMap<String, Step>,
     /// The ids of the workloads written since the decisions last settled.
     written_ids: BTreeSet<String>,
     has_written_endpoint: bool,
@@ -55,20 +55,20 @@ impl WorkloadChecker {
         let checkpoints = keys.iter().filter(|key| key.kind == KIND_CHECKPOINT);
         let owners = checkpoints.filter_map(|key| self.workloads.get(key.id.split('/').next()?));
         for workload in written_workloads.iter().chain(owners) {
-            check_checkpoint(records, workload, &mut self.checkpoints);
+            check_checkpoint(records, workload, &mut self.last_checkpoint_steps);
         }
 
         self.has_written_endpoint |= keys.iter().any(|key| key.kind == "endpoint");
         written_workloads
     }
 
-    /// Checks the invariants that hold once the decisions have settled.
+    /// Checks the invariants that hold once the leader has nothing more to write for an input.
     pub fn check_settled(&mut self, records: &Records) {
         let written_ids = std::mem::take(&mut self.written_ids);
-        let has_endpoint = std::mem::take(&mut self.has_written_endpoint);
+        let was_endpoint_written = std::mem::take(&mut self.has_written_endpoint);
         for (id, workload) in &self.workloads {
             match workload.spec {
-                WorkloadSpec::Replicas(_) if has_endpoint || written_ids.contains(id) => {
+                WorkloadSpec::Replicas(_) if was_endpoint_written || written_ids.contains(id) => {
                     check_replicas(records, workload);
                 }
                 _ if written_ids.contains(id) => check_gang(workload),
@@ -96,7 +96,7 @@ fn check_transition(before: &Workload<WorkloadSpec>, after: &Workload<WorkloadSp
         !previous_phase.is_terminal()
             || phase == previous_phase
             || phase == Phase::Queued
-            || publish::has_failed(&after.status),
+            || publish::failed_to_publish(&after.status),
         "`{id}` went from {previous_phase} to {phase}"
     );
 
@@ -109,25 +109,25 @@ fn check_transition(before: &Workload<WorkloadSpec>, after: &Workload<WorkloadSp
     );
 }
 
-/// Asserts that a workload's checkpoint is recorded, and is older than the previous one only if
-/// that one is damaged.
+/// Asserts that a workload's current checkpoint is recorded. Its step may decrease only if the
+/// previous checkpoint is damaged.
 fn check_checkpoint(
     records: &Records,
     job: &Workload<WorkloadSpec>,
     last_steps: &mut BTreeMap<String, Step>,
 ) {
-    let Some(fact) = &job.status.checkpoint else { return };
-    let id = CheckpointRecord::id(&job.id, fact.step);
+    let Some(checkpoint) = &job.status.checkpoint else { return };
+    let id = CheckpointRecord::id(&job.id, checkpoint.step);
     assert!(records.get(KIND_CHECKPOINT, &id).is_some(), "`{id}` is not recorded");
 
-    let previous_step = last_steps.insert(job.id.to_string(), fact.step);
+    let previous_step = last_steps.insert(job.id.to_string(), checkpoint.step);
     let is_damaged = |step| {
         let id = CheckpointRecord::id(&job.id, step);
         let record = records.read::<CheckpointRecord>(KIND_CHECKPOINT, &id);
         record.expect("readable").is_some_and(|(_, record)| record.damage_reason.is_some())
     };
     let is_newer = previous_step
-        .is_none_or(|previous_step| previous_step <= fact.step || is_damaged(previous_step));
+        .is_none_or(|previous_step| previous_step <= checkpoint.step || is_damaged(previous_step));
     assert!(is_newer, "`{id}` came after {previous_step:?}");
 }
 
@@ -153,6 +153,7 @@ fn check_replicas(records: &Records, replicas: &Workload<WorkloadSpec>) {
     assert!(is_current || is_leaving, "unwanted replicas: `{}` {spec:?} {status:?}", replicas.id);
 }
 
+/// Checks the placement and time accounting of a workload's gang (its set of ranks).
 fn check_gang(Workload { id, spec, status, .. }: &Workload<WorkloadSpec>) {
     let requested_ranks = match spec {
         WorkloadSpec::Job(job) => job.resources.ranks,
@@ -162,7 +163,8 @@ fn check_gang(Workload { id, spec, status, .. }: &Workload<WorkloadSpec>) {
 
     if status.phase.is_active() {
         let ranks: Vec<u32> = status.gang.iter().map(|placement| placement.rank.0).collect();
-        // A gang below its minimum size regroups once more, to save its state.
+        // After a regroup, a gang may be below its minimum size, because the surviving ranks
+        // reconnect to save their state.
         let min_ranks = if status.regroups == 0 { requested_ranks.min() } else { 1 };
         let is_fully_placed = (min_ranks..=requested_ranks.max()).contains(&(ranks.len() as u32));
         assert!(is_fully_placed, "placed in part: `{id}` {status:?}");

@@ -1,5 +1,6 @@
-//! Tests the goodput simulator against explicit arithmetic, and compares its results on the sample
-//! traces with those that another program computed from the published traces.
+//! Tests the goodput simulator against explicit arithmetic. Also compares its results on the
+//! generated sample traces with reference values, which another program computed from the published
+//! traces. *Goodput* is the useful fraction of the available node time.
 
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use chaos::{
     simulate,
 };
 
+/// Builds a trace in which each node count lasts for `gap_seconds`.
 fn build_trace(gap_seconds: u64, counts: &[u32]) -> Trace {
     let json =
         format!("{{\"metadata\": {{\"gap_seconds\": {gap_seconds}}}, \"data\": {counts:?}}}");
@@ -120,7 +122,8 @@ fn goodput_is_undefined_without_nodes() {
 }
 
 /// Goodput on the published traces. Rows follow [`reference_policies`]. Columns follow
-/// [`generate_samples`]: the mean of SkyPilot's three zones, then Parcae's HH, HL, LH and LL.
+/// [`generate_samples`]: the mean of SkyPilot's three zones, then Parcae's HH, HL, LH and LL (high
+/// or low availability, followed by a high or low preemption rate).
 const PUBLISHED_GOODPUT: [[f64; 5]; 6] = [
     [0.733, 0.0, 0.0, 0.0, 0.0],
     [0.871, 0.0, 0.089, 0.0, 0.610],
@@ -150,6 +153,8 @@ fn sample_goodput_approximates_published_traces() {
         }
     }
 
+    // The first six policies are ordered from slowest to fastest recovery, so their goodput must
+    // not decrease.
     for (slower, faster) in rows[..6].iter().zip(&rows[1..6]) {
         assert!(slower.iter().zip(faster).all(|(slow, fast)| slow <= fast), "{rows:#.3?}");
     }

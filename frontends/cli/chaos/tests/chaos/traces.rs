@@ -137,6 +137,8 @@ fn samples_match_published_statistics() {
         assert_eq!(parcae_stats.map(|stats| stats.shrink_events), [9, 6, 8, 3], "seed {seed}");
         assert_eq!(parcae_stats.map(|stats| stats.growth_events), [7, 4, 12, 0], "seed {seed}");
         assert_eq!(parcae_stats.map(|stats| stats.nodes_lost), [19, 11, 18, 4], "seed {seed}");
+        // In these names, the first letter means high or low availability, and the second a high or
+        // low preemption rate.
         let [hh, hl, lh, ll] = parcae_stats.map(|stats| stats.mean_nodes);
         assert!(hh.min(hl) > 20.0 && lh.max(ll) < 21.0, "seed {seed}: {hh} {hl} {lh} {ll}");
     }

@@ -22,8 +22,8 @@ pub(super) struct AuditFollower<'a> {
     cursor_path: Option<&'a Path>,
     /// The last entry that was handled, printed or not.
     last_entry: Option<AuditEntry>,
-    /// The number of the last entry known to be in the store. Entries up to it cannot change while
-    /// the cluster stays reachable.
+    /// The number of the last entry known to be in the object store. Only a restore can change the
+    /// entries up to it, so it is reset whenever the cluster becomes unreachable.
     last_stored_number: u64,
 }
 
@@ -85,11 +85,13 @@ impl<'a> AuditFollower<'a> {
     /// oldest unread page, remembering only where each page starts, and then reads the pages in
     /// order.
     pub(super) async fn catch_up(&mut self, print: impl Fn(&AuditEntry)) -> Result<()> {
+        // A stack of page positions. `None` is the newest page.
         let mut page_starts: Vec<Option<ChainLink>> = vec![None];
         let mut is_oldest_page = true;
         while let Some(page_start) = page_starts.last().cloned() {
             let last_number = self.last_entry.as_ref().map_or(0, |last_entry| last_entry.number);
-            // After a restore, this number may belong to a different entry, so fetch it again.
+            // After a restore from a backup, the last printed number may belong to a different
+            // entry. Fetch that entry again to compare it.
             let entry_to_recheck = self
                 .last_entry
                 .as_ref()

@@ -1,4 +1,4 @@
-//! Backs up the bucket metadata of a file system store that the objects alone do not carry: empty
+//! Backs up the parts of a file system store's buckets that copying the objects would lose: empty
 //! folders and modification times.
 //!
 //! The times matter because an object's attributes are tied to its modification time, and because
@@ -52,6 +52,8 @@ impl BucketMetadata {
                     .rsplit_once('#')
                     .is_some_and(|(_, suffix)| suffix.parse::<u64>().is_ok())
                 {
+                    // A name that ends in `#NUMBER` marks an unfinished write, and such files are
+                    // not copied.
                     let key = output::sanitize(&key);
                     eprintln!(
                         "warning: `{key}` is not in the backup: it has the name of an unfinished file"
@@ -70,8 +72,8 @@ impl BucketMetadata {
         Ok(metadata)
     }
 
-    /// Applies the metadata to the store in `root`, except to the objects in `existing_keys`, which
-    /// it already had.
+    /// Applies the metadata to the store in `root`. Skips the objects in `existing_keys`, which the
+    /// store had before the restore.
     pub(super) fn restore(&self, root: &Path, existing_keys: &BTreeSet<String>) -> Result<()> {
         let is_inside_root =
             |key: &str| Path::new(key).components().all(|it| matches!(it, Component::Normal(_)));

@@ -1,8 +1,9 @@
 //! Copies the object store of a running cluster for a backup.
 //!
-//! The cluster keeps deleting objects that newer ones replace, so a backup takes several rounds.
-//! Each round reads the records again and copies the new objects, until the copy has everything
-//! that these records refer to.
+//! While the copy runs, the cluster keeps writing new objects and deleting the ones that they
+//! supersede. A backup therefore takes several rounds. Each round reads the cluster's records (its
+//! metadata) again and copies the new objects, until the copy has everything that these records
+//! refer to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +19,15 @@ use super::buckets::BucketMetadata;
 use super::folder::{ENCRYPTION_KEYS_FILE, OBJECTS_FOLDER, ObjectChecksum, copy_all};
 use crate::error::{CliError, ErrorContext, Result};
 
-/// A listing is not a snapshot: an object that moves during one listing appears only in the next.
+/// At least two rounds are needed, because a listing is not a snapshot: an object that moves during
+/// one listing may appear only in the next.
 const MIN_ROUNDS: u32 = 2;
 const MAX_ROUNDS: u32 = 8;
 
 /// The destination of the copied objects.
 pub(super) enum CopyDestination<'a> {
     Folder(Store),
+    /// The shared storage of a schedule's backups.
     Repository(&'a mut BackupWriter),
 }
 
@@ -40,17 +43,18 @@ pub(super) struct CopyResult {
     pub(super) missing: Vec<String>,
 }
 
-/// Copies the store `source`, which must have been opened without its encryption `key`.
+/// Copies the store `source`, which must have been opened without encryption. `encryption_key` is
+/// used only to verify the copied checkpoints.
 pub(super) async fn copy_store(
     client: &ClusterClient,
     source: Store,
-    key: Option<StoreKey>,
+    encryption_key: Option<StoreKey>,
     destination: CopyDestination<'_>,
     include_store: bool,
 ) -> Result<CopyResult> {
     let mut copier = StoreCopier {
         source,
-        key,
+        key: encryption_key,
         destination,
         objects: BTreeMap::new(),
         commands: BTreeSet::new(),
@@ -92,7 +96,8 @@ struct StoreCopier<'a> {
     key: Option<StoreKey>,
     destination: CopyDestination<'a>,
     objects: BTreeMap<String, ObjectChecksum>,
-    /// The command workloads that were live in any round.
+    /// The *commands* (workloads that run a user's program) that were not yet archived in any of
+    /// the rounds.
     commands: BTreeSet<Name>,
 }
 
@@ -109,10 +114,10 @@ impl StoreCopier<'_> {
                 copy_all(&self.source, Some(&*destination), keys).await?
             }
             CopyDestination::Repository(writer) => {
-                let sums =
+                let raw_checksums =
                     writer.copy_objects(&self.source, OBJECTS_FOLDER, versions).await?.into_iter();
                 let to_checksum = |(bytes, sha256)| ObjectChecksum { bytes, sha256 };
-                sums.map(|(key, checksum)| (key, checksum.map(to_checksum))).collect()
+                raw_checksums.map(|(key, checksum)| (key, checksum.map(to_checksum))).collect()
             }
         };
 
@@ -149,15 +154,17 @@ impl StoreCopier<'_> {
         self.copy_objects(vec![(ENCRYPTION_KEYS_FILE.to_owned(), None)]).await.map(drop)
     }
 
-    /// Copies a command's file trees, and then the content that they refer to. Trees are replaced
-    /// in place, so they are always copied again. Returns `false` if they changed during the copy,
-    /// because some of that content may then be gone.
+    /// Copies a command's *trees* (the listings of its saved files), and then the file contents
+    /// that they refer to. Trees are overwritten in place, so every round copies them again.
+    /// Returns `false` if a tree changed during the copy, because some of the contents that it
+    /// listed may then be gone.
     async fn copy_command_files(&mut self, command: &Name) -> Result<bool> {
         let listing = self.source.list(&keys::files_trees(command)).await?;
         let trees: Vec<String> = listing.into_iter().map(|object| object.key).collect();
         let checksums =
             self.copy_objects(trees.iter().map(|key| (key.clone(), None)).collect()).await?;
         self.copy_prefix(&keys::files_content(command)).await?;
+        // Without a destination, `copy_all` only computes checksums.
         Ok(copy_all(&self.source, None, trees).await? == checksums)
     }
 
@@ -212,7 +219,7 @@ impl StoreCopier<'_> {
         for segment in &head.segments {
             let key =
                 history::records::segment_key(&head.folder, segment.last_batch, &segment.nonce);
-            // An encrypted object may have a suffix.
+            // Match by prefix, because an encrypted object's key may have a suffix.
             let next_object = self.objects.range(key.clone()..).next();
             if !next_object.is_some_and(|(copied_key, _)| copied_key.starts_with(&key)) {
                 missing.push(format!("the archived records in `{key}`"));

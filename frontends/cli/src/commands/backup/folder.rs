@@ -21,7 +21,8 @@ use crate::error::{CliError, ErrorContext, Result};
 pub(super) const RECORDS_FILE: &str = "records";
 pub(super) const MANIFEST_FILE: &str = "backup.json";
 pub(super) const OBJECTS_FOLDER: &str = "store";
-/// The file in which a scheduled backup keeps the manifest's `buckets` field.
+/// The file in which a scheduled backup stores the bucket metadata, instead of in the manifest's
+/// `buckets` field.
 pub(super) const BUCKETS_FILE: &str = "buckets.json";
 /// Lists the store's encryption keys, which can be rotated during a backup.
 pub(super) const ENCRYPTION_KEYS_FILE: &str = "encryption.json";
@@ -150,9 +151,10 @@ impl BackupFolder {
         let mut manifest: BackupManifest =
             serde_json::from_str(envelope.content.get()).map_err(parse_error)?;
         if let Some(snapshot) = &self.snapshot {
-            let sums = snapshot.checksums(OBJECTS_FOLDER).into_iter();
-            manifest.objects =
-                sums.map(|(key, bytes, sha256)| (key, ObjectChecksum { bytes, sha256 })).collect();
+            let raw_checksums = snapshot.checksums(OBJECTS_FOLDER).into_iter();
+            manifest.objects = raw_checksums
+                .map(|(key, bytes, sha256)| (key, ObjectChecksum { bytes, sha256 }))
+                .collect();
             manifest.buckets = serde_json::from_slice(&self.read_file(BUCKETS_FILE).await?)
                 .map_err(parse_error)?;
         }
@@ -235,8 +237,8 @@ pub(super) async fn copy_all(
             (key, Err(error)) if error.is_not_found() => checksums.insert(key, None),
             (key, Ok(checksum)) => checksums.insert(key, Some(checksum)),
             (_, Err(error)) => {
-                // Otherwise the other tasks would mistake the process exit for a store failure, and
-                // warn.
+                // Stop the other tasks first. They would otherwise mistake the process exit for a
+                // store failure, and print warnings.
                 tasks.shutdown().await;
                 return Err(error.into());
             }

@@ -16,8 +16,8 @@ use store::{Store, keys};
 use super::folder::BackupManifest;
 use crate::error::{CliError, Result};
 
-/// Returns the keys that a restore must skip. `backup` holds the manifest's objects, and
-/// `existing_keys` lists the target store.
+/// Returns the keys that a restore must skip, because they belong to other clusters. `backup` is
+/// the backup's copy of the store, and `existing_keys` lists the target store.
 pub(super) async fn keys_to_skip(
     backup: &Store,
     manifest: &BackupManifest,
@@ -52,6 +52,7 @@ pub(super) async fn keys_to_skip(
         }
     }
 
+    // A *tag* is the short form of a cluster's marker that appears in its workload ids.
     let is_foreign = |key: &&String| {
         keys::workload_id(key).is_some_and(|id| foreign_ids.contains(id))
             || other_markers.iter().any(|marker| has_tag(key, tag_from_marker(marker)))

@@ -17,10 +17,11 @@ use crate::error::Result;
 pub(super) struct PreviousBackup {
     number: u64,
     created_ms: u64,
-    /// The key of the marker object that identifies the cluster. If encrypted, the object may have
-    /// a suffix.
+    /// The key of the marker object that identifies the cluster in its store. In an encrypted
+    /// store, the actual key may have a suffix.
     marker_key: String,
-    /// The marker's checksums. A leader that finds no marker writes a different one.
+    /// The marker's checksums. A leader that finds no marker writes one with new random content, so
+    /// a different checksum means that the store was emptied or replaced.
     marker_checksums: BTreeSet<String>,
     /// The ids of the workloads with files.
     workload_ids: BTreeSet<String>,
@@ -35,12 +36,12 @@ impl PreviousBackup {
     /// with.
     pub(super) async fn read(
         repository: &BackupRepository,
-        heads: &BackupList,
-        base: Option<&StoreBase>,
+        backups: &BackupList,
+        store_base: Option<&StoreBase>,
     ) -> Result<Option<Self>> {
-        let Some(marker_key) = base.map(StoreBase::marker_key) else { return Ok(None) };
-        for head in heads.readable.iter().rev().filter(|it| it.missing.is_empty()) {
-            let files = match repository.snapshot(head).await {
+        let Some(marker_key) = store_base.map(StoreBase::marker_key) else { return Ok(None) };
+        for backup in backups.readable.iter().rev().filter(|it| it.missing.is_empty()) {
+            let files = match repository.snapshot(backup).await {
                 Err(StoreError::Corrupt { .. }) => continue,
                 result => result?.checksums(OBJECTS_FOLDER),
             };
@@ -55,8 +56,8 @@ impl PreviousBackup {
                 .map(|(_, _, sha256)| sha256)
                 .collect();
             return Ok(Some(Self {
-                number: head.number,
-                created_ms: head.created_ms,
+                number: backup.number,
+                created_ms: backup.created_ms,
                 marker_key,
                 marker_checksums,
                 workload_ids,
@@ -93,8 +94,8 @@ impl PreviousBackup {
         for id in self.workload_ids.iter().filter(|id| !copied_ids.contains(id.as_str())) {
             for kind in [KIND_JOB, KIND_COMMAND] {
                 let record = match client.get::<AnyRecord>(kind, id).await {
-                    // `Invalid` and `Conflict` concern records that have `id` as their name, not
-                    // their id.
+                    // No workload has this id. `Invalid` and `Conflict` arise only when the lookup
+                    // falls back to treating `id` as a name.
                     Err(
                         ClientError::NotFound(_)
                         | ClientError::Invalid(_)
@@ -103,7 +104,8 @@ impl PreviousBackup {
                     result => result?.1,
                 };
 
-                // A newer workload can reuse the id of a deleted one.
+                // A newer workload can reuse the id of a deleted one, so count only a workload that
+                // had ended before the backup.
                 let ended_ms = record.status["ended_ms"].as_u64();
                 if record.id == *id && ended_ms.is_some_and(|ms| ms < self.created_ms) {
                     return Ok(Some(format!(

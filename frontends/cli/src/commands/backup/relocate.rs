@@ -10,12 +10,13 @@ use store::objects::ObjectClient;
 use super::folder::{BackupFolder, BackupManifest, ENCRYPTION_KEYS_FILE, copy_all, open_raw_store};
 use crate::error::{ErrorContext, Result};
 
-/// Project files have different keys in a file system store and in an S3 bucket. Copies those that
-/// are not in `existing_keys` to their new keys, and returns the old keys of all of them.
+/// Copies the project files to their keys in the new store, since these differ between a file
+/// system store and an S3 bucket. Skips files whose new key is in `existing_keys`. Returns the old
+/// keys of all project files, so that the restore does not copy them again.
 pub(super) async fn copy_project_files(
     store_config: &StoreSection,
     relocation: &StoreMove,
-    folder: &BackupFolder,
+    backup_folder: &BackupFolder,
     manifest: &BackupManifest,
     existing_keys: &BTreeSet<String>,
 ) -> Result<Vec<String>> {
@@ -37,17 +38,17 @@ pub(super) async fn copy_project_files(
         return Ok(old_keys);
     }
 
-    let source = folder.open_objects(store_config, old_folder)?;
+    let source = backup_folder.open_objects(store_config, old_folder)?;
     let destination = open_raw_store(store_config, &format!("{}/{new_folder}", relocation.to))?;
     if relocation.from.starts_with("file://") && manifest.objects.contains_key(ENCRYPTION_KEYS_FILE)
     {
-        copy_decrypted(store_config, folder, &destination, missing_names).await?;
+        copy_decrypted(store_config, backup_folder, &destination, missing_names).await?;
         return Ok(old_keys);
     }
 
     for (name, checksum) in copy_all(&source, Some(&destination), missing_names).await? {
         let key = format!("{old_prefix}{name}");
-        folder.verify_checksum(
+        backup_folder.verify_checksum(
             &format!("store/{key}"),
             checksum.as_ref(),
             &manifest.objects[&key],
@@ -56,34 +57,37 @@ pub(super) async fn copy_project_files(
     Ok(old_keys)
 }
 
-/// A file system store encrypts project files, but an S3 server holds them as plaintext. Decrypts
-/// each file by passing it through a temporary store.
+/// Decrypts and copies project files, because a file system store encrypts them but an S3 server
+/// holds them as plaintext. Each file is decrypted by passing it through a temporary file system
+/// store.
 async fn copy_decrypted(
     store_config: &StoreSection,
-    folder: &BackupFolder,
+    backup_folder: &BackupFolder,
     destination: &Store,
     names: Vec<String>,
 ) -> Result<()> {
     let temp_dir = tempfile::tempdir().or_usage("cannot create a temporary folder")?;
     let uri = format!("file://{}", temp_dir.path().display());
-    let backup = folder.open_objects(store_config, "")?;
+    let backup = backup_folder.open_objects(store_config, "")?;
     let staging_store = open_raw_store(store_config, &uri)?;
     copy_all(&backup, Some(&staging_store), vec![ENCRYPTION_KEYS_FILE.to_owned()]).await?;
 
     let files_folder = files_key(&uri);
-    let objects = ObjectClient::from_config(&StoreSection { uri, ..store_config.clone() });
+    let decrypting_client =
+        ObjectClient::from_config(&StoreSection { uri, ..store_config.clone() });
     for name in names {
         let key = format!("{files_folder}/{name}");
         copy_all(&backup, Some(&staging_store), vec![key.clone()]).await?;
-        let (bytes, content) = objects.open(&store::buckets::default_uri("", &name)).await?;
+        let (bytes, content) =
+            decrypting_client.open(&store::buckets::default_uri("", &name)).await?;
         destination.put_stream(&name, Some(bytes), content).await?;
         staging_store.delete(&key).await?;
     }
     Ok(())
 }
 
-/// Warns about buckets other than `cohort`, which are part of a file system store but not of an S3
-/// store.
+/// Warns about every bucket except the cluster's own, `cohort`. A file system store contains these
+/// buckets as folders, but an S3 store does not, so they must be copied separately.
 fn warn_about_buckets(relocation: &StoreMove, manifest: &BackupManifest) {
     let bucket_name =
         |key: &String| Some(key.strip_prefix("buckets/")?.split_once('/')?.0.to_owned());

@@ -64,7 +64,7 @@ pub struct RestoreArgs {
     pub former_store: Option<String>,
 }
 
-/// Restores one coordinator, and the objects that the store lacks.
+/// Restores one coordinator's records, and copies back the objects that the store lacks.
 pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     let (config, start_instructions) = resolve_restore_target(global, args)?;
     let is_store_uri = |uri: &&String| uri.starts_with("file:///") || is_object_uri(uri);
@@ -94,17 +94,18 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
 
     let mut folder = BackupFolder::open(&config.store, &args.backup)?;
     let mut missing = Vec::new();
-    let mut document = json!({});
+    let mut json_result = json!({});
     if let Some(repository) = open_repository(&folder, args).await? {
         if args.list {
             return list_backups(global, &repository, &config.cluster.token_file).await;
         }
-        let (head, skipped_numbers) = choose_backup(global, &repository, &config, args).await?;
-        document = json!({
-            "number": head.number, "is_whole": head.missing.is_empty(), "missing": head.missing, "skipped": skipped_numbers,
+        let (backup_header, skipped_numbers) =
+            choose_backup(global, &repository, &config, args).await?;
+        json_result = json!({
+            "number": backup_header.number, "is_whole": backup_header.missing.is_empty(), "missing": backup_header.missing, "skipped": skipped_numbers,
         });
-        folder = folder.with_snapshot(repository.snapshot(&head).await?);
-        missing = head.missing;
+        folder = folder.with_snapshot(repository.snapshot(&backup_header).await?);
+        missing = backup_header.missing;
     }
 
     let (id, manifest) = folder.read_manifest().await?;
@@ -116,13 +117,14 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     )?;
     let records = coordinator::unpack_records(&packed_records);
     let mut records = records.or_usage(format!("a newer release has written `{}`", args.backup))?;
-    let objects = folder.open_objects(&config.store, "")?;
-    copy_and_verify(&folder, &manifest, &objects, None, &BTreeSet::new()).await?;
+    let backup_store = folder.open_objects(&config.store, "")?;
+    // Without a destination, this only verifies the objects.
+    copy_and_verify(&folder, &manifest, &backup_store, None, &BTreeSet::new()).await?;
 
-    (document["id"], document["created_ms"]) = (json!(id), json!(manifest.created_ms));
-    (document["objects"], document["bytes"]) =
+    (json_result["id"], json_result["created_ms"]) = (json!(id), json!(manifest.created_ms));
+    (json_result["objects"], json_result["bytes"]) =
         (json!(manifest.objects.len()), json!(super::total_bytes(&manifest)));
-    document["has_store"] = json!(manifest.has_store);
+    json_result["has_store"] = json!(manifest.has_store);
 
     if args.check && !missing.is_empty() {
         let message = format!("backup {id} lacks {}", missing.join(", "));
@@ -130,7 +132,7 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
         return Err(CliError::new(ExitClass::Corrupt, message).with_hint(hint));
     }
     if args.check {
-        output::print_result(global, &document, &format!("backup {id} is intact"));
+        output::print_result(global, &json_result, &format!("backup {id} is intact"));
         return Ok(());
     }
 
@@ -149,10 +151,13 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     let relocation = StoreMove::between(&manifest.store_uri, &config.store_uri());
     let mut skipped_keys = existing_keys.clone();
     skipped_keys
-        .extend(foreign::keys_to_skip(&objects, &manifest, &records, &existing_keys).await?);
-    // Always restore the marker that identifies the cluster. A leader may have written a new one to
-    // the emptied store, and then no later backup would count as complete.
-    if let Some(marker_key) = StoreBase::from_records(&records).map(|base| base.marker_key()) {
+        .extend(foreign::keys_to_skip(&backup_store, &manifest, &records, &existing_keys).await?);
+    // Always restore the marker object that identifies the cluster. A leader may have written a new
+    // marker to the emptied store. Scheduled backups treat a changed marker as data loss, so none
+    // of them would count as complete.
+    if let Some(marker_key) =
+        StoreBase::from_records(&records).map(|store_base| store_base.marker_key())
+    {
         skipped_keys.retain(|key| !key.starts_with(&marker_key));
     }
     if let Some(relocation) = &relocation {
@@ -168,7 +173,7 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
         );
     }
 
-    copy_and_verify(&folder, &manifest, &objects, Some(&store), &skipped_keys).await?;
+    copy_and_verify(&folder, &manifest, &backup_store, Some(&store), &skipped_keys).await?;
     if let Some(root) = store.folder() {
         manifest.buckets.restore(root, &existing_keys)?;
     }
@@ -176,8 +181,10 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     // The records may still refer to a store that the cluster moved away from before the backup.
     let uri = config.store_uri();
     let mut relocations = Vec::from_iter(relocation);
-    for previous_uri in
-        StoreBase::from_records(&records).map(|base| base.uri).iter().chain(&args.former_store)
+    for previous_uri in StoreBase::from_records(&records)
+        .map(|store_base| store_base.uri)
+        .iter()
+        .chain(&args.former_store)
     {
         let earlier_relocation =
             StoreMove::between(previous_uri, &uri).filter(|it| !relocations.contains(it));
@@ -198,6 +205,8 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     }
 
     let cleanup_rules = coordinator_core::cleanup::rules_by_project(&records);
+    // `stop_all` only builds the writes, so this just checks whether the restore will stop any
+    // schedule.
     if !backup::stop_all(&records).is_empty() {
         eprintln!(
             "warning: the backup schedules are now stopped, so that a trial replaces no real backup: `cluster backup-schedule run` \
@@ -205,8 +214,8 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
         );
     }
 
-    let origin = RestoreMarker { backup_id: id.clone(), created_ms: manifest.created_ms };
-    Coordinator::restore(&config, records, manifest.term, &origin, &manifest.token_id)?;
+    let restore_marker = RestoreMarker { backup_id: id.clone(), created_ms: manifest.created_ms };
+    Coordinator::restore(&config, records, manifest.term, &restore_marker, &manifest.token_id)?;
     for project in cleanup_rules.keys() {
         eprintln!(
             "warning: the rules for old runs and models of project `{project}` are now off, because they would delete \
@@ -230,13 +239,13 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
         );
     }
 
-    document["has_token"] = json!(has_token);
-    document["node"] = json!(node);
+    json_result["has_token"] = json!(has_token);
+    json_result["node"] = json!(node);
     let message = format!(
         "restored backup {id} in `{}`; {start_instructions}\nusers, keys, the token and the signing keys are as they were then: revoke, renew and retire again what you have since",
         dir.display()
     );
-    output::print_result(global, &document, &message);
+    output::print_result(global, &json_result, &message);
     Ok(())
 }
 
@@ -283,11 +292,11 @@ async fn list_backups(
     repository: &BackupRepository,
     token_file: &Path,
 ) -> Result<()> {
-    let heads = repository.list_backups().await?;
+    let backup_list = repository.list_backups().await?;
     let backups =
-        Vec::from_iter(super::task::summarize_backups(&heads).into_iter().map(|summary| {
-            let head = heads.readable.iter().find(|it| it.number == summary.number);
-            let token_id = head.map(|it| it.token_id.clone()).filter(|it| !it.is_empty());
+        Vec::from_iter(super::task::summarize_backups(&backup_list).into_iter().map(|summary| {
+            let backup_header = backup_list.readable.iter().find(|it| it.number == summary.number);
+            let token_id = backup_header.map(|it| it.token_id.clone()).filter(|it| !it.is_empty());
             let matching_file = token_id.as_ref().and_then(|id| find_token_file(token_file, id));
             BackupRow {
                 summary,
@@ -320,20 +329,20 @@ async fn choose_backup(
     config: &ClusterConfig,
     args: &RestoreArgs,
 ) -> Result<(BackupHead, Vec<u64>)> {
-    let heads = repository.list_backups().await?;
+    let backup_list = repository.list_backups().await?;
     let location = &args.backup;
-    let backups = super::task::summarize_backups(&heads);
+    let backups = super::task::summarize_backups(&backup_list);
 
     // --check takes the newest backup even if it is broken, so that the failure is not hidden.
-    let number = args.number.or(heads.newest_number().filter(|_| args.check));
-    if let Some(error) = number.and_then(|it| heads.damaged.get(&it)) {
+    let number = args.number.or(backup_list.newest_number().filter(|_| args.check));
+    if let Some(error) = number.and_then(|it| backup_list.damaged.get(&it)) {
         return Err(CliError::from(error.clone())
             .with_hint("--list shows the other backups, and --check --number N tests one"));
     }
 
     let is_requested =
         |it: &BackupHead| number.map_or(it.missing.is_empty(), |number| it.number == number);
-    let Some(head) = heads.readable.into_iter().rfind(is_requested) else {
+    let Some(backup_header) = backup_list.readable.into_iter().rfind(is_requested) else {
         if number.is_none() && !backups.is_empty() {
             let message = format!(
                 "`{location}` has no whole backup: --list shows the others, and --number restores one"
@@ -346,16 +355,18 @@ async fn choose_backup(
         return Err(CliError::new(ExitClass::NotFound, message));
     };
 
-    // The original cluster could make another backup between the restores of two coordinators.
+    // With several coordinators, require --number. The original cluster could make another backup
+    // between two restores, and the coordinators would then restore different backups.
     if number.is_none() && config.coordinator.members.len() > 1 {
         return Err(CliError::usage(format!(
             "all coordinators must restore the same backup: add --number {} for the newest whole one",
-            head.number
+            backup_header.number
         )));
     }
 
-    let skipped_backups =
-        Vec::from_iter(backups.iter().filter(|it| number.is_none() && it.number > head.number));
+    let skipped_backups = Vec::from_iter(
+        backups.iter().filter(|it| number.is_none() && it.number > backup_header.number),
+    );
     for newer_backup in &skipped_backups {
         let state = if newer_backup.damage.is_some() { "damaged" } else { "incomplete" };
         eprintln!("warning: skipping the newer backup {}, which is {state}", newer_backup.number);
@@ -364,23 +375,22 @@ async fn choose_backup(
     if !global.json {
         eprintln!(
             "reading number {}, which was made {}",
-            head.number,
-            output::format_ago(head.created_ms)
+            backup_header.number,
+            output::format_ago(backup_header.created_ms)
         );
     }
-    if !head.missing.is_empty() && !args.check {
+    if !backup_header.missing.is_empty() && !args.check {
         eprintln!(
             "warning: it lacks {}; --list shows the backups that are whole",
-            head.missing.join(", ")
+            backup_header.missing.join(", ")
         );
     }
 
-    Ok((head, skipped_backups.iter().map(|it| it.number).collect()))
+    Ok((backup_header, skipped_backups.iter().map(|it| it.number).collect()))
 }
 
-/// Returns the backup's URI if project members still have to be blocked from reading it. The
-/// records may not list it, because earlier releases did not record it or because this backup is a
-/// copy.
+/// Returns the backup's URI, unless the records already block project members from reading it. They
+/// may not, if an earlier release wrote the backup or if it was copied to this location.
 fn location_to_restrict(
     config: &ClusterConfig,
     records: &Records,
@@ -394,7 +404,8 @@ fn location_to_restrict(
         return Ok(None);
     }
 
-    // All coordinators must restore the same bytes, and each host may have the folder at another path.
+    // With several coordinators, do not record a local path. Each host may have the backup at a
+    // different path, and all coordinators must restore identical records.
     if BackupFolder::local_path(backup).is_none() || config.coordinator.members.len() <= 1 {
         return Ok(Some(location));
     }
@@ -489,11 +500,12 @@ async fn check_original_cluster_stopped(
         "stop all of its coordinators, or give the new cluster another store.uri",
     );
     let message = match status_result {
+        // These coordinators belong to the new cluster: they were restored from this same backup.
         Some(Ok(status)) if status.restored_from == id => return Ok(()),
         Some(Ok(_)) => format!("the former cluster still runs with the store `{store}`"),
         Some(Err(ClientError::NoMajority(_) | ClientError::Unavailable(_))) => return Ok(()),
-        // The status is not available with a different token or certificates, such as those of
-        // `cluster up`. Probe the ports instead.
+        // The status request fails if the original cluster has another token or other certificates,
+        // such as those of `cluster up`. Probe its ports instead.
         _ => {
             let Some(address) = find_listening_address(&manifest.coordinators).await else {
                 return Ok(());
@@ -501,7 +513,8 @@ async fn check_original_cluster_stopped(
             let message = format!(
                 "the former cluster may still run with the store `{store}`, because {address} is in use"
             );
-            // On a remote host, another program may have taken over the address permanently.
+            // Only warn about a remote address, because another program may have taken it over
+            // permanently.
             if !is_loopback(address) {
                 eprintln!("warning: {message}: {hint}");
                 return Ok(());

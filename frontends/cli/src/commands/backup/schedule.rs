@@ -111,12 +111,14 @@ impl SetScheduleArgs {
             without_store: false,
         };
         let mut spec = existing_schedule.as_ref().map_or_else(default_spec, |it| it.spec.clone());
-        if let Some(place) = self.place {
-            let place = match BackupFolder::local_path(&place) {
-                Some(path) => std::path::absolute(path).or_usage(&place)?.display().to_string(),
-                None => place,
+        if let Some(destination) = self.place {
+            let destination = match BackupFolder::local_path(&destination) {
+                Some(path) => {
+                    std::path::absolute(path).or_usage(&destination)?.display().to_string()
+                }
+                None => destination,
             };
-            place.trim_end_matches('/').clone_into(&mut spec.destination);
+            destination.trim_end_matches('/').clone_into(&mut spec.destination);
         }
 
         if let Some(file) = &self.key_file {
@@ -159,15 +161,15 @@ fn warn_about_deletions(
     upcoming_times: &[u64],
 ) -> Vec<u64> {
     let expiring_backups = spec.backups_to_delete(backups, upcoming_times);
-    if let (Ok(times), Some(next_run), false) =
+    if let (Ok(timetable), Some(next_run), false) =
         (spec.parse_schedule(), upcoming_times.last(), expiring_backups.is_empty())
     {
-        let next_run = times.format_local(*next_run);
+        let next_run = timetable.format_local(*next_run);
         eprintln!(
             "warning: nothing is deleted now, but the next backup, at {next_run}, deletes these, unless you raise a --keep option before:"
         );
         expiring_backups.iter().for_each(|it| {
-            eprintln!("  backup {} of {}", it.number, times.format_local(it.created_ms))
+            eprintln!("  backup {} of {}", it.number, timetable.format_local(it.created_ms))
         });
     }
 
@@ -176,10 +178,12 @@ fn warn_about_deletions(
 
 /// Runs a `cluster backup-schedule` subcommand.
 pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Result<()> {
+    // An empty project name means that no project is selected.
     let client = connect(global).await?.in_project("");
     // `known_backups` is `Some` only if the schedule may have changed.
     let (schedule, known_backups, is_detached) = match command {
         BackupScheduleCommand::Run { name, detach } => {
+            // An update that changes nothing still creates a new revision, which triggers a backup.
             (client.update::<BackupSchedule, CliError>(&name, |_| Ok(())).await?, None, detach)
         }
         BackupScheduleCommand::Set(args) => {
@@ -191,12 +195,12 @@ pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Res
     };
 
     let RecordOf::<BackupSchedule> { id, revision, spec, .. } = schedule;
-    let mut document = json!({ "name": id, "place": spec.destination });
+    let mut json_result = json!({ "name": id, "place": spec.destination });
     // Warn before waiting for the backup, which can take a long time.
     if let Some(known_backups) = known_backups.as_ref().filter(|it| !it.is_empty()) {
         let now = api::now_ms();
         let next_run = spec.parse_schedule().ok().and_then(|it| it.next_after(now)).unwrap_or(now);
-        document["next_deletes"] =
+        json_result["next_deletes"] =
             json!(warn_about_deletions(&spec, known_backups, &[now, next_run]));
     }
 
@@ -204,7 +208,7 @@ pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Res
     if is_detached {
         let message =
             format!("{progress_message}; `cluster backup-schedule list` says how it goes");
-        output::print_result(global, &document, &message);
+        output::print_result(global, &json_result, &message);
         return Ok(());
     }
 
@@ -224,9 +228,11 @@ pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Res
         return Err(CliError::new(ExitClass::Conflict, message));
     };
 
+    // If no backups were known at this location before, the warning could not be given until now.
     if known_backups.is_some_and(|it| it.is_empty()) {
         let next_run = Vec::from_iter(status.next_ms);
-        document["next_deletes"] = json!(warn_about_deletions(&spec, &status.backups, &next_run));
+        json_result["next_deletes"] =
+            json!(warn_about_deletions(&spec, &status.backups, &next_run));
     }
     if let Some((damage, advice)) = status.damage_report() {
         eprintln!("warning: {}; {advice}", output::sanitize(&damage));
@@ -243,7 +249,7 @@ pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Res
     let next_run = status
         .next_ms
         .zip(spec.parse_schedule().ok())
-        .map(|(next_run, times)| times.format_local(next_run));
+        .map(|(next_run, timetable)| timetable.format_local(next_run));
     let message = format!(
         "backup {} has {}, and wrote {}; {} kept, and the next is at {}",
         newest_backup.number,
@@ -257,10 +263,10 @@ pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Res
         "{message}\nits rules: --keep-last {last} --keep-daily {daily} --keep-weekly {weekly} --keep-monthly {monthly}"
     );
 
-    (document["number"], document["bytes"]) =
+    (json_result["number"], json_result["bytes"]) =
         (json!(newest_backup.number), json!(newest_backup.bytes));
-    (document["written"], document["kept"]) =
+    (json_result["written"], json_result["kept"]) =
         (json!(status.bytes_written), json!(status.backups.len()));
-    output::print_result(global, &document, &message);
+    output::print_result(global, &json_result, &message);
     Ok(())
 }

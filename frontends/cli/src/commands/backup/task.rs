@@ -47,12 +47,14 @@ async fn create_backup(
 
     let records = client.backup().await?.records;
     let records = coordinator::unpack_records(&records).map_err(CliError::internal)?;
-    let base = StoreBase::from_records(&records);
-    let cluster_marker = base.as_ref().map(|base| base.marker.clone()).unwrap_or_default();
-    let mut heads = repository.list_backups().await?;
-    check_location(&schedule, &heads, &cluster_marker)?;
+    let store_base = StoreBase::from_records(&records);
+    let cluster_marker =
+        store_base.as_ref().map(|store_base| store_base.marker.clone()).unwrap_or_default();
+    let mut backup_list = repository.list_backups().await?;
+    check_location(&schedule, &backup_list, &cluster_marker)?;
 
-    let previous_backup = PreviousBackup::read(&repository, &heads, base.as_ref()).await?;
+    let previous_backup =
+        PreviousBackup::read(&repository, &backup_list, store_base.as_ref()).await?;
     if spec.without_store && previous_backup.as_ref().is_some_and(PreviousBackup::has_store) {
         let message = format!(
             "`{}` has backups with the store, which those without it would replace: choose another place, or set \
@@ -72,12 +74,17 @@ async fn create_backup(
         team::close_location(client, &uri).await?;
     }
 
-    let mut writer = BackupWriter::start(&repository, &heads).await?;
-    let key = StoreKey::load(&store_config.encryption)?;
+    let mut writer = BackupWriter::start(&repository, &backup_list).await?;
+    let store_key = StoreKey::load(&store_config.encryption)?;
     let include_store = !spec.without_store;
-    let mut copy_result =
-        copy_store(client, source, key, CopyDestination::Repository(&mut writer), include_store)
-            .await?;
+    let mut copy_result = copy_store(
+        client,
+        source,
+        store_key,
+        CopyDestination::Repository(&mut writer),
+        include_store,
+    )
+    .await?;
     if let Some(previous_backup) =
         previous_backup.filter(|_| include_store && copy_result.missing.is_empty())
     {
@@ -94,7 +101,8 @@ async fn create_backup(
         token_id: token_id(&options.keys.current_token()),
         has_store: include_store,
         records: ObjectChecksum::from_content(&copy_result.reply.records),
-        // The repository stores these two separately, so that it writes only what has changed.
+        // The object list and the bucket metadata are stored outside the manifest, so that the
+        // repository writes only what has changed.
         objects: BTreeMap::new(),
         buckets: Default::default(),
     };
@@ -104,39 +112,45 @@ async fn create_backup(
         .await?;
     writer.put(RECORDS_FILE, &copy_result.reply.records).await?;
     writer.put(MANIFEST_FILE, &manifest.encode()?.1).await?;
-    let (head, bytes_written) =
+    let (backup_header, bytes_written) =
         writer.finish((cluster_marker, manifest.token_id), copy_result.missing).await?;
 
-    let number = head.number;
-    let missing = head.missing.join(", ");
-    heads.readable.push(head);
+    let number = backup_header.number;
+    let missing = backup_header.missing.join(", ");
+    backup_list.readable.push(backup_header);
     if !missing.is_empty() {
         let problem = Some(format!("backup {number} lacks {missing}"));
-        return Ok(BackupResult { backups: summarize_backups(&heads), bytes_written, problem });
+        return Ok(BackupResult {
+            backups: summarize_backups(&backup_list),
+            bytes_written,
+            problem,
+        });
     }
 
-    // The retention rules may have changed during the backup.
+    // The first backup after a change to the schedule deletes nothing, which gives the user time to
+    // correct the retention rules. Read the schedule again, because it may have changed during this
+    // backup.
     let current_schedule = client.record::<BackupSchedule>(id).await?;
     let may_delete = schedule.status.has_run_since_change && current_schedule.spec == *spec;
-    let select_expired = |heads: &BackupList| {
-        let backups = if may_delete { summarize_backups(heads) } else { Vec::new() };
+    let select_expired = |backup_list: &BackupList| {
+        let backups = if may_delete { summarize_backups(backup_list) } else { Vec::new() };
         Vec::from_iter(spec.backups_to_delete(&backups, &[]).iter().map(|it| it.number))
     };
 
     Ok(match repository.prune(number, select_expired).await {
-        Ok(remaining_heads) => {
+        Ok(remaining_backups) => {
             let read_error = |error| format!("backup {number} cannot be read: {error}");
             BackupResult {
-                backups: summarize_backups(&remaining_heads),
+                backups: summarize_backups(&remaining_backups),
                 bytes_written,
-                problem: remaining_heads.damaged.get(&number).map(read_error),
+                problem: remaining_backups.damaged.get(&number).map(read_error),
             }
         }
         Err(error) => {
             let message =
                 format!("backup {number} was made, but older ones cannot be deleted: {error}");
             BackupResult {
-                backups: summarize_backups(&heads),
+                backups: summarize_backups(&backup_list),
                 bytes_written,
                 problem: Some(message),
             }
@@ -145,12 +159,18 @@ async fn create_backup(
 }
 
 /// Returns a summary of each backup for the schedule's status, oldest first.
-pub(super) fn summarize_backups(heads: &BackupList) -> Vec<BackupInfo> {
-    let readable = heads.readable.iter().map(|head| {
-        let BackupHead { number, created_ms, bytes, .. } = *head;
-        BackupInfo { number, created_ms, bytes, is_complete: head.missing.is_empty(), damage: None }
+pub(super) fn summarize_backups(backup_list: &BackupList) -> Vec<BackupInfo> {
+    let readable = backup_list.readable.iter().map(|backup_header| {
+        let BackupHead { number, created_ms, bytes, .. } = *backup_header;
+        BackupInfo {
+            number,
+            created_ms,
+            bytes,
+            is_complete: backup_header.missing.is_empty(),
+            damage: None,
+        }
     });
-    let damaged = heads.damaged.iter().map(|(&number, error)| BackupInfo {
+    let damaged = backup_list.damaged.iter().map(|(&number, error)| BackupInfo {
         number,
         damage: Some(error.to_string()),
         ..BackupInfo::default()
@@ -181,6 +201,7 @@ async fn open_repository(
         return Ok(BackupRepository::open(root, &key, advice).await?);
     }
 
+    // There is no repository here, so fail if the schedule has already written backups.
     check_location(schedule, &BackupList::default(), "")?;
     if !is_empty(&root, location).await? {
         let message = format!("`{location}` has other files: a schedule needs a place of its own");
@@ -192,16 +213,16 @@ async fn open_repository(
 /// Fails if the location belongs to another cluster, or lacks the schedule's last backup.
 fn check_location(
     schedule: &RecordOf<BackupSchedule>,
-    heads: &BackupList,
+    backup_list: &BackupList,
     cluster_marker: &str,
 ) -> Result<()> {
     let location = &schedule.spec.destination;
     let last_number = schedule.status.backups.last().map(|it| it.number);
     let message = match last_number {
-        _ if heads.readable.last().is_some_and(|it| it.cluster != cluster_marker) => {
+        _ if backup_list.readable.last().is_some_and(|it| it.cluster != cluster_marker) => {
             format!("`{location}` has the backups of another cluster: choose another place")
         }
-        Some(number) if heads.newest_number() < Some(number) => format!(
+        Some(number) if backup_list.newest_number() < Some(number) => format!(
             "`{location}` lacks backup {number}, which was made there: a folder must be mounted on all coordinators; if it was \
              deleted on purpose, run `cluster backup-schedule set --key-file FILE`"
         ),

@@ -24,11 +24,13 @@ struct CheckpointReport {
     write_time: MedianRange,
     #[serde(rename = "written_plainly")]
     plain_write_time: MedianRange,
+    /// The write speed relative to a plain file. Higher is better.
     write_ratio: MedianRange,
     #[serde(rename = "read")]
     read_time: MedianRange,
     #[serde(rename = "read_plainly")]
     plain_read_time: MedianRange,
+    /// The read time relative to a plain file. Lower is better.
     read_ratio: MedianRange,
     training: Option<TrainingReport>,
     samples: Vec<StoreSample>,
@@ -44,8 +46,12 @@ struct TrainingReport {
     baseline_step_time: MedianRange,
     #[serde(rename = "step_saved")]
     checkpointed_step_time: MedianRange,
+    /// How long one checkpoint pauses training.
     stall: MedianRange,
+    /// The relative increase of the mean step time, compared with a run without checkpoints.
     slowdown: MedianRange,
+    /// The extra time of the steps around a checkpoint, as a fraction of the time between two
+    /// checkpoints.
     #[serde(rename = "taken")]
     overhead: MedianRange,
     samples: Vec<TrainingSample>,
@@ -53,10 +59,21 @@ struct TrainingReport {
 
 /// Benchmarks the store and, if a job is given, trains it with and without checkpoints.
 pub async fn run(global: &GlobalArgs, args: BenchCheckpointArgs) -> Result<()> {
-    let BenchCheckpointArgs { job, state, rounds, every, steps, check, overrides } = args;
-    for (flag, value) in
-        [("rounds", rounds as u64), ("every", every), ("steps", steps), ("state", state.0)]
-    {
+    let BenchCheckpointArgs {
+        job,
+        state: state_size,
+        rounds,
+        every: every_steps,
+        steps,
+        check,
+        overrides,
+    } = args;
+    for (flag, value) in [
+        ("rounds", rounds as u64),
+        ("every", every_steps),
+        ("steps", steps),
+        ("state", state_size.0),
+    ] {
         if value == 0 {
             return Err(CliError::usage(format!("--{flag} 0: expected at least 1")));
         }
@@ -79,14 +96,22 @@ pub async fn run(global: &GlobalArgs, args: BenchCheckpointArgs) -> Result<()> {
                     );
                 }
             };
+            // One worker, with a slot for each rank.
             let samples = with_temporary_cluster(config.clone(), 1, ranks, async |client| {
-                checkpoint_training::measure(&client, &spec, steps, every, rounds, report_round)
-                    .await
+                checkpoint_training::measure(
+                    &client,
+                    &spec,
+                    steps,
+                    every_steps,
+                    rounds,
+                    report_round,
+                )
+                .await
             })
             .await;
             if !config.store.uri.is_empty() {
                 let store = Store::open(&config.store, &config.store.uri)?;
-                checkpoint_training::delete_job_files(&store, every, rounds).await?;
+                checkpoint_training::delete_job_files(&store, every_steps, rounds).await?;
             }
 
             let samples = samples?;
@@ -94,7 +119,7 @@ pub async fn run(global: &GlobalArgs, args: BenchCheckpointArgs) -> Result<()> {
                 ranks,
                 global_batch: spec.batch.global.get(),
                 bytes: samples.iter().map(|sample| sample.bytes).max().unwrap_or(0),
-                every_steps: every,
+                every_steps,
                 baseline_step_time: MedianRange::from_values(
                     samples.iter().map(|sample| sample.baseline_step_time),
                 ),
@@ -106,7 +131,7 @@ pub async fn run(global: &GlobalArgs, args: BenchCheckpointArgs) -> Result<()> {
                 ),
                 slowdown: MedianRange::from_values(samples.iter().map(TrainingSample::slowdown)),
                 overhead: MedianRange::from_values(
-                    samples.iter().flat_map(|sample| sample.overhead_fractions(every)),
+                    samples.iter().flat_map(|sample| sample.overhead_fractions(every_steps)),
                 ),
                 samples,
             })
@@ -121,10 +146,10 @@ pub async fn run(global: &GlobalArgs, args: BenchCheckpointArgs) -> Result<()> {
     }
 
     let measurement = tokio::task::spawn_blocking(move || {
-        checkpoint_store::measure(store_config, state.0, rounds, |round, sample| {
+        checkpoint_store::measure(store_config, state_size.0, rounds, |round, sample| {
             if show_progress {
-                let write_ratio = sample.write_ratio();
-                let read_ratio = sample.read_ratio();
+                let write_ratio = sample.write_speed_ratio();
+                let read_ratio = sample.read_time_ratio();
                 eprintln!(
                     "store, round {round} of {rounds}: write speed {write_ratio:.2}, read time {read_ratio:.2} \
                      (a plain file: 1)"
@@ -135,17 +160,17 @@ pub async fn run(global: &GlobalArgs, args: BenchCheckpointArgs) -> Result<()> {
     .await;
     let samples = measurement.or_internal("the measurement failed")??;
 
-    let spread =
+    let summarize =
         |field: fn(&StoreSample) -> f64| MedianRange::from_values(samples.iter().map(field));
     let report = CheckpointReport {
-        bytes: state.0,
-        staging_time: spread(|sample| sample.staging_time),
-        write_time: spread(|sample| sample.write_time),
-        plain_write_time: spread(|sample| sample.plain_write_time),
-        write_ratio: spread(StoreSample::write_ratio),
-        read_time: spread(|sample| sample.read_time),
-        plain_read_time: spread(|sample| sample.plain_read_time),
-        read_ratio: spread(StoreSample::read_ratio),
+        bytes: state_size.0,
+        staging_time: summarize(|sample| sample.staging_time),
+        write_time: summarize(|sample| sample.write_time),
+        plain_write_time: summarize(|sample| sample.plain_write_time),
+        write_ratio: summarize(StoreSample::write_speed_ratio),
+        read_time: summarize(|sample| sample.read_time),
+        plain_read_time: summarize(|sample| sample.plain_read_time),
+        read_ratio: summarize(StoreSample::read_time_ratio),
         training,
         samples,
     };
@@ -172,7 +197,8 @@ impl CheckpointReport {
 
         if let Some(training) = &self.training {
             let stall_ms = training.stall.median * 1e3;
-            // If checkpoints are so frequent that they affect every step, whole runs are compared.
+            // The overhead is NaN if checkpoints are so frequent that they affect every step. Use
+            // the slowdown of the whole run then.
             let slowdown_percent = 100.0
                 * match training.overhead.median {
                     overhead if overhead.is_nan() => training.slowdown.median,

@@ -1,8 +1,8 @@
 //! Measures how fast a checkpoint is written and read, compared with a plain file of the same size.
 //!
-//! The write time starts when the state is copied in memory, and ends when the manifest exists. The
-//! plain file is synced to disk; in a bucket it is one object with a multipart upload. Before
-//! reading, the files are evicted from the page cache.
+//! The write time runs from the start of *staging* (copying the state in memory) until the manifest
+//! exists. The plain file is synced to disk; in a bucket it is one object with a multipart upload.
+//! Before reading, the files are evicted from the page cache.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -27,7 +27,7 @@ use crate::error::{CliError, Result};
 
 /// The job name under which the checkpoints are saved.
 const JOB_NAME: &str = "bench-checkpoint";
-/// Number of tensors. All have the same size. Models have tens to hundreds.
+/// The number of equally sized tensors in the synthetic state. Real models have tens to hundreds.
 const TENSOR_COUNT: usize = 36;
 /// Bytes of one read or write of the plain file.
 const BLOCK_BYTES: usize = 1 << 20;
@@ -54,12 +54,12 @@ pub struct StoreSample {
 
 impl StoreSample {
     /// Returns the write speed relative to a plain file.
-    pub fn write_ratio(&self) -> f64 {
+    pub fn write_speed_ratio(&self) -> f64 {
         self.plain_write_time / self.write_time
     }
 
     /// Returns the read time relative to a plain file.
-    pub fn read_ratio(&self) -> f64 {
+    pub fn read_time_ratio(&self) -> f64 {
         self.read_time / self.plain_read_time
     }
 }
@@ -90,11 +90,18 @@ pub fn measure(
 
     let mut rng = Random::new(1);
     let elements = (bytes as usize / size_of::<f32>()).div_ceil(TENSOR_COUNT).max(1);
-    let names = (0..TENSOR_COUNT).map(|number| format!("tensor.{number:02}")).collect();
+    let tensor_names = (0..TENSOR_COUNT).map(|number| format!("tensor.{number:02}")).collect();
     // Random values, so that neither compression nor deduplication helps.
     let values =
         (0..TENSOR_COUNT).map(|_| (0..elements).map(|_| rng.fraction() as f32).collect()).collect();
-    let bench = StoreBenchmark { uri, store_config, store, job: JOB_NAME.parse()?, names, values };
+    let bench = StoreBenchmark {
+        uri,
+        store_config,
+        store,
+        job: JOB_NAME.parse()?,
+        names: tensor_names,
+        values,
+    };
 
     let mut samples = Vec::new();
     // Round 0 allocates memory and files, and does not count.
@@ -196,9 +203,9 @@ impl StoreBenchmark {
     }
 
     fn shard_key(&self, saved_checkpoint: &CheckpointInfo) -> Result<String> {
-        let restore = CheckpointReader::open(&self.store_config, &self.uri, saved_checkpoint)
+        let reader = CheckpointReader::open(&self.store_config, &self.uri, saved_checkpoint)
             .map_err(internal_error)?;
-        Ok(restore.manifest().shards[0].key.clone())
+        Ok(reader.manifest().shards[0].key.clone())
     }
 
     fn time_restore(&self, saved_checkpoint: &CheckpointInfo, shard_key: &str) -> Result<f64> {
@@ -207,7 +214,7 @@ impl StoreBenchmark {
         evict_from_page_cache(&self.store, shard_key)?;
 
         let started_at = Instant::now();
-        let mut restore = CheckpointReader::open(&self.store_config, &self.uri, saved_checkpoint)
+        let mut reader = CheckpointReader::open(&self.store_config, &self.uri, saved_checkpoint)
             .map_err(internal_error)?;
         let mut targets: Vec<PieceTarget<'_>> = self
             .names
@@ -215,7 +222,7 @@ impl StoreBenchmark {
             .zip(&mut values)
             .map(|(name, out)| PieceTarget::whole(name, &shape, out))
             .collect();
-        restore.read_all(&mut targets).map_err(internal_error)?;
+        reader.read_all(&mut targets).map_err(internal_error)?;
         let elapsed_seconds = started_at.elapsed().as_secs_f64();
 
         if values != self.values {
@@ -281,6 +288,8 @@ impl<'a> BaselineFile<'a> {
         write_to_file().map_err(|error| io_error(&path, &error))
     }
 
+    /// Times a plain read of the checkpoint's shard file, so that both measurements read the same
+    /// data.
     fn time_read(&self, shard_key: &str, buffer: &mut [u8]) -> Result<f64> {
         let Some(path) = object_path(self.store, shard_key) else {
             let started_at = Instant::now();

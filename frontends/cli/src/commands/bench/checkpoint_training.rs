@@ -14,7 +14,7 @@ use crate::error::{CliError, Result};
 
 /// Steps before the measurement.
 const WARMUP_STEPS: u64 = 3;
-/// Steps that a checkpoint can slow down: the one after which it is taken, and the next two.
+/// The number of steps that a checkpoint can slow down: the checkpointed step and the next two.
 const AFFECTED_STEPS: u64 = 3;
 
 /// The measurements of one round. Times are in seconds.
@@ -28,9 +28,9 @@ pub struct TrainingSample {
     pub checkpointed_step_time: f64,
     /// How long each checkpoint stopped training.
     pub stalls: Vec<f64>,
-    /// The additional time of the steps that each checkpoint can slow down, compared with the
-    /// median of the other steps of the same run. Unlike a run's mean, this does not depend on what
-    /// else the machine does.
+    /// The extra time that each checkpoint cost: how much longer its affected steps took than the
+    /// median unaffected step. Both come from the same run, so a change in machine load between
+    /// runs does not distort this.
     #[serde(rename = "lost")]
     pub extra_times: Vec<f64>,
     /// The median time of the steps that no checkpoint affects.
@@ -131,6 +131,7 @@ pub async fn measure(
     for round in 1..=rounds {
         let mut baseline_run = None;
         if round % 2 == 1 {
+            // An interval of 0 disables checkpoints.
             baseline_run = Some(run_job(client, spec, steps, 0, round).await?);
         }
         let checkpointed_run = run_job(client, spec, steps, every_steps, round).await?;
@@ -189,8 +190,8 @@ mod tests {
 
     #[test]
     fn only_the_additional_time_counts_for_a_checkpoint() {
-        // Steps take 2 s, except for steps 10 and 11. The second checkpoint's last affected step is
-        // missing.
+        // Steps take 2 s, except for steps 10 and 11. The checkpoint at step 20 is ignored, because
+        // the run ends before its last affected step, 22.
         let time = |step| match step {
             10 => 2.25,
             11 => 2.5,

@@ -22,11 +22,12 @@ use crate::error::{CliError, ErrorContext, Result};
 use crate::{output, retired};
 
 /// Approximate duration of the measurement of one case.
-const CASE_TIME: Duration = Duration::from_millis(500);
+const TARGET_CASE_DURATION: Duration = Duration::from_millis(500);
 /// Bounds on the number of measured calls.
 const MIN_CALLS: f64 = 5.0;
 const MAX_CALLS: f64 = 20_000.0;
-/// The number of lanes (leaves of the deterministic reduction tree), unless there are more ranks.
+/// The number of lanes, or the rank count if that is higher. A *lane* is a fixed slice of the
+/// batch, and a leaf of the tree in which gradients are summed deterministically.
 const LANES: u32 = 8;
 
 type CollectiveResult<T> = Result<T, CollectiveError>;
@@ -41,7 +42,7 @@ struct CaseResult {
     ranks: u32,
     transport: &'static str,
     calls: usize,
-    /// Always equal to `calls`.
+    /// The same as `calls`, under a second name in the JSON output.
     iterations: usize,
     median: f64,
     /// A tenth of the calls were faster.
@@ -133,7 +134,8 @@ fn measure_cases(args: &BenchCollectiveArgs, world_size: u32) -> Result<Vec<Case
         ElementType::I32 => time_calls::<i32>,
     };
 
-    let times: Vec<(&str, Vec<Vec<f64>>)> = std::thread::scope(|scope| {
+    // For each rank: its transport, and the time of every call in every case.
+    let results_by_rank: Vec<(&str, Vec<Vec<f64>>)> = std::thread::scope(|scope| {
         let spawn_rank = |(rank, listener): (u32, Listener)| {
             let options = GroupOptions {
                 job: job.clone(),
@@ -156,20 +158,26 @@ fn measure_cases(args: &BenchCollectiveArgs, world_size: u32) -> Result<Vec<Case
             })
         };
 
-        let ranks: Vec<_> = (0..).zip(listeners).map(spawn_rank).collect();
+        let rank_threads: Vec<_> = (0..).zip(listeners).map(spawn_rank).collect();
         let join_rank =
-            |rank: std::thread::ScopedJoinHandle<'_, CollectiveResult<_>>| match rank.join() {
+            |rank_thread: std::thread::ScopedJoinHandle<'_, CollectiveResult<_>>| match rank_thread
+                .join()
+            {
                 Ok(times) => times.or_internal(RANK_FAILED),
                 Err(_) => Err(CliError::internal("a rank panicked")),
             };
-        ranks.into_iter().map(join_rank).collect::<Result<_>>()
+        rank_threads.into_iter().map(join_rank).collect::<Result<_>>()
     })?;
 
-    let summarize_case = |(case, (op, len)): (usize, &(CollectiveOperation, usize))| {
-        let (transport, rank0_times) = &times[0];
-        let calls = rank0_times[case].len();
-        let slowest_rank_time =
-            |call: usize| times.iter().map(|(_, rank)| rank[case][call]).fold(0.0, f64::max);
+    let summarize_case = |(case_index, (op, len)): (usize, &(CollectiveOperation, usize))| {
+        let (transport, rank0_times) = &results_by_rank[0];
+        let calls = rank0_times[case_index].len();
+        let slowest_rank_time = |call: usize| {
+            results_by_rank
+                .iter()
+                .map(|(_, rank_times)| rank_times[case_index][call])
+                .fold(0.0, f64::max)
+        };
         let mut call_times: Vec<f64> = (0..calls).map(slowest_rank_time).collect();
         call_times.sort_by(f64::total_cmp);
         let decile = |tenths: usize| call_times[(calls - 1) * tenths / 10];
@@ -177,7 +185,7 @@ fn measure_cases(args: &BenchCollectiveArgs, world_size: u32) -> Result<Vec<Case
         let p10 = decile(1);
         let p90 = decile(9);
 
-        let mut sorted_rank0 = rank0_times[case].clone();
+        let mut sorted_rank0 = rank0_times[case_index].clone();
         sorted_rank0.sort_by(f64::total_cmp);
 
         let bytes = len * dtype.bytes();
@@ -277,7 +285,8 @@ where
     };
 
     let mut fastest_seconds = f64::INFINITY;
-    // Without --iterations, at least one call is needed to estimate their number.
+    // Without --iterations, at least one warm-up call is needed to estimate how many calls to
+    // measure.
     for _ in 0..flags.warmup.max(u32::from(flags.iterations.is_none())) {
         fastest_seconds = fastest_seconds.min(time_one_call(group)?);
     }
@@ -285,7 +294,7 @@ where
     // All ranks must make the same number of calls, so derive it from the slowest rank.
     let mut seconds_per_call = [fastest_seconds];
     group.all_reduce(BufferMut::F64(&mut seconds_per_call), ReduceOp::Max)?;
-    let default_iterations =
-        (CASE_TIME.as_secs_f64() / seconds_per_call[0]).clamp(MIN_CALLS, MAX_CALLS) as u32;
+    let default_iterations = (TARGET_CASE_DURATION.as_secs_f64() / seconds_per_call[0])
+        .clamp(MIN_CALLS, MAX_CALLS) as u32;
     (0..flags.iterations.unwrap_or(default_iterations)).map(|_| time_one_call(group)).collect()
 }

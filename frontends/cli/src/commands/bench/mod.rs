@@ -25,7 +25,7 @@ pub async fn run(global: &GlobalArgs, command: BenchCommand) -> Result<()> {
         BenchCommand::Train(args) => train::run(global, args).await,
         BenchCommand::Recovery(args) => recovery::run(global, args).await,
         BenchCommand::Checkpoint(args) => checkpoint::run(global, args).await,
-        // This blocks the thread, but nothing else needs it.
+        // This blocks the async runtime's thread, which has no other work during this benchmark.
         BenchCommand::Collective(args) => collective::run(global, &args),
     }
 }

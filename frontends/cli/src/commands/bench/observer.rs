@@ -1,4 +1,5 @@
-//! Observes a job's steps and restarts (*generations*) for `cluster bench recovery`.
+//! Observes a job's steps and generations for `cluster bench recovery`. A new *generation* begins
+//! whenever the job's ranks are restarted or regrouped.
 
 use std::time::{Duration, Instant};
 
@@ -83,7 +84,8 @@ impl JobObserver {
         Ok(event)
     }
 
-    /// Waits until a generation with this number of ranks has completed some steps.
+    /// Waits until a generation with this number of ranks has completed `STEPS_BETWEEN_FAULTS`
+    /// steps.
     pub async fn wait_until_steady(&mut self, ranks: u32) -> Result<()> {
         let mut steps = 0;
         let mut generation = self.generation();
@@ -124,7 +126,8 @@ impl JobObserver {
                     if is_running {
                         return Ok(Resumption { decided_at, last_old_step, first_new_step: step });
                     }
-                    // This step ended before the change, or after the rank was lost.
+                    // The new generation is not running yet, so this step still belongs to the
+                    // previous one.
                     last_old_step = step;
                 }
                 _ => {}

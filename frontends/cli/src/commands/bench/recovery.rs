@@ -31,7 +31,7 @@ use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 use crate::processes::rank_processes;
 
-/// More steps than a job completes in this benchmark.
+/// A step limit that the job never reaches during this benchmark.
 const MAX_STEPS: u64 = 1_000_000;
 
 /// One fault and its effect.
@@ -69,8 +69,10 @@ struct RecoveryReport {
     decision_time_median: f64,
     #[serde(rename = "decided_max")]
     decision_time_max: f64,
+    /// The median duration of the first step after a fault.
     redone_step_median: f64,
     steps_lost_max: u64,
+    /// How many processes were replaced although the fault did not hit them.
     survivors_lost: usize,
     samples: Vec<RecoverySample>,
 }
@@ -93,6 +95,7 @@ pub async fn run(global: &GlobalArgs, args: BenchRecoveryArgs) -> Result<()> {
     let (workers, slots) = match fault {
         BenchFault::Kill | BenchFault::Stop => (1, ranks),
         BenchFault::Drain => {
+            // Give each rank its own worker, and let the job continue with one rank fewer.
             let bounds = NonZeroU32::new(ranks - 1).zip(NonZeroU32::new(ranks));
             if let Some((min, max)) = bounds {
                 spec.resources.ranks = RankCount::Elastic(ElasticRange { min, max });
@@ -185,8 +188,8 @@ impl RecoveryBenchmark {
     /// Sends a signal to a rank, and waits for the first step afterwards.
     async fn signal_rank(&mut self, event: &'static str, signal: Signal) -> Result<RecoverySample> {
         let pre_fault = self.wait_until_steady(self.ranks).await?;
-        let victim = self.rng.below(pre_fault.pids.len() as u64) as usize;
-        let Some(&pid) = pre_fault.pids.get(victim) else {
+        let victim_index = self.rng.below(pre_fault.pids.len() as u64) as usize;
+        let Some(&pid) = pre_fault.pids.get(victim_index) else {
             return Err(CliError::internal("the job has no rank processes"));
         };
 
@@ -203,8 +206,8 @@ impl RecoveryBenchmark {
     /// Drains a worker, waits until the others continue, undrains it, and waits until its new rank
     /// has joined.
     async fn leave_and_join(&mut self) -> Result<Vec<RecoverySample>> {
-        let victim = self.rng.below(u64::from(self.ranks)) + 1;
-        let worker: Name = format!("w{victim}").parse()?;
+        let worker_number = self.rng.below(u64::from(self.ranks)) + 1;
+        let worker: Name = format!("w{worker_number}").parse()?;
 
         let pre_fault = self.wait_until_steady(self.ranks).await?;
         self.client.drain(&worker, None).await?;
@@ -250,10 +253,10 @@ impl RecoveryBenchmark {
 
 impl RecoveryReport {
     fn from_samples(fault: &'static str, ranks: u32, samples: Vec<RecoverySample>) -> Self {
-        let spread =
+        let summarize =
             |field: fn(&RecoverySample) -> f64| MedianRange::from_values(samples.iter().map(field));
-        let stall = spread(|sample| sample.stall);
-        let decision_time = spread(|sample| sample.decision_time);
+        let stall = summarize(|sample| sample.stall);
+        let decision_time = summarize(|sample| sample.decision_time);
         let lost_survivors =
             |sample: &RecoverySample| sample.expected_survivors.saturating_sub(sample.survivors);
 
@@ -266,7 +269,7 @@ impl RecoveryReport {
             stall_max: stall.max,
             decision_time_median: decision_time.median,
             decision_time_max: decision_time.max,
-            redone_step_median: spread(|sample| sample.next_step_time).median,
+            redone_step_median: summarize(|sample| sample.next_step_time).median,
             steps_lost_max: samples.iter().map(|sample| sample.steps_lost).max().unwrap_or(0),
             survivors_lost: samples.iter().map(lost_survivors).sum(),
             samples,
@@ -277,7 +280,8 @@ impl RecoveryReport {
     fn check_limits(&self, fault: BenchFault) -> Result<()> {
         let (median_limit, worst_case_limit, lost_steps_limit) = match fault {
             BenchFault::Kill => (1.0, 3.0, 1),
-            // This includes the time after which a process counts as stopped.
+            // The median limit is higher, because a suspended process is detected only after a
+            // timeout.
             BenchFault::Stop => (3.0, 3.0, 1),
             // The change is known in advance, so no step is lost.
             BenchFault::Drain => (1.0, 1.0, 0),

@@ -26,6 +26,8 @@ struct TrainReport {
     steps_per_second: f64,
     samples_per_second: f64,
     tokens_per_second: f64,
+    /// The median time per step spent on loading data. The next two fields are medians per step
+    /// too.
     data: f64,
     compute: f64,
     communication: f64,
@@ -45,12 +47,14 @@ pub async fn run(global: &GlobalArgs, args: BenchTrainArgs) -> Result<()> {
         return Err(CliError::usage("--steps 0: expected at least 1"));
     }
 
-    // The PyTorch benchmark in `benches` also measures the time from the start of the command.
+    // Start the clock before loading the job, so that the time to the first step is comparable with
+    // the PyTorch benchmark in `benches`.
     let started_at = Instant::now();
     let spec = measure::load_benchmark_job(global, job, steps + warmup).await?;
     let ranks = spec.resources.ranks.max();
 
     let mut fingerprint = None;
+    // One worker, with a slot for each rank.
     let timed_steps = with_temporary_cluster(ClusterConfig::default(), 1, ranks, async |client| {
         let record_fingerprint = |event: &JobEvent| {
             if let JobEvent::Status(status) = event {
@@ -70,10 +74,10 @@ pub async fn run(global: &GlobalArgs, args: BenchTrainArgs) -> Result<()> {
         return Err(CliError::internal("the job ended before a step could be measured"));
     }
 
-    let spread = |field: fn(&StepMetrics) -> f64| {
+    let summarize = |field: fn(&StepMetrics) -> f64| {
         MedianRange::from_values(measured_steps.iter().map(|(metrics, _)| field(metrics)))
     };
-    let step_time = spread(|metrics| metrics.time.total);
+    let step_time = summarize(|metrics| metrics.time.total);
     let report = TrainReport {
         algorithm: spec.algorithm.clone(),
         ranks,
@@ -84,11 +88,11 @@ pub async fn run(global: &GlobalArgs, args: BenchTrainArgs) -> Result<()> {
         step_min: step_time.min,
         step_max: step_time.max,
         steps_per_second: 1.0 / step_time.median,
-        samples_per_second: spread(|metrics| metrics.samples_per_second).median,
-        tokens_per_second: spread(|metrics| metrics.tokens_per_second).median,
-        data: spread(|metrics| metrics.time.data).median,
-        compute: spread(|metrics| metrics.time.compute).median,
-        communication: spread(|metrics| metrics.time.communication).median,
+        samples_per_second: summarize(|metrics| metrics.samples_per_second).median,
+        tokens_per_second: summarize(|metrics| metrics.tokens_per_second).median,
+        data: summarize(|metrics| metrics.time.data).median,
+        compute: summarize(|metrics| metrics.time.compute).median,
+        communication: summarize(|metrics| metrics.time.communication).median,
         between_steps: fraction_between_steps(measured_steps),
         start_to_first_step,
         memory_bytes_rank0: measured_steps

@@ -18,8 +18,9 @@ use crate::context::{
 use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
-/// The variable that holds the access key that `cluster env` was called with. A separate variable
-/// lets `cluster` commands in the same shell keep their own user.
+/// The environment variable that holds the user's API key for the shim. It differs from the usual
+/// key variable, so that it does not change which user other `cluster` commands in the same shell
+/// run as.
 const SHIM_KEY_VARIABLE: &str = "COHORT_DOCKER_KEY";
 
 /// The arguments that the `docker` shim was called with.
@@ -112,7 +113,8 @@ pub fn install_shim(
 
 /// Parses the shim's arguments as a `docker` command line, and runs it.
 pub async fn run(global: &GlobalArgs, DockerShimArgs { words }: DockerShimArgs) -> Result<()> {
-    // `docker image push` is `docker push`.
+    // Drop a leading `image` or `buildx`, since `docker image push` means the same as
+    // `docker push`.
     let prefix_len = usize::from(words.first().is_some_and(|it| it == "image" || it == "buildx"));
     let words = ["docker".to_owned()].into_iter().chain(words.into_iter().skip(prefix_len));
 
@@ -145,6 +147,8 @@ fn handle_unsupported_command(words: &[String]) -> Result<()> {
             // Drain standard input, or the program that writes the password could fail.
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         }
+        // The cluster emulates ECR under this account id. Any other login is for an external
+        // registry.
         if !words.iter().any(|it| it.contains(AWS_ACCOUNT_ID)) {
             eprintln!("note: this password is not used: workers have their own logins");
         }

@@ -39,6 +39,8 @@ impl IgnoreRules {
     /// Returns whether `path` and everything below it are certain to be ignored.
     pub(super) fn ignores_subtree(&self, root: &Path, path: &Path) -> bool {
         let path = path.strip_prefix(root).unwrap_or(path);
+        // Consider only the patterns after the last exception, since an exception could re-include
+        // something below `path`.
         self.0
             .iter()
             .rev()

@@ -1,4 +1,4 @@
-//! Looks up and tags the caller's project's images in the cluster's container registry.
+//! Looks up and tags images in the cluster's container registry, within the caller's project.
 
 use api::ExitClass;
 use api::protocol::command::Precondition;
@@ -62,7 +62,8 @@ impl<'a> ImageRegistry<'a> {
         Ok((digest.clone(), image.clone()))
     }
 
-    /// Gives an image another name. The repositories of a project share their layers.
+    /// Gives an image another name. No layers are copied, because all repositories in a project
+    /// share them.
     pub(super) async fn add_tag(
         &self,
         source: &ImageReference,

@@ -8,7 +8,7 @@ use chaos::Random;
 
 use crate::error::{CliError, ErrorContext, Result};
 
-/// Bytes per write. An interrupted run has to wait for the current write.
+/// Bytes per write. This is small, because an interrupt takes effect only after the current write.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// A file that takes up space; deleted when dropped.
@@ -43,8 +43,8 @@ impl FillerFile {
         Err(CliError::internal("all file names are taken"))
     }
 
-    /// Writes until the file has its size or the disk is full. The bytes are random, because some
-    /// file systems compress data. The file takes up space without a sync.
+    /// Writes until the file reaches its size limit or the disk is full. The bytes are random,
+    /// because some file systems compress data. No sync is needed for them to take up space.
     pub async fn fill(&mut self) {
         let mut chunk = vec![0; CHUNK_BYTES];
         while self.remaining_bytes > 0 {
@@ -53,7 +53,8 @@ impl FillerFile {
             });
 
             let length = (self.remaining_bytes).min(CHUNK_BYTES as u64);
-            // A full disk is the goal. Any other error also just leaves the file as it is.
+            // Stop at any error. A full disk is the goal, and any other error just leaves the file
+            // smaller.
             let Ok(bytes_written) = self.file.write(&chunk[..length as usize]) else { return };
             if bytes_written == 0 {
                 return;
@@ -67,8 +68,8 @@ impl FillerFile {
 impl Drop for FillerFile {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.path) {
-            // This must not panic if the terminal has closed, because other faults must be undone
-            // too.
+            // Avoid `eprintln!`, which panics if the terminal has closed. The other faults still
+            // have to be undone.
             let path = self.path.display();
             let _ = writeln!(std::io::stderr(), "error: cannot delete `{path}`: {error}");
         }

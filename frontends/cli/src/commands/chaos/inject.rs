@@ -42,7 +42,7 @@ pub struct FaultInjector {
     pub fill_bytes: u64,
     /// Processes and networks with a fault that has not ended.
     pub claims: TargetClaims,
-    /// Coordinators that were killed, which may take a moment to end.
+    /// The coordinators that this run has killed. They may take a moment to exit.
     pub killed_coordinators: Mutex<Vec<Process>>,
 }
 
@@ -64,7 +64,7 @@ pub enum FaultGuard {
         /// The throttled processes.
         processes: Vec<Process>,
         /// The percentage of the time for which they are suspended.
-        percent: u8,
+        stopped_percent: u8,
         /// Keeps other faults away from these processes.
         _claims: Vec<TargetClaim>,
     },
@@ -79,10 +79,10 @@ impl FaultGuard {
             filler.fill().await;
         }
 
-        // The time starts when the disk is full.
+        // For a disk fill, `duration` starts only once the disk is full.
         let deadline = tokio::time::Instant::now() + duration;
-        if let Self::Throttled { processes, percent, .. } = &self {
-            let pause = THROTTLE_CYCLE * u32::from(*percent) / 100;
+        if let Self::Throttled { processes, stopped_percent, .. } = &self {
+            let pause = THROTTLE_CYCLE * u32::from(*stopped_percent) / 100;
             while tokio::time::Instant::now() < deadline {
                 let suspension: Vec<SuspendedProcess> = processes
                     .iter()
@@ -116,8 +116,8 @@ impl Drop for SuspendedProcess {
     }
 }
 
-/// Processes and networks that have a fault. They cannot get a second one, because it could end the
-/// first one too early.
+/// The processes and networks with an active fault. A target gets only one fault at a time, because
+/// undoing a second fault would also undo the first.
 #[derive(Clone, Default)]
 pub struct TargetClaims(Arc<Mutex<BTreeSet<ClaimedTarget>>>);
 
@@ -132,7 +132,8 @@ pub struct TargetClaim(TargetClaims, ClaimedTarget);
 
 impl TargetClaims {
     fn claim_process(&self, process: Process) -> Option<TargetClaim> {
-        // A process that someone else has stopped must not be continued here.
+        // Skip a process that someone else has suspended, because undoing our fault would resume
+        // it.
         (!process.is_stopped()).then(|| self.insert(ClaimedTarget::Process(process)))?
     }
 
@@ -156,7 +157,7 @@ impl Drop for TargetClaim {
 
 impl FaultInjector {
     /// Returns the cluster's processes that currently run on this host.
-    pub fn roles(&self) -> ClusterProcesses {
+    pub fn cluster_processes(&self) -> ClusterProcesses {
         ClusterProcesses::find(&self.coordinators, self.single_process_pid)
     }
 
@@ -210,12 +211,19 @@ impl FaultInjector {
             candidates.get(target.resolve_index(candidates.len())?).copied()
         };
         match target.role {
-            TargetRole::Rank => pick(&job_ranks(self.job.as_str(), &self.roles().rank_parents())),
-            TargetRole::Worker => pick(&self.roles().workers),
+            TargetRole::Rank => {
+                pick(&job_ranks(self.job.as_str(), &self.cluster_processes().rank_parents()))
+            }
+            TargetRole::Worker => pick(&self.cluster_processes().workers),
             TargetRole::Link => pick(
-                &self.roles().workers.into_iter().filter(has_own_namespace).collect::<Vec<_>>(),
+                &self
+                    .cluster_processes()
+                    .workers
+                    .into_iter()
+                    .filter(has_own_namespace)
+                    .collect::<Vec<_>>(),
             ),
-            TargetRole::Coordinator => pick(&self.roles().coordinators),
+            TargetRole::Coordinator => pick(&self.cluster_processes().coordinators),
             TargetRole::Store | TargetRole::Disk => None,
         }
     }
@@ -255,8 +263,8 @@ impl FaultInjector {
         }
 
         let processes = processes.to_vec();
-        let percent = fault.stopped_percent;
-        let guard = FaultGuard::Throttled { processes, percent, _claims: claims };
+        let stopped_percent = fault.stopped_percent;
+        let guard = FaultGuard::Throttled { processes, stopped_percent, _claims: claims };
         InjectionResult::Injected(Some(first.pid), Some(guard))
     }
 
@@ -265,7 +273,7 @@ impl FaultInjector {
         let mut killed_coordinators =
             self.killed_coordinators.lock().unwrap_or_else(PoisonError::into_inner);
         killed_coordinators.retain(Process::is_alive);
-        let mut local_coordinators = self.roles().coordinators;
+        let mut local_coordinators = self.cluster_processes().coordinators;
         local_coordinators.retain(|process| !killed_coordinators.contains(process));
 
         let total = self.coordinators.len();
@@ -372,7 +380,7 @@ mod tests {
     fn unreachable_coordinator_does_not_count_toward_majority() {
         let sockets = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("a port"));
         let injector = test_injector(
-            sockets.each_ref().map(|s| s.local_addr().expect("bound").into()).to_vec(),
+            sockets.each_ref().map(|socket| socket.local_addr().expect("bound").into()).to_vec(),
         );
         let kill = scheduled_fault(FaultKind::KillCoordinator, TargetRole::Coordinator);
 
@@ -402,7 +410,7 @@ mod tests {
         let ScheduledFault { fault, target, .. } =
             scheduled_fault(FaultKind::ThrottleStore, TargetRole::Store);
 
-        let guard = injector.claims.claim_process(second_process).expect("nobody has it");
+        let claim = injector.claims.claim_process(second_process).expect("nobody has it");
         let reason =
             skip_reason(injector.throttle(&fault, &[first_process, second_process], &target));
         assert_eq!(
@@ -410,7 +418,7 @@ mod tests {
             format!("process {} has another fault or is stopped", second_process.pid)
         );
 
-        drop(guard);
+        drop(claim);
         let InjectionResult::Injected(pid, Some(guard)) =
             injector.throttle(&fault, &[first_process, second_process], &target)
         else {

@@ -49,7 +49,8 @@ pub struct JobWatcher {
     client: ClusterClient,
     name: Name,
     events: Option<EventStream>,
-    /// Phase, generation and number of ranks of the last returned status.
+    /// The phase, generation and rank count of the last returned status. The *generation* increases
+    /// whenever the job's ranks are restarted or regrouped.
     last_reported: Option<(Phase, Generation, usize)>,
 }
 
@@ -59,8 +60,8 @@ impl JobWatcher {
         Self { client: client.clone(), name: name.clone(), events: None, last_reported: None }
     }
 
-    /// Waits until the phase, the generation or the number of ranks has changed. While the cluster
-    /// has no leader, it tries again. No change is lost if this future is dropped.
+    /// Waits until the phase, the generation or the number of ranks has changed. Keeps retrying
+    /// while the cluster has no leader. No change is lost if this future is dropped.
     pub async fn next_status(&mut self) -> JobStatus {
         loop {
             if self.events.is_none() {

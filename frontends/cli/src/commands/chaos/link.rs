@@ -1,8 +1,8 @@
-//! Cuts the network of a worker that has its own network namespace. It takes the links of the
-//! namespace down, and later up again.
+//! Cuts the network of a worker that has its own network namespace, by taking the namespace's links
+//! down and later bringing them back up.
 //!
 //! This uses `nsenter` and `ip`, which need root. A link that goes down loses its IPv6 addresses
-//! and all routes that were added to it. They are saved before and restored afterwards.
+//! and its manually added routes, so these are saved first and restored afterwards.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -37,12 +37,13 @@ pub fn network_namespace(process: &Process) -> Option<PathBuf> {
     namespace_of(&process.pid.to_string())
 }
 
-fn namespace_of(process: &str) -> Option<PathBuf> {
-    fs::read_link(format!("/proc/{process}/ns/net")).ok()
+fn namespace_of(pid_or_self: &str) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{pid_or_self}/ns/net")).ok()
 }
 
-/// Returns whether a process's network namespace differs from both ours and the host's. The second
-/// check protects the host when this process itself runs in a namespace.
+/// Returns whether a process's network namespace differs from both ours and the host's (that of
+/// process 1). Without the second check, running this command inside a namespace could cut the
+/// host's network.
 pub fn has_own_namespace(process: &Process) -> bool {
     let process_namespace = network_namespace(process);
     process_namespace.is_some()
@@ -163,7 +164,8 @@ impl Drop for NetworkOutage {
         for DisabledLink { name, .. } in &self.links {
             let mut attempts =
                 (0..LINK_UP_ATTEMPTS).map(|_| (self.ip)(&["link", "set", "dev", name, "up"]));
-            // Stop at the first success. If every attempt fails, keep the last error.
+            // Stop at the first success, for which `Err(())` breaks out of `try_fold`. If every
+            // attempt fails, keep the last error.
             let last_error = attempts.try_fold(None, |_, attempt| match attempt {
                 Ok(_) => Err(()),
                 Err(error) => Ok(Some(error)),
@@ -171,15 +173,15 @@ impl Drop for NetworkOutage {
             errors.extend(last_error.ok().flatten());
         }
 
-        // A route may need another one that comes later, for example the one to its gateway. As
-        // long as some commands succeed, the failed ones are tried again.
+        // A route may depend on a later route in the list, such as the route to its gateway. Retry
+        // the failed commands for as long as each round makes progress.
         let mut pending_commands: Vec<&String> =
             self.links.iter().flat_map(|link| &link.restore_commands).collect();
         loop {
             let previous_count = pending_commands.len();
             let mut round_errors = Vec::new();
-            pending_commands.retain(|words| {
-                let result = (self.ip)(&words.split_whitespace().collect::<Vec<_>>());
+            pending_commands.retain(|command_line| {
+                let result = (self.ip)(&command_line.split_whitespace().collect::<Vec<_>>());
                 let has_failed = result.is_err();
                 round_errors.extend(result.err());
                 has_failed
@@ -229,9 +231,9 @@ mod tests {
 
         /// Works like the kernel: a link that goes down loses everything, and some routes need
         /// others.
-        fn execute(&mut self, words: &str) -> Result<String> {
+        fn execute(&mut self, command_line: &str) -> Result<String> {
             let reject = |reason: &str| Err(CliError::internal(reason));
-            let output = match words {
+            let output = match command_line {
                 "link set dev eth0 down" => {
                     self.is_down = true;
                     self.settings.clear();
@@ -255,12 +257,12 @@ mod tests {
                 }
                 _ => {
                     let known_commands = [ADDRESS, GATEWAY, DEFAULT_ROUTE_V4, DEFAULT_ROUTE_V6];
-                    let Some(words) =
-                        known_commands.into_iter().find(|candidate| *candidate == words)
+                    let Some(command_line) =
+                        known_commands.into_iter().find(|candidate| *candidate == command_line)
                     else {
-                        return reject(words);
+                        return reject(command_line);
                     };
-                    let prerequisite = match words {
+                    let prerequisite = match command_line {
                         DEFAULT_ROUTE_V4 => Some(GATEWAY),
                         DEFAULT_ROUTE_V6 => Some(ADDRESS),
                         _ => None,
@@ -271,12 +273,12 @@ mod tests {
                     {
                         return reject("Nexthop has invalid gateway");
                     }
-                    self.settings.insert(words);
+                    self.settings.insert(command_line);
                     ""
                 }
             };
 
-            if self.interrupted_command.take_if(|command| *command == words).is_some() {
+            if self.interrupted_command.take_if(|command| *command == command_line).is_some() {
                 return reject("ended by a signal");
             }
             Ok(output.to_owned())

@@ -1,4 +1,7 @@
-//! `cluster chaos replay`: simulates or measures the goodput of a job on a trace of spot nodes.
+//! `cluster chaos replay`: simulates or measures a job's *goodput* (the useful fraction of the
+//! available node time) on a spot availability trace.
+//!
+//! `ReplayMode::True` means true scale: the trace is replayed with real worker processes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -56,7 +59,11 @@ pub async fn replay(global: &GlobalArgs, args: &ChaosReplayArgs) -> Result<()> {
 }
 
 /// Rejects flags that would be silently ignored in this mode.
-fn reject_unused_flags(args: &ChaosReplayArgs, mode: ReplayMode, is_explicit: bool) -> Result<()> {
+fn reject_unused_flags(
+    args: &ChaosReplayArgs,
+    mode: ReplayMode,
+    is_mode_explicit: bool,
+) -> Result<()> {
     let costs = &args.costs;
     let passed_flags = |options: &[(&'static str, bool)]| -> Vec<&'static str> {
         options.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| *name).collect()
@@ -92,7 +99,8 @@ fn reject_unused_flags(args: &ChaosReplayArgs, mode: ReplayMode, is_explicit: bo
         return Ok(());
     }
 
-    let reason = if is_explicit { "" } else { ", which a trace of this length gets by default" };
+    let reason =
+        if is_mode_explicit { "" } else { ", which a trace of this length gets by default" };
     let message = format!(
         "{}: for --scale {other_mode} only, and this is --scale {current_mode}{reason}",
         unused_flags.join(", ")

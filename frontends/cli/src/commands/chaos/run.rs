@@ -23,7 +23,8 @@ use crate::output;
 use crate::processes::{ClusterProcesses, Process, listeners};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
-/// Shortest mean time between two faults. Each fault scans all processes of the host.
+/// The shortest allowed mean time between two faults. There is a limit because each fault scans all
+/// of the host's processes.
 const MIN_FAULT_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait at the end for the status of the job.
 const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,7 +40,7 @@ pub async fn run(global: &GlobalArgs, args: &ChaosRunArgs) -> Result<()> {
     let (access, store, client) = ClusterAccess::find_and_connect(global).await?;
     let job = job::select_job(&client, args.job.as_deref()).await?;
 
-    let roles = ClusterProcesses::find(&access.coordinators, access.pid);
+    let processes = ClusterProcesses::find(&access.coordinators, access.pid);
     let injector = FaultInjector {
         job: job.spec.name.clone(),
         coordinators: access.coordinators.clone(),
@@ -52,12 +53,12 @@ pub async fn run(global: &GlobalArgs, args: &ChaosRunArgs) -> Result<()> {
     };
 
     for kind in &args.faults {
-        if let Some((reason, hint)) = unsupported_reason(*kind, args, &injector, &roles) {
+        if let Some((reason, hint)) = unsupported_reason(*kind, args, &injector, &processes) {
             return Err(CliError::usage(format!("--faults {kind}: {reason}")).with_hint(hint));
         }
     }
 
-    let plan = generate_plan(args, &job, &roles);
+    let plan = generate_plan(args, &job, &processes);
     print_plan(global, args, &plan);
     if args.dry_run {
         return Ok(());
@@ -121,7 +122,7 @@ pub async fn run(global: &GlobalArgs, args: &ChaosRunArgs) -> Result<()> {
     }
 }
 
-fn generate_plan(args: &ChaosRunArgs, job: &JobRecord, roles: &ClusterProcesses) -> FaultPlan {
+fn generate_plan(args: &ChaosRunArgs, job: &JobRecord, processes: &ClusterProcesses) -> FaultPlan {
     let count_if_targeted =
         |role, count: usize| if args.roles.contains(&role) { count as u32 } else { 0 };
     FaultPlan::new(&FaultPlanOptions {
@@ -131,10 +132,10 @@ fn generate_plan(args: &ChaosRunArgs, job: &JobRecord, roles: &ClusterProcesses)
         fault_kinds: args.faults.clone(),
         targets: TargetCounts {
             ranks: count_if_targeted(TargetRole::Rank, job.spec.resources.ranks.max() as usize),
-            workers: count_if_targeted(TargetRole::Worker, roles.workers.len()),
-            links: roles.workers.iter().filter(|worker| link::has_own_namespace(worker)).count()
+            workers: count_if_targeted(TargetRole::Worker, processes.workers.len()),
+            links: processes.workers.iter().filter(|worker| link::has_own_namespace(worker)).count()
                 as u32,
-            coordinators: roles.coordinators.len() as u32,
+            coordinators: processes.coordinators.len() as u32,
         },
     })
 }
@@ -156,16 +157,16 @@ fn unsupported_reason(
     kind: FaultKind,
     args: &ChaosRunArgs,
     injector: &FaultInjector,
-    roles: &ClusterProcesses,
+    processes: &ClusterProcesses,
 ) -> Option<(String, &'static str)> {
     let (reason, hint) = match kind {
         FaultKind::Kill | FaultKind::Stop | FaultKind::Freeze | FaultKind::Slow => {
-            if args.roles.contains(&TargetRole::Worker) && roles.workers.is_empty() {
+            if args.roles.contains(&TargetRole::Worker) && processes.workers.is_empty() {
                 (
                     "no worker of this cluster runs as a separate process on this host",
                     "start one with `cluster worker`; `cluster up` runs everything in one process",
                 )
-            } else if roles.rank_parents().is_empty() {
+            } else if processes.rank_parents().is_empty() {
                 (
                     "no worker of this cluster runs on this host",
                     "run this command on a host with ranks, as the user who started the worker",
@@ -174,7 +175,7 @@ fn unsupported_reason(
                 return None;
             }
         }
-        FaultKind::Cut if !roles.workers.iter().any(link::has_own_namespace) => (
+        FaultKind::Cut if !processes.workers.iter().any(link::has_own_namespace) => (
             "no worker on this host has a network namespace of its own",
             "start workers with `ip netns exec NAME cluster worker …`",
         ),
@@ -205,11 +206,11 @@ fn unsupported_reason(
                 ),
             }
         }
-        FaultKind::KillCoordinator if roles.embedded.is_some() => (
+        FaultKind::KillCoordinator if processes.embedded.is_some() => (
             "the whole cluster is one process",
             "start three coordinators with `cluster coordinator`, so that one can fail",
         ),
-        FaultKind::KillCoordinator if roles.coordinators.is_empty() => (
+        FaultKind::KillCoordinator if processes.coordinators.is_empty() => (
             "no coordinator of this cluster runs on this host",
             "run this command on a coordinator's host",
         ),
@@ -277,7 +278,8 @@ impl PlanExecution<'_> {
         let deadline = self.started_at + offset;
         loop {
             let status = tokio::select! {
-                // The job is checked first. Otherwise its end could be missed when faults are late.
+                // Check the job first. When faults are behind schedule, the deadline has always
+                // passed, so the job's end would otherwise be missed.
                 biased;
                 status = self.watcher.next_status() => status,
                 () = tokio::time::sleep_until(deadline) => return Ok(true),

@@ -50,11 +50,12 @@ pub async fn replay(global: &GlobalArgs, args: &ChaosReplayArgs, trace: &Trace) 
     }
 
     // The job is checked first, so that an invalid one leaves no folder behind.
-    let peak = trace.statistics().peak_nodes;
+    let peak_nodes = trace.statistics().peak_nodes;
     let user_spec = match args.job.clone() {
-        Some(path) => {
-            Some(load_job(global, &JobFileArgs { path, overrides: elastic_overrides(peak) }).await?)
-        }
+        Some(path) => Some(
+            load_job(global, &JobFileArgs { path, overrides: elastic_overrides(peak_nodes) })
+                .await?,
+        ),
         None => None,
     };
 
@@ -112,9 +113,9 @@ async fn replay_in_folder(
         live_workers: BTreeMap::new(),
         departing_nodes: Vec::new(),
         started_count: 0,
-        node_seconds: 0.0,
+        killed_node_seconds: 0.0,
         rng: Random::new(args.seed.unwrap_or(1)),
-        notice: args.notice.map(|span| span.0),
+        notice_period: args.notice.map(|span| span.0),
     };
 
     let mut watcher = JobWatcher::new(&client, &spec.name);
@@ -206,7 +207,8 @@ fn print_event(
     output::try_print_line(&format!("{seconds:8.3} s  {text}"))
 }
 
-/// Prints the job's goodput, and the nodes' goodput, which also counts node time without a rank.
+/// Prints two *goodputs* (fractions of time spent on useful work): the job's, which is relative to
+/// its ranks' time, and the nodes', which also counts the time in which a node had no rank.
 fn print_goodput(global: &GlobalArgs, job: &JobRecord, node_seconds: f64) -> Result<()> {
     let rank_time = &job.status.goodput;
     let productive_seconds = (rank_time.useful_ms + rank_time.communication_ms) as f64 / 1e3;
@@ -228,19 +230,20 @@ fn print_goodput(global: &GlobalArgs, job: &JobRecord, node_seconds: f64) -> Res
     ))
 }
 
-/// Returns the overrides that make a job elastic up to `peak` ranks and keep it from ending early.
-fn elastic_overrides(peak: u32) -> Vec<String> {
+/// Returns the overrides that make a job elastic up to `peak_nodes` ranks and keep it from ending
+/// early.
+fn elastic_overrides(peak_nodes: u32) -> Vec<String> {
     vec![
-        format!("resources.ranks={{ min = 1, max = {peak} }}"),
+        format!("resources.ranks={{ min = 1, max = {peak_nodes} }}"),
         "stop.max_steps=1000000".into(),
-        // The job must survive all losses of the trace.
+        // The job must survive every node loss in the trace.
         "recovery.max_failures=1000".into(),
     ]
 }
 
 /// Writes the default job file: a transformer with half a million weights. With a smaller model,
 /// communication would take up much of each step.
-fn write_default_job(folder: &Path, peak: u32) -> Result<JobFileArgs> {
+fn write_default_job(folder: &Path, peak_nodes: u32) -> Result<JobFileArgs> {
     let corpus: String = (0..400)
         .map(|line| {
             format!("fn step_{}(rank: usize) -> usize {{ rank + {} }}\n", line % 37, line % 11)
@@ -257,8 +260,9 @@ fn write_default_job(folder: &Path, peak: u32) -> Result<JobFileArgs> {
     write_result
         .map_err(|e| CliError::usage(format!("cannot write to `{}`: {e}", folder.display())))?;
 
-    let mut overrides = elastic_overrides(peak);
-    overrides.push(format!("batch.lanes={}", peak.next_power_of_two().max(8)));
+    let mut overrides = elastic_overrides(peak_nodes);
+    // A batch is split into fixed slices called lanes, and each rank needs at least one.
+    overrides.push(format!("batch.lanes={}", peak_nodes.next_power_of_two().max(8)));
     Ok(JobFileArgs { path, overrides })
 }
 
@@ -321,10 +325,11 @@ fn spawn_cluster_process(
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log_file)
-        // Ctrl-C must reach the replay only.
+        // Use a separate process group, so that Ctrl-C reaches only the replay process.
         .process_group(0)
         .kill_on_drop(true)
-        // Also end the child if the replay is killed, in which case no destructor runs.
+        // With this variable, the child exits when the replay process does. `kill_on_drop` is not
+        // enough, because no destructor runs if the replay is killed.
         .env(REPLAY_PID_VARIABLE, std::process::id().to_string());
     command.spawn().map_err(spawn_error)
 }
@@ -363,9 +368,9 @@ struct SpotNodes {
     departing_nodes: Vec<DepartingNode>,
     started_count: u32,
     /// The total lifetime of the nodes that were killed without notice.
-    node_seconds: f64,
+    killed_node_seconds: f64,
     rng: Random,
-    notice: Option<Duration>,
+    notice_period: Option<Duration>,
 }
 
 impl SpotNodes {
@@ -390,18 +395,18 @@ impl SpotNodes {
         let numbers: Vec<u32> = self.live_workers.keys().copied().collect();
         let victim = self.rng.choose(&numbers).and_then(|number| self.live_workers.remove(number));
         let Some((mut child, started_at)) = victim else { return };
-        let Some((notice, pid)) = self.notice.zip(child.id()) else {
+        let Some((notice_period, pid)) = self.notice_period.zip(child.id()) else {
             let _ = child.kill().await;
-            self.node_seconds += started_at.elapsed().as_secs_f64();
+            self.killed_node_seconds += started_at.elapsed().as_secs_f64();
             return;
         };
 
-        // The id cannot have been reused, because the process was not waited for.
+        // The process id cannot have been reused, because the child has not been reaped yet.
         let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
         let exited_at = Arc::new(OnceLock::new());
         let exit_cell = exited_at.clone();
         let kill_task = tokio::spawn(async move {
-            if tokio::time::timeout(notice, child.wait()).await.is_err() {
+            if tokio::time::timeout(notice_period, child.wait()).await.is_err() {
                 let _ = child.kill().await;
             }
             // This cannot fail, because only this task sets the cell.
@@ -429,7 +434,7 @@ impl SpotNodes {
     fn node_seconds_until(&self, now: Instant) -> f64 {
         let live_durations = self.live_workers.values().map(|(_, started_at)| now - *started_at);
         let departing = self.departing_nodes.iter().map(|departing| departing.lifetime_until(now));
-        self.node_seconds
+        self.killed_node_seconds
             + live_durations.chain(departing).map(|span| span.as_secs_f64()).sum::<f64>()
     }
 
@@ -443,7 +448,7 @@ impl SpotNodes {
 
 impl Drop for SpotNodes {
     fn drop(&mut self) {
-        // Dropping the task drops the process that it holds, which kills it.
+        // Aborting a task drops the child handle that it holds, which kills the process.
         self.departing_nodes.iter().for_each(|departing| departing.kill_task.abort());
     }
 }
@@ -464,7 +469,8 @@ impl DepartingNode {
     }
 }
 
-/// Removes the folder. Processes that were killed just now may still write there.
+/// Removes the folder, with retries, because processes that were just killed may still be writing
+/// to it.
 async fn remove_folder(folder: &Path) {
     for _ in 0..MAX_REMOVAL_ATTEMPTS {
         if std::fs::remove_dir_all(folder).is_ok() {

@@ -1,8 +1,8 @@
 //! `cluster check gpu --cluster` runs an all-reduce across the GPUs of all workers.
 //!
-//! The check is submitted as an ordinary command workload with one process per GPU
-//! ([`super::rank`]), so it has the permissions, limits and environment of a job. The report is
-//! built from the command's log.
+//! The check is submitted as an ordinary *command* (a workload like those of `cluster run`) with
+//! one process per GPU ([`super::rank`]), so it has the permissions, limits and environment of a
+//! job. The report is built from the command's log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -112,8 +112,8 @@ pub async fn check_cluster(
     report.finish()
 }
 
-/// Returns the command spec, for a single rank. The command runs the worker's own binary, whose
-/// path differs between hosts.
+/// Returns the command spec, in which the caller sets the rank count. The command runs each
+/// worker's own `cluster` binary through `COHORT_PROGRAM`, because its path differs between hosts.
 async fn command_spec(args: &CheckGpuArgs, access: &ClusterAccess) -> Result<CommandSpec> {
     let suffix = random_hex::<4>().or_internal("cannot name the command")?;
     let secret = Secret::new(random_hex::<SECRET_BYTES>().or_internal("cannot make a secret")?);
@@ -141,6 +141,7 @@ async fn wait_for_outcome(client: &ClusterClient, id: &str) -> Result<CommandOut
             eprintln!("it is queued: {}", status.reason);
             last_reason.clone_from(&status.reason);
         }
+        // `gang` lists where the ranks currently run. Remember the most complete list.
         if status.gang.len() >= placements.len() {
             placements = status.gang;
         }
@@ -149,6 +150,7 @@ async fn wait_for_outcome(client: &ClusterClient, id: &str) -> Result<CommandOut
         }
     }
 
+    // Follow the logs of all ranks to their end.
     let mut log = client.logs(id, None, true).await?;
     let mut lines = Vec::new();
     while let Some(line) = log.next().await {
@@ -156,7 +158,7 @@ async fn wait_for_outcome(client: &ClusterClient, id: &str) -> Result<CommandOut
     }
     let status = client.get::<Workload<CommandSpec>>(KIND_COMMAND, id).await?.1.status;
 
-    // A preempted command restarts, so keep only the log of its last generation.
+    // A preempted command restarts as a new generation, so keep only the last generation's log.
     let last_generation = lines.iter().map(|line| line.generation).max();
     lines.retain(|line| Some(line.generation) == last_generation);
     Ok(CommandOutcome { status, placements, lines })
@@ -175,7 +177,8 @@ fn report_outcome(
     };
 
     let mut measurements = Vec::new();
-    let mut outcomes = BTreeMap::new();
+    // Has an entry for each rank that finished, which is `None` if the rank succeeded.
+    let mut failure_by_rank = BTreeMap::new();
     let mut error_lines = BTreeMap::new();
     lines.sort_by_key(|line| (line.rank, line.sequence));
     for LogLine { rank, text, .. } in lines {
@@ -184,15 +187,15 @@ fn report_outcome(
                 report.add_host(Some(&worker_name(rank)), host, locked_memory)
             }
             Ok(RankMessage::Measurement(measurement)) => measurements.push(measurement),
-            Ok(RankMessage::Finished(failure)) => drop(outcomes.insert(rank, failure)),
+            Ok(RankMessage::Finished(failure)) => drop(failure_by_rank.insert(rank, failure)),
             // For example, the usage error of an older release that has no `--as-rank`.
             Err(_) if text.starts_with("error: ") => drop(error_lines.insert(rank, text)),
             Err(_) => {}
         }
     }
 
-    let is_complete =
-        (0..ranks).all(|rank| outcomes.get(&rank) == Some(&None)) && !measurements.is_empty();
+    let is_complete = (0..ranks).all(|rank| failure_by_rank.get(&rank) == Some(&None))
+        && !measurements.is_empty();
     let workers: BTreeSet<String> = (0..ranks).map(worker_name).collect();
     let hardware =
         format!("{} of {}", format_count(ranks, "GPU"), format_count(workers.len(), "worker"));
@@ -201,7 +204,9 @@ fn report_outcome(
     // Group the failures, because the ranks of one host usually fail for the same reason.
     let mut failures = BTreeMap::<(String, String), Vec<u32>>::new();
     for rank in 0..ranks {
-        if let Some(reason) = outcomes.remove(&rank).unwrap_or_else(|| error_lines.remove(&rank)) {
+        if let Some(reason) =
+            failure_by_rank.remove(&rank).unwrap_or_else(|| error_lines.remove(&rank))
+        {
             let rank_placements = placements.iter().filter(|placement| placement.rank.0 == rank);
             let gpus = rank_placements.flat_map(|placement| &placement.gpus);
             failures.entry((worker_name(rank), reason)).or_default().extend(gpus);

@@ -1,6 +1,6 @@
-//! One rank of `cluster check gpu --cluster`, which a worker starts with one GPU. Like the
-//! single-host check, it supervises an all-reduce subprocess. It writes that subprocess's findings
-//! to its log.
+//! One rank of `cluster check gpu --cluster`, which a worker starts for one GPU. Like the
+//! single-host check, the rank runs the all-reduce in a subprocess. It prints the results as JSON
+//! lines, which the client reads from the log.
 
 use std::net::SocketAddr;
 

@@ -159,21 +159,24 @@ impl GpuReport {
             );
         }
 
-        for &AllReduceResult { bytes, seconds, wrong_elements: wrong } in measurements {
+        for &AllReduceResult { bytes, seconds, wrong_elements } in measurements {
+            // The elements are 4-byte floats.
             let elements = bytes / 4;
             let algorithm_bandwidth = bytes as f64 / seconds;
             let bus_bandwidth =
                 algorithm_bandwidth * bus_factor(CollectiveOperation::AllReduce, ranks);
-            let [size, count, errors] = [bytes, elements, wrong].map(|number| number.to_string());
+            let [size, count, errors] =
+                [bytes, elements, wrong_elements].map(|number| number.to_string());
             let [time, algbw, busbw] =
                 [seconds * 1e6, algorithm_bandwidth / 1e9, bus_bandwidth / 1e9]
                     .map(|it| format!("{it:.2}"));
+            // An all-reduce has no root rank, which nccl-tests shows as -1.
             self.print_line(&format_row([
                 &size, &count, "float", "sum", "-1", &time, &algbw, &busbw, &errors,
             ]));
             self.all_reduce.push(json!({
                 "bytes": bytes, "count": elements, "ranks": ranks, "seconds": seconds,
-                "algorithm_bandwidth": algorithm_bandwidth, "bus_bandwidth": bus_bandwidth, "wrong": wrong,
+                "algorithm_bandwidth": algorithm_bandwidth, "bus_bandwidth": bus_bandwidth, "wrong": wrong_elements,
             }));
         }
     }

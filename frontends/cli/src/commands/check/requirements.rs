@@ -1,4 +1,4 @@
-//! Rejects local work that needs GPUs that this host lacks.
+//! Rejects a local run if this host lacks the GPUs that it needs.
 
 use api::job::{DeviceKind, JobResources};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,8 @@ fn gpu_requirements(document: &Value) -> Vec<JobResources> {
     let resources = &document["resources"];
     let device = DeviceKind::Cuda;
     match document {
-        // In a pipeline, the counts can be placeholders that do not parse. Use the defaults then.
+        // In a pipeline, the resource counts can be references that are not resolved yet and so do
+        // not parse. Use the default counts then.
         _ if resources["device"] == json!(device) => {
             vec![
                 JobResources::deserialize(resources)

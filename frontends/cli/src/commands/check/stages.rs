@@ -23,9 +23,11 @@ pub async fn check_operations(report: &mut GpuReport, args: &CheckGpuArgs, gpus:
         let mut comparisons = Vec::new();
         for finding in output.findings {
             match finding {
-                CheckEvent::Compared { precision, distance, error_message: mismatch } => {
-                    comparisons.push((precision, distance, mismatch))
-                }
+                CheckEvent::Compared {
+                    precision,
+                    distance: tolerance_fraction,
+                    error_message: mismatch,
+                } => comparisons.push((precision, tolerance_fraction, mismatch)),
                 CheckEvent::Skipped { precision, reason } => {
                     report.add_check(
                         CheckState::Skipped,
@@ -53,8 +55,11 @@ pub async fn check_operations(report: &mut GpuReport, args: &CheckGpuArgs, gpus:
                 );
                 report.add_check(CheckState::Failed, &name, Some(gpu), &detail);
             } else if output.failure.is_none() {
-                let tolerance_percent =
-                    100.0 * cases.iter().map(|(_, distance, _)| *distance).fold(0.0, f32::max);
+                let tolerance_percent = 100.0
+                    * cases
+                        .iter()
+                        .map(|(_, tolerance_fraction, _)| *tolerance_fraction)
+                        .fold(0.0, f32::max);
                 let cases = format_count(cases.len(), "case");
                 let detail = format!(
                     "{cases} as on the processor, within {tolerance_percent:.0} % of the tolerance"
@@ -91,7 +96,8 @@ pub async fn check_serving(report: &mut GpuReport, args: &CheckGpuArgs, gpus: &[
     }
 }
 
-/// Measures matrix products, on all GPUs at once, as in training.
+/// Measures the speed of matrix multiplication. All GPUs run at the same time, as they do in
+/// training.
 pub async fn check_speed(report: &mut GpuReport, args: &CheckGpuArgs, gpus: &[u32]) {
     for (gpu, output) in run_on_each_gpu(args, gpus, || CheckStage::Products(args.time.0)).await {
         for finding in output.findings {
@@ -126,7 +132,7 @@ pub async fn check_speed(report: &mut GpuReport, args: &CheckGpuArgs, gpus: &[u3
 
 /// Measures an all-reduce across all GPUs.
 pub async fn check_all_reduce(report: &mut GpuReport, args: &CheckGpuArgs, gpus: &[u32]) {
-    let ranks = match start_ranks(args, gpus).await {
+    let rank_processes = match start_ranks(args, gpus).await {
         Ok(ranks) => ranks,
         Err((gpu, reason)) => {
             return report.add_check(CheckState::Failed, ALL_REDUCE, gpu, &reason);
@@ -136,7 +142,7 @@ pub async fn check_all_reduce(report: &mut GpuReport, args: &CheckGpuArgs, gpus:
     let mut measurements = Vec::new();
     let mut failures = Vec::new();
     for (gpu, output) in
-        join_subprocesses(ranks.into_iter().map(|(gpu, rank)| (gpu, rank.finish()))).await
+        join_subprocesses(rank_processes.into_iter().map(|(gpu, rank)| (gpu, rank.finish()))).await
     {
         failures.extend(output.failure.map(|reason| (gpu, reason)));
         measurements.extend(output.findings.into_iter().filter_map(|finding| match finding {
@@ -159,8 +165,8 @@ pub async fn check_all_reduce(report: &mut GpuReport, args: &CheckGpuArgs, gpus:
     });
 }
 
-/// Reports the results of an all-reduce across `ranks` ranks, on the `hardware` described. The
-/// check passes only if all ranks finished successfully.
+/// Reports the results of an all-reduce. `hardware` is a description such as "8 GPUs". The check
+/// passes only if all ranks finished successfully.
 pub fn report_all_reduce(
     report: &mut GpuReport,
     args: &CheckGpuArgs,
@@ -179,6 +185,8 @@ pub fn report_all_reduce(
         let detail = format!("{} {sizes}", format_count(wrong_elements, "wrong element"));
         report.add_check(CheckState::Failed, ALL_REDUCE, None, &detail);
     } else if is_complete {
+        // Sizes double, so the run stopped early if the next size would still have been within
+        // --max-size.
         let is_truncated = 2 * largest_bytes <= args.max_size.0;
         let truncation_note =
             if is_truncated { "; larger ones did not fit into --time or the memory" } else { "" };
@@ -210,22 +218,23 @@ pub fn all_reduce_task(
     })
 }
 
-/// Starts a rank on each GPU, and sends each one the addresses of all ranks.
+/// Starts a rank on each GPU, and sends every rank the addresses of all ranks. Returns each GPU's
+/// index and process. An error holds the affected GPU, if any, and the reason.
 async fn start_ranks(
     args: &CheckGpuArgs,
     gpus: &[u32],
 ) -> Result<Vec<(u32, CheckProcess)>, (Option<u32>, String)> {
     let secret = random_hex::<SECRET_BYTES>().map_err(|error| (None, error.to_string()))?;
-    let mut ranks = Vec::new();
+    let mut rank_processes = Vec::new();
     let mut addresses = Vec::<SocketAddr>::new();
     for (rank, &gpu) in (0..).zip(gpus) {
         let task =
             all_reduce_task(args, rank, gpus.len(), (Ipv4Addr::LOCALHOST, 0).into(), &secret);
         let process = CheckProcess::start(&task, Some(gpu), args.timeout.0).await;
-        ranks.push((gpu, process.map_err(|reason| (Some(gpu), reason))?));
+        rank_processes.push((gpu, process.map_err(|reason| (Some(gpu), reason))?));
     }
 
-    for (gpu, rank) in &mut ranks {
+    for (gpu, rank) in &mut rank_processes {
         if let Some(CheckEvent::Listening(address)) =
             rank.next_finding().await.map_err(|reason| (Some(*gpu), reason))?
         {
@@ -233,10 +242,10 @@ async fn start_ranks(
         }
     }
 
-    for (_, rank) in &mut ranks {
+    for (_, rank) in &mut rank_processes {
         rank.send(&addresses).await;
     }
-    Ok(ranks)
+    Ok(rank_processes)
 }
 
 async fn run_on_each_gpu(

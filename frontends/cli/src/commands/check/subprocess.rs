@@ -60,7 +60,7 @@ impl CheckProcess {
                 .env("CUDA_DEVICE_ORDER", "PCI_BUS_ID")
                 .envs(gpu.map(|gpu| (VISIBLE_DEVICES_VARIABLE, visible_device_name(gpu))));
             command.envs(worker::nccl_environment(match task {
-                CheckStage::AllReduce(rank) => rank.address.ip(),
+                CheckStage::AllReduce(config) => config.address.ip(),
                 _ => Ipv4Addr::LOCALHOST.into(),
             }));
 
@@ -136,6 +136,8 @@ impl CheckProcess {
             }
 
             let text = output::sanitize(String::from_utf8_lossy(&line).trim());
+            // Keep other output for the error message, except for the advice to run this very
+            // check.
             self.last_lines.extend(
                 Some(text)
                     .filter(|text| !text.is_empty() && !text.contains("run `cluster check gpu`")),

@@ -1,8 +1,8 @@
 //! The training stage of `cluster check gpu`: trains a small transformer on an in-process cluster.
 //!
-//! A GPU would finish a short job before a rank could be killed. So the job that loses a rank runs
-//! without a practical step limit, and the undisturbed reference jobs then train up to the step
-//! that it reached.
+//! A GPU would finish a short job before the check could kill a rank. The job whose rank is killed
+//! therefore runs first, with no practical step limit. The reference jobs, which run without
+//! faults, then train up to the step that it reached.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,7 +23,8 @@ use crate::error::{CliError, ErrorContext, Result};
 use crate::output::format_count;
 use crate::processes::rank_processes;
 
-/// The learning rate is constant, so that a step does not depend on how many follow.
+/// The test job. Its learning rate is constant, because with a schedule, jobs with different step
+/// limits would compute different steps.
 const JOB_TOML: &str = "name = 'check'\nalgorithm = 'transformer'\nseed = 1
 [channels]\ntrain = { uri = 'file://text.txt' }
 [hyperparameters]\nlayers = 2\nwidth = 16\nheads = 2\nsequence_length = 8
@@ -33,7 +34,7 @@ learning_rate = 0.003\nschedule = 'constant'\nwarmup_steps = 0\nvalidation_fract
 /// large.
 const COMPARED_STEPS: u64 = 10;
 const LOSS_TOLERANCE: f64 = 1e-3;
-/// More steps than a job completes before it has been killed and has recovered.
+/// A step limit that the job does not reach before it has been killed and has recovered.
 const UNLIMITED_STEPS: u64 = 10_000_000;
 /// How often to check whether the worker is ready.
 const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -50,13 +51,13 @@ struct TrainingResult {
     sha256: String,
 }
 
-/// Trains once on the CPU, twice on a GPU, and once with a killed rank. `single_gpu_reason`
-/// explains why a second rank is not possible, if so.
+/// Trains once on the CPU, twice on a GPU, and once with a killed rank. If `multi_gpu_skip_reason`
+/// is set, that last job has one rank instead of two.
 pub async fn check_training(
     report: &mut GpuReport,
     global: &GlobalArgs,
     timeout: Duration,
-    single_gpu_reason: Option<&str>,
+    multi_gpu_skip_reason: Option<&str>,
 ) {
     let folder = match write_job() {
         Ok(folder) => folder,
@@ -71,7 +72,7 @@ pub async fn check_training(
     };
 
     let runner = JobRunner { global, folder: folder.path(), timeout };
-    let ranks = if single_gpu_reason.is_some() { 1 } else { 2 };
+    let ranks = if multi_gpu_skip_reason.is_some() { 1 } else { 2 };
     let recovery_result = runner
         .with_cluster(ranks, async |client| runner.kill_and_recover(client, ranks).await)
         .await;
@@ -92,14 +93,14 @@ pub async fn check_training(
         Ok([cpu_run, first_run, second_run]) => {
             add_outcome("training", compare_with_cpu(first_run, cpu_run));
             let step_count = format_count(steps, "step");
-            let [a, b] = [&first_run.sha256, &second_run.sha256];
+            let [first_digest, second_digest] = [&first_run.sha256, &second_run.sha256];
             add_outcome(
                 "repeated training",
-                match a == b && !a.is_empty() {
+                match first_digest == second_digest && !first_digest.is_empty() {
                     true => Ok(format!("the same weights after {step_count}")),
-                    false => {
-                        Err(format!("after {step_count}, the weights have the digests {a} and {b}"))
-                    }
+                    false => Err(format!(
+                        "after {step_count}, the weights have the digests {first_digest} and {second_digest}"
+                    )),
                 },
             );
         }
@@ -119,7 +120,7 @@ pub async fn check_training(
         ),
         (Err(error), _) => add_outcome(&name, Err(error.message().into())),
     }
-    single_gpu_reason.inspect(|reason| {
+    multi_gpu_skip_reason.inspect(|reason| {
         report.add_check(CheckState::Skipped, "recovery on 2 GPUs", None, reason)
     });
 }
@@ -232,6 +233,7 @@ impl JobRunner<'_> {
         device: &str,
         steps: u64,
     ) -> Result<TrainingResult> {
+        // One rank, and no checkpoints.
         let spec = self.job_spec(name, device, 1, steps, 0).await?;
         let steps = self.with_timeout(run_timed_job(client, &spec, |_| {})).await?;
         let sha256 =
@@ -239,8 +241,10 @@ impl JobRunner<'_> {
         Ok(TrainingResult { steps: steps.into_iter().map(|(step, _)| step).collect(), sha256 })
     }
 
-    /// Kills a rank after the first checkpoint, and returns a step of the next generation.
+    /// Kills a rank after the first checkpoint, and returns the metrics of a step after the
+    /// recovery.
     async fn kill_and_recover(&self, client: &ClusterClient, ranks: u32) -> Result<StepMetrics> {
+        // Save a checkpoint every 2 steps.
         let spec = self.job_spec("killed", "cuda", ranks, UNLIMITED_STEPS, 2).await?;
         client.submit(&spec).await?;
         let mut observer = JobObserver::new(client.watch(&spec.name).await?);
@@ -258,7 +262,8 @@ impl JobRunner<'_> {
         kill(pid, Signal::SIGKILL).or_internal("cannot kill a rank")?;
 
         let resumption = self.with_timeout(observer.wait_for_resumption(generation)).await?;
-        // Only later steps show that the optimiser's state is right, too.
+        // Wait for a few more steps. A wrongly restored optimiser state would not affect the first
+        // step's loss, only later ones.
         self.with_timeout(observer.wait_until_steady(ranks)).await?;
         Ok(observer.last_step.unwrap_or(resumption.first_new_step).0)
     }

@@ -29,7 +29,7 @@ const SECRET_PATTERNS: [&str; 6] = [
     r"()\[(?:\d+, ){8,}\d+\]",
     r"()[A-Za-z0-9+=]{32,}",
 ];
-/// A variable with one of these in its name holds a secret.
+/// An environment variable is treated as a secret if its name contains any of these words.
 const SECRET_WORDS: [&str; 5] = ["KEY", "TOKEN", "SECRET", "PASSWORD", "CONNECTION_STRING"];
 /// The bundle lists the names of the environment variables that contain one of these.
 const REPORTED_VARIABLE_WORDS: [&str; 11] = [
@@ -86,7 +86,8 @@ fn matching_variables(words: &[&str]) -> Vec<(String, String)> {
 
 /// Writes the bundle to a file that only its owner can read.
 pub(super) fn write_bundle(path: &Path, mut facts: DoctorFacts, redactor: &Redactor) -> Result<()> {
-    // The file is renamed into place, which would replace `/dev/stdout` itself.
+    // The bundle is renamed into place. With a path like `/dev/stdout`, that would replace the link
+    // instead of writing to it.
     if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         let message = format!("--bundle {}: found a folder, a link or a device", path.display());
         return Err(CliError::usage(message).with_hint("name a file, such as cohort-doctor.json"));
@@ -102,20 +103,20 @@ pub(super) fn write_bundle(path: &Path, mut facts: DoctorFacts, redactor: &Redac
         );
     }
 
-    // The error can quote any line of an unreadable file, whose secrets are unknown and so cannot
-    // be redacted.
+    // The error can quote any line of a settings file that failed to load. The secrets in that file
+    // are unknown, so they cannot be redacted.
     if let Some(error) = &mut facts.settings_error {
         *error = "the settings or the token cannot be used; `cluster doctor` prints why".to_owned();
     }
 
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let release = read("/etc/os-release");
-    let system = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    let os_release = read("/etc/os-release");
+    let os_name = os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     let mut bundle = json!({
         "version": env!("COHORT_VERSION"),
         "created_ms": api::now_ms(),
         "system": {
-            "name": system.map(|name| name.trim_matches('"')),
+            "name": os_name.map(|name| name.trim_matches('"')),
             "kernel": read("/proc/sys/kernel/osrelease").trim(),
             "architecture": std::env::consts::ARCH,
         },

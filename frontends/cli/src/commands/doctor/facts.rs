@@ -78,6 +78,7 @@ pub(super) struct CoordinatorFacts {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ClusterFacts {
     pub(super) is_administrator: bool,
+    /// Whether role-based access control is enabled.
     pub(super) are_roles_on: bool,
     pub(super) are_roles_strict: bool,
     /// The number of users.
@@ -88,7 +89,7 @@ pub(super) struct ClusterFacts {
     pub(super) backups: Vec<(String, bool, BackupStatus)>,
     /// When `backups` was read.
     pub(super) now_ms: u64,
-    /// The states of the cluster tokens and of the signing keys, each indexed by number. Only
+    /// `[cluster token states, signing key states]`, each indexed by the secret's number. Only
     /// reported to administrators.
     #[serde(rename = "renewed")]
     pub(super) rotation_states: [Vec<SecretState>; 2],

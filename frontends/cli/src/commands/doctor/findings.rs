@@ -23,7 +23,8 @@ const LOW_FREE_BYTES: u64 = 5 << 30;
 const WARNING_SKEW_MS: u64 = 5_000;
 /// With more clock skew than this, new certificates and signed requests are rejected.
 const MAX_SKEW_MS: u64 = 300_000;
-/// The maximum number of open buckets to name in a finding. The bundle lists all of them.
+/// The maximum number of open buckets (accessible, but claimed by no project) to name in a finding.
+/// The `--bundle` file lists all of them.
 const MAX_LISTED_BUCKETS: usize = 50;
 const THIS_HOST: &str = "this host";
 
@@ -84,8 +85,8 @@ pub(super) struct Finding {
 
 /// Runs all checks, and returns the findings sorted by [`CheckKind`].
 pub(super) fn run_checks(facts: &DoctorFacts) -> Vec<Finding> {
-    let mut report = FindingCollector::default();
-    report.check_settings(facts);
+    let mut collector = FindingCollector::default();
+    collector.check_settings(facts);
 
     let mut hosts = facts.coordinators.iter().flat_map(|it| &it.hosts).chain([&facts.local_host]);
     let store_advice = match hosts.any(|it| !it.store_uri.is_empty() && it.store_error.is_none()) {
@@ -94,7 +95,7 @@ pub(super) fn run_checks(facts: &DoctorFacts) -> Vec<Finding> {
         }
         false => "correct what this names, or [store] in cluster.toml; see docs/guides/storage.md",
     };
-    report.check_host(THIS_HOST, &facts.local_host, true, store_advice);
+    collector.check_host(THIS_HOST, &facts.local_host, true, store_advice);
 
     let mut seen_nodes = BTreeSet::new();
     let reachable_nodes =
@@ -102,29 +103,29 @@ pub(super) fn run_checks(facts: &DoctorFacts) -> Vec<Finding> {
     let reachable_nodes = Vec::from_iter(reachable_nodes);
     for node_facts in &reachable_nodes {
         for host in &node_facts.hosts {
-            report.check_host(
+            collector.check_host(
                 &host_label(node_facts, host),
                 host,
                 !host.worker.is_empty(),
                 store_advice,
             );
         }
-        report.check_http_port(node_facts);
+        collector.check_http_port(node_facts);
     }
 
-    report.check_store_was_tested(facts);
-    report.check_coordinators(facts);
-    report.check_clocks(facts, &reachable_nodes);
+    collector.check_store_was_tested(facts);
+    collector.check_coordinators(facts);
+    collector.check_clocks(facts, &reachable_nodes);
     if let Some(cluster) = &facts.cluster {
-        report.check_workers(cluster, &reachable_nodes);
-        report.check_worker_tokens(cluster, &reachable_nodes);
-        report.check_key_rotation(cluster);
-        report.check_buckets(cluster, &reachable_nodes);
-        report.check_kernels(cluster, &reachable_nodes);
-        report.check_backups(cluster);
+        collector.check_workers(cluster, &reachable_nodes);
+        collector.check_worker_tokens(cluster, &reachable_nodes);
+        collector.check_key_rotation(cluster);
+        collector.check_buckets(cluster, &reachable_nodes);
+        collector.check_kernels(cluster, &reachable_nodes);
+        collector.check_backups(cluster);
     }
 
-    let mut findings = report.0;
+    let mut findings = collector.0;
     findings.sort_by_key(|finding| finding.check);
     findings
 }
@@ -133,6 +134,7 @@ fn coordinator_label(node_facts: &CoordinatorFacts) -> String {
     format!("coordinator {}", node_facts.node)
 }
 
+/// Names a host for the report. An empty `host.worker` means the coordinator's own host.
 fn host_label(node_facts: &CoordinatorFacts, host: &HostFacts) -> String {
     if host.worker.is_empty() {
         coordinator_label(node_facts)
@@ -145,8 +147,8 @@ fn host_label(node_facts: &CoordinatorFacts, host: &HostFacts) -> String {
 struct FindingCollector(Vec<Finding>);
 
 impl FindingCollector {
-    /// Adds a finding, or adds `host` to an identical one. `host` is empty for cluster-wide
-    /// findings.
+    /// Adds a finding. If an identical finding exists, only adds `host` to its hosts. `host` is
+    /// empty for cluster-wide findings.
     fn add(
         &mut self,
         check: CheckKind,
@@ -217,27 +219,33 @@ impl FindingCollector {
         }
     }
 
-    fn check_host(&mut self, name: &str, host: &HostFacts, needs_python: bool, store_advice: &str) {
+    fn check_host(
+        &mut self,
+        host_name: &str,
+        host: &HostFacts,
+        needs_python: bool,
+        store_advice: &str,
+    ) {
         let renewal_advice =
             "give it a new one with `cluster certs --renew --hosts NAME`, and copy ca.pem with it";
         match &host.certificate {
             None => {}
             Some(CertificateState::Valid) => {
-                self.add(CheckKind::Certificates, Passed, name, "valid", "")
+                self.add(CheckKind::Certificates, Passed, host_name, "valid", "")
             }
             Some(CertificateState::Expiring) => {
                 let detail = format!("its certificate expires within {EXPIRY_WARNING_DAYS} days");
-                self.add(CheckKind::Certificates, Warning, name, &detail, renewal_advice);
+                self.add(CheckKind::Certificates, Warning, host_name, &detail, renewal_advice);
             }
             Some(CertificateState::Invalid(cause)) => {
                 let advice = format!("check the paths in [tls] and the clock; or {renewal_advice}");
-                self.add(CheckKind::Certificates, Failed, name, cause, &advice);
+                self.add(CheckKind::Certificates, Failed, host_name, cause, &advice);
             }
         }
 
         for file in &host.world_readable_files {
             let detail = format!("every user of the host can read `{}`", file.display());
-            self.add(CheckKind::Secrets, Warning, name, &detail, "run `chmod 600` on it");
+            self.add(CheckKind::Secrets, Warning, host_name, &detail, "run `chmod 600` on it");
         }
 
         let uri = &host.store_uri;
@@ -245,12 +253,12 @@ impl FindingCollector {
             Some(cause) => self.add(
                 CheckKind::Store,
                 Failed,
-                name,
+                host_name,
                 &format!("`{uri}` cannot be used: {cause}"),
                 store_advice,
             ),
             None if uri.is_empty() => {}
-            None => self.add(CheckKind::Store, Passed, name, &format!("`{uri}` works"), ""),
+            None => self.add(CheckKind::Store, Passed, host_name, &format!("`{uri}` works"), ""),
         }
 
         let is_low = |disk: &&Disk| disk.free_bytes < LOW_FREE_BYTES;
@@ -258,19 +266,25 @@ impl FindingCollector {
             let state = if *free_bytes < MIN_FREE_BYTES { Failed } else { Warning };
             let detail = format!("`{}` has {} free", folder.display(), format_bytes(*free_bytes));
             let advice = "free some space; `cluster cleanup` shows which old runs could be deleted";
-            self.add(CheckKind::Disk, state, name, &detail, advice);
+            self.add(CheckKind::Disk, state, host_name, &detail, advice);
         }
         if !host.disks.is_empty() && !host.disks.iter().any(|disk| is_low(&disk)) {
             let detail = format!("more than {} free", format_bytes(LOW_FREE_BYTES));
-            self.add(CheckKind::Disk, Passed, name, &detail, "");
+            self.add(CheckKind::Disk, Passed, host_name, &detail, "");
         }
 
         for problem in &host.python_problems {
             let advice = "do this if jobs are to use these packages; see docs/guides/python.md";
-            self.add(CheckKind::Python, Warning, name, problem, advice);
+            self.add(CheckKind::Python, Warning, host_name, problem, advice);
         }
         if needs_python && host.python_problems.is_empty() {
-            self.add(CheckKind::Python, Passed, name, "every feature has a Python that fits", "");
+            self.add(
+                CheckKind::Python,
+                Passed,
+                host_name,
+                "every feature has a Python that fits",
+                "",
+            );
         }
     }
 
@@ -333,12 +347,14 @@ impl FindingCollector {
         let leader = facts.status.as_ref().and_then(|it| it.leader).map(|node| node.0);
         let reference =
             reachable_nodes.iter().find(|it| Some(it.node) == leader).or(reachable_nodes.first());
-        let Some((reference, reference_offset)) =
+        let Some((reference_label, reference_offset)) =
             reference.and_then(|it| Some((coordinator_label(it), it.clock_offset_ms?)))
         else {
             return;
         };
 
+        // All offsets here are relative to this host. A worker's is reported relative to its
+        // coordinator.
         let mut clock_offsets = vec![(THIS_HOST.to_owned(), 0)];
         for node_facts in reachable_nodes {
             let Some(offset_ms) = node_facts.clock_offset_ms else { continue };
@@ -352,14 +368,14 @@ impl FindingCollector {
         for (host, offset_ms) in clock_offsets {
             let skew = offset_ms.abs_diff(reference_offset);
             if skew <= WARNING_SKEW_MS {
-                let detail = format!("within {} s of {reference}", WARNING_SKEW_MS / 1_000);
+                let detail = format!("within {} s of {reference_label}", WARNING_SKEW_MS / 1_000);
                 self.add(CheckKind::Clocks, Passed, &host, &detail, "");
                 continue;
             }
 
             let direction = if offset_ms > reference_offset { "ahead of" } else { "behind" };
             let detail = format!(
-                "its clock is {} {direction} that of {reference}",
+                "its clock is {} {direction} that of {reference_label}",
                 format_duration(Duration::from_millis(skew))
             );
             let state = if skew > MAX_SKEW_MS { Failed } else { Warning };
@@ -398,13 +414,14 @@ impl FindingCollector {
             let mut reported_hosts = reachable_nodes.iter().flat_map(|node| &node.hosts);
             let worker_host = reported_hosts.find(|host| host.worker == name.as_str());
             let unhealthy_detail = format!("it gets no work: {reason}");
-            let isolation = worker_host
+            let restricted_isolation = worker_host
                 .map(|host| &host.isolation)
                 .filter(|isolation| cluster.are_roles_on && !isolation.serves_all_projects());
-            let limit = isolation
+            let restriction_detail = restricted_isolation
                 .map(|isolation| format!("it {}", isolation.describe_restriction()))
                 .unwrap_or_default();
-            let is_dedicated = isolation.is_some_and(|isolation| isolation.project.is_some());
+            let is_dedicated =
+                restricted_isolation.is_some_and(|isolation| isolation.project.is_some());
 
             let (state, detail, advice) = match (state, worker_host) {
                 (WorkerState::Away, _) => (
@@ -427,15 +444,17 @@ impl FindingCollector {
                     "it serves one project and is not root, so the jobs of that project can read its keys and those of the store",
                     "run the worker as root, or give it an identity instead of the token, and no more of the store than that project may have",
                 ),
-                _ if cluster.are_roles_strict && is_dedicated => (Passed, limit.as_str(), ""),
+                _ if cluster.are_roles_strict && is_dedicated => {
+                    (Passed, restriction_detail.as_str(), "")
+                }
                 (_, Some(host)) if cluster.are_roles_on && !host.is_root => (
                     Failed,
                     "it is not root, so every job there can read the cluster's token and the files of other projects",
                     "run the worker as root, which gives each project a user of its own",
                 ),
-                _ if isolation.is_some() && !is_dedicated => (
+                _ if restricted_isolation.is_some() && !is_dedicated => (
                     if cluster.are_roles_strict { Failed } else { Warning },
-                    limit.as_str(),
+                    restriction_detail.as_str(),
                     "with `--strict` it gets no work; see docs/reference/confinement.md",
                 ),
                 _ => (Passed, "connected", ""),
@@ -477,10 +496,12 @@ impl FindingCollector {
             self.add(CheckKind::Secrets, Failed, "", detail, advice);
         }
 
-        let [tokens, keys] = &cluster.rotation_states;
-        for (subject, states) in [(SecretKind::Token, tokens), (SecretKind::SigningKey, keys)] {
-            let noun = subject.display_name();
-            let command = subject.subcommand_name();
+        let [token_states, signing_key_states] = &cluster.rotation_states;
+        for (secret_kind, states) in
+            [(SecretKind::Token, token_states), (SecretKind::SigningKey, signing_key_states)]
+        {
+            let noun = secret_kind.display_name();
+            let command = secret_kind.subcommand_name();
             let mut previous_states =
                 states.iter().take_while(|it| **it != renewal::SecretState::Current);
             if previous_states.any(|it| *it == renewal::SecretState::Accepted) {
@@ -492,13 +513,18 @@ impl FindingCollector {
             }
         }
 
-        if tokens.len() > 1 && keys.first() == Some(&renewal::SecretState::Current) {
+        // The first token doubles as signing key 0, so renewing only the token leaves that secret
+        // in use.
+        if token_states.len() > 1
+            && signing_key_states.first() == Some(&renewal::SecretState::Current)
+        {
             let detail = "the first token is also signing key 0, which is in use, so whoever has it can forge users' keys";
             let advice = "run `cluster signing-key renew`, then `cluster signing-key retire`; see docs/guides/renewal.md";
             self.add(CheckKind::Secrets, Warning, "", detail, advice);
         }
     }
 
+    /// Warns about kernels without Landlock, Linux's file system sandbox.
     fn check_kernels(&mut self, cluster: &ClusterFacts, reachable_nodes: &[&CoordinatorFacts]) {
         let lacks_landlock =
             |it: &&&CoordinatorFacts| it.hosts.iter().any(|host| host.lacks_landlock);

@@ -71,14 +71,17 @@ pub(super) async fn gather_facts(
     }
 
     let packages = config.worker.packages.clone();
-    let python =
+    let python_check =
         tokio::task::spawn_blocking(move || worker::check_python_support(packages.as_deref()));
-    let python = python.await.or_internal("cannot look for Python")?;
+    let python_support = python_check.await.or_internal("cannot look for Python")?;
 
     let mut local_host = HostFacts::gather(&config, &store_uri, store_error);
     local_host.check_config_file(&config, config_file.as_deref());
-    facts.local_host =
-        HostFacts { pythons: python.interpreters, python_problems: python.problems, ..local_host };
+    facts.local_host = HostFacts {
+        pythons: python_support.interpreters,
+        python_problems: python_support.problems,
+        ..local_host
+    };
     Ok((facts, config))
 }
 
@@ -116,6 +119,7 @@ async fn query_cluster(access: &ClusterAccess, facts: &mut DoctorFacts) {
     if let Ok(client) = access.connect().await {
         facts.status = client.status().await.ok();
         if facts.status.as_ref().is_some_and(|it| it.has_majority()) {
+            // The empty name selects no project.
             match query_leader(&client.in_project("")).await {
                 Ok(cluster) => facts.cluster = Some(cluster),
                 Err(error) => facts.cluster_error = Some(error.to_string()),
@@ -124,6 +128,7 @@ async fn query_cluster(access: &ClusterAccess, facts: &mut DoctorFacts) {
     }
 
     facts.coordinators = query_coordinators(access, access.coordinators.clone()).await;
+    // Also query the coordinators that belong to the cluster but are missing from the settings.
     let is_known = |node: u64, address: &str| {
         facts.coordinators.iter().any(|it| it.node == node || it.address == address)
     };
@@ -147,8 +152,8 @@ async fn query_leader(client: &ClusterClient) -> Result<ClusterFacts, ClientErro
 
     let mut rotation_states = [Vec::new(), Vec::new()];
     let mut keys_error = None;
-    let subjects = [SecretKind::Token, SecretKind::SigningKey].into_iter().enumerate();
-    for (index, subject) in subjects.filter(|_| permissions.is_administrator) {
+    let secret_kinds = [SecretKind::Token, SecretKind::SigningKey].into_iter().enumerate();
+    for (index, subject) in secret_kinds.filter(|_| permissions.is_administrator) {
         let result: Result<RenewalResponse, _> =
             client.execute(&Command::Renewal { subject, step: RenewalAction::List }).await;
         match result {
@@ -173,6 +178,7 @@ async fn query_leader(client: &ClusterClient) -> Result<ClusterFacts, ClientErro
         user_count: if permissions.is_administrator {
             client.all_records::<User>().await?.len()
         } else {
+            // Only an administrator's run lists the users. Otherwise count just the caller.
             1
         },
         workers: client.workers().await?,

@@ -42,6 +42,7 @@ impl AsyncInferenceFlags {
                 .filter_map(|(name, value)| Some(((*name).to_owned(), value.clone()?)))
                 .collect()
         };
+        // An empty string becomes `null`, which clears the setting.
         let string_or_null = |flag: &Option<String>| {
             flag.as_ref().map(|value| json!(Some(value).filter(|value| !value.is_empty())))
         };

@@ -44,11 +44,12 @@ impl MultiModelFlags {
     /// Returns the JSON patch entries for [`api::spec::serving::ServingOptions`].
     pub(super) fn patch_entries(&self) -> impl Iterator<Item = (String, Value)> {
         let limits = [("model_memory", self.model_memory), ("model_disk", self.model_disk)];
-        let value = |size: ByteSize| json!((size.0 > 0).then_some(size));
-        limits.into_iter().filter_map(move |(name, size)| Some((name.into(), value(size?))))
+        let null_if_zero = |size: ByteSize| json!((size.0 > 0).then_some(size));
+        limits.into_iter().filter_map(move |(name, size)| Some((name.into(), null_if_zero(size?))))
     }
 
-    /// Rejects limits that would have no effect.
+    /// Rejects `--model-memory` and `--model-disk` for a single model, where they would have no
+    /// effect.
     pub(super) fn check_limits_apply(
         &self,
         id: &ModelId,
@@ -64,8 +65,8 @@ impl MultiModelFlags {
         Err(CliError::usage(message).with_hint("they are for `cluster deploy FOLDER --many`"))
     }
 
-    /// Registers one model that represents all the models at `location`. The same location and code
-    /// give the same version.
+    /// Registers one model that represents all the models at `location`. Registering the same
+    /// location and code again returns the existing version.
     pub(super) async fn register(
         &self,
         access: &ClusterAccess,

@@ -19,6 +19,7 @@ use crate::error::{CliError, Result};
 use crate::output;
 
 const HELP_HEADING: &str = "Safe changes";
+/// How long each rollout step is monitored before the next one starts.
 const DEFAULT_BAKE_TIME: TimeSpan = TimeSpan::seconds(60);
 
 #[derive(Debug, Args)]
@@ -65,20 +66,20 @@ impl RolloutFlags {
     }
 
     pub(super) fn to_strategy(&self) -> Option<TrialMode> {
-        let size = |percent: Option<u32>| percent.map(StepSize::Percent);
-        let shift = size(self.canary)
+        let to_step_size = |percent: Option<u32>| percent.map(StepSize::Percent);
+        let shift = to_step_size(self.canary)
             .map(TrafficShift::Canary)
-            .or(size(self.linear).map(TrafficShift::Linear));
-        let shift = shift.or(size(self.rolling).map(TrafficShift::Rolling));
+            .or(to_step_size(self.linear).map(TrafficShift::Linear));
+        let shift = shift.or(to_step_size(self.rolling).map(TrafficShift::Rolling));
         if shift.is_none() && self.bake.is_none() && self.alarm.is_empty() {
             return self.shadow.map(TrialMode::Shadow);
         }
 
-        let seconds = self.bake.unwrap_or(DEFAULT_BAKE_TIME).as_millis().div_ceil(1_000);
+        let bake_seconds = self.bake.unwrap_or(DEFAULT_BAKE_TIME).as_millis().div_ceil(1_000);
         Some(TrialMode::Rollout(RolloutStrategy {
             shift: shift.unwrap_or_default(),
-            bake_seconds: seconds,
-            final_seconds: seconds,
+            bake_seconds,
+            final_seconds: bake_seconds,
             alarms: self.alarm.clone(),
             watches_errors: true,
             ..RolloutStrategy::default()
@@ -138,7 +139,8 @@ pub struct ShadowArgs {
     end: bool,
 }
 
-/// Runs `cluster shadow ENDPOINT`, which compares the shadow's responses with production's.
+/// Runs `cluster shadow ENDPOINT`, which compares the responses of the production model with those
+/// of its shadow, a model that only receives copies of requests.
 pub async fn shadow(global: &GlobalArgs, args: &ShadowArgs) -> Result<()> {
     let client = connect(global).await?;
     let name = &args.endpoint;

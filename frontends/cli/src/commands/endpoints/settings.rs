@@ -64,12 +64,14 @@ impl ServingFlags {
 
         let null_if_empty = |text: &String| json!((!text.is_empty()).then_some(text));
         let labels = self.host_label.iter().map(|(key, value)| (key.clone(), null_if_empty(value)));
-        let mut hosts = Map::new();
-        hosts.extend((!self.host_label.is_empty()).then(|| ("labels".into(), labels.collect())));
-        hosts.extend(self.gpu_kind.as_ref().map(|kind| ("gpu_kind".into(), null_if_empty(kind))));
+        let mut host_constraints = Map::new();
+        host_constraints
+            .extend((!self.host_label.is_empty()).then(|| ("labels".into(), labels.collect())));
+        host_constraints
+            .extend(self.gpu_kind.as_ref().map(|kind| ("gpu_kind".into(), null_if_empty(kind))));
 
         let changes = [
-            ("hosts", (!hosts.is_empty()).then_some(Value::Object(hosts))),
+            ("hosts", (!host_constraints.is_empty()).then_some(Value::Object(host_constraints))),
             ("asynchronous", self.asynchronous.to_patch()),
             ("capture", capture),
             (

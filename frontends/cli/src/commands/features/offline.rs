@@ -1,5 +1,5 @@
-//! Runs an offline feature store task (a load, query or join) as a command on the cluster, and
-//! fetches its result.
+//! Runs an offline feature store task (a load, query or join) as a command, which is a program that
+//! the cluster runs on a worker, and fetches its result.
 
 use std::path::{Path, PathBuf};
 
@@ -60,11 +60,12 @@ pub(super) async fn run_task(
     let folder = tempfile::Builder::new().prefix(".features").tempdir_in(parent_dir);
     let folder = folder.or_usage(format!("cannot write to `{}`", parent_dir.display()))?;
 
+    // The task's `do` key names the operation.
     let name = record_lookup::generate_name(
         &format!("features-{}", super::format_value(task.task.get("do"))),
         "",
     )?;
-    let is_published = task.output.is_some();
+    let writes_to_bucket = task.output.is_some();
     let spec = client.offline_command(&store_config, name, task).await?;
     let mut signals = Signals::new()?;
     let id = client.submit(&spec).await?.id;
@@ -117,8 +118,9 @@ pub(super) async fn run_task(
         );
     };
 
-    // Keep the command's record if its result was published, because lineage refers to it.
-    if !is_published || summary.error.is_some() {
+    // Keep the command's record if the result went to a bucket, because the result's lineage refers
+    // to that record.
+    if !writes_to_bucket || summary.error.is_some() {
         saved_files
             .subtree(RESULT_FOLDER)
             .restore(&store, &folder.path().join("result"), false)

@@ -143,14 +143,14 @@ pub(super) async fn load(global: &GlobalArgs, args: &LoadTableArgs) -> Result<()
     write_records(global, &client, &args.group, group, &task_output, target_store).await
 }
 
-/// Adds the source table's row number to the error of a rejected batch. The records are sorted by
-/// event time, so `rows` maps them back to table rows.
-fn error_with_table_row(failure: BatchError, rows: &[u64]) -> CliError {
+/// Adds the source table's row number to the error of a rejected batch. The records have been
+/// sorted by event time, so `table_rows` holds the original row number of each.
+fn error_with_table_row(failure: BatchError, table_rows: &[u64]) -> CliError {
     let error = CliError::from(failure.error);
     let Some(RowError { row, problem }) = failure.row_error else { return error };
 
     let index = (row as usize).checked_sub(1);
-    match index.and_then(|index| rows.get(index)) {
+    match index.and_then(|index| table_rows.get(index)) {
         Some(table_row) => {
             error.map_message(|_| format!("row {table_row}: {problem} {ROW_NUMBERING_NOTE}"))
         }
@@ -158,8 +158,9 @@ fn error_with_table_row(failure: BatchError, rows: &[u64]) -> CliError {
     }
 }
 
-/// Sends the records in `files` in order, and adds the `(written, historic)` record counts to
-/// `totals`. A record is historic if the online store has a newer event.
+/// Sends the records in `files` in order, and adds the `(written, superseded)` record counts to
+/// `totals`. A record is superseded if the online store has a newer event. With `check_only`, the
+/// records are validated but not written.
 async fn send_records(
     client: &ClusterClient,
     group: &str,
@@ -175,20 +176,22 @@ async fn send_records(
             let write_result =
                 write_result.map_err(|error| error_with_table_row(error, &batch.rows))?;
 
-            let (records, historic) = totals.get();
-            totals
-                .set((records + write_result.records, historic + write_result.superseded_records));
+            let (records, superseded_count) = totals.get();
+            totals.set((
+                records + write_result.records,
+                superseded_count + write_result.superseded_records,
+            ));
         }
     }
     Ok(())
 }
 
-/// Validates all records, and splits them into *lanes*: lists of files that can be sent
-/// concurrently with each other.
+/// Validates all records, and splits them into *lanes*. The files of one lane are sent in order,
+/// and different lanes can be sent concurrently.
 async fn validate_and_split(
     client: &ClusterClient,
     group: &str,
-    record: FeatureGroupRecord,
+    group_record: FeatureGroupRecord,
     task_output: &TaskOutput,
     target_store: Option<TargetStore>,
 ) -> Result<Vec<Vec<PathBuf>>> {
@@ -197,10 +200,12 @@ async fn validate_and_split(
     // A worker running an older release produces a ready-made records file instead of Parquet.
     if details["is_parquet"] != true {
         let files = vec![path];
+        // `true` is `check_only`.
         send_records(client, group, &files, target_store, true, &Cell::default()).await?;
         return Ok(vec![files]);
     }
 
+    // An empty dry-run batch checks that the group accepts the write.
     client
         .write_features(
             group,
@@ -210,7 +215,7 @@ async fn validate_and_split(
     let columns: Vec<Feature> =
         serde_json::from_value(details["features"].clone()).or_internal(READ_ERROR)?;
     let names = Vec::from_iter(columns.into_iter().map(|it| it.name));
-    let split = move || async move { features::split_table(record, &names, &path) };
+    let split = move || async move { features::split_table(group_record, &names, &path) };
     store::run_off_runtime(split).await.map_err(|error| match error {
         features::FeatureStoreError::Invalid(_) | features::FeatureStoreError::InRow { .. } => {
             CliError::usage(format!("{error} {ROW_NUMBERING_NOTE}"))
@@ -224,26 +229,26 @@ pub(super) async fn write_records(
     global: &GlobalArgs,
     client: &ClusterClient,
     group: &str,
-    record: FeatureGroupRecord,
+    group_record: FeatureGroupRecord,
     task_output: &TaskOutput,
     target_store: Option<TargetStore>,
 ) -> Result<()> {
-    let lanes = validate_and_split(client, group, record, task_output, target_store).await;
+    let lanes = validate_and_split(client, group, group_record, task_output, target_store).await;
     let lanes = lanes.map_err(|error| error.with_hint("nothing was written"))?;
 
     let totals = Cell::default();
     let uploads =
         lanes.iter().map(|files| send_records(client, group, files, target_store, false, &totals));
     let upload_result = futures::future::try_join_all(uploads).await;
-    let (records, historic) = totals.get();
+    let (records, superseded_count) = totals.get();
     let hint = format!("at least {records} rows were written: repeat the load");
     upload_result.map_err(|error| error.with_hint(hint))?;
 
     let mut message = format!("wrote {} to `{group}`", api::format_count(records, "row"));
-    if historic > 0 {
-        message += &format!("; for {historic} of them, the online store has a newer event");
+    if superseded_count > 0 {
+        message += &format!("; for {superseded_count} of them, the online store has a newer event");
     }
-    let document = json!({ "group": group, "rows": records, "historic": historic });
+    let document = json!({ "group": group, "rows": records, "historic": superseded_count });
     output::print_result(global, &document, &message);
     Ok(())
 }
@@ -320,17 +325,17 @@ pub(super) async fn sql(global: &GlobalArgs, args: &SqlArgs) -> Result<()> {
 pub(super) async fn join(global: &GlobalArgs, args: &JoinFeaturesArgs) -> Result<()> {
     let client = connect(global).await?;
     let mut groups = Vec::new();
-    let mut keys = Vec::new();
+    let mut id_columns = Vec::new();
     for text in &args.features {
         let (group, key) =
             text.split_once('=').map_or((&**text, None), |(group, key)| (group, Some(key)));
         let group = client.feature_group(group).await?;
-        keys.push(key.unwrap_or(&group.spec.identifier).to_owned());
+        id_columns.push(key.unwrap_or(&group.spec.identifier).to_owned());
         groups.push(group);
     }
 
     let max_age = args.max_age.map(|age| age.0.as_secs_f64());
-    let task = json!({ "do": "join", "keys": keys, "time": args.time, "max_age": max_age });
+    let task = json!({ "do": "join", "keys": id_columns, "time": args.time, "max_age": max_age });
     let offline_task = OfflineTask {
         groups: groups.iter().collect(),
         ..args.reading.offline_task(&args.table, task)?

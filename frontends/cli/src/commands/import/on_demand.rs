@@ -31,11 +31,11 @@ const TASK_VARIABLE: &str = "HF_TASK";
 ///
 /// With `allow_python_models`, a model that only Python can serve is left unconverted.
 pub(in crate::commands) async fn import_to_local_cache(
-    address: HubUri,
+    hub_uri: HubUri,
     allow_python_models: bool,
 ) -> Result<(PathBuf, HubUri)> {
     let hub = HuggingFaceHub::for_current_user()?;
-    let pinned_model = hub.pin(address).await?;
+    let pinned_model = hub.pin(hub_uri).await?;
     let source = &pinned_model.source;
     let pinned_uri = HubUri::from(&pinned_model.source);
     let cache_dir =
@@ -88,11 +88,11 @@ pub(in crate::commands) fn program_for_task(name: api::Name, task: String) -> Co
 pub(in crate::commands) async fn import_to_cluster(
     global: &GlobalArgs,
     client: &ClusterClient,
-    address: HubUri,
+    hub_uri: HubUri,
     task: Option<String>,
 ) -> Result<RecordOf<Model>> {
     let hub = HuggingFaceHub::for_current_user()?;
-    let pinned_model = hub.pin(address).await?;
+    let pinned_model = hub.pin(hub_uri).await?;
     let conversion =
         Conversion { source: Some(pinned_model.source.clone()), ..Conversion::default() };
 
@@ -104,7 +104,7 @@ pub(in crate::commands) async fn import_to_cluster(
     let query = Query { kinds: vec![KIND_MODEL.into()], filter, ..Query::default() };
     let existing_versions = client.query_all::<RecordOf<Model>>(query).await?;
 
-    // Other versions may have inherited the tag.
+    // Exclude trained or derived versions, which may have inherited the tag.
     let is_import = |it: &RecordOf<Model>| it.spec.job.is_none() && it.spec.from.is_none();
     let mut existing_versions = existing_versions.into_iter().map(|it| it.record).filter(is_import);
     let task_of = |it: &RecordOf<Model>| {
@@ -117,6 +117,7 @@ pub(in crate::commands) async fn import_to_cluster(
     }
 
     let name = model_name_from_stem(pinned_model.uri.stem())?;
+    // `true` also allows models that only Python can serve.
     let path = hub.fetch(&pinned_model, true).await?.path;
     let (access, store_config) = ClusterAccess::find(global)?;
     let folder = create_staging_dir(global, &access)?;
@@ -125,8 +126,8 @@ pub(in crate::commands) async fn import_to_cluster(
         let mut program =
             python::hub::serving_command(name.clone(), python::hub::generates_text(&path));
         if let Some(task) = task {
-            // Write the task to a file, because identical files would be registered as the same
-            // version.
+            // Identical files are registered as the same version. Writing the task to a file gives
+            // each task its own version.
             std::fs::write(folder.path().join("task.txt"), &task)
                 .or_internal("cannot write the task")?;
             program = program_for_task(name.clone(), task);
@@ -166,14 +167,15 @@ pub async fn convert_for_sagemaker(model: LanguageModelConversion) -> Result<()>
         LanguageModelSource::Folder(path) => (path, None),
         LanguageModelSource::Hub { name, revision, token, cache } => {
             let revision = revision.map(|it| format!("@{it}")).unwrap_or_default();
-            let address = HubUri::parse(&format!("hf://{name}{revision}")).ok().flatten();
-            let address = address.ok_or_else(|| {
+            let hub_uri = HubUri::parse(&format!("hf://{name}{revision}")).ok().flatten();
+            let hub_uri = hub_uri.ok_or_else(|| {
                 let message =
                     format!("`{name}{revision}` is no model of the hub, expected ORG/NAME");
                 CliError::new(ExitClass::NotFound, message)
             })?;
             let hub = HuggingFaceHub::new(token.as_deref(), Some(&cache))?;
-            let pinned_model = hub.pin(address).await?;
+            let pinned_model = hub.pin(hub_uri).await?;
+            // `true` also allows models that only Python can serve.
             (hub.fetch(&pinned_model, true).await?.path, Some(pinned_model.source))
         }
     };

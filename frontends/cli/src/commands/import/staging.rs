@@ -22,6 +22,7 @@ impl StagingDir {
             // Skip folders without weights, which may be new and not yet locked.
             let has_weights = entry.file_name().to_string_lossy().starts_with(PREFIX)
                 && entry.path().join(MODEL_WEIGHTS).exists();
+            // If the lock can be taken, the process that created the folder has exited.
             if has_weights && File::open(entry.path()).is_ok_and(|it| it.try_lock().is_ok()) {
                 fs::remove_dir_all(entry.path()).ok();
             }
@@ -29,7 +30,8 @@ impl StagingDir {
 
         let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent_dir)?;
         let lock = File::open(folder.path())?;
-        // Locking may be unsupported. That is safe, because the cleanup above then removes nothing.
+        // Ignore a file system without locks. The cleanup above cannot take a lock there either, so
+        // it removes nothing.
         lock.try_lock().ok();
         Ok(Self { folder, _lock: lock })
     }

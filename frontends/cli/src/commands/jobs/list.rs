@@ -51,9 +51,9 @@ pub async fn list(global: &GlobalArgs, args: &JobsArgs) -> Result<()> {
 
     let client = RecordReader::find(global).await?;
     let include_finished = args.all || !query.filter.is_empty() || !client.is_live();
-    let table = JobsLayout { include_finished };
+    let layout = JobsLayout { include_finished };
     if include_finished {
-        return args.listing.print(global, &client, query, &table).await;
+        return args.listing.print(global, &client, query, &layout).await;
     }
 
     let filter_commands = |field: &str, value: Value| {
@@ -63,12 +63,15 @@ pub async fn list(global: &GlobalArgs, args: &JobsArgs) -> Result<()> {
     };
     match args
         .listing
-        .print(global, &client, filter_commands(LISTED_COLUMN, true.into()), &table)
+        .print(global, &client, filter_commands(LISTED_COLUMN, true.into()), &layout)
         .await
     {
-        // A coordinator running an older release does not have the `LISTED` column.
+        // A coordinator running an older release does not know `LISTED_COLUMN`. List the commands
+        // that have not ended instead.
         Err(error) if error.class() == ExitClass::Usage => {
-            args.listing.print(global, &client, filter_commands("ended", Value::Null), &table).await
+            args.listing
+                .print(global, &client, filter_commands("ended", Value::Null), &layout)
+                .await
         }
         result => result,
     }
@@ -191,6 +194,8 @@ pub fn differing_hyperparameters(entries: &[ListEntry]) -> Vec<&str> {
         for field in entry.row.columns.keys().filter(is_user_hyperparameter) {
             let (values, counts_by_script) = hyperparameters.entry(field).or_default();
             let text = entry.format_field(field);
+            // Normalize numbers, so that `1.0` equals `1`. Very large ones would lose digits as
+            // `f64`.
             values.insert(
                 text.parse::<f64>()
                     .ok()
@@ -211,14 +216,14 @@ pub fn differing_hyperparameters(entries: &[ListEntry]) -> Vec<&str> {
 /// Formats the entry's values for `fields`, such as "lr=0.01 width=64".
 pub fn format_values(entry: &ListEntry, fields: &[&str]) -> Option<String> {
     let present_fields = fields.iter().filter(|field| entry.row.columns.contains_key(**field));
-    let pair = |field: &&str| {
+    let format_pair = |field: &&str| {
         format!(
             "{}={}",
             column_title(field),
             output::truncate(&entry.format_field(field), MAX_VALUE_CHARS)
         )
     };
-    let pairs: Vec<String> = present_fields.map(pair).collect();
+    let pairs: Vec<String> = present_fields.map(format_pair).collect();
     (!pairs.is_empty()).then(|| output::truncate(&pairs.join(" "), MAX_HYPERPARAMETERS_CHARS))
 }
 
@@ -256,6 +261,7 @@ pub async fn find_shadowed_ids(
                         .into_iter()
                         .map(|it| (it.kind, it.record.name.to_string())),
                 );
+                // If there are more pages, query again for the names that were not found yet.
                 names.retain(|name| {
                     newer_workloads.cursor.is_some()
                         && !shadowed_ids.contains(&(kind.to_owned(), name.clone()))

@@ -25,6 +25,7 @@ impl PlotTarget<'_> {
     /// Returns the resolution to fetch: two points for each column of terminal dots or pixels.
     pub(super) fn detail(&self) -> CurveDetail {
         CurveDetail::Thinned(match self {
+            // A character cell is two dots wide.
             Self::Terminal { width } => *width as u32 * 4,
             _ => 2_000,
         })
@@ -130,6 +131,7 @@ fn build_chart<'a>(
         .iter()
         .filter_map(|(_, run, curve)| Some(curve.last?.time_ms.saturating_sub(start_ms_of(run))));
     let longest_ms = durations.max().unwrap_or_default() as f64;
+    // Use the largest unit that fits at least three times into the longest curve, or else seconds.
     let (unit, unit_ms) =
         TIME_UNITS.into_iter().find(|(_, ms)| longest_ms >= 3.0 * ms).unwrap_or(TIME_UNITS[3]);
     let x_label = match runs {
@@ -141,15 +143,16 @@ fn build_chart<'a>(
         _ => "number of the point".into(),
     };
 
-    let has_ranks = curves.iter().any(|(.., curve)| curve.rank > 0);
-    let has_variants = curves.iter().any(|(.., curve)| curve.variant != curves[0].2.variant);
+    let has_multiple_ranks = curves.iter().any(|(.., curve)| curve.rank > 0);
+    let has_multiple_variants =
+        curves.iter().any(|(.., curve)| curve.variant != curves[0].2.variant);
     let mut lines = Vec::new();
     for (run_index, run, curve) in curves {
         let mut label = run.label.clone();
-        if has_variants {
+        if has_multiple_variants {
             label += &format!(" {}", curve.variant);
         }
-        if has_ranks {
+        if has_multiple_ranks {
             label += &format!(" rank {}", curve.rank);
         }
         label += &format!(

@@ -47,18 +47,18 @@ pub(super) fn format_value(value: f64) -> String {
 pub(super) fn print_table(runs: &[RunCurves]) {
     let header =
         ["run", "metric", "variant", "rank", "last", "step", "min", "max", "points", "nan/inf"];
-    let row = |run: &RunCurves, curve: &Curve| {
-        let number = |value: Option<f64>| value.map_or("-".into(), format_value);
+    let format_row = |run: &RunCurves, curve: &Curve| {
+        let format_or_dash = |value: Option<f64>| value.map_or("-".into(), format_value);
         let step = curve.last.filter(|_| curve.has_steps).map(|last| last.step.to_string());
         [
             if runs.len() > 1 { run.label.clone() } else { String::new() },
             curve.metric.clone(),
             curve.variant.clone(),
             curve.rank.to_string(),
-            number(curve.last.map(|last| last.value)),
+            format_or_dash(curve.last.map(|last| last.value)),
             step.unwrap_or_default(),
-            number(curve.extremes.map(|(min, _)| min)),
-            number(curve.extremes.map(|(_, max)| max)),
+            format_or_dash(curve.extremes.map(|(min, _)| min)),
+            format_or_dash(curve.extremes.map(|(_, max)| max)),
             curve.count.to_string(),
             if curve.non_finite_count > 0 {
                 curve.non_finite_count.to_string()
@@ -68,17 +68,19 @@ pub(super) fn print_table(runs: &[RunCurves]) {
         ]
     };
 
-    let mut rows: Vec<_> =
-        runs.iter().flat_map(|run| run.curves.iter().map(move |curve| row(run, curve))).collect();
+    let mut rows: Vec<_> = runs
+        .iter()
+        .flat_map(|run| run.curves.iter().map(move |curve| format_row(run, curve)))
+        .collect();
     // Sort by metric, so that the runs can be compared in adjacent rows.
     rows.sort_by(|a, b| a[1].cmp(&b[1]));
 
     let is_used = |column: &usize| rows.iter().any(|row| !row[*column].is_empty());
     let used_columns: Vec<usize> = (0..header.len()).filter(is_used).collect();
     let header: Vec<_> = used_columns.iter().map(|column| header[*column]).collect();
-    let cells =
+    let select_used_cells =
         |row: &[String; 10]| used_columns.iter().map(|column| row[*column].clone()).collect();
-    output::print_table(&header, rows.iter().map(cells).collect(), "no points");
+    output::print_table(&header, rows.iter().map(select_used_cells).collect(), "no points");
 }
 
 /// Prints curves as CSV, with a single header line.
@@ -99,10 +101,13 @@ impl CsvPrinter {
             let mut lines = String::new();
             for CurvePoint { step, time_ms, value, generation, is_replaced } in points {
                 let step: &dyn fmt::Display = if curve.has_steps { step } else { &"" };
-                // `{:?}` is exact, and short for huge and tiny values. `write!` would run unoptimised code.
+                // `{:?}` is exact, and short for huge and tiny values. `format!` is faster than
+                // `write!` here: it runs in the optimised standard library, whereas this crate is
+                // compiled without optimisation.
                 lines +=
                     &format!("{line_prefix}{generation},{step},{time_ms},{value:?},{is_replaced}");
             }
+            // Skip the leading newline.
             output::print_line(&lines[1..]);
         }
     }
@@ -172,6 +177,7 @@ pub(super) fn print_json(run: &RunCurves, include_points: bool) {
         "name": run.name, "id": run.id, "kind": run.kind, "state": run.state, "note": empty_run_note(run), "gaps": run.gaps,
     });
     let run_fields = run_fields.to_string();
+    // Replace the object's closing brace with the `curves` field.
     output::print_line(&format!(
         r#"{},"curves":[{curves}]}}"#,
         &run_fields[..run_fields.len() - 1]

@@ -64,6 +64,7 @@ pub(super) async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<(
     if !global.json {
         eprintln!("request {id} is queued");
     }
+    // `true` is `should_wait`.
     fetch_result(global, args, url, *id, true).await.map_err(|error| match error.class() {
         ExitClass::JobFailed => error,
         _ => error.with_hint(format!("its result is or will be at {output} or {failure}")),
@@ -72,11 +73,14 @@ pub(super) async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<(
 
 async fn queue_url(global: &GlobalArgs, name: &str) -> Result<String> {
     let url = endpoint_url(global, name.trim_end_matches("/async-invocations")).await?;
-    let not_running = || {
+    let not_running_error = || {
         CliError::usage(format!("there is no endpoint `{name}` that runs"))
             .with_hint("`cluster deploy MODEL --async` starts one")
     };
-    Ok(format!("{}async-invocations", url.ok_or_else(not_running)?.trim_end_matches("invocations")))
+    Ok(format!(
+        "{}async-invocations",
+        url.ok_or_else(not_running_error)?.trim_end_matches("invocations")
+    ))
 }
 
 /// Builds a request with the cluster's token, unless the token would be sent over plain HTTP to a
@@ -203,6 +207,7 @@ async fn fetch_result(
                         && error.class() == ExitClass::Unavailable
                         && last_response_at.elapsed() < RECONNECT_TIMEOUT =>
                 {
+                    // Look the URL up again, in case another coordinator is reachable.
                     if let Ok(current_url) = queue_url(global, name).await {
                         url = current_url;
                     }
@@ -250,10 +255,10 @@ async fn fetch_result(
         .and_then(|media_type| media_type.to_str().ok());
     let is_text = media_type
         .is_some_and(|media_type| media_type.starts_with("text/") || media_type.contains("json"));
-    let mut bytes = 0;
+    let mut bytes_written = 0;
     let mut last_byte = b'\n';
     while let Some(chunk) = response.chunk().await.map_err(connection_error)? {
-        bytes += chunk.len() as u64;
+        bytes_written += chunk.len() as u64;
         last_byte = *chunk.last().unwrap_or(&last_byte);
         writer.write_all(&chunk).await.or_usage(&write_error)?;
     }
@@ -263,8 +268,13 @@ async fn fetch_result(
     writer.flush().await.or_usage(&write_error)?;
 
     if let Some(path) = path {
-        let message = format!("wrote {} to `{}`", output::format_bytes(bytes), path.display());
-        output::print_result(global, &json!({ "id": id, "file": path, "bytes": bytes }), &message);
+        let message =
+            format!("wrote {} to `{}`", output::format_bytes(bytes_written), path.display());
+        output::print_result(
+            global,
+            &json!({ "id": id, "file": path, "bytes": bytes_written }),
+            &message,
+        );
     }
     Ok(())
 }

@@ -93,7 +93,8 @@ pub async fn chat(global: &GlobalArgs, args: &ChatArgs) -> Result<()> {
             result = chat_server.stream_reply(args, &messages, &mut reply) => result,
             _ = interrupts.recv() => Ok(None),
         };
-        reply.screen = StreamPrinter::default();
+        // Drop the printer, which ends the reply's output.
+        reply.printer = StreamPrinter::default();
 
         match &result {
             Ok(finish_reason) if global.json => output::print_json(&json!({
@@ -111,6 +112,7 @@ pub async fn chat(global: &GlobalArgs, args: &ChatArgs) -> Result<()> {
             _ => {}
         }
 
+        // A result of `None` means that Ctrl-C interrupted the reply.
         if !is_interactive && result?.is_none() {
             std::process::exit(EXIT_INTERRUPTED);
         }
@@ -169,7 +171,7 @@ async fn undeployed_newest_version(global: &GlobalArgs, name: &str) -> Option<St
 struct PartialReply {
     text: String,
     usage: Value,
-    screen: StreamPrinter,
+    printer: StreamPrinter,
 }
 
 /// The endpoint or local server that generates the replies.
@@ -202,12 +204,14 @@ impl<'a> ChatServer<'a> {
         let never_cancelled = CancellationToken::new();
         let module = model.info.program.as_ref().and_then(|it| it.module());
         let address = if module == Some(python::hub::ENGINE_MODULE) {
+            // The two flags correspond to `--gpu` and `--trust-code`.
             let (server, files) =
                 super::local::start_program_server(&model, options, false, false).await?;
             let address = server.address();
             tokio::spawn(async move { (server.run(never_cancelled).await, files) });
             address
         } else {
+            // `false` runs the model without a GPU.
             let server =
                 ModelServer::bind(options, load_built_in_model(&model, false).await?).await?;
             let address = server.address();
@@ -258,10 +262,10 @@ impl<'a> ChatServer<'a> {
             let delta = |key: &str| choice["delta"][key].as_str().unwrap_or_default();
             reply.text += delta("content");
             if !self.global.json {
-                // If a chunk ends inside an escape sequence, the sequence's start is removed, so
-                // its remainder is harmless text.
+                // Stripping each chunk separately is safe. If an escape sequence spans two chunks,
+                // its start is removed from the first, and the rest prints as harmless text.
                 eprint!("{}", strip_escapes(delta("reasoning_content")));
-                reply.screen.print(strip_escapes(delta("content")).as_bytes());
+                reply.printer.print(strip_escapes(delta("content")).as_bytes());
             }
 
             if event["usage"].is_object() {

@@ -47,8 +47,8 @@ enum ModelSource {
 
 /// Resolves the references that do not depend on the cluster: hub URIs and unambiguous paths.
 fn resolve_outside_cluster(reference: &str) -> Result<Option<ModelSource>> {
-    if let Some(address) = HubUri::parse(reference)? {
-        return Ok(Some(ModelSource::Hub(address)));
+    if let Some(hub_uri) = HubUri::parse(reference)? {
+        return Ok(Some(ModelSource::Hub(hub_uri)));
     }
     if is_object_uri(reference) {
         return Err(CliError::new(
@@ -79,8 +79,8 @@ async fn resolve_source(client: &ClusterClient, reference: &str) -> Result<Model
     }
 }
 
-/// Treats a name that the cluster does not know as a folder. A project's source folder often has
-/// the same name, so the folder must contain a file that marks it as a model.
+/// Treats a name that the cluster does not know as a folder. A source code folder is often named
+/// like its model, so the folder is accepted only if it contains a model marker file.
 fn fall_back_to_folder(reference: &str, not_found: CliError) -> Result<ModelSource> {
     let path = Path::new(reference);
     reject_unimported_model(path)?;
@@ -113,27 +113,27 @@ pub(in crate::commands) async fn find_registered_version(
     }
 }
 
-/// Resolves a reference to a model version, and waits until its files are ready. Only a running
-/// cluster can import a logged model.
+/// Resolves a reference to a model version, and waits until its files are ready. A *logged model*
+/// (saved through MLflow, and not yet a version) can be imported only if the cluster is running.
 pub(in crate::commands) async fn resolve_ready_version(
     global: &GlobalArgs,
     client: &ClusterClient,
     reference: &str,
     is_cluster_running: bool,
 ) -> Result<ModelRecord> {
-    if let Some((address, task)) = catalogue::resolve_model(global, reference).await? {
+    if let Some((hub_uri, task)) = catalogue::resolve_model(global, reference).await? {
         return Ok(model::to_flat_record(
-            &on_demand::import_to_cluster(global, client, address, task).await?,
+            &on_demand::import_to_cluster(global, client, hub_uri, task).await?,
         ));
     }
-    if let Some(address) = StoredModelUri::parse(reference) {
-        return Ok(model::to_flat_record(&Box::pin(address.import(global, client)).await?));
+    if let Some(stored_uri) = StoredModelUri::parse(reference) {
+        return Ok(model::to_flat_record(&Box::pin(stored_uri.import(global, client)).await?));
     }
 
     let version = match resolve_source(client, reference).await? {
-        ModelSource::Hub(address) => {
+        ModelSource::Hub(hub_uri) => {
             return Ok(model::to_flat_record(
-                &on_demand::import_to_cluster(global, client, address, None).await?,
+                &on_demand::import_to_cluster(global, client, hub_uri, None).await?,
             ));
         }
         ModelSource::Folder(path) => folder::import_folder(global, client, &path).await?,
@@ -164,18 +164,18 @@ pub(in crate::commands) async fn resolve_deployable_id(
 /// resolved later, when the step starts.
 pub(in crate::commands) async fn resolve_for_pipeline_step(
     global: &GlobalArgs,
-    address: &str,
+    mlflow_uri: &str,
 ) -> Result<String> {
     let has_placeholder = |part: &str| part.contains('{');
-    let path = address.strip_prefix("models:/").unwrap_or_default().trim_end_matches('/');
+    let path = mlflow_uri.strip_prefix("models:/").unwrap_or_default().trim_end_matches('/');
     let Some((model_title, version_or_alias)) = path.split_once('/').or(path.rsplit_once('@'))
     else {
-        if has_placeholder(address) {
+        if has_placeholder(mlflow_uri) {
             return Err(CliError::usage(format!(
-                "`{address}` cannot have a placeholder: pass `registered_model_name` to `log_model`, and name that"
+                "`{mlflow_uri}` cannot have a placeholder: pass `registered_model_name` to `log_model`, and name that"
             )));
         }
-        return Ok(resolve_deployable_id(global, &connect(global).await?, address)
+        return Ok(resolve_deployable_id(global, &connect(global).await?, mlflow_uri)
             .await?
             .to_string());
     };
@@ -194,7 +194,7 @@ pub(in crate::commands) async fn resolve_for_pipeline_step(
             None if name != model_title
                 && client.model_group_by_name(&name_from_title(model_title)).await?.is_some() =>
             {
-                let message = format!("no model `{address}`: did you mean `{name}`?");
+                let message = format!("no model `{mlflow_uri}`: did you mean `{name}`?");
                 return Err(CliError::new(ExitClass::NotFound, message));
             }
             None => {}
@@ -208,7 +208,7 @@ pub(in crate::commands) async fn resolve_for_pipeline_step(
             Ok(format!("{name}:{version_or_alias}"))
         }
         _ => Err(CliError::usage(format!(
-            "a step cannot follow the stage in `{address}`: name a version, `latest`, or an alias as in `{name}@champion`"
+            "a step cannot follow the stage in `{mlflow_uri}`: name a version, `latest`, or an alias as in `{name}@champion`"
         ))),
     }
 }
@@ -225,8 +225,9 @@ async fn wait_for_import(
     if is_cluster_running {
         if reference == version.name.as_str() || version.spec.is_registered {
             let store_config = ClusterAccess::find(global)?.1;
-            // Skip the refresh if S3 is accessed through a coordinator, because even unchanged data
-            // then has a different fingerprint than on the coordinator's host.
+            // The refresh detects changed data by its fingerprint. Skip it if S3 is accessed
+            // through a coordinator: fingerprints then differ from those on the coordinator's host,
+            // even for unchanged data.
             if store_config.s3.coordinator.is_none() {
                 version = sagemaker::current_model(
                     client,
@@ -357,10 +358,11 @@ pub(in crate::commands) async fn locate_model(
     global: &GlobalArgs,
     reference: &str,
 ) -> Result<LocatedModel> {
-    if let Some((address, task)) = catalogue::resolve_model(global, reference).await? {
+    if let Some((hub_uri, task)) = catalogue::resolve_model(global, reference).await? {
         let mut located_model = LocatedModel::from_folder(
             reference,
-            on_demand::import_to_local_cache(address, true).await?.0,
+            // `true` is `allow_python_models`.
+            on_demand::import_to_local_cache(hub_uri, true).await?.0,
         )?;
         if let Some((program, task)) = located_model.info.program.as_mut().zip(task) {
             **program = on_demand::program_for_task(program.name.clone(), task);
@@ -391,13 +393,14 @@ pub(in crate::commands) async fn locate_model(
         }
         (None, Ok((access, store))) => {
             let client = RecordReader::open(global, &access).await?;
-            let is_name = model::parse_name(reference).is_ok() || is_mlflow_model_uri(reference);
+            let is_valid_reference =
+                model::parse_name(reference).is_ok() || is_mlflow_model_uri(reference);
             match resolve_source(&client, reference).await {
                 Ok(ModelSource::InCluster(cluster_model)) => {
                     return locate_in_cluster(global, &client, reference, cluster_model, store)
                         .await;
                 }
-                Err(error) if error.class() == ExitClass::Usage && !is_name => {
+                Err(error) if error.class() == ExitClass::Usage && !is_valid_reference => {
                     return Err(not_found(""));
                 }
                 result => result?,
@@ -406,8 +409,9 @@ pub(in crate::commands) async fn locate_model(
     };
 
     match source {
-        ModelSource::Hub(address) => {
-            let path = on_demand::import_to_local_cache(address, true).await?.0;
+        ModelSource::Hub(hub_uri) => {
+            // `true` is `allow_python_models`.
+            let path = on_demand::import_to_local_cache(hub_uri, true).await?.0;
             let mut located_model = LocatedModel::from_folder(reference, path.clone())?;
             // Always use the built-in serving program, never the repository's own scripts or
             // packages.
@@ -489,7 +493,8 @@ async fn find_untrusted_author(
             return Ok(Some(author));
         }
 
-        // A logged model's version is owned by its first user, so also check who logged the model.
+        // The version of a logged model is owned by whoever first used the model, so also check who
+        // logged it.
         let uri = current.spec.annotations.uri.as_str();
         if let Some(path) = uri.strip_prefix("mlflow-artifacts:/") {
             let owner = match path.split('/').collect::<Vec<_>>()[..] {
@@ -508,22 +513,25 @@ async fn find_untrusted_author(
             }
         }
 
-        let members =
+        let container_sources =
             model::to_flat_record(&current).fact.chain.into_iter().flat_map(|it| it.containers);
-        let members =
-            members.filter(|it| it.artifact.program.is_some()).filter_map(|it| it.source_version);
-        let source_ids = Vec::from_iter(members.chain(current.spec.from.clone()));
+        let container_sources = container_sources
+            .filter(|it| it.artifact.program.is_some())
+            .filter_map(|it| it.source_version);
+        let source_ids = Vec::from_iter(container_sources.chain(current.spec.from.clone()));
         for id in source_ids {
             if seen_ids.contains(&id) {
                 continue;
             }
 
-            // Compare the creation times, because an id can be reused after a deletion.
-            let original = none_if_inaccessible(client.record::<Model>(&id).await)?;
-            let Some(original) = original.filter(|it| it.created_ms <= current.created_ms) else {
+            // An id can be reused after a deletion. A record that is newer than `current` cannot be
+            // its source.
+            let source_model = none_if_inaccessible(client.record::<Model>(&id).await)?;
+            let Some(source_model) = source_model.filter(|it| it.created_ms <= current.created_ms)
+            else {
                 return Ok(unknown_owner(&id));
             };
-            pending_versions.push(original);
+            pending_versions.push(source_model);
             seen_ids.push(id);
         }
     }
@@ -588,10 +596,11 @@ pub(in crate::commands) async fn resolve_base_model(
     model: &mut ModelSection,
 ) -> Result<(String, ModelDescriptor)> {
     let mut path = folder.join(&model.from);
-    let address = HubUri::parse(&model.from)?;
-    let is_hub_model = address.is_some();
-    if let Some(address) = address.filter(|_| global.is_local || !has_running_cluster(global)) {
-        let (folder, pinned_uri) = on_demand::import_to_local_cache(address, false).await?;
+    let hub_uri = HubUri::parse(&model.from)?;
+    let is_hub_model = hub_uri.is_some();
+    if let Some(hub_uri) = hub_uri.filter(|_| global.is_local || !has_running_cluster(global)) {
+        // `false` is `allow_python_models`: a base model must be converted.
+        let (folder, pinned_uri) = on_demand::import_to_local_cache(hub_uri, false).await?;
         path = folder;
         model.from = pinned_uri.to_string();
     }

@@ -21,7 +21,7 @@ use crate::hub::{model_name_from_stem, pretrained};
 
 /// The file that describes an MLflow model.
 const MLFLOW_MODEL_FILE: &str = "MLmodel";
-/// The file that names the library or flow that created a model.
+/// The file that names the library or data preparation flow that created a model.
 const ALGORITHM_FILE: &str = "algorithm.json";
 /// The folder with the Python requirements of the command that trained a model.
 const ENVIRONMENT_FOLDER: &str = ".environment";
@@ -31,9 +31,9 @@ const REQUIREMENTS_FILES: [&str; 2] = ["requirements.txt", "code/requirements.tx
 const MODEL_FILE_SUFFIXES: [&str; 10] =
     [".joblib", ".pkl", ".pickle", ".pt", ".pth", ".ubj", ".bst", ".xgb", ".onnx", "xgboost-model"];
 
-/// Returns whether `reference` means the file or folder `path`. A folder without a model does not
-/// hide a model or endpoint with the same name, because a project's folder is often named after its
-/// job.
+/// Returns whether `reference` means the file or folder `path`, rather than a name in the cluster.
+/// A source folder is often named like its job, so a valid name means a folder only if that folder
+/// has a model descriptor.
 pub(in crate::commands) fn is_path(reference: &str, path: &Path) -> bool {
     let may_be_a_name = model::parse_name(reference).is_ok();
     path.is_file() || path.join(DESCRIPTOR_FILE).exists() || (path.exists() && !may_be_a_name)

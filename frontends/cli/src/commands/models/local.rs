@@ -35,7 +35,7 @@ pub async fn serve(global: &GlobalArgs, args: &ServeArgs) -> Result<()> {
     let options = ServerOptions { listen, config: config.serve };
     let model = locate_model(global, &args.model).await?;
 
-    let announce = |address: SocketAddr, gpu: Option<Gpu>| {
+    let print_serving_message = |address: SocketAddr, gpu: Option<Gpu>| {
         let device_note = gpu.map(|gpu| format!(" on the GPU ({})", gpu.properties().name));
         let message = format!(
             "serving `{}`{} at http://{address} (POST /invocations, GET /ping, /metrics) until Ctrl-C",
@@ -50,7 +50,7 @@ pub async fn serve(global: &GlobalArgs, args: &ServeArgs) -> Result<()> {
             let startup = start_program_server(&model, options, args.gpu, args.trust_code);
             let Some(startup) = shutdown.run_until_cancelled(startup).await else { return Ok(()) };
             let (server, _files) = startup?;
-            announce(server.address(), None);
+            print_serving_message(server.address(), None);
             return Ok(server.run(shutdown.clone()).await?);
         }
 
@@ -66,10 +66,11 @@ pub async fn serve(global: &GlobalArgs, args: &ServeArgs) -> Result<()> {
 
         let gpu = model.gpu;
         let server = ModelServer::bind(options, model).await?;
-        announce(server.address(), gpu);
+        print_serving_message(server.address(), gpu);
         Ok::<_, CliError>(server.run(shutdown.clone()).await?)
     };
 
+    // The first signal starts a graceful shutdown, and the second exits at once.
     tokio::pin!(serving);
     tokio::select! {
         result = &mut serving => return result,
@@ -97,12 +98,12 @@ async fn open_requested_gpu(is_requested: bool) -> Result<Option<Gpu>> {
 }
 
 /// Starts the serving processes of a model that is not built in. The caller must keep the returned
-/// `Standalone` alive for as long as they run.
+/// workspace alive for as long as they run.
 pub(super) async fn start_program_server(
     model: &LocatedModel,
     options: ServerOptions,
     on_gpu: bool,
-    is_trusted: bool,
+    trusts_code: bool,
 ) -> Result<(ProgramServer, StandaloneWorkspace)> {
     let LocatedModel { id, info: model_info, .. } = model;
     let containers: Vec<&ModelArtifact> = match &model_info.chain {
@@ -134,7 +135,7 @@ pub(super) async fn start_program_server(
 
     if let Some(owner) = &model.untrusted_author
         && programs().next().is_some()
-        && !is_trusted
+        && !trusts_code
     {
         let message = format!(
             "model `{id}` would run code of {owner} here, with your rights: add --trust-code, or use `cluster deploy`"
@@ -142,10 +143,10 @@ pub(super) async fn start_program_server(
         return Err(CliError::new(ExitClass::Denied, message));
     }
 
-    let host = StandaloneWorkspace::new()?;
+    let workspace = StandaloneWorkspace::new()?;
     let mut folders = BTreeMap::new();
     for (index, (container, _)) in programs().enumerate() {
-        let mut folder = host.files_dir().join(index.to_string());
+        let mut folder = workspace.files_dir().join(index.to_string());
         match &model.location {
             ModelLocation::Folder(path) => folder.clone_from(path),
             _ => model.download_files(container, &folder).await?,
@@ -155,10 +156,12 @@ pub(super) async fn start_program_server(
 
     let mut name_and_info = (main_program.name.clone(), model_info.clone());
     coordinator_core::hub_tokens::remove_sealed_tokens(&mut name_and_info.1);
-    let exec_plan = host.build_plans(current_binary()?, name_and_info, &folders, on_gpu).await?;
+    let exec_plan =
+        workspace.build_plans(current_binary()?, name_and_info, &folders, on_gpu).await?;
+    // This process needs the GPU only for built-in containers, which have no program.
     let gpu = open_requested_gpu(on_gpu && programs().count() < containers.len()).await?;
     Ok((
         ProgramServer::start(options, (model_info, exec_plan), model.store.clone(), gpu).await?,
-        host,
+        workspace,
     ))
 }

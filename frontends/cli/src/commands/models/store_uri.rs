@@ -1,4 +1,5 @@
-//! Imports a finished model of any cluster from its store URI, `STORE/jobs/ID/model/gN`.
+//! Imports a finished model of any cluster from its store URI, `STORE/jobs/ID/model/gN`. N is the
+//! generation: the launch of the job that wrote the model.
 //!
 //! The imported version is a copy, so it survives the deletion of the other cluster or its objects.
 
@@ -83,6 +84,7 @@ impl StoredModelUri {
         let path = temp_dir.path().join(name.as_str());
         fs::create_dir(&path).or_internal("cannot create a temporary folder")?;
         let tree = FileTree::load_model(&store, &self.key).await?;
+        // A built-in model has no file tree, only a descriptor and weights.
         let files = if tree.entries.is_empty() {
             self.download_built_in(&store, &path, recorded_model.as_ref()).await?;
             import::upload_converted_model(client, &store_config, &name, &path).await?
@@ -153,13 +155,13 @@ impl StoredModelUri {
             result => result?,
         };
 
-        let cannot_write = format!("cannot write `{}`", destination.display());
-        let mut file = File::create(destination).or_internal(&cannot_write)?;
+        let write_error_message = format!("cannot write `{}`", destination.display());
+        let mut file = File::create(destination).or_internal(&write_error_message)?;
         let progress_bar = output::progress_bar("downloading");
         progress_bar.set_length(object.bytes);
         let mut chunks = object.read(0..object.bytes);
         while let Some(chunk) = chunks.try_next().await? {
-            file.write_all(&chunk).or_internal(&cannot_write)?;
+            file.write_all(&chunk).or_internal(&write_error_message)?;
             progress_bar.inc(chunk.len() as u64);
         }
         progress_bar.finish_and_clear();

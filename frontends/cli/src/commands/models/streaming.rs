@@ -26,14 +26,14 @@ pub(super) async fn print_stream(
 ) -> Result<()> {
     let content_type =
         response.headers().get("content-type").map(|content_type| content_type.as_bytes());
-    let has_events =
+    let is_event_stream =
         args.stream && content_type.is_some_and(|it| it.starts_with(b"text/event-stream"));
 
     let mut printer = StreamPrinter::default();
-    if has_events && !global.json {
+    if is_event_stream && !global.json {
         printer.print(args.text.as_deref().unwrap_or_default().as_bytes());
     }
-    if has_events {
+    if is_event_stream {
         let print_event =
             |line: &str| format_event(global, line).map(|text| printer.print(text.as_bytes()));
         return for_each_line(response, print_event).await;

@@ -105,8 +105,12 @@ impl AnalysisFlags {
         self.name.clone().map_or_else(|| Ok(format!("{prefix}-{suffix}").parse()?), Ok)
     }
 
-    fn to_request(&self, program: AnalysisCommand, model: Option<String>) -> Result<ApplyRequest> {
-        let command = program.into_spec();
+    fn to_request(
+        &self,
+        analysis_command: AnalysisCommand,
+        model: Option<String>,
+    ) -> Result<ApplyRequest> {
+        let command = analysis_command.into_spec();
         let name = command.name.clone();
         let must_pass = !self.allow_violations;
         let output = self.output.as_deref().map(|uri| absolute_uri("output", uri)).transpose()?;
@@ -120,21 +124,27 @@ impl AnalysisFlags {
 
 impl CompareTablesArgs {
     fn to_request(&self) -> Result<ApplyRequest> {
-        let program = AnalysisCommand::new(
+        let analysis_command = AnalysisCommand::new(
             ANALYZER_MODULE,
             &self.common.analysis_name("compare")?,
             Some(&self.data),
         )?;
-        let program =
-            program.with_channel("baseline_dataset", BASELINE_CHANNEL, Some(&self.baseline))?;
-        self.common
-            .to_request(program.with_env("ground_truth_attribute", self.label.as_ref()), None)
+        let analysis_command = analysis_command.with_channel(
+            "baseline_dataset",
+            BASELINE_CHANNEL,
+            Some(&self.baseline),
+        )?;
+        self.common.to_request(
+            analysis_command.with_env("ground_truth_attribute", self.label.as_ref()),
+            None,
+        )
     }
 }
 
 impl ClarifyArgs {
     fn to_request(&self) -> Result<ApplyRequest> {
         let has_model = self.model.is_some();
+        // A facet is a column that defines the groups to compare for bias.
         let has_facet = !self.columns.facet.is_empty();
         if !has_model && !has_facet {
             return Err(CliError::usage(
@@ -155,14 +165,18 @@ impl ClarifyArgs {
 
         let module = if should_explain { CLARIFY_MODULE } else { BIAS_MODULE };
         let name = self.common.analysis_name("clarify")?;
-        let mut program = AnalysisCommand::new(module, &name, Some(&self.data))?
+        let mut analysis_command = AnalysisCommand::new(module, &name, Some(&self.data))?
             .with_response_fields(&self.columns)
             .with_env("analysis_config", Some(self.columns.clarify_config(&methods)?))
             .with_env("max_rows", Some(self.max_rows));
         if let Some(uri) = &self.baseline {
-            program = program.with_channel("baseline_constraints", BASELINE_CHANNEL, Some(uri))?;
+            analysis_command = analysis_command.with_channel(
+                "baseline_constraints",
+                BASELINE_CHANNEL,
+                Some(uri),
+            )?;
         }
-        self.common.to_request(program, self.model.clone())
+        self.common.to_request(analysis_command, self.model.clone())
     }
 }
 
@@ -213,8 +227,8 @@ pub async fn clarify(global: &GlobalArgs, args: &ClarifyArgs) -> Result<()> {
     let mut request = args.to_request()?;
     let client = connect(global).await?;
     if let Some(model) = &args.model {
-        // Resolve the version now, because the S3 data of a model from the SageMaker API may have
-        // changed.
+        // Resolve the version now. For a model from the SageMaker API, this picks up changes to its
+        // data in S3.
         request.spec["model"] = json!(models::resolve_deployable_id(global, &client, model).await?);
     }
     run_analysis(global, &client, request, args.common.detach).await
@@ -299,7 +313,8 @@ fn print_analysis(global: &GlobalArgs, analysis: &RecordOf<Analysis>) {
     }
 }
 
-/// Prints the warnings, skipped checks and assumptions that the verdict does not reflect.
+/// Prints the warnings, skipped checks and assumptions, which do not affect whether the analysis
+/// passes.
 pub(super) fn print_caveats(findings: &Findings) {
     for warning in &findings.warnings {
         output::print_line(&output::sanitize(&format!(

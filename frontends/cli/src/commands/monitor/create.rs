@@ -20,7 +20,7 @@ pub(super) async fn build_request(
 }
 
 /// Builds the pipeline step that creates or replaces the monitor described by `table`. The
-/// `on-violation` pipeline need not be saved yet, so it can be the one that contains this step.
+/// `on-violation` pipeline need not be saved yet, so a step can name its own pipeline.
 pub async fn parse_step(
     global: &GlobalArgs,
     origin: &str,

@@ -50,15 +50,16 @@ pub(super) async fn upload_labels(global: &GlobalArgs, name: &str, file: &Path) 
 
 /// Converts a table of ids and labels to ground truth JSON Lines. Also returns the label count.
 fn to_ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
+    // `_c0` is the first column. Read the ids as text, so that `007` keeps its zeros.
     let types = [("_c0".to_owned(), ColumnType::Text)].into();
     let options = ReadOptions { header: Some(true), types, ..ReadOptions::default() };
     let table = Table::open(vec![TableSource::from_bytes("the table", bytes)], &options)?;
 
-    let [_, column] = &table.layout.columns[..] else {
+    let [_, label_column] = &table.layout.columns[..] else {
         let column_count = output::format_count(table.layout.columns.len(), "column");
         return Err(format!("found {column_count}, expected 2: the id and the label"));
     };
-    if !table.layout.has_header || table_reader::parse_number(&column.name, '.').is_some() {
+    if !table.layout.has_header || table_reader::parse_number(&label_column.name, '.').is_some() {
         return Err(
             "its first line is a label: begin with a line of names, such as `id,label`".into()
         );
@@ -75,7 +76,7 @@ fn to_ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
         }
 
         // Class labels keep their original spelling, such as `True`.
-        let is_number = matches!(column.kind, ColumnType::Integer | ColumnType::Number);
+        let is_number = matches!(label_column.kind, ColumnType::Integer | ColumnType::Number);
         let label =
             table_reader::quote_cell(if is_number { normalized_label } else { row.raw_cell(1) });
         let line = json!({
@@ -99,11 +100,11 @@ mod tests {
     fn ids_stay_text_and_labels_become_csv() {
         let convert = |table: &str| {
             let lines = String::from_utf8(to_ground_truth(table.into())?.0).expect("UTF-8");
-            let pair = |line: &str| {
+            let format_id_and_label = |line: &str| {
                 let line: serde_json::Value = serde_json::from_str(line).expect("JSON");
                 format!("{}={}", line["eventMetadata"]["eventId"], line["groundTruthData"]["data"])
             };
-            Ok::<_, String>(lines.lines().map(pair).collect::<Vec<_>>().join(" "))
+            Ok::<_, String>(lines.lines().map(format_id_and_label).collect::<Vec<_>>().join(" "))
         };
 
         assert_eq!(convert("id;price\n007;12,5\n"), Ok(r#""007"="12.5""#.into()));

@@ -12,8 +12,8 @@ use crate::context::{ClusterAccess, DEFAULT_DIR};
 use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
-/// A larger folder is copied only with `--files`, because a notebook downloads all its files on
-/// each new host.
+/// A folder above these limits is copied only with `--files`, because a notebook downloads all its
+/// files on each new host.
 const MAX_BYTES: u64 = 1 << 30;
 const MAX_FILES: usize = 20_000;
 

@@ -148,11 +148,12 @@ pub(super) async fn read_pipeline(
         file = document::from_table(table, &format!("{origin} with --set"))?;
     }
 
-    let order = document::parse::<StepOrder>(&text, &origin)?.steps.into_keys();
-    let order: BTreeMap<_, _> =
-        order.map(|key| (key.get_ref().clone(), key.span().start)).collect();
+    // The map sorts the steps by name, so recover their order from their offsets in the file.
+    let step_offsets = document::parse::<StepOrder>(&text, &origin)?.steps.into_keys();
+    let step_offsets: BTreeMap<_, _> =
+        step_offsets.map(|key| (key.get_ref().clone(), key.span().start)).collect();
     let mut steps = Vec::from_iter(std::mem::take(&mut file.steps));
-    steps.sort_by_key(|(name, _)| order.get(name).copied().unwrap_or(usize::MAX));
+    steps.sort_by_key(|(name, _)| step_offsets.get(name).copied().unwrap_or(usize::MAX));
 
     let path = path.canonicalize().or_usage(format!("cannot read `{origin}`"))?;
     let current_dir = std::env::current_dir().or_usage("cannot find the current folder")?;
@@ -160,7 +161,8 @@ pub(super) async fn read_pipeline(
     global.dir = Some(current_dir.join(cluster_dir(&global)));
     global.config = global.config.map(|config| current_dir.join(config));
 
-    // Command options resolve their paths against the current folder.
+    // The parsers for step options resolve paths against the current folder, so switch to the
+    // pipeline's folder while they run.
     std::env::set_current_dir(path.parent().unwrap_or(&current_dir))
         .or_usage(format!("`{origin}`"))?;
     let validated = build_pipeline(&global, &path, file, steps).await;
@@ -228,9 +230,10 @@ async fn build_pipeline(
 
     // Exclude the steps' outputs from the code, or writing them would count as a code change.
     let output_paths = definition.steps.iter().filter_map(|step| match &step.action {
-        StepAction::Start { child, .. } => {
-            child.pointer("/spec/batch/output").or(child.pointer("/spec/output"))?.as_str()
-        }
+        StepAction::Start { child: record_template, .. } => record_template
+            .pointer("/spec/batch/output")
+            .or(record_template.pointer("/spec/output"))?
+            .as_str(),
         _ => None,
     });
     let output_paths = output_paths.chain(definition.outputs.as_deref());
@@ -247,7 +250,8 @@ async fn build_pipeline(
 }
 
 /// Parses declarations of the form `NAME = DEFAULT` or
-/// `NAME = { type = …, default = …, choices = […] }`. Error messages call each one a `noun`.
+/// `NAME = { type = …, default = …, choices = […] }`. `noun` is the word for a declaration in error
+/// messages, such as "parameter".
 fn parse_declarations(table: toml::Table, noun: &str) -> Result<Vec<PipelineParameter>> {
     let parse_declaration = |(name, value): (String, toml::Value)| {
         let ParameterDeclaration { value_type, default, choices } = match value {
@@ -299,9 +303,11 @@ async fn parse_step(
         return Err(CliError::usage(document::unknown_name_message("key", key, &known_keys)));
     }
 
-    let kinds = Vec::from_iter(ACTION_KEYS.into_iter().filter(|kind| keys.contains_key(*kind)));
-    let [kind] = kinds[..] else {
-        let found_keys = if kinds.is_empty() { "none".into() } else { kinds.join(" and ") };
+    let action_keys =
+        Vec::from_iter(ACTION_KEYS.into_iter().filter(|action_key| keys.contains_key(*action_key)));
+    let [action_key] = action_keys[..] else {
+        let found_keys =
+            if action_keys.is_empty() { "none".into() } else { action_keys.join(" and ") };
         return Err(CliError::usage(format!(
             "expected one of {}; found {found_keys}",
             ACTION_KEYS.join(", ")
@@ -311,9 +317,9 @@ async fn parse_step(
     let parse_value =
         |value: &toml::Value| placeholders::to_json_expression(value).map_err(CliError::usage);
     let each = keys.get("each").map(parse_value).transpose()?;
-    let (action, pending_commands) = match (kind, keys[kind].clone()) {
+    let (action, pending_commands) = match (action_key, keys[action_key].clone()) {
         ("condition", _) => {
-            let strings = take_key::<StringOrList>(&mut keys, kind)?
+            let strings = take_key::<StringOrList>(&mut keys, action_key)?
                 .map_or_else(Vec::new, StringOrList::into_vec);
             let conditions: Result<Vec<_>, _> =
                 strings.iter().map(|it| placeholders::parse_conditions(it)).collect();
@@ -322,7 +328,7 @@ async fn parse_step(
         ("fail", message) => (StepAction::Fail(parse_value(&message)?), Vec::new()),
         ("callback", action_value) => {
             let CallbackTable { message, outputs, timeout } = match action_value {
-                toml::Value::Table(keys) => document::from_table(keys, kind)?,
+                toml::Value::Table(keys) => document::from_table(keys, action_key)?,
                 message => CallbackTable {
                     message: Some(message),
                     outputs: toml::Table::new(),
@@ -335,15 +341,15 @@ async fn parse_step(
             (StepAction::Callback { arguments, outputs, timeout_ms }, Vec::new())
         }
         (_, action_value) => {
-            let table = match (kind, action_value) {
+            let table = match (action_key, action_value) {
                 (_, toml::Value::Table(table)) => table,
                 ("run", command) => toml::Table::from_iter([("command".to_owned(), command)]),
                 ("job" | "flow", file) => toml::Table::from_iter([("file".to_owned(), file)]),
-                _ => return Err(CliError::usage(format!("`{kind}` must be a table"))),
+                _ => return Err(CliError::usage(format!("`{action_key}` must be a table"))),
             };
-            let example =
+            let example_for =
                 |expression: &Value| example_number(expression, each.as_ref(), parameters);
-            tables::build_action(global, kind, table, folder, example).await?
+            tables::build_action(global, action_key, table, folder, example_for).await?
         }
     };
 
@@ -359,7 +365,7 @@ async fn parse_step(
 
     let files: BTreeMap<String, String> = take_key(&mut keys, "files")?.unwrap_or_default();
     if !files.is_empty()
-        && !matches!(kind, "compare" | "clarify" | "run" | "flow" | "train" | "transform")
+        && !matches!(action_key, "compare" | "clarify" | "run" | "flow" | "train" | "transform")
     {
         return Err(CliError::usage("only a step with an output folder can have `files`"));
     }
@@ -399,7 +405,7 @@ fn example_number(
     each: Option<&Value>,
     parameters: &[PipelineParameter],
 ) -> Option<Value> {
-    let parameter = |expression: &Value| {
+    let example_for_parameter = |expression: &Value| {
         let name = expression["Get"].as_str()?.strip_prefix("Parameters.")?;
         let declaration = parameters.iter().find(|parameter| parameter.name == name)?;
         let fallbacks =
@@ -411,14 +417,16 @@ fn example_number(
     };
 
     let example = match *expression == get_expr("Item") {
-        true => each.map(|list| parameter(list).unwrap_or(list.clone()))?.get(0).cloned(),
-        false => parameter(expression),
+        true => {
+            each.map(|list| example_for_parameter(list).unwrap_or(list.clone()))?.get(0).cloned()
+        }
+        false => example_for_parameter(expression),
     };
     example.filter(Value::is_number)
 }
 
-/// Validates and normalizes the paths in a step's `code` key. The leader adds the paths that the
-/// commands mention.
+/// Validates and normalizes a step's `code` key: the paths whose changes invalidate its cached
+/// result. The leader adds the paths that the step's commands mention.
 fn normalize_code_paths(paths: &[String]) -> Result<Vec<String>> {
     let normalize = |path: &Path| {
         let parts = path.components().filter(|part| *part != Component::CurDir);
@@ -433,22 +441,22 @@ fn normalize_code_paths(paths: &[String]) -> Result<Vec<String>> {
 
 /// Sizes a command's processes and threads for `workers`. The command is JSON because it can
 /// contain expressions.
-fn size_for_workers(child: &mut Value, name: &Name, workers: &[WorkerView]) {
+fn size_for_workers(record_template: &mut Value, name: &Name, workers: &[WorkerView]) {
     let mut sized_spec = CommandSpec::new(name.clone(), Vec::new());
     python::automl::spread_across_workers(&mut sized_spec, workers);
 
-    child["ranks"] = json!(sized_spec.ranks);
+    record_template["ranks"] = json!(sized_spec.ranks);
     if let Some(instance) = sized_spec.instance {
-        child["instance"] = json!(instance);
+        record_template["instance"] = json!(instance);
     }
     for (variable, value) in sized_spec.environment {
-        child["environment"][variable] = value.into();
+        record_template["environment"][variable] = value.into();
     }
 }
 
 impl ValidatedPipeline {
-    /// Uploads the folder and returns the completed spec. This happens even for a cluster on this
-    /// machine, so that a run keeps the code that it started with.
+    /// Uploads the folder and returns the completed spec. The folder is uploaded even for a cluster
+    /// on this machine, so that a run keeps the code that it started with.
     pub(super) async fn upload(
         &self,
         global: &GlobalArgs,
@@ -459,7 +467,8 @@ impl ValidatedPipeline {
         let mut spec = self.spec.clone();
         let PipelineDefinition { steps, outputs, sources, shell, .. } = &mut spec.definition;
 
-        // Only the cluster token gives direct access to the store.
+        // A user with a personal key has no direct access to the store, unlike a holder of the
+        // cluster token. Their outputs default to the cluster's files URI instead.
         if outputs.is_none() && access.credential()?.is_some() {
             *outputs =
                 Some(crate::context::default_files_uri(global).await + &runs_folder(&self.name));
@@ -477,16 +486,19 @@ impl ValidatedPipeline {
         let git = store::git_state(&self.folder).await;
         let mut uploaded_sources = BTreeMap::new();
         for step in steps {
-            let StepAction::Start { child, .. } = &mut step.action else { continue };
+            let StepAction::Start { child: record_template, .. } = &mut step.action else {
+                continue;
+            };
             if self.training_steps.contains(&step.name) {
-                size_for_workers(child, &self.name, &client.workers().await?);
+                size_for_workers(record_template, &self.name, &client.workers().await?);
             }
 
             for PendingCommand { pointer, args, secrets } in &self.commands[&step.name] {
-                // Trials defined by a job file need neither secrets nor code, even if they are
-                // commands.
+                // Skip entries without a user command or image, such as tuning trials from a job
+                // file. They need neither secrets nor code.
                 let is_command = !args.command.is_empty() || args.image.is_some();
-                let Some(command) = child.pointer_mut(pointer).filter(|_| is_command) else {
+                let Some(command) = record_template.pointer_mut(pointer).filter(|_| is_command)
+                else {
                     continue;
                 };
 
@@ -496,7 +508,8 @@ impl ValidatedPipeline {
                 match Some(run::shell_variables(args))
                     .filter(|it| access.is_local() && !it.is_empty())
                 {
-                    // The definition stores the shell environment once for all steps.
+                    // An empty pointer means that the step itself is the command. Such steps share
+                    // one shell environment, which is stored in the definition.
                     Some(step_shell) if pointer.is_empty() => *shell = step_shell,
                     Some(step_shell) => {
                         command["shell"] = json!(step_shell);

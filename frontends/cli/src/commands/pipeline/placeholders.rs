@@ -23,7 +23,7 @@ static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| {
     let inner = r"item(?:[.\[][^{}]*)?|(?:steps?|param(?:eter)?s?|run)\.[^{}]*";
     Regex::new(&format!(r"\{{\{{(?:{inner})\}}\}}|\$?\{{({inner})\}}")).expect("a valid expression")
 });
-/// Matches a marker, which is a valid name, or a valid URI if it has the `s3://` prefix.
+/// Matches a marker. A marker passes validation as a name, or with the `s3://` prefix as a URI.
 static MARKER: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(r"(s3://address-)?placeholder(\d+)mark").expect("a valid expression")
 });
@@ -42,6 +42,7 @@ impl MarkerTable {
         let marked_text = PLACEHOLDER.replace_all(text, |captures: &Captures<'_>| {
             let matched_text = &captures[0];
             let inner = match captures.get(1) {
+                // This is the escape `{{…}}`: drop one pair of braces.
                 None => return matched_text[1..matched_text.len() - 1].to_owned(),
                 Some(_) if matched_text.starts_with('$') => return matched_text.to_owned(),
                 Some(inner) => inner.as_str(),
@@ -163,8 +164,9 @@ pub(super) fn to_json_expression(toml_value: &toml::Value) -> Result<Value> {
         }
         toml::Value::Array(items) => items.iter().map(to_json_expression).collect::<Result<_>>()?,
         toml::Value::Table(table) => {
-            let member = |(name, it): (&String, _)| Ok((name.clone(), to_json_expression(it)?));
-            Value::Object(table.iter().map(member).collect::<Result<_>>()?)
+            let convert_entry =
+                |(name, it): (&String, _)| Ok((name.clone(), to_json_expression(it)?));
+            Value::Object(table.iter().map(convert_entry).collect::<Result<_>>()?)
         }
         toml::Value::Datetime(time) => time.to_string().into(),
         scalar => json!(scalar),
@@ -174,18 +176,18 @@ pub(super) fn to_json_expression(toml_value: &toml::Value) -> Result<Value> {
 /// Parses the text between a placeholder's braces. The error describes the expected syntax.
 fn parse_expression(inner: &str) -> std::result::Result<Value, &'static str> {
     const EXPECTED: &str = "{parameters.NAME}, {steps.STEP.PROPERTY}, {item} or {run.id}";
-    // The names of metrics and tags can contain dots.
-    let key = |name: &str| format!("['{name}']");
+    // Use bracket syntax for the names of metrics and tags, because they can contain dots.
+    let quoted_key = |name: &str| format!("['{name}']");
     let parts: Vec<&str> = inner.splitn(4, '.').collect();
-    let rest = |from: usize| parts[from..].join(".");
+    let join_from = |from: usize| parts[from..].join(".");
 
     Ok(match parts.as_slice() {
         _ if inner.starts_with("item") => get_expr(&inner.replacen("item", "Item", 1)),
-        ["parameters", ..] => get_expr(&format!("Parameters.{}", rest(1))),
+        ["parameters", ..] => get_expr(&format!("Parameters.{}", join_from(1))),
         ["run", "id"] => get_expr("Execution.PipelineExecutionId"),
         ["run", "pipeline"] => get_expr("Execution.PipelineName"),
         ["run", "started"] => get_expr("Execution.StartDateTime"),
-        ["run", "tags", _, ..] => get_expr(&format!("Execution.Tags{}", key(&rest(2)))),
+        ["run", "tags", _, ..] => get_expr(&format!("Execution.Tags{}", quoted_key(&join_from(2)))),
         ["run", ..] => return Err("{run.id}, {run.pipeline}, {run.started} or {run.tags.KEY}"),
         ["steps", step, "outcome"] => get_expr(&format!("Steps.{step}.{OUTCOME_PROPERTY}")),
         ["steps", step, "outputs", name] => {
@@ -199,9 +201,9 @@ fn parse_expression(inner: &str) -> std::result::Result<Value, &'static str> {
             )
         }
         ["steps", step, section @ ("metrics" | "parameters"), name] => {
-            get_expr(&format!("Steps.{step}.{section}{}", key(name)))
+            get_expr(&format!("Steps.{step}.{section}{}", quoted_key(name)))
         }
-        ["steps", _, _, ..] => get_expr(&format!("Steps.{}", rest(1))),
+        ["steps", _, _, ..] => get_expr(&format!("Steps.{}", join_from(1))),
         _ => return Err(EXPECTED),
     })
 }
@@ -220,7 +222,8 @@ pub(super) fn parse_conditions(text: &str) -> Result<Vec<Condition>> {
 
     let syntax_error =
         |expected: &str| format!("cannot read the condition `{text}`: expected {expected}");
-    let operand = |word: &str| {
+    let parse_operand = |word: &str| {
+        // Parse the word as a TOML value, by assigning it to a dummy key.
         let parsed = format!("it = {word}").parse::<toml::Table>().ok();
         match parsed.and_then(|mut table| table.remove("it")) {
             Some(value) => markers.expand_typed(json!(value)),
@@ -237,13 +240,15 @@ pub(super) fn parse_conditions(text: &str) -> Result<Vec<Condition>> {
     let negate = |condition| Condition::Not(Box::new(condition));
     let parse_condition = |words: &[&str]| {
         let compare = |left, operator, right| -> Result<_> {
-            Ok(Condition::Compare(operand(left)?, operator, operand(right)?))
+            Ok(Condition::Compare(parse_operand(left)?, operator, parse_operand(right)?))
         };
         Ok(match *words {
             [value] => compare(value, Operator::Equal, "true")?,
             ["not", value] => compare(value, Operator::Equal, "false")?,
-            [left, "in", right] => Condition::In(operand(left)?, operand(right)?),
-            [left, "not", "in", right] => negate(Condition::In(operand(left)?, operand(right)?)),
+            [left, "in", right] => Condition::In(parse_operand(left)?, parse_operand(right)?),
+            [left, "not", "in", right] => {
+                negate(Condition::In(parse_operand(left)?, parse_operand(right)?))
+            }
             [left, "!=", right] => negate(compare(left, Operator::Equal, right)?),
             [left, sign, right] if let Ok(operator) = serde_json::from_value(sign.into()) => {
                 compare(left, operator, right)?
@@ -308,6 +313,7 @@ mod tests {
     fn parsers_never_panic() {
         let pieces =
             ["{", "}", "item", "steps.", "a", ".", "files", "[", "]", "'", "$", " in ", "=", "ä"];
+        // Each pseudo-random number selects a sequence of pieces with its digits.
         for mut number in (0..3_000_u64).map(|it| it.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20) {
             let mut text = String::new();
             while number > 0 {

@@ -55,7 +55,7 @@ pub async fn follow_run(
 ) -> Result<(RecordOf<PipelineRun>, Result<()>)> {
     let steps = client.record::<PipelineCopy>(id).await?.spec.definition.steps;
     let order: BTreeMap<&str, usize> = steps.iter().map(|step| &*step.name).zip(0..).collect();
-    let is_fresh = client.record::<PipelineRun>(id).await?.spec.bypass_cache;
+    let bypasses_cache = client.record::<PipelineRun>(id).await?.spec.bypass_cache;
 
     let mut reported_states = BTreeMap::new();
     let report_and_check_finished = |Record { status, .. }: &Record<
@@ -69,12 +69,14 @@ pub async fn follow_run(
                 && has_started
                 && reported_states.insert((*name).clone(), current_state) != Some(current_state)
         }));
+        // Sort in file order. The elements of an `each` step, named `STEP[…]`, come before that
+        // step.
         changed_steps.sort_by_key(|(name, step)| {
             (order.get(name.split('[').next().unwrap_or_default()), step.each_items().is_some())
         });
 
         for (name, step) in changed_steps {
-            let details = match is_fresh && !global.json {
+            let details = match bypasses_cache && !global.json {
                 // The user bypassed the cache, so cache misses need no explanation.
                 true => step_details(
                     id,
@@ -123,16 +125,17 @@ pub async fn follow_run(
         failed_workload.map(|record| format!("`cluster logs @{}` shows its output; ", record.id));
     let has_failed =
         |name| run.status.steps.get(name).is_some_and(|it| it.state == StepState::Failed);
-    let next_step = match steps.iter().any(|it| matches!(it.action, StepAction::Fail(_)) && has_failed(&it.name)) {
+    let retry_hint = match steps.iter().any(|it| matches!(it.action, StepAction::Fail(_)) && has_failed(&it.name)) {
         true => "a retry would reach the same `fail` step: start a new run with other parameters, code or data".into(),
         false => format!("`cluster pipeline retry {id}` continues the run with the same files; after an edit, `cluster pipeline run FILE` starts a new one"),
     };
-    let hint = logs_hint.unwrap_or_default() + &next_step;
+    let hint = logs_hint.unwrap_or_default() + &retry_hint;
     let error = CliError::new(class, describe_outcome(&run)).with_hint(hint);
     Ok((run, Err(error)))
 }
 
-/// Prints why steps wait, whenever that changes: as events with `json`, or else above the bar.
+/// Prints why steps wait, whenever a reason changes. Prints JSON events if `json` is set, and
+/// otherwise lines above the progress bar.
 async fn print_wait_reasons(
     client: &ClusterClient,
     bar: &ProgressBar,
@@ -181,7 +184,7 @@ fn format_score(step: &StepStatus) -> Option<String> {
 /// Formats the details that are shown next to a step's state.
 fn step_details(run: &str, name: &str, step: &StepStatus) -> String {
     let record = step.record.iter().map(|record| format!("{} `{}`", record.kind, record.id));
-    let result = |key: &'static str| {
+    let format_property = |key: &'static str| {
         let is_distinct = |it: &&Value| key != "model" || step.properties["id"] != **it;
         step.properties
             .get(key)
@@ -211,7 +214,7 @@ fn step_details(run: &str, name: &str, step: &StepStatus) -> String {
             let trailing_parts =
                 [format_score(step).unwrap_or_default(), step.not_cached_reason.clone()];
             record
-                .chain(["best", "model"].into_iter().filter_map(result))
+                .chain(["best", "model"].into_iter().filter_map(format_property))
                 .chain(trailing_parts)
                 .collect()
         }
@@ -222,7 +225,7 @@ fn step_details(run: &str, name: &str, step: &StepStatus) -> String {
     Vec::from_iter(parts.map(String::as_str)).join("; ")
 }
 
-/// Yields each step, followed by its `each` elements.
+/// Yields each step, followed by its elements: one for every item of its `each` list.
 fn flatten_nodes(nodes: &[StepNode]) -> impl Iterator<Item = &StepNode> {
     nodes.iter().flat_map(|node| std::iter::once(node).chain(&node.elements))
 }
@@ -244,7 +247,7 @@ pub(super) async fn show_run(
         build_graph(&client.record::<PipelineCopy>(id).await?.spec.definition, Some(status));
 
     if global.json {
-        let step = |StepNode { name, kind, after, status, .. }: &StepNode| {
+        let step_to_json = |StepNode { name, kind, after, status, .. }: &StepNode| {
             json!({
                 "name": name, "kind": kind, "after": after, "state": status.state, "reason": status.reason,
                 "cache": status.cache_note, "attempts": status.attempts, "record": status.record,
@@ -254,7 +257,7 @@ pub(super) async fn show_run(
         };
         output::print_json(&json!({
             "run": id, "pipeline": run.spec.pipeline, "state": status.phase, "reason": status.reason,
-            "parameters": run.spec.parameters, "steps": Vec::from_iter(flatten_nodes(&nodes).map(step)),
+            "parameters": run.spec.parameters, "steps": Vec::from_iter(flatten_nodes(&nodes).map(step_to_json)),
         }));
         return Ok(());
     }
@@ -305,8 +308,8 @@ pub(super) fn show_pipeline(global: &GlobalArgs, name: &str, spec: &PipelineSpec
     let parameters = &spec.definition.parameters;
     let nodes = build_graph(&spec.definition, None);
     if global.json {
-        let step = |node: &StepNode| json!({ "name": node.name, "kind": node.kind, "after": node.after, "branch": node.branch });
-        let steps = Vec::from_iter(nodes.iter().map(step));
+        let step_to_json = |node: &StepNode| json!({ "name": node.name, "kind": node.kind, "after": node.after, "branch": node.branch });
+        let steps = Vec::from_iter(nodes.iter().map(step_to_json));
         return output::print_json(&json!({
             "pipeline": name, "description": spec.description, "parameters": parameters, "steps": steps,
         }));

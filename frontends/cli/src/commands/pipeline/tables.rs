@@ -55,17 +55,19 @@ pub(super) struct PendingCommand {
     pub(super) secrets: Vec<(String, Secret)>,
 }
 
-/// Builds a step's action from its `kind` table. `example` returns a sample value for an expression
-/// that is known to be numeric.
+/// Builds a step's action from the table under its action key `kind`, such as `run`. `example_for`
+/// returns a sample value for an expression that is known to be numeric.
 pub(super) async fn build_action(
     global: &GlobalArgs,
     kind: &str,
     mut keys: toml::Table,
     folder: &Path,
-    example: impl Fn(&Value) -> Option<Value>,
+    example_for: impl Fn(&Value) -> Option<Value>,
 ) -> Result<(StepAction, Vec<PendingCommand>)> {
     resolve_model_uris(global, &mut keys).await?;
 
+    // The option parsers know no placeholders, so swap in markers: dummy strings that pass
+    // validation.
     let mut markers = MarkerTable::default();
     let mut numeric_placeholders = Vec::new();
     for (key, value) in &mut keys {
@@ -80,9 +82,10 @@ pub(super) async fn build_action(
         .map_err(CliError::usage)?;
     }
 
+    // Numeric options would reject a marker, so they get a sample number instead.
     let numeric_placeholders = numeric_placeholders
         .into_iter()
-        .filter_map(|(path, expression)| Some((path, example(&expression)?, expression)));
+        .filter_map(|(path, expression)| Some((path, example_for(&expression)?, expression)));
     let numeric_placeholders: Vec<_> = numeric_placeholders.collect();
     numeric_placeholders.iter().for_each(|(path, example, _)| set_number(&mut keys, path, example));
 
@@ -128,6 +131,7 @@ pub(super) async fn build_action(
         }
     }
 
+    // The models, endpoints and monitors of these steps are not owned by the run.
     let is_unowned = matches!(kind, "combine" | "register" | "approve" | "deploy" | "monitor");
     Ok((StepAction::Start { kind: child.kind().to_owned(), child: template, is_unowned }, pending))
 }
@@ -181,13 +185,14 @@ fn insert_markers(
 ) -> Result<(), String> {
     match value {
         toml::Value::String(text) => {
-            let is_pair = path.len() == 1
+            let may_have_name_prefix = path.len() == 1
                 && !matches!(
                     kind,
                     "train" | "transform" | "optimize" | "monitor" | "compare" | "clarify"
                 );
-            let (name, rest) =
-                text.split_at(text.find('=').filter(|_| is_pair).map_or(0, |index| index + 1));
+            let (name, rest) = text.split_at(
+                text.find('=').filter(|_| may_have_name_prefix).map_or(0, |index| index + 1),
+            );
             let is_uri = matches!(&*path[0], "baseline" | "data" | "output")
                 || (kind == "train" && matches!(&*path[0], "test" | "tables"))
                 || (path.iter().any(|key| key.starts_with("channels"))
@@ -238,8 +243,9 @@ fn probe_values(number: &Value) -> Vec<Value> {
     }
 }
 
-/// Writes `expression` into `template` wherever `probed` differs from `baseline`. Returns whether
-/// every differing value equals `number`.
+/// Writes `expression` into `template` wherever the child built with the probe `number` (`probed`)
+/// differs from the original child (`baseline`). Returns whether every differing value equals
+/// `number`. If not, a value was derived from the number, and the expression cannot replace it.
 fn place_expression(
     template: &mut Value,
     baseline: &Value,
@@ -318,17 +324,20 @@ async fn build_child(
             return Ok((ChildSpec::Workload(command.into()), vec![pending]));
         }
         "flow" | "train" => {
-            let flow::ValidatedFlow { command, secrets, reads_server } = match kind {
-                "flow" => flow::parse_step(ORIGIN, keys)?,
-                _ => crate::commands::train::options::build_step_command(ORIGIN, &keys)?,
-            };
+            let flow::ValidatedFlow { command, secrets, reads_database_server: reads_server } =
+                match kind {
+                    "flow" => flow::parse_step(ORIGIN, keys)?,
+                    _ => crate::commands::train::options::build_step_command(ORIGIN, &keys)?,
+                };
             let mut args = run::args_from_table(
                 ORIGIN,
                 toml::Table::from_iter([("command".to_owned(), toml::Value::from(kind))]),
             )?;
 
-            // These steps need no code folder. Only one that reads from a server needs secrets, and
-            // the cache cannot see that server's rows.
+            // These steps need no code folder, and an empty `command` skips the upload of code and
+            // secrets. A step that reads from a database server does need secrets, so it keeps the
+            // dummy command. It also sets `shared_folder`, which skips the code upload and disables
+            // the cache, because the cache cannot see changes on that server.
             args.command.truncate(reads_server.into());
             args.shared_folder = reads_server;
             let pending = PendingCommand { pointer: String::new(), args, secrets };
@@ -367,6 +376,7 @@ async fn build_child(
                     .into_request(TEMPORARY_NAME.parse()?, &model),
             )
         }
+        // The remaining action is `deploy`.
         _ if !keys.contains_key("name") => {
             return Err(CliError::usage("expected the `name` of the endpoint"));
         }

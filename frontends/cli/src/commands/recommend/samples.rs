@@ -20,10 +20,11 @@ use store::{BucketBackend, TransformInputs};
 use crate::commands::models;
 use crate::error::{CliError, Result};
 
-/// The maximum number of captured requests to use. The next two constants limit the search for
-/// them.
+/// The maximum number of captured requests to use.
 const MAX_CAPTURED_REQUESTS: usize = 200;
+/// How much of each capture file is read.
 const MAX_READ_BYTES: u64 = 4 << 20;
+/// How many capture files are searched for requests.
 const MAX_CAPTURE_FILES: usize = 50;
 /// The inference id of the synthetic rows that monitors send to a model
 /// (`python/cohort/monitor/capture.py`).
@@ -116,6 +117,7 @@ async fn read_captured_requests(
     files.retain(|(name, _)| {
         cluster_marker.is_none_or(|cluster_marker| !is_from_other_cluster(name, cluster_marker))
     });
+    // Descending name order puts the newest file first.
     files.sort_by(|a, b| b.0.cmp(&a.0));
 
     for (_, file) in files.iter().take(MAX_CAPTURE_FILES) {
@@ -131,7 +133,7 @@ async fn read_captured_requests(
 /// type.
 fn parse_capture_file(content: &[u8]) -> Option<SampleRequests> {
     let mut samples = SampleRequests::default();
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     let lines = content.split(|byte| *byte == b'\n');
     let lines = lines.filter_map(|line| serde_json::from_slice::<Value>(line).ok());
     let lines = lines.filter(|line| line["eventMetadata"]["inferenceId"] != MONITOR_INFERENCE_ID);
@@ -145,14 +147,14 @@ fn parse_capture_file(content: &[u8]) -> Option<SampleRequests> {
             if input["encoding"] == "BASE64" { data.to_owned() } else { STANDARD.encode(data) };
 
         let has_same_type = samples.bodies.is_empty() || samples.content_type == content_type;
-        if has_same_type && bytes + body.len() <= MAX_SAMPLE_BYTES {
+        if has_same_type && total_bytes + body.len() <= MAX_SAMPLE_BYTES {
             samples.content_type = content_type.into();
-            bytes += body.len();
+            total_bytes += body.len();
             samples.bodies.push(body);
         }
     }
 
-    (bytes > 0).then_some(samples)
+    (total_bytes > 0).then_some(samples)
 }
 
 #[cfg(test)]

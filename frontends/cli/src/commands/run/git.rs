@@ -1,5 +1,5 @@
-//! Collects this machine's git credentials for private Python packages. They are sent encrypted
-//! with the command, and only the package installation can see them.
+//! Collects this machine's git credentials for private Python packages. The credentials are sent
+//! encrypted with the command, and are visible only during package installation.
 
 use std::collections::BTreeSet;
 use std::io::Write;

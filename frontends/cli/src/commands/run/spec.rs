@@ -56,11 +56,15 @@ pub fn build_spec(args: &RunArgs) -> Result<CommandSpec> {
     }
 
     let folder = std::env::current_dir().ok();
-    let switches = [(COLD_VARIABLE, args.cold), (RECOVER_VARIABLE, args.recover)];
-    let switches = switches.into_iter().filter(|(_, is_on)| *is_on);
-    let switches = switches.map(|(name, _)| Ok((name.to_owned(), "1".to_owned())));
-    let environment =
-        args.env.iter().map(|text| parse_variable(text)).chain(switches).collect::<Result<_>>()?;
+    let flag_variables = [(COLD_VARIABLE, args.cold), (RECOVER_VARIABLE, args.recover)];
+    let flag_variables = flag_variables.into_iter().filter(|(_, is_on)| *is_on);
+    let flag_variables = flag_variables.map(|(name, _)| Ok((name.to_owned(), "1".to_owned())));
+    let environment = args
+        .env
+        .iter()
+        .map(|text| parse_variable(text))
+        .chain(flag_variables)
+        .collect::<Result<_>>()?;
 
     let ranks = args.ranks;
     let retries = args.retries;
@@ -126,13 +130,14 @@ pub fn shell_variables(args: &RunArgs) -> BTreeMap<String, String> {
 }
 
 /// Returns the variables that let a program on this machine find the same tools and packages as
-/// this shell. Other variables are omitted, because they could be secrets and the cluster stores
-/// the result.
+/// this shell. The cluster stores these variables, so all others are omitted, as they could be
+/// secrets.
 pub fn active_shell_variables() -> BTreeMap<String, String> {
     let environment_dirs: Vec<String> =
         ACTIVE_ENVIRONMENT_VARIABLES.iter().flat_map(std::env::var).collect();
     let should_forward = |(name, value): &(String, String)| {
         // Conda packages set variables that point into the environment when it is activated.
+        // The length check excludes `/` and the empty string, which would match every path.
         let points_into_environment = environment_dirs
             .iter()
             .any(|folder| folder.len() > 1 && Path::new(value).starts_with(folder))
@@ -171,10 +176,10 @@ pub fn parse_tag(text: &str) -> Result<(String, String)> {
 }
 
 /// Describes the Python environment for a requirements file in the current folder.
-fn python_spec(file: &Path, is_fresh: bool) -> Result<PythonSpec> {
+fn python_spec(file: &Path, force_reinstall: bool) -> Result<PythonSpec> {
     Ok(PythonSpec {
         requirements: relative_to_current_dir("--requirements", file)?,
-        force_reinstall: is_fresh,
+        force_reinstall,
     })
 }
 

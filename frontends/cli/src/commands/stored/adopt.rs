@@ -40,16 +40,17 @@ pub async fn adopt_run(
     let command = Command::Adopt(Box::new(request));
 
     let name = &run.name;
-    let owner = tag_from_marker(&run.cluster);
-    let mut has_announced_watch = false;
+    let owner_cluster = tag_from_marker(&run.cluster);
+    let mut has_announced_heartbeat_check = false;
     let mut progress_bar = None;
+    // Repeat the same request to poll the adoption's progress.
     loop {
         match client.execute(&command).await? {
-            AdoptProgress::Watching if !has_announced_watch => {
-                has_announced_watch = true;
+            AdoptProgress::Watching if !has_announced_heartbeat_check => {
+                has_announced_heartbeat_check = true;
                 let seconds = LIVENESS_TIMEOUT.as_secs();
                 eprintln!(
-                    "checking that cluster {owner} has stopped training `{name}`: watching its heartbeat for {seconds} s"
+                    "checking that cluster {owner_cluster} has stopped training `{name}`: watching its heartbeat for {seconds} s"
                 );
             }
             AdoptProgress::Reading | AdoptProgress::Watching => {}
@@ -76,7 +77,7 @@ pub async fn adopt_run(
                     }
                     (None, _) => "it starts again with any files that it has saved".to_owned(),
                 };
-                eprintln!("adopted `{name}` from cluster {owner} as `{id}`: {start_point}");
+                eprintln!("adopted `{name}` from cluster {owner_cluster} as `{id}`: {start_point}");
 
                 let record = client.workload(kind, &format!("@{id}")).await?;
                 return Ok(LaunchedRun {

@@ -1,4 +1,5 @@
-//! `cluster store clusters` and `cluster store delete`. Like a backup, they need the token and direct access to the store.
+//! `cluster store clusters` and `cluster store delete`. Like a backup, both commands need the
+//! cluster token and direct access to the store.
 
 use std::collections::BTreeSet;
 
@@ -57,14 +58,14 @@ async fn open_store(global: &GlobalArgs) -> Result<(Store, ClusterClient)> {
 }
 
 async fn other_clusters(store: &Store, client: &ClusterClient) -> Result<Vec<OtherCluster>> {
-    let this_cluster_mark = client
+    let this_cluster_marker = client
         .whoami()
         .await?
         .cluster_marker
         .ok_or_else(|| CliError::usage("the leader runs an earlier release: upgrade it"))?;
 
     let mut others = Vec::new();
-    for mark in ownership::other_clusters(store, &this_cluster_mark).await? {
+    for mark in ownership::other_clusters(store, &this_cluster_marker).await? {
         let heartbeat = Heartbeat::read(store, &mark).await?;
         others.push(OtherCluster { cluster: tag_from_marker(&mark).to_owned(), mark, heartbeat });
     }
@@ -206,6 +207,7 @@ async fn check_unused(client: &ClusterClient, objects: &OwnedObjects) -> Result<
 
 /// The objects that are known to belong to one cluster.
 struct OwnedObjects {
+    /// The short form of the cluster's marker, which appears in its object keys.
     tag: String,
     /// The run ids that the cluster has claimed or has stored descriptions for.
     ids: BTreeSet<String>,
@@ -231,14 +233,15 @@ impl OwnedObjects {
         let runs = stream::iter(store.list(keys::RUNS_FOLDER).await?).map(run_id_if_owned);
         let described_ids: Vec<_> = runs.buffered(MAX_CONCURRENT_READS).try_collect().await?;
 
-        // A damaged heartbeat must not name a folder that all clusters use.
-        let is_private = |folder: &String| matches!(folder.split_once('/'), Some(("journal" | "queues" | "records", name)) if !name.is_empty());
+        // The heartbeat lists the cluster's folders. Validate them, so that a damaged heartbeat
+        // cannot cause a shared folder to be deleted.
+        let is_single_cluster_folder = |folder: &String| matches!(folder.split_once('/'), Some(("journal" | "queues" | "records", name)) if !name.is_empty());
         let heartbeat_folders = owner.heartbeat.iter().flat_map(|beat| beat.folders.clone());
         Ok(Self {
             tag: owner.cluster.clone(),
             ids: claimed_ids.into_iter().chain(described_ids).flatten().collect(),
             folders: heartbeat_folders
-                .filter(is_private)
+                .filter(is_single_cluster_folder)
                 .chain([keys::images(&owner.mark)])
                 .collect(),
         })
@@ -250,6 +253,7 @@ impl OwnedObjects {
 
     /// Deletes the objects. Run descriptions go last, so that a retry still finds the runs.
     async fn delete(&self, store: &Store) -> Result<()> {
+        // The predicate of `delete_prefix` selects the keys to keep.
         for folder in &self.folders {
             store.delete_prefix(folder, |_| false).await?;
         }

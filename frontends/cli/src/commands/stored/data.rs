@@ -62,8 +62,9 @@ async fn has_same_content(
     let mut matching_datasets = recorded_datasets.iter().filter(|dataset| {
         dataset.name == name && dataset.digest_coverage().is_some() && !dataset.digest.is_empty()
     });
-    // A job's ranks accept only the data that they first read. A command may have been resumed with
-    // new data on purpose.
+    // For a job, compare with the first recorded digest, because its ranks accept only the data
+    // that they first read. For a command, use the last digest, because it may have been resumed
+    // with new data on purpose.
     let expected = if matches!(spec, WorkloadSpec::Job(_)) {
         matching_datasets.next()
     } else {
@@ -92,6 +93,7 @@ async fn has_same_content(
     })
 }
 
+/// Returns whether the data is unchanged, or `None` if the digests cannot tell.
 fn digests_match(expected: &Dataset, actual: &DataDigest) -> Option<bool> {
     if expected.digest == actual.digest {
         return Some(true);
@@ -99,7 +101,8 @@ fn digests_match(expected: &Dataset, actual: &DataDigest) -> Option<bool> {
 
     let has_same_size = expected.profile_field("files") == actual.files
         && expected.profile_field("bytes") == actual.bytes;
-    // A copy on a new host has different modification times.
+    // A digest of modification times proves no change, because copying the files also changes those
+    // times.
     let is_comparable = expected.digest_coverage() == Some(actual.coverage)
         && actual.coverage != DigestCoverage::Times;
     (is_comparable || !has_same_size).then_some(false)

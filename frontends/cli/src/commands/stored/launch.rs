@@ -23,7 +23,7 @@ use crate::output;
 use crate::signals::Signals;
 use crate::waiting::announce_if_slow;
 
-/// How long a submission may be delayed by looking for an unfinished run to mention.
+/// How long a submission may search for an unfinished run of the same name, to suggest `--resume`.
 const HINT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A connection to the cluster on which runs are started.
@@ -37,8 +37,8 @@ impl Launcher<'_> {
     /// Submits or continues a run. If the run has already succeeded, prints its result and returns
     /// `None`.
     ///
-    /// A caller that catches signals passes them as `signals`, so that they still exit the process
-    /// during a resume's long waits.
+    /// A caller that has installed signal handlers passes them as `signals`. Ctrl-C then still
+    /// exits the process during a resume's long waits.
     pub async fn launch(
         &self,
         spec: WorkloadSpec,
@@ -198,8 +198,8 @@ impl Launcher<'_> {
         let id = format!("@{}", record.id);
         let phase = record.status.phase;
 
-        // A requeued script may have been given different hosts, on which the run would wait
-        // forever.
+        // A requeued batch script may have been given different hosts. The run would wait forever
+        // for its old resources, so restart it with the new ones.
         let must_restart = !phase.is_terminal() && !has_same_resources(&record.spec, &spec);
         if must_restart {
             eprintln!("stopping `{}` to continue it with the new resources", spec.name());
@@ -213,6 +213,7 @@ impl Launcher<'_> {
             record = self.client.workload(spec.kind(), &id).await?;
         }
 
+        // A generation is one launch of the ranks. A generation that is still running is not old.
         let generation = record.status.generation;
         let last_old_generation = match record.status.phase {
             Phase::Succeeded => {

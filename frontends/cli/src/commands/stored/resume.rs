@@ -188,8 +188,8 @@ async fn restore_code(
         .iter()
         .for_each(|warning| eprintln!("warning: {}", output::sanitize(warning)));
 
-    // The command ran on the machine that submitted it. Other hosts have neither its folder nor its
-    // search paths.
+    // A recorded shell environment means that the command ran on the machine that submitted it. A
+    // remote cluster's hosts have neither that folder nor those search paths.
     if !access.is_local() && !command.shell.is_empty() {
         command.shell.clear();
         if let Some(folder) = command.folder.as_ref().filter(|_| command.source.is_none()) {

@@ -74,15 +74,15 @@ struct UserEntry {
     administrator: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     title: String,
-    /// The OpenID Connect subject. If `None`, the user keeps the one from their first sign-in.
+    /// The OpenID Connect subject. If `None`, the user keeps the subject from their first sign-in.
     #[serde(skip_serializing_if = "Option::is_none")]
     subject: Option<String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "deserialize_roles")]
     roles: BTreeMap<String, Role>,
 }
 
-/// Deserializes project roles. Serde's own error would suggest `administrator`, which is not a
-/// project role.
+/// Deserializes project roles with `FromStr`. The derived deserializer's error would suggest
+/// `administrator`, which is not a project role.
 fn deserialize_roles<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<String, Role>, D::Error> {
@@ -219,7 +219,7 @@ fn diff_entry<T: Serialize>(
     let paths = BTreeSet::from_iter(old_values.keys().chain(new_values.keys()));
     let details = Vec::from_iter(paths.into_iter().filter_map(describe_difference));
 
-    let (action, expected) = match previous {
+    let (action, precondition) = match previous {
         None => ("add", Precondition::Absent),
         Some(_) if details.is_empty() => return None,
         Some((_, revision)) => ("change", Precondition::Revision(revision)),
@@ -229,7 +229,7 @@ fn diff_entry<T: Serialize>(
         kind,
         name: name.to_string(),
         details,
-        operation: build_operation(expected),
+        operation: build_operation(precondition),
     })
 }
 
@@ -239,8 +239,9 @@ fn plan_changes(team: &TeamFile, current: &ClusterTeam, prune: bool) -> Vec<Plan
     for (name, entry) in &team.projects {
         let previous =
             current.projects.get(name).map(|it| (ProjectEntry::from_spec(&it.spec), it.revision));
-        let build_operation =
-            |expected| ChangeOperation::Project(name.clone(), Box::new(entry.to_spec()), expected);
+        let build_operation = |precondition| {
+            ChangeOperation::Project(name.clone(), Box::new(entry.to_spec()), precondition)
+        };
         let change = diff_entry(
             Project::NAME,
             name,
@@ -248,7 +249,8 @@ fn plan_changes(team: &TeamFile, current: &ClusterTeam, prune: bool) -> Vec<Plan
             ProjectEntry::from_spec(&entry.to_spec()),
             build_operation,
         );
-        // The default project exists without a record.
+        // The default project exists even without a record, so do not add it unless it has
+        // settings.
         changes
             .extend(change.filter(|it| name.as_str() != DEFAULT_PROJECT || !it.details.is_empty()));
 
@@ -270,7 +272,8 @@ fn plan_changes(team: &TeamFile, current: &ClusterTeam, prune: bool) -> Vec<Plan
         }
     }
 
-    // Apply administrators first: the last one can step down only once there is another.
+    // Apply administrators first: the only administrator can be demoted only after another has been
+    // added.
     let mut users = Vec::from_iter(&team.users);
     users.sort_by_key(|(_, entry)| !entry.administrator);
     for (name, entry) in users {
@@ -278,8 +281,8 @@ fn plan_changes(team: &TeamFile, current: &ClusterTeam, prune: bool) -> Vec<Plan
         let previous = record.map(|it| (UserEntry::from_spec(&it.spec), it.revision));
         let spec = entry.to_spec(record.map(|it| &it.spec));
         let desired = UserEntry::from_spec(&spec);
-        changes.extend(diff_entry(User::NAME, name, previous, desired, |expected| {
-            ChangeOperation::User(name.clone(), spec, expected)
+        changes.extend(diff_entry(User::NAME, name, previous, desired, |precondition| {
+            ChangeOperation::User(name.clone(), spec, precondition)
         }));
     }
 
@@ -352,11 +355,11 @@ fn validate_team_file(
 async fn apply_change(client: &ClusterClient, change: &PlannedChange) -> Result<()> {
     let tags = BTreeMap::new();
     match &change.operation {
-        ChangeOperation::Project(name, spec, expected) => {
-            drop(client.apply::<Project>(name.clone(), spec, tags, *expected).await?)
+        ChangeOperation::Project(name, spec, precondition) => {
+            drop(client.apply::<Project>(name.clone(), spec, tags, *precondition).await?)
         }
-        ChangeOperation::User(name, spec, expected) => {
-            drop(client.apply::<User>(name.clone(), spec, tags, *expected).await?)
+        ChangeOperation::User(name, spec, precondition) => {
+            drop(client.apply::<User>(name.clone(), spec, tags, *precondition).await?)
         }
         ChangeOperation::AssignBucket(name) => {
             project::assign_bucket(client, name, &change.name).await?
@@ -393,7 +396,8 @@ async fn apply_team_file(
             .with_hint("let another administrator apply it, or use the cluster's token"));
     }
 
-    warn_of_partial_view(permissions.is_administrator || !dry_run);
+    // Warn only in a dry run.
+    warn_if_view_is_partial(permissions.is_administrator || !dry_run);
     let changes = plan_changes(&team, &current, prune);
     for change in &changes {
         let PlannedChange { action, kind, name, details, .. } = change;
@@ -416,8 +420,8 @@ async fn apply_team_file(
     Ok(())
 }
 
-fn warn_of_partial_view(is_complete: bool) {
-    if !is_complete {
+fn warn_if_view_is_partial(is_view_complete: bool) {
+    if !is_view_complete {
         eprintln!("warning: you are not an administrator, so this covers only what you may see");
     }
 }
@@ -426,7 +430,7 @@ async fn export_team_file(global: &GlobalArgs) -> Result<()> {
     let client = connect_without_project(global).await?;
     let current = ClusterTeam::read(&client).await?;
     let mut team = TeamFile::default();
-    warn_of_partial_view(client.whoami().await?.is_administrator);
+    warn_if_view_is_partial(client.whoami().await?.is_administrator);
 
     team.users
         .extend(current.users.into_iter().map(|(name, it)| (name, UserEntry::from_spec(&it.spec))));

@@ -139,14 +139,14 @@ async fn create_key(
         ),
         None => None,
     };
-    let is_missing = matches!(endpoint_lookup, Some(Err(ClientError::NotFound(_))));
+    let is_endpoint_missing = matches!(endpoint_lookup, Some(Err(ClientError::NotFound(_))));
     let is_in_selected_project =
         matches!(&endpoint_lookup, Some(Ok(it)) if it.project() == selected_project);
     // Without a project, the key is for the first project that deploys an endpoint of this name.
     let project = global
         .project
         .as_ref()
-        .filter(|_| is_missing || is_in_selected_project)
+        .filter(|_| is_endpoint_missing || is_in_selected_project)
         .map(Name::to_string);
 
     let endpoint = args.endpoint;
@@ -163,7 +163,7 @@ async fn create_key(
         let user = &key.spec.user;
         let expiry = format_expiry(expires_ms);
         eprintln!("this key of `{user}` {expiry}; save it now, because it cannot be shown again");
-        if let Some(name) = spec.endpoint.as_ref().filter(|_| is_missing) {
+        if let Some(name) = spec.endpoint.as_ref().filter(|_| is_endpoint_missing) {
             let target = match &spec.project {
                 Some(project) => format!("that of project `{project}`"),
                 None => {

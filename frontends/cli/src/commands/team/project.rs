@@ -148,6 +148,7 @@ pub async fn execute(global: &GlobalArgs, command: ProjectCommand) -> Result<()>
                 .update::<Project, CliError>(name, |it| args.apply_to(&mut it.spec))
                 .await
             {
+                // The default project has no record until it is first changed.
                 Err(error) if name == DEFAULT_PROJECT && error.class() == ExitClass::NotFound => {
                     args.create(&client).await?
                 }
@@ -204,20 +205,22 @@ async fn remove_project(global: &GlobalArgs, client: &ClusterClient, name: &str)
     Ok(())
 }
 
-/// Warns about projects without a quota. A resource guarantee holds only against projects that have
-/// one, or against preemptible work.
+/// Warns about projects without a quota. Their non-preemptible work can occupy the resources that
+/// are guaranteed to other projects.
 fn warn_about_projects_without_quota(projects: Vec<RecordOf<Project>>) {
     let mut quotas = BTreeMap::from_iter(projects.into_iter().map(|it| (it.id, it.spec.queue)));
     quotas.entry(DEFAULT_PROJECT.to_owned()).or_default();
     quotas.retain(|_, quota| quota.cpus.or(quota.gpus).is_none());
 
     if let Some(first) = quotas.keys().next() {
-        let others = match quotas.len() - 1 {
+        let subject_suffix = match quotas.len() - 1 {
             0 => "has".to_owned(),
-            others => format!("and {} have", output::format_count(others, "other project")),
+            other_count => {
+                format!("and {} have", output::format_count(other_count, "other project"))
+            }
         };
         eprintln!(
-            "warning: `{first}` {others} no quota, so endpoints and work that is not preemptible there can keep \
+            "warning: `{first}` {subject_suffix} no quota, so endpoints and work that is not preemptible there can keep \
              what others are guaranteed: `cluster project set {first} --gpus N --cpus N` limits them"
         );
     }

@@ -22,8 +22,8 @@ use crate::{follow, output};
 /// output is then the complete error. A crash has a different code (`automl/__main__.py`).
 const EXIT_TABLE_REJECTED: i32 = 1;
 const MAX_FILE_BYTES: u64 = 32 << 20;
-/// The longest that a command takes to start and exit, unless it waits for a slot or installs
-/// packages.
+/// The longest time that a command normally takes to start and exit. Anything beyond this counts as
+/// queueing or installing packages.
 const MAX_STARTUP_TIME: Duration = Duration::from_secs(2);
 
 /// The results of the draft run.

@@ -16,7 +16,8 @@ use crate::output;
 
 pub(super) const PIPELINE_FILE: &str = "pipeline.toml";
 pub(super) const HTML_REPORT_FILE: &str = "report.html";
-/// The checksums of the files as they were written. Only files that still have them are replaced.
+/// Holds the checksums of the generated files. A file is overwritten only if it still matches its
+/// checksum.
 const CHECKSUMS_FILE: &str = ".written.json";
 /// Leaves space for the suffixes that runs, steps and monitors add to the name.
 const MAX_NAME_CHARS: usize = 40;
@@ -163,7 +164,8 @@ pub(super) struct PipelineTemplate<'a> {
     pub(super) name: &'a Name,
     pub(super) folder: &'a OutputFolder,
     pub(super) training: &'a AutoMlRequest,
-    /// The URI of the user's own flow file, or `None` if the flow is generated.
+    /// The URI of the user's own flow file (data preparation steps), or `None` if the flow is
+    /// generated.
     pub(super) user_flow_uri: Option<&'a str>,
     /// The URIs of the uploaded copies of the flow's additional tables, by name.
     pub(super) tables: &'a BTreeMap<String, String>,
@@ -199,9 +201,9 @@ impl PipelineTemplate<'_> {
             text += &format!("data = {data}  # it replaces the `uri` of the flow's source\n");
         }
 
-        let builder = self.builder();
-        text += &builder.numeric_parameters_toml();
-        text += &builder.steps_toml(&self.train_step_keys());
+        let training_pipeline = self.builder();
+        text += &training_pipeline.numeric_parameters_toml();
+        text += &training_pipeline.steps_toml(&self.train_step_keys());
         text
     }
 
@@ -209,8 +211,8 @@ impl PipelineTemplate<'_> {
         TrainingPipeline { name: self.name, training: self.training, deploys: self.deploys }
     }
 
-    /// Returns the keys of the `train` step. Options that only affect the draft are omitted,
-    /// because the flow now includes them.
+    /// Returns the keys of the `train` step. Omits the options that only shape the generated flow,
+    /// because the flow file now reflects them.
     fn train_step_keys(&self) -> Vec<(&'static str, toml::Value)> {
         let Self { folder, training, .. } = self;
         let string_value = |value: &str| toml::Value::from(escape_placeholders(value));

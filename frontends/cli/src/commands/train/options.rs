@@ -80,13 +80,15 @@ fn parse_seconds(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Converts a path to an absolute URI, even if it begins like a placeholder.
+/// Converts a path to an absolute URI, even if it begins like a pipeline placeholder such as
+/// `{item}`.
 pub(super) fn absolute_uri(name: &str, text: &str) -> Result<String> {
     Ok(JobSpec::from_channel(name, text)?.channel_uris().into_values().collect())
 }
 
 impl TrainOptions {
-    /// Converts the options to a training that has no table or flow yet.
+    /// Converts the options to a training request that has no table or flow (data preparation
+    /// steps) yet.
     pub(super) fn to_training(&self) -> Result<AutoMlRequest> {
         let options = self.clone();
         Ok(AutoMlRequest {
@@ -141,14 +143,14 @@ pub fn build_step_command(origin: &str, keys: &toml::Table) -> Result<flow::Vali
     let command = training.build_command(name).map_err(CliError::usage)?;
 
     let flow = training.flow.unwrap_or_default();
-    let has_server = |keys: &python::flow::FlowSection| {
+    let reads_from_database = |keys: &python::flow::FlowSection| {
         keys.get("uri").and_then(|it| it.as_str()).is_some_and(python::flow::is_database_uri)
     };
-    let reads_server = flow.tables.values().any(has_server)
-        || (training.data_uri.is_none() && has_server(&flow.source));
+    let reads_server = flow.tables.values().any(reads_from_database)
+        || (training.data_uri.is_none() && reads_from_database(&flow.source));
     Ok(flow::ValidatedFlow {
         command,
         secrets: flow::resolve_secrets(&flow, &options.secret)?,
-        reads_server,
+        reads_database_server: reads_server,
     })
 }

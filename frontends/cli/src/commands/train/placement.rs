@@ -32,20 +32,20 @@ pub(super) fn embedded_cluster_options(
     serves_endpoint: bool,
 ) -> Result<Option<EmbeddedOptions>> {
     let dir = cluster_dir(global);
-    let has_run = dir.join(CLIENT_FILE).exists();
-    let login_dirs = [Some(dir.clone()), login_folder().filter(|_| !has_run)];
+    let has_run_before = dir.join(CLIENT_FILE).exists();
+    let login_dirs = [Some(dir.clone()), login_folder().filter(|_| !has_run_before)];
     let is_configured = global.dir.is_some()
         || global.config.is_some()
         || std::env::var_os(KEY_VARIABLE).is_some_and(|it| !it.is_empty())
         || login_dirs.into_iter().flatten().any(|it| it.join(LOGIN_FILE).exists())
-        || (!has_run && dir.join("cluster.toml").exists());
+        || (!has_run_before && dir.join("cluster.toml").exists());
     if is_configured || is_running(&dir) {
         return Ok(None);
     }
 
-    // Reuse the previous settings. With different ones, the cluster could get another store or lack
-    // a Raft majority.
-    let previous_access = has_run.then(|| ClusterAccess::read(&dir)).transpose()?;
+    // Reuse the settings and coordinator count of the previous start. Other settings could select
+    // another store, and fewer coordinators could lack a Raft majority.
+    let previous_access = has_run_before.then(|| ClusterAccess::read(&dir)).transpose()?;
     if previous_access.as_ref().is_some_and(|it| !it.is_local()) {
         return Ok(None);
     }
@@ -122,8 +122,8 @@ impl<'a> TableUploader<'a> {
         Ok(copy_uri)
     }
 
-    /// Deletes the new copies after a table was rejected. Errors are ignored, because the rejection
-    /// is the one to report.
+    /// Deletes the new copies after a table was rejected. Deletion errors are ignored, so that they
+    /// do not hide the rejection.
     pub(super) async fn discard(self) {
         let objects = ObjectClient::from_config(self.store_config);
         for uri in &self.created_uris {

@@ -69,12 +69,12 @@ pub(super) fn warnings(report: &Value) -> Vec<String> {
     array_items(&report["warnings"]).iter().map(|it| to_plain_string(&it["message"])).collect()
 }
 
-/// Takes the column warnings and notes from the draft run, which saw the columns before the flow
-/// dropped or changed them.
+/// Replaces the report's per-column warnings and notes with those of the draft run, the short check
+/// before training. That run saw the columns before data preparation dropped or changed them.
 pub(super) fn merge_draft_findings(report: &mut Value, draft: &Value) {
     for key in ["warnings", "notes"] {
-        let is_general = |it: &&Value| it["column"].as_str().is_none_or(str::is_empty);
-        let new_findings = array_items(&report[key]).iter().filter(is_general);
+        let is_about_whole_table = |it: &&Value| it["column"].as_str().is_none_or(str::is_empty);
+        let new_findings = array_items(&report[key]).iter().filter(is_about_whole_table);
         let new_findings = new_findings.filter(|it| !array_items(&draft[key]).contains(it));
         let findings: Value =
             array_items(&draft[key]).iter().chain(new_findings).cloned().collect();
@@ -152,6 +152,7 @@ fn ensemble_table(report: &Value) -> TableRows {
 }
 
 fn importance_table(report: &Value) -> TableRows {
+    // Each entry is `[column name, share]`.
     let pairs = array_items(&report["importances"]);
     let share = |pair: &Value| pair[1].as_f64().unwrap_or_default().max(0.0);
     let largest = pairs.iter().map(share).fold(f64::MIN_POSITIVE, f64::max);
@@ -258,5 +259,6 @@ async fn search_progress(client: &ClusterClient, run: &str) -> Option<(i64, Stri
     let [curve] = &run_curves.first()?.curves[..] else { return None };
     let last_point = curve.last?;
     let name = output::sanitize(&curve.metric.replace(':', " "));
+    // The curve's step is the trial count.
     Some((last_point.step, format!("{name} {}", output::format_metric(last_point.value))))
 }

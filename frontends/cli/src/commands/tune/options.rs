@@ -107,8 +107,8 @@ fn strategy_parser() -> impl TypedValueParser<Value = SearchStrategy> {
     names.try_map(|name| serde_json::from_value::<SearchStrategy>(name.into()))
 }
 
-/// Returns an option's value from the command line, or else from the files. In that case the files
-/// must agree.
+/// Returns an option's value from the command line, or else from the files. Without a command-line
+/// value, all files that set the option must agree.
 pub fn resolve_option<T: PartialEq + Debug>(
     key: &str,
     cli_args: &TuneArgs,

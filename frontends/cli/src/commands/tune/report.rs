@@ -55,7 +55,8 @@ pub(super) async fn print_search(
 
     let print_line = |text: String| output::print_line(&output::sanitize(&text));
     output::print_line("");
-    // After an unsuccessful search, the caller's error already gives the reason.
+    // After an unsuccessful search, the caller's error already gives the reason. `--show`, which
+    // passes `usize::MAX`, returns no such error.
     if status.phase == api::records::Phase::Succeeded || max_trials == usize::MAX {
         print_line(format!(
             "search `{id}` {}",
@@ -96,7 +97,7 @@ fn parameter_importance(spec: &TuningSpec, trials: &[Trial]) -> Vec<(String, f64
     let best_definition = trials
         .iter()
         .min_by(|a, b| spec.compare_trials(a, b))
-        .map_or(0, |best_definition| best_definition.definition);
+        .map_or(0, |best_trial| best_trial.definition);
     let matching_trials = trials.iter().filter(|trial| trial.definition == best_definition);
     let samples = Vec::from_iter(matching_trials.map(|trial| trial.to_sampler_trial(spec)));
     spec.definitions
@@ -129,8 +130,8 @@ fn trial_to_json(trial: &Trial) -> Value {
 }
 
 fn print_trials(spec: &TuningSpec, trials: &[Trial]) {
-    let names = spec.definitions.iter().flat_map(|it| it.space.ranges().keys());
-    let names = BTreeSet::from_iter(names);
+    let parameter_names = spec.definitions.iter().flat_map(|it| it.space.ranges().keys());
+    let parameter_names = BTreeSet::from_iter(parameter_names);
     let objective = spec.objective_name();
     let has_several_definitions = spec.definitions.len() > 1;
 
@@ -145,7 +146,7 @@ fn print_trials(spec: &TuningSpec, trials: &[Trial]) {
 
         let mut cells = vec![trial.name.clone(), trial.phase.to_string(), value];
         cells.extend(definition.map(|it| it.name.clone()));
-        cells.extend(names.iter().map(|name| value_of(name).unwrap_or_default()));
+        cells.extend(parameter_names.iter().map(|name| value_of(name).unwrap_or_default()));
         cells.extend([
             duration.map(output::format_duration).unwrap_or_default(),
             output::truncate(&trial.reason, 80),
@@ -155,7 +156,7 @@ fn print_trials(spec: &TuningSpec, trials: &[Trial]) {
 
     let mut header = vec!["trial", "state", &objective];
     header.extend(has_several_definitions.then_some("job"));
-    header.extend(names.iter().map(|name| name.as_str()));
+    header.extend(parameter_names.iter().map(|name| name.as_str()));
     header.extend(["time", "note"]);
     output::print_table(&header, trials.iter().map(format_row).collect(), "no trials");
 }

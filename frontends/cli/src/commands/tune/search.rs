@@ -51,6 +51,7 @@ impl SearchPlan {
             ));
         }
 
+        // Each source is `(options, job)`. The job is `None` for a command.
         let mut sources = Vec::from_iter(has_command.then(|| (args.clone(), None)));
         for path in &args.files {
             sources.push(file::read_search_file(global, path, &args.overrides).await?);
@@ -108,7 +109,8 @@ impl SearchPlan {
             workload_template(&spec.definitions[0]),
         ) {
             (Some(name), _) => name.parse()?,
-            // A search's record outlives it, so each new search needs a different name.
+            // A search's record stays after it ends, so add a random suffix to the job's name. A
+            // command's default name already has a suffix.
             (None, job) if sources[0].1.is_some() => {
                 let suffix = api::random::random_hex::<4>().or_internal("cannot choose a name")?;
                 format!("{:.40}-{suffix}", job.name().as_str()).parse()?
@@ -163,8 +165,8 @@ impl SearchPlan {
                 *command =
                     run::prepare_for_cluster(global, args, command_with_secrets, access, store)
                         .await?;
-                let is_in_folder = command.source.is_none() && !args.shared_folder;
-                command.folder_isolation = is_in_folder.then_some(FolderIsolation::Trial);
+                let runs_in_user_folder = command.source.is_none() && !args.shared_folder;
+                command.folder_isolation = runs_in_user_folder.then_some(FolderIsolation::Trial);
             }
         }
 
@@ -291,15 +293,16 @@ fn parse_space(parameters: &[String]) -> Result<SearchSpace> {
             .try_for_each(|(key, range)| add_range(space, &format!("{name}.{key}"), range))
     }
 
-    let as_toml = |text: &String| {
+    let parse_toml_range = |text: &String| {
         let (name, range) = text.split_once('=').filter(|(_, it)| it.starts_with(['[', '{']))?;
         let mut parsed = format!("range = {range}").parse::<toml::Table>().ok()?;
         Some((name.to_owned(), json!(parsed.remove("range")?)))
     };
 
-    let text_ranges = Vec::from_iter(parameters.iter().filter(|text| as_toml(text).is_none()));
+    let text_ranges =
+        Vec::from_iter(parameters.iter().filter(|text| parse_toml_range(text).is_none()));
     let mut space = SearchSpace::parse(&text_ranges).map_err(CliError::usage)?;
-    for (name, range) in parameters.iter().filter_map(as_toml) {
+    for (name, range) in parameters.iter().filter_map(parse_toml_range) {
         add_range(&mut space, &name, range).map_err(CliError::usage)?;
     }
     Ok(space)

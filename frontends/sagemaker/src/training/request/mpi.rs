@@ -24,8 +24,9 @@ const DEFAULT_VARIABLES: [(&str, &str); 6] = [
     ("OMPI_MCA_btl", "^openib"),
     ("OMPI_MCA_btl_vader_single_copy_mechanism", "none"),
     ("OMPI_MCA_pml", "ob1"),
-    // Processes write to a terminal, so their output is line-buffered. Unbuffered lines would be
-    // split by `mpirun`'s output tags.
+    // Turn unbuffered output off, because `mpirun` would insert its output tags in the middle of
+    // lines. Lines still appear promptly: the processes write to a terminal, which is
+    // line-buffered.
     ("PYTHONUNBUFFERED", ""),
 ];
 
@@ -40,8 +41,8 @@ pub(super) fn wrap_with_mpirun(
     argv: &mut Vec<String>,
     environment: &mut BTreeMap<String, String>,
 ) -> Result<()> {
-    // Only validate this count. The worker applies it, because the default is the worker's GPU
-    // count.
+    // This count is only validated here. The worker applies it, because only the worker knows the
+    // default, which is its GPU count.
     parse_process_count(request, "mpi_num_of_processes_per_host")?;
 
     let mut mpirun_args = vec!["mpirun".to_owned(), "--tag-output".to_owned()];

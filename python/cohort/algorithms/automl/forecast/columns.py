@@ -16,7 +16,7 @@ from ..draft import parse_column_names
 from .series import Observations
 
 TIME_TYPES = ("date", "timestamp")
-# When explaining duplicate timestamps, pairs are tried among at most this many columns.
+# To suggest which columns identify a series, try pairs among at most this many columns.
 MAX_PAIRED_COLUMNS = 8
 
 
@@ -42,6 +42,7 @@ def find_columns(table: FlowTable, settings: Mapping[str, Any]) -> ForecastColum
     time = settings["time_column"]
     series = list(dict.fromkeys(parse_column_names(table, settings["series_columns"])))
     if (column := table.column(target)).type not in NUMERIC_TYPES:
+        # `doubt` is the reader's explanation of why the column's type is uncertain.
         reason = column.doubt or f"it has the type {column.type}"
         raise InputError(
             f"the target {format_value(target)} does not consist of numbers ({reason}): a forecast needs them"
@@ -126,6 +127,7 @@ def suggest_series_columns(table: FlowTable, columns: ForecastColumns) -> str:
     # Exclude row IDs, which would trivially make the rows unique.
     names = [it for it in cardinalities if 1 < cardinalities[it] < min_distinct / 10]
     names.sort(key=lambda it: (candidates[it].type != "text", cardinalities[it]))
+    # Try single columns first, then pairs.
     for combination in (*zip(names), *itertools.combinations(names[:MAX_PAIRED_COLUMNS], 2)):
         if (
             count_distinct(*key_columns, *(candidates[it].sql for it in combination))

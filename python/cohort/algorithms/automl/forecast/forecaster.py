@@ -58,13 +58,15 @@ def compute_quantile_margins(
     for step in range(1, horizon + 1):
         low, high = steps.searchsorted([step / 1.3, step * 1.3])
         padding = max(0, MIN_POOLED_ERRORS - (high - low) + 1) // 2
+        # Widen the range on both sides. Padding that does not fit on one side moves to the other.
         low, high = (
             low - padding - max(0, high + padding - len(steps)),
             high + padding + max(0, padding - low),
         )
         pooled_errors = errors[max(0, low) : high]
 
-        # The model is refitted later and its bias may flip sign, so include both signs.
+        # The model is refitted later, and its bias may then flip sign. Add a copy of the errors with the opposite
+        # bias.
         pooled_errors = numpy.hstack(
             [
                 pooled_errors,
@@ -85,12 +87,14 @@ class Forecaster:
     kind: str
     frequency: Frequency
     lags: LagFeaturizer
+    # The quantile levels, such as 0.1 and 0.9.
     levels: list[float]
     # True if the training data has no negative values.
     is_positive: bool
     # The base forecast blends the naive forecasts with these weights. The ensemble predicts a correction in
     # `soft_log` space, which is clipped to `limits`, the range seen in training.
     weights: list[float] = field(default_factory=list)
+    # The value at which `soft_log` changes from linear to logarithmic.
     bend: float = 1.0
     limits: list[float] = field(default_factory=list)
     # Quantile offsets for each step and quantile level, in units of the spread.
@@ -123,6 +127,7 @@ class Forecaster:
 
     def quantiles(self, lagged: LagFeatures, scores: numpy.ndarray) -> Any:
         """Returns one column per quantile level, with NaN for series that are too short."""
+        # The first column of `future` is the number of steps ahead.
         margins = numpy.array(self.margins)[lagged.future[:, 0].astype(int) - 1]
         values = scores[:, None] + lagged.spread[:, None] * margins
         return self.clip_negative(values, lagged.has_negative[:, None])

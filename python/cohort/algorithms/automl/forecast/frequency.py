@@ -110,7 +110,7 @@ class Frequency:
         if not self.is_rounded:
             return times
         if self.unit == SECONDS:
-            # Weeks begin on Monday.
+            # Weeks begin on Monday, three days before the weekday of the Unix epoch.
             return times - (times + 3 * DAY * (self.count % WEEK == 0)) % self.count
         if self.unit == BUSINESS_DAYS:
             return to_epoch_seconds(numpy.busday_offset(to_datetime64(times), 0, "backward"))
@@ -208,6 +208,7 @@ def infer_frequency(series: Sequence[Any], requested_frequency: str, name: str) 
     # Also try rounded distances, in case the timestamps have jitter.
     rounded_distances = (round(median_distance / it) * it for it in (DAY, HOUR, 5 * MINUTE, MINUTE))
     candidates += [Frequency(SECONDS, it) for it in rounded_distances if it]
+    # Try steps of whole minutes first, longest first, and then the most common distance.
     candidates.sort(
         key=lambda it: (-it.count if it.count % MINUTE == 0 else 0, it.count != modal_distance)
     )

@@ -28,6 +28,7 @@ MAX_BATCH_CELLS = 2_000_000
 CALENDAR_FEATURES: dict[str, tuple[float, float, Callable[[Any], Any]]] = {
     "minute": (HOUR / 2, 6 * HOUR, lambda it: it % HOUR / 60),
     "hour": (DAY / 2, 3 * DAY, lambda it: it % DAY / HOUR),
+    # The Unix epoch was a Thursday, so adding 3 makes Monday 0.
     "weekday": (1.5 * DAY, 21 * DAY, lambda it: (it // DAY + 3) % 7),
     "day": (14 * DAY, 365 * DAY, lambda it: day_within(it, "M")),
     "month": (190 * DAY, 700 * DAY, lambda it: to_datetime64(it, "M").astype("int64") % 12),
@@ -83,6 +84,7 @@ class LagFeatures:
     # In the target's units. The spread is NaN if the series is too short.
     level: Any
     spread: Any
+    # The value one season earlier, or else the last value.
     naive: Any
     has_negative: Any
     # In units of the spread: several simple forecasts, and other features of the history.
@@ -213,7 +215,8 @@ class LagFeaturizer:
                 mean(scaled[:, :level_window] - scaled[:, season : season + level_window]), 0
             )[which]
 
-            # How the series moved from this point in earlier seasons, relative to their level and their last value.
+            # For each earlier season, measure how the series moved over the same steps: once from that season's
+            # level, and once from its value at the origin.
             past_levels = numpy.column_stack(
                 [mean(scaled[:, it : it + level_window]) for it in cycles + season]
             )

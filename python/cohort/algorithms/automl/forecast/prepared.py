@@ -1,5 +1,5 @@
-"""Runs a forecast's data preparation flow, generated or user-supplied, and builds the search's rows from its
-series.
+"""Runs a forecast's flow (a list of data preparation steps), which is generated or supplied by the user. Then
+builds the rows for the model search from the resulting series.
 """
 
 from __future__ import annotations
@@ -167,19 +167,20 @@ def read(
     """Returns the frequency, the series, and warnings about rows that were merged, moved or dropped."""
 
     def read_with_frequency(is_local: bool) -> tuple[Frequency, Any]:
-        points = columns.read(table, used, is_local)
-        if conflict := points.describe_conflict():
+        observations = columns.read(table, used, is_local)
+        if conflict := observations.describe_conflict():
             raise InputError(f"{conflict}: {columns.suggest_series_columns(table, used)}")
-        times = [numpy.unique(it) for it in points.split(points.times)]
-        return frequency.infer_frequency(times, given, used.time), points
+        times = [numpy.unique(it) for it in observations.split(observations.times)]
+        return frequency.infer_frequency(times, given, used.time), observations
 
-    step, points = read_with_frequency(True)
+    # Start with local clock times.
+    step, observations = read_with_frequency(True)
     # Sub-daily steps are regular in UTC, whereas days follow the local clock.
     if table.column(used.time).offset and step.length < DAY:
-        step, points = read_with_frequency(False)
+        step, observations = read_with_frequency(False)
 
-    series, messages = points.series(step)
-    if missing := table.rows - len(points.times):
+    series, messages = observations.series(step)
+    if missing := table.rows - len(observations.times):
         messages.append(
             f"the time or the target is missing in {format_count(missing, 'row')}: such rows are left out"
         )
@@ -233,6 +234,7 @@ def build_search_data(
     validation = build_split(splits.validation)
     test_split = build_split(splits.test, True)
 
+    # Fit the base forecast, a blend of the simple forecasts, on at most 10,000 rows.
     forecaster.bend = bend = 1.0 if target.metric == "mae" else 10.0
     errors = (train.lagged.guesses - train.normalized_truth[:, None])[
         :: 1 + len(train.truth) // 10_000
@@ -261,7 +263,10 @@ def build_search_data(
 
     series_column = matrices[0].shape[1] - 1
     history_width = series_column - train.lagged.future.shape[1]
-    origins = {target.name: [*range(history_width)], time: [*range(history_width, series_column)]}
+    features_by_column = {
+        target.name: [*range(history_width)],
+        time: [*range(history_width, series_column)],
+    }
 
     train_value_count = sum(
         int((~numpy.isnan(it.values[:end])).sum())
@@ -284,17 +289,20 @@ def build_search_data(
 
     return PreparedSeries(
         target,
+        # The flow's text, which the caller fills in.
         "",
         report,
         FeatureEncoder(
             [*[None] * series_column, [json.dumps(series[index].key) for index in longest]]
         ),
+        # A forecast has no classes.
         None,
         LabeledRows(numpy.vstack(matrices[:2]), labels.clip(*forecaster.limits)),
         LabeledRows(matrices[2], numpy.zeros(len(test_split.truth))),
+        # Split by time: training rows get time rank 0, and validation rows rank 1.
         "time",
         numpy.repeat([0, 1], [len(train.truth), len(validation.truth)]),
-        origins | ({", ".join(names): [series_column]} if len(series) > 1 else {}),
+        features_by_column | ({", ".join(names): [series_column]} if len(series) > 1 else {}),
         forecaster=forecaster,
         series=series,
         validation=validation,
@@ -306,6 +314,7 @@ def check_length(series: Sequence[Series], step: Frequency, horizon: int) -> int
     """Checks that the longest series is long enough for the horizon, and returns its length."""
     longest = max(series, key=lambda it: len(it.values))
     if (steps := len(longest.values)) < min_series_length(horizon):
+        # The inverse of `min_series_length`.
         max_horizon = min(steps // 3, (steps - 12) // 2)
         subject = (
             f"{describe_series(longest.key)}, the longest," if len(series) > 1 else "the series"

@@ -13,7 +13,7 @@ from .frequency import MAX_OFF_GRID_FRACTION, Frequency, format_time
 
 # The values of the columns that identify a series.
 SeriesKey = tuple[str | None, ...]
-# Limit on the empty steps across all series, in addition to 50 per observed value.
+# The grid may have this many steps across all series, plus 50 per observed value. This limits the size of the gaps.
 MAX_GAP_STEPS = 1_000_000
 
 
@@ -86,6 +86,7 @@ class Observations:
         all_series = []
         off_grid_count = 0
         first_off_grid = ""
+        # Rows with a repeated time get their own warning, so exclude them from this count.
         merged_count = -sum(map(len, self.repeats()))
         step_budget = MAX_GAP_STEPS + 50 * len(self.times)
         times_by_series = self.split(frequency.rounded(self.times))

@@ -58,6 +58,7 @@ class Served(table.Served):
     def points(self, rows: list[Any]) -> tuple[Observations, dict[SeriesKey, str]]:
         """Returns the valid observations, and the UTC offset of each series' latest time."""
         *_, time, target = self.forecaster.columns
+        # Each row is [series key columns..., time, target].
         valid_rows = [row for row in rows if None not in row[-2:] and math.isfinite(float(row[-1]))]
         if not valid_rows:
             raise InputError(
@@ -87,6 +88,7 @@ class Served(table.Served):
             )
         times = to_epoch_seconds(numpy.array([it[:19] for it in time_strings], "datetime64[s]"))
         zones = [utc_offset_suffix(it) for it in time_strings]
+        # Steps shorter than a day are regular in UTC. Longer steps follow the local clock.
         if self.forecaster.frequency.length < DAY:
             times -= [utc_offset_seconds(it) for it in zones]
 
@@ -197,10 +199,15 @@ class Served(table.Served):
         if response_type == CSV:
             return formats.write_csv([names, *prediction]), CSV
 
-        readers = [flow.PARSER_BY_TYPE.get(self.flow["outputs"][it], str) for it in columns[:-1]]
+        key_parsers = [
+            flow.PARSER_BY_TYPE.get(self.flow["outputs"][it], str) for it in columns[:-1]
+        ]
         rows = [dict(zip(names, it, strict=True)) for it in prediction]
         for row in rows:
-            row |= {it: row[it] and read(row[it]) for it, read in zip(names, readers, strict=False)}
+            row |= {
+                it: row[it] and parse(row[it])
+                for it, parse in zip(names, key_parsers, strict=False)
+            }
         if response_type == JSON_LINES:
             return "".join(formats.write_json(row) + "\n" for row in rows), JSON_LINES
         return formats.write_json({"predictions": rows}), JSON

@@ -22,15 +22,16 @@ MIN_COVERAGE_SAMPLES = 20
 
 
 class ForecastTraining(Training):
-    def __init__(self, job: Job, rows: Any, start_time: float) -> None:
-        super().__init__(job, rows, start_time)
-        self.prepared: PreparedSeries = rows
+    def __init__(self, job: Job, data: Any, start_time: float) -> None:
+        super().__init__(job, data, start_time)
+        self.prepared: PreparedSeries = data
         self.forecaster = self.prepared.forecaster
 
     def judged(self, truth: numpy.ndarray, scores: numpy.ndarray) -> dict[str, float]:
         metrics = Evaluation("", truth, scores).metrics()
         metrics["mse"] = metrics["rmse"] ** 2
         if truth.any():
+            # The weighted absolute percentage error.
             metrics["wape"] = metrics["mae"] / float(abs(truth).mean())
         # R² would mostly reflect the differences in scale between the series.
         return {name: it for name, it in metrics.items() if name != "r2" or name == self.metric}
@@ -50,6 +51,7 @@ class ForecastTraining(Training):
 
     def importances(self) -> list[tuple[str, float]]:
         """Returns permutation importances for the whole forecast, not just the ensemble's correction."""
+        # Load only one model per ensemble member.
         predict = self.model.predictor(self.job.model, 1)
         features = self.rows.train.features
         sample = numpy.random.default_rng(0).integers(len(features), size=(2, PERMUTATION_ROWS))
@@ -59,6 +61,7 @@ class ForecastTraining(Training):
             block[:, columns] = donor_rows[:, columns]
 
         rows = blocks.reshape(-1, original_rows.shape[1])
+        # The first feature is the base forecast, and the ensemble predicts its correction.
         forecasts = (rows[:, 0] + predict(rows)).reshape(len(blocks), -1)
         mean_changes = abs(forecasts[1:] - forecasts[0]).mean(axis=1)
         shares = (mean_changes / (mean_changes.sum() or 1)).round(4).tolist()
@@ -89,8 +92,10 @@ class ForecastTraining(Training):
             residuals = split.truth[:, None] - forecaster.quantiles(split.lagged, forecasts)
             if split.truth.any():
                 losses = numpy.maximum(residuals * levels, residuals * (numpy.array(levels) - 1))
+                # The weighted quantile loss.
                 metrics["wql"] = float(2 * losses.mean() / abs(split.truth).mean())
-            # Validation coverage is correct by construction, so only report it for the test.
+            # The quantiles were calibrated on the validation split, so their coverage is informative only on the
+            # test split.
             if name == "test" and len(levels) > 1:
                 metrics["coverage"] = float(
                     ((residuals[:, 0] >= 0) & (residuals[:, -1] <= 0)).mean()
@@ -124,7 +129,7 @@ class ForecastTraining(Training):
             values = series.values[
                 -lags.horizon - min(1000, max(2 * lags.horizon, 3 * lags.short)) :
             ]
-            # Steps without a true value have no row.
+            # Steps without a true value have no row, so interpolate their quantiles.
             steps = numpy.arange(lags.horizon) + 1
             curves = [
                 numpy.interp(steps, queries.steps[row_mask], it) for it in quantiles[row_mask].T

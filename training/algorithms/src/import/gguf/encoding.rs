@@ -11,7 +11,9 @@ const IQ4_LEVELS: [i8; 16] =
 /// The storage format of a tensor's values.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum TensorEncoding {
+    /// A format that the inference engine supports directly.
     Native(WeightFormat),
+    /// A format that must first be decoded to `f32`.
     Widened(BlockDecoder),
 }
 
@@ -19,6 +21,7 @@ pub(super) enum TensorEncoding {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockDecoder {
     pub(super) name: &'static str,
+    /// `(values per block, bytes per block)`.
     block_layout: (usize, usize),
     /// Decodes the value at an index within a block.
     decode_value: fn(&[u8], usize) -> f32,
@@ -89,21 +92,22 @@ impl TensorEncoding {
     }
 }
 
-fn read_f16(block: &[u8], index: usize) -> f32 {
-    f16::from_le_bytes([block[index], block[index + 1]]).to_f32()
+fn read_f16(block: &[u8], offset: usize) -> f32 {
+    f16::from_le_bytes([block[offset], block[offset + 1]]).to_f32()
 }
 
-/// Each run of 32 bytes holds 128 codes of two bits.
+/// Returns the two-bit code at `index`. Each run of 32 bytes holds 128 codes.
 fn read_two_bit_code(codes: &[u8], index: usize) -> u8 {
     (codes[index / 128 * 32 + index % 32] >> (index % 128 / 32 * 2)) & 3
 }
 
-/// Each run of 16 bytes holds 32 codes of four bits.
+/// Returns the value of the four-bit code at `index`. Each run of 16 bytes holds 32 codes.
 fn read_iq4_level(codes: &[u8], index: usize) -> f32 {
     IQ4_LEVELS[usize::from((codes[index / 32 * 16 + index % 16] >> (index % 32 / 16 * 4)) & 15)]
         .into()
 }
 
+/// Block layout: 16 bytes of 4-bit scales and offsets, 64 bytes of codes, then two `f16` factors.
 fn decode_q2_k(block: &[u8], index: usize) -> f32 {
     let scale = f32::from(block[index / 16] & 15);
     let offset = f32::from(block[index / 16] >> 4);
@@ -111,6 +115,8 @@ fn decode_q2_k(block: &[u8], index: usize) -> f32 {
         - read_f16(block, 82) * offset
 }
 
+/// Block layout: 32 bytes of high code bits, 64 bytes of low code bits, 12 bytes of 6-bit scales,
+/// then an `f16` factor.
 fn decode_q3_k(block: &[u8], index: usize) -> f32 {
     let scales = &block[96..108];
     let group = index / 16;
@@ -125,6 +131,8 @@ fn decode_iq4_nl(block: &[u8], index: usize) -> f32 {
     read_f16(block, 0) * read_iq4_level(&block[2..], index)
 }
 
+/// Block layout: an `f16` factor, 2 bytes of high scale bits, 4 bytes of low scale bits, then the
+/// codes.
 fn decode_iq4_xs(block: &[u8], index: usize) -> f32 {
     let group = index / 32;
     let low = (block[4 + group / 2] >> (group % 2 * 4)) & 15;

@@ -107,9 +107,9 @@ impl HeaderReader {
         let mut metadata = BTreeMap::new();
         for _ in 0..metadata_count {
             let key = self.read_string()?;
-            let kind = self.read_u32()?;
+            let type_code = self.read_u32()?;
             let value =
-                self.read_value(kind).map_err(|error| format!("metadata `{key}`: {error}"))?;
+                self.read_value(type_code).map_err(|error| format!("metadata `{key}`: {error}"))?;
             metadata.insert(key, value);
         }
 
@@ -165,13 +165,13 @@ impl HeaderReader {
         Ok(TensorLocation { shape, encoding, offset, bytes })
     }
 
-    fn read_value(&mut self, kind: u32) -> Result<Value, String> {
+    fn read_value(&mut self, type_code: u32) -> Result<Value, String> {
         self.value_count += 1;
         if self.value_count > MAX_METADATA_VALUES {
             return Err(format!("more than {MAX_METADATA_VALUES} values"));
         }
 
-        Ok(match kind {
+        Ok(match type_code {
             0 => u8::from_le_bytes(self.read_array()?).into(),
             1 => i8::from_le_bytes(self.read_array()?).into(),
             2 => u16::from_le_bytes(self.read_array()?).into(),
@@ -182,14 +182,14 @@ impl HeaderReader {
             7 => (self.read_array()? != [0]).into(),
             8 => self.read_string()?.into(),
             LIST_TYPE => {
-                let kind = self.read_u32()?;
+                let element_type = self.read_u32()?;
                 let count = self.read_u64()?;
-                if kind == LIST_TYPE {
+                if element_type == LIST_TYPE {
                     return Err("a list of lists, which is not supported".into());
                 }
                 let mut list = Vec::new();
                 for _ in 0..count {
-                    list.push(self.read_value(kind)?);
+                    list.push(self.read_value(element_type)?);
                 }
                 list.into()
             }

@@ -20,8 +20,10 @@ fn encode_string(value: &str) -> Vec<u8> {
 }
 
 impl GgufBuilder {
-    fn entry(mut self, key: &str, kind: u32, value: &[u8]) -> Self {
-        self.metadata.extend([encode_string(key).as_slice(), &kind.to_le_bytes(), value].concat());
+    /// Adds a metadata entry. Type codes: 4 `u32`, 5 `i32`, 6 `f32`, 7 bool, 8 string, 9 list.
+    fn entry(mut self, key: &str, type_code: u32, value: &[u8]) -> Self {
+        self.metadata
+            .extend([encode_string(key).as_slice(), &type_code.to_le_bytes(), value].concat());
         self.entries += 1;
         self
     }
@@ -34,8 +36,9 @@ impl GgufBuilder {
         self.entry(key, 8, &encode_string(value))
     }
 
-    fn list(self, key: &str, kind: u32, values: &[Vec<u8>]) -> Self {
-        let header = [&kind.to_le_bytes()[..], &(values.len() as u64).to_le_bytes()].concat();
+    fn list(self, key: &str, element_type: u32, values: &[Vec<u8>]) -> Self {
+        let header =
+            [&element_type.to_le_bytes()[..], &(values.len() as u64).to_le_bytes()].concat();
         self.entry(key, 9, &[header, values.concat()].concat())
     }
 
@@ -55,8 +58,11 @@ impl GgufBuilder {
     }
 
     fn build(self) -> Vec<u8> {
-        let counts = [3u32.to_le_bytes().as_slice(), &self.tensors.to_le_bytes()].concat();
-        let header = [b"GGUF".to_vec(), counts, self.entries.to_le_bytes().to_vec()].concat();
+        let version_and_tensor_count =
+            [3u32.to_le_bytes().as_slice(), &self.tensors.to_le_bytes()].concat();
+        let header =
+            [b"GGUF".to_vec(), version_and_tensor_count, self.entries.to_le_bytes().to_vec()]
+                .concat();
         let mut file = [header, self.metadata, self.table].concat();
         file.resize(file.len().next_multiple_of(32), 0);
         [file, self.data].concat()
@@ -153,7 +159,7 @@ fn qwen_keeps_row_order_and_reads_head_dim() {
 #[test]
 fn corrupt_file_errors_report_the_offset() {
     let valid_file = small_model().build();
-    // Only padding follows the last tensor.
+    // The last 16 bytes are padding, so truncating there does not corrupt the file.
     for length in (0..valid_file.len() - 16).step_by(5) {
         let error = open(&valid_file[..length])
             .err()

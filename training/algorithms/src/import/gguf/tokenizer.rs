@@ -107,10 +107,10 @@ pub(super) fn tokenizer_json(metadata: &BTreeMap<String, Value>) -> Result<Strin
         if vocabulary.insert(token.to_owned(), id.into()).is_some() {
             return Err(format!("token {id} `{token}` is there twice"));
         }
-        let kind = token_types.get(id).and_then(Value::as_u64);
-        if matches!(kind, Some(CONTROL | USER_DEFINED)) {
+        let token_type = token_types.get(id).and_then(Value::as_u64);
+        if matches!(token_type, Some(CONTROL | USER_DEFINED)) {
             added_tokens.push(json!({
-                "id": id, "content": token, "special": kind == Some(CONTROL),
+                "id": id, "content": token, "special": token_type == Some(CONTROL),
                 "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
             }));
         }

@@ -9,8 +9,8 @@ use super::json::{parse, to_json};
 pub struct ToolCallFormat {
     /// Marks a call anywhere in a response. If `None`, a call can appear only at the start.
     pub tag: Option<&'static str>,
-    /// The text before the first call. If it does not include the tag, it is also recognized on its
-    /// own at the start of a response.
+    /// The text before the first call. If this text does not include `tag`, a response that starts
+    /// with it counts as a call even without the tag.
     pub open: &'static str,
     /// The text between two calls. If `None`, constrained decoding allows only one call.
     pub separator: Option<&'static str>,
@@ -18,6 +18,7 @@ pub struct ToolCallFormat {
     pub(crate) supports_multiple_calls: bool,
     /// The text after the last call.
     pub close: &'static str,
+    /// The JSON key of a call's arguments.
     pub(super) arguments_key: &'static str,
 }
 
@@ -107,7 +108,8 @@ pub(super) fn inline_tools_as_text(
         }
 
         match messages.last_mut() {
-            // Many templates require user and assistant messages to alternate.
+            // Merge this into the preceding tool result, because many templates require user and
+            // assistant messages to alternate.
             Some(last) if follows_result && plain_message.role == "user" => {
                 append_line(&mut last.content, &plain_message.content);
             }

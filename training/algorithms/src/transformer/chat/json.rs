@@ -34,6 +34,7 @@ pub(super) fn to_json(value: &Value, indent: Option<Value>) -> Result<String, Er
             text.replace(&format!("\\u{:04x}", character.as_bytes()[0]), character)
         })
     };
+    // Split at escaped backslashes, so that a literal backslash before `u003c` is left alone.
     Ok(json.split("\\\\").map(unescape_html).collect::<Vec<_>>().join("\\\\"))
 }
 

@@ -42,21 +42,23 @@ impl ReasoningFormat {
         Self { open, close, is_always_on, ..Self::default() }
     }
 
-    /// Returns the state at the end of `prompt`. `history` is the same conversation without the
-    /// generation prompt, which is used to ignore tags inside messages.
+    /// Returns the state at the end of `prompt`. `history` is the same conversation rendered
+    /// without the generation prompt. Only the text beyond `history` is searched, so tags inside
+    /// messages are ignored.
     pub(super) fn after_prompt(self, prompt: &str, history: &str) -> Self {
         let common_prefix =
             prompt.chars().zip(history.chars()).take_while(|(left, right)| left == right);
         let generation_prompt =
             &prompt[common_prefix.map(|(character, _)| character.len_utf8()).sum::<usize>()..];
-        let open = generation_prompt.rfind(self.open);
-        let close = generation_prompt.rfind(self.close);
+        let last_open_offset = generation_prompt.rfind(self.open);
+        let last_close_offset = generation_prompt.rfind(self.close);
 
-        // Some templates always include the generation prompt.
+        // Some templates always include the generation prompt, so `history` equals `prompt`. In
+        // that case, check how the prompt ends.
         let ends_with_tag = |tag| generation_prompt.is_empty() && prompt.trim_end().ends_with(tag);
         Self {
-            is_open: open > close || ends_with_tag(self.open),
-            is_closed: close > open || ends_with_tag(self.close),
+            is_open: last_open_offset > last_close_offset || ends_with_tag(self.open),
+            is_closed: last_close_offset > last_open_offset || ends_with_tag(self.close),
             ..self
         }
     }

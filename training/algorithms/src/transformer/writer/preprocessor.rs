@@ -39,16 +39,17 @@ impl GenerateInput {
     /// # Errors
     /// Reports the first setting that is out of range.
     pub fn check(&self) -> Result<(), GenerateInputError> {
-        let (name, size) = match &self.prompt {
+        let (field, size) = match &self.prompt {
             Prompt::Text(text) => ("prompt", text.len()),
             Prompt::Chat(conversation) => ("messages", conversation.text_bytes()),
+            // For token IDs, only check that the prompt is not empty.
             Prompt::Tokens(tokens) => ("prompt", usize::from(!tokens.is_empty())),
         };
         if size == 0 {
-            return Err(GenerateInputError::EmptyPrompt { field: name });
+            return Err(GenerateInputError::EmptyPrompt { field });
         }
         if size > MAX_PROMPT_BYTES {
-            return Err(GenerateInputError::PromptTooLong { field: name, bytes: size });
+            return Err(GenerateInputError::PromptTooLong { field, bytes: size });
         }
 
         let max_tokens = if self.is_unlimited { MAX_COMPLETION_TOKENS } else { self.max_tokens };
@@ -155,9 +156,10 @@ impl RequestPreprocessor {
     /// Returns whether `name` delimits reasoning or tool calls. Some tokenizers treat these tags as
     /// special tokens.
     pub(super) fn is_tag(&self, name: &str) -> bool {
-        self.tool_call_format().is_some_and(|form| {
-            [self.reasoning_tags.open, self.reasoning_tags.close, form.close.trim()].contains(&name)
-                || form.tag == Some(name)
+        self.tool_call_format().is_some_and(|call_format| {
+            [self.reasoning_tags.open, self.reasoning_tags.close, call_format.close.trim()]
+                .contains(&name)
+                || call_format.tag == Some(name)
         })
     }
 
@@ -192,9 +194,11 @@ impl RequestPreprocessor {
             let invalid_request = |message| (index, RequestError::Invalid(message));
             let mut sequence =
                 self.prepare_sequence(input, sequences.last()).map_err(|error| (index, error))?;
-            if let Some(top) = sequence.input.logprobs {
+            if let Some(top_logprobs) = sequence.input.logprobs {
                 sequence.limit_to_capacity(
-                    sequence.prompt.len() + (entries_per_request / u64::from(1 + top)) as usize - 1,
+                    sequence.prompt.len()
+                        + (entries_per_request / u64::from(1 + top_logprobs)) as usize
+                        - 1,
                 );
             }
 
@@ -228,6 +232,7 @@ impl RequestPreprocessor {
             None => self.encode_prompt(&input)?,
         };
 
+        // The last generated token is never fed back to the model, hence the `+ 1`.
         let remaining_tokens = (self.context_length() - tokens.len() + 1) as u32;
         if input.is_unlimited || (!self.has_sliding_window() && input.max_tokens > remaining_tokens)
         {
@@ -314,7 +319,7 @@ impl RequestPreprocessor {
         let rendered;
         let mut omitted_fields = Vec::new();
         // For conversations, the chat template inserts the start token.
-        let (name, text, start) = match &input.prompt {
+        let (field, text, start_token) = match &input.prompt {
             Prompt::Text(text) => ("prompt", text.as_str(), self.parameters.prompt_start_token()),
             Prompt::Tokens(_) => ("prompt", "", None),
             Prompt::Chat(conversation) => {
@@ -331,12 +336,12 @@ impl RequestPreprocessor {
             }
         };
         if tokens.is_empty() {
-            return Err(format!("`{name}` has no tokens: give it some text").into());
+            return Err(format!("`{field}` has no tokens: give it some text").into());
         }
 
-        tokens.splice(0..0, start);
+        tokens.splice(0..0, start_token);
         if let Some(max_length) = input.truncate.map(|max_length| max_length as usize) {
-            let first_dropped = usize::from(start.is_some() && max_length > 1);
+            let first_dropped = usize::from(start_token.is_some() && max_length > 1);
             tokens.drain(first_dropped..first_dropped + tokens.len().saturating_sub(max_length));
         }
 
@@ -344,20 +349,21 @@ impl RequestPreprocessor {
         let context_length = self.context_length();
         if token_count > context_length {
             return Err(RequestError::ContextLengthExceeded(format!(
-                "`{name}` has {token_count} tokens, but this model's maximum context length is {context_length} \
+                "`{field}` has {token_count} tokens, but this model's maximum context length is {context_length} \
                  tokens: shorten it"
             )));
         }
         match self.tokenizer.find_unknown_character(text) {
             Some(character) => Err(format!(
-                "`{name}` has the character {character:?}, for which the model's tokenizer has no token"
+                "`{field}` has the character {character:?}, for which the model's tokenizer has no token"
             ).into()),
             None => Ok((tokens, omitted_fields)),
         }
     }
 
-    /// Returns whether generation may continue once the context is full. Only models trained from
-    /// scratch in Cohort have seen windows that start at arbitrary positions.
+    /// Returns whether generation may continue once the context is full, by dropping the oldest
+    /// tokens. This works only for models trained from scratch in Cohort, whose training windows
+    /// start at arbitrary positions.
     fn has_sliding_window(&self) -> bool {
         let TransformerConfig { is_imported, start_token, chat_template, .. } = &self.parameters;
         !is_imported && start_token.is_none() && chat_template.is_none()

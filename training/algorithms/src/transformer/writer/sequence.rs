@@ -27,7 +27,8 @@ pub(super) enum NextAction {
     End,
 }
 
-/// A token boundary at which all decoded text has reached the splitter.
+/// A position to which the sequence can rewind: a token boundary at which all decoded text has
+/// reached the splitter.
 #[derive(Clone, Copy)]
 struct RewindPoint {
     tokens: usize,
@@ -40,11 +41,11 @@ pub struct SequenceState {
     pub(super) prompt: Vec<u32>,
     adapter: Option<usize>,
     sampler: Sampler,
-    /// Created lazily at the first token, because each matcher copies the grammar and many
-    /// sequences can be queued.
+    /// Enforces the grammar. Created lazily at the first token, because each matcher copies the
+    /// grammar and many sequences can be queued.
     matcher: Option<Matcher>,
     end_tokens: Vec<u32>,
-    stream: StreamingDecoder<Arc<TextTokenizer>>,
+    decoder: StreamingDecoder<Arc<TextTokenizer>>,
     stop_matcher: StopMatcher,
     splitter: Option<OutputSplitter>,
     generated_tokens: Vec<u32>,
@@ -63,15 +64,15 @@ impl SequenceState {
         adapter: Option<usize>,
     ) -> Self {
         let model = &preprocessor.parameters;
-        let shaping = input.sampling_options.with_defaults(model.sampling_options);
+        let options = input.sampling_options.with_defaults(model.sampling_options);
         let sampling = SamplingParams {
             temperature: input.temperature.or(model.temperature).unwrap_or(1.0),
             top_k: input.top_k.or(model.top_k).map_or(usize::MAX, |count| count.max(1) as usize),
-            top_p: shaping.top_p.unwrap_or(1.0),
-            min_p: shaping.min_p.unwrap_or(0.0),
-            repetition_penalty: shaping.repetition_penalty.unwrap_or(1.0),
-            presence_penalty: shaping.presence_penalty.unwrap_or(0.0),
-            frequency_penalty: shaping.frequency_penalty.unwrap_or(0.0),
+            top_p: options.top_p.unwrap_or(1.0),
+            min_p: options.min_p.unwrap_or(0.0),
+            repetition_penalty: options.repetition_penalty.unwrap_or(1.0),
+            presence_penalty: options.presence_penalty.unwrap_or(0.0),
+            frequency_penalty: options.frequency_penalty.unwrap_or(0.0),
             logit_bias: input.logit_bias.clone(),
         };
 
@@ -91,7 +92,7 @@ impl SequenceState {
 
         Self {
             sampler: Sampler::new(sampling, &prompt),
-            stream: StreamingDecoder::new(
+            decoder: StreamingDecoder::new(
                 Arc::clone(&preprocessor.tokenizer),
                 preprocessor.decoding_context(&prompt),
             ),
@@ -111,11 +112,11 @@ impl SequenceState {
     }
 
     pub(super) fn scheduler_input(&self) -> SequenceRequest {
-        let is_scored = self.input.echo && self.input.logprobs.is_some();
+        let needs_prompt_logits = self.input.echo && self.input.logprobs.is_some();
         SequenceRequest {
             tokens: [&self.prompt[..], &self.generated_tokens].concat(),
             adapter: self.adapter,
-            needs_prompt_logits: is_scored,
+            needs_prompt_logits,
         }
     }
 
@@ -233,12 +234,13 @@ impl SequenceState {
         })
     }
 
-    /// Returns the text that `token` adds. Special tokens add none, unless they are tags.
+    /// Returns the text that `token` adds. Special tokens add none, unless they are the tags around
+    /// reasoning or tool calls.
     fn decode_token(&mut self, preprocessor: &RequestPreprocessor, token: u32) -> String {
         let has_tags = matches!(self.input.prompt, Prompt::Chat(_)) || self.input.grammar.is_some();
         match preprocessor.special_token_name(token) {
-            None => self.stream.push(token),
-            Some(name) if has_tags && preprocessor.is_tag(&name) => self.stream.finish() + &name,
+            None => self.decoder.push(token),
+            Some(name) if has_tags && preprocessor.is_tag(&name) => self.decoder.finish() + &name,
             Some(name) => {
                 self.stop_matcher.push_special_token(&name);
                 String::new()
@@ -246,8 +248,9 @@ impl SequenceState {
         }
     }
 
-    /// If a tool call is invalid, rewinds to its last token that the grammar allows, and enforces
-    /// the grammar from there. Returns whether it rewound.
+    /// If a tool call is invalid, rewinds to the longest prefix of the call that the repair grammar
+    /// accepts. The rest is then generated under that grammar. Returns whether the sequence was
+    /// rewound.
     fn rewind_invalid_call(&mut self, preprocessor: &RequestPreprocessor) -> bool {
         let grammar = self
             .input
@@ -280,7 +283,7 @@ impl SequenceState {
         self.output.end_token = None;
 
         self.stop_matcher.finish();
-        self.stream = StreamingDecoder::new(
+        self.decoder = StreamingDecoder::new(
             Arc::clone(&preprocessor.tokenizer),
             preprocessor.decoding_context(&self.scheduler_input().tokens),
         );
@@ -329,22 +332,22 @@ impl SequenceState {
     fn emit_text(
         &mut self,
         text: String,
-        flow: StreamStatus,
+        status: StreamStatus,
         emit: &mut dyn FnMut(CompletionDelta),
     ) {
-        let mut part = match &mut self.splitter {
-            Some(splitter) => splitter.push(&text, flow),
+        let mut delta = match &mut self.splitter {
+            Some(splitter) => splitter.push(&text, status),
             None => CompletionDelta { text, ..CompletionDelta::default() },
         };
 
         let may_rewind = self.splitter.as_ref().is_some_and(OutputSplitter::may_rewind);
         if !may_rewind {
-            part.logprobs = self.output.logprobs[self.emitted_logprobs..].to_vec();
+            delta.logprobs = self.output.logprobs[self.emitted_logprobs..].to_vec();
             self.emitted_logprobs = self.output.logprobs.len();
         }
-        if may_rewind || part != CompletionDelta::default() {
-            self.output.append(&part);
-            emit(part);
+        if may_rewind || delta != CompletionDelta::default() {
+            self.output.append(&delta);
+            emit(delta);
         }
     }
 
@@ -357,7 +360,7 @@ impl SequenceState {
         emit: &mut dyn FnMut(CompletionDelta),
     ) -> NextAction {
         if self.output.stop.is_none() {
-            let rest = self.stream.finish();
+            let rest = self.decoder.finish();
             self.append_text(&rest, emit);
         }
 

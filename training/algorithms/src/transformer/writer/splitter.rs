@@ -145,8 +145,8 @@ pub(super) struct OutputSplitter {
     pending_chunk: CompletionDelta,
     has_text: bool,
     has_reasoning: bool,
-    /// Whether to drop whitespace before the first text, because it follows a call or separated
-    /// reasoning.
+    /// Whether to drop whitespace before the first text. Set after a tool call, and after reasoning
+    /// that is returned separately.
     trim_leading_space: bool,
     has_call: bool,
     has_truncated_call: bool,
@@ -222,8 +222,8 @@ impl OutputSplitter {
         }
     }
 
-    /// Adjusts the model's finish `reason` for tool calls. A stop sequence can also truncate a
-    /// call.
+    /// Adjusts the model's finish `reason` for tool calls. A call that was cut off reports
+    /// `length`, even if a stop sequence caused that.
     pub(super) fn reason<'a>(&self, reason: &'a str) -> &'a str {
         match reason {
             "stop" if self.has_truncated_call || (self.is_call_required() && !self.has_call) => {
@@ -234,8 +234,13 @@ impl OutputSplitter {
         }
     }
 
+    /// Returns whether the response must be a tool call. The request's grammar then enforces valid
+    /// calls, so there is no repair grammar.
     fn is_call_required(&self) -> bool {
-        self.rules.tool_calling.as_ref().is_some_and(|calling| calling.repair_grammar.is_none())
+        self.rules
+            .tool_calling
+            .as_ref()
+            .is_some_and(|tool_config| tool_config.repair_grammar.is_none())
     }
 
     /// Consumes as much as possible in the current state. Returns the next state, or `None` if
@@ -257,9 +262,10 @@ impl OutputSplitter {
                 self.emit_text(self.buffer.len());
                 None
             }
-            (ParserState::ContentStart, Some(ToolCallConfig { format: form, .. })) => {
-                let allows_untagged_call = form.tag == form.optional_tag();
-                match match_prefix(&self.buffer, &[form.opening_bracket(), "{"]) {
+            (ParserState::ContentStart, Some(ToolCallConfig { format: call_format, .. })) => {
+                // True if the format has no tag, or its tag is optional.
+                let allows_untagged_call = call_format.tag == call_format.optional_tag();
+                match match_prefix(&self.buffer, &[call_format.opening_bracket(), "{"]) {
                     PrefixMatch::Full(length) if allows_untagged_call => {
                         Some(call_state(length, false))
                     }
@@ -267,10 +273,10 @@ impl OutputSplitter {
                     _ => Some(ParserState::Text),
                 }
             }
-            (ParserState::Text, Some(ToolCallConfig { format: form, .. })) => {
+            (ParserState::Text, Some(ToolCallConfig { format: call_format, .. })) => {
                 let no_match = (self.buffer.len(), PrefixMatch::Mismatch);
-                let (offset, prefix_match) = form.tag.map_or(no_match, |tag| {
-                    find_pattern(&self.buffer, &[tag, form.opening_bracket(), "{"])
+                let (offset, prefix_match) = call_format.tag.map_or(no_match, |tag| {
+                    find_pattern(&self.buffer, &[tag, call_format.opening_bracket(), "{"])
                 });
                 // Whitespace before a call is part of the call's syntax.
                 let text_length = self.buffer[..offset].trim_end().len();
@@ -284,17 +290,19 @@ impl OutputSplitter {
                 self.emit_text(if should_flush { self.buffer.len() } else { text_length });
                 None
             }
-            (ParserState::Call { start, is_tagged, sent_bytes }, Some(calling)) => {
-                self.read_call(calling, start, is_tagged, sent_bytes, status)
+            (ParserState::Call { start, is_tagged, sent_bytes }, Some(tool_config)) => {
+                self.read_call(tool_config, start, is_tagged, sent_bytes, status)
             }
-            (ParserState::AfterCall, Some(ToolCallConfig { format: form, .. })) => {
+            (ParserState::AfterCall, Some(ToolCallConfig { format: call_format, .. })) => {
                 let next_call =
                     [",", ";", ""].map(|separator| match_prefix(&self.buffer, &[separator, "{"]));
                 let next_call = next_call.into_iter().fold(PrefixMatch::Mismatch, PrefixMatch::max);
-                match (next_call, match_prefix(&self.buffer, &[form.close.trim()])) {
-                    (PrefixMatch::Full(length), _) => Some(call_state(length, form.tag.is_some())),
+                match (next_call, match_prefix(&self.buffer, &[call_format.close.trim()])) {
+                    (PrefixMatch::Full(length), _) => {
+                        Some(call_state(length, call_format.tag.is_some()))
+                    }
                     (PrefixMatch::Partial, _) if !is_last => None,
-                    _ if form.close.is_empty() => Some(ParserState::Text),
+                    _ if call_format.close.is_empty() => Some(ParserState::Text),
                     (_, PrefixMatch::Full(length)) => {
                         self.consume(length);
                         Some(ParserState::Text)
@@ -331,14 +339,14 @@ impl OutputSplitter {
 
     fn read_call(
         &mut self,
-        calling: &ToolCallConfig,
+        tool_config: &ToolCallConfig,
         start: usize,
         is_tagged: bool,
         sent_bytes: Option<usize>,
         status: StreamStatus,
     ) -> Option<ParserState> {
         let json = &self.buffer[start..];
-        let may_repair = calling.repair_grammar.is_some()
+        let may_repair = tool_config.repair_grammar.is_some()
             && self.last_repair_offset != Some(self.consumed_bytes + start);
 
         let mut values = Deserializer::from_str(json).into_iter::<Value>();
@@ -346,7 +354,7 @@ impl OutputSplitter {
             Some(Ok(_)) => {
                 let length = values.byte_offset();
                 let ObjectKind::Call(mut call, is_valid) =
-                    calling.classify_object(&json[..length], is_tagged)
+                    tool_config.classify_object(&json[..length], is_tagged)
                 else {
                     self.emit_text(start + length);
                     return Some(ParserState::Text);
@@ -368,22 +376,25 @@ impl OutputSplitter {
                 self.consume(start + length);
                 self.has_call = true;
                 self.trim_leading_space = true;
-                return Some(match (calling.is_parallel, calling.format.supports_multiple_calls) {
-                    (false, _) => ParserState::Done,
-                    (true, true) => ParserState::AfterCall,
-                    // The chat template would reject a second call when the client sends it back.
-                    (true, false) => ParserState::Text,
-                });
+                return Some(
+                    match (tool_config.is_parallel, tool_config.format.supports_multiple_calls) {
+                        (false, _) => ParserState::Done,
+                        (true, true) => ParserState::AfterCall,
+                        // The chat template would reject a second call when the client sends it back.
+                        (true, false) => ParserState::Text,
+                    },
+                );
             }
             Some(Err(error)) => error.is_eof(),
             None => true,
         };
 
-        if is_incomplete && status == StreamStatus::Ongoing && calling.repair_grammar.is_some() {
+        if is_incomplete && status == StreamStatus::Ongoing && tool_config.repair_grammar.is_some()
+        {
             return None;
         }
 
-        let Some((name, arguments_start)) = calling.parse_call_header(json) else {
+        let Some((name, arguments_start)) = tool_config.parse_call_header(json) else {
             if is_incomplete && status == StreamStatus::Ongoing {
                 return None;
             }
@@ -423,7 +434,7 @@ impl OutputSplitter {
         }
     }
 
-    /// Emits `length` buffered bytes as text. If a call is required, such leftovers are discarded.
+    /// Emits `length` buffered bytes as text, or discards them if the response must be a tool call.
     fn emit_text(&mut self, length: usize) {
         let text = self.consume(length);
         let text =
@@ -440,8 +451,7 @@ impl OutputSplitter {
     }
 }
 
-/// Returns the state for a call whose opening brace is the last of the first `length` buffered
-/// bytes.
+/// Returns the state for a call whose opening brace is at offset `length - 1` in the buffer.
 fn call_state(length: usize, is_tagged: bool) -> ParserState {
     ParserState::Call { start: length - 1, is_tagged, sent_bytes: None }
 }

@@ -13,8 +13,9 @@ impl StopMatcher {
         Self { stops, buffer: String::new(), is_hidden: Vec::new() }
     }
 
-    /// Buffers a special token's name as hidden text, if a stop sequence contains the name or is a
-    /// prefix of it. The next `push` matches against it.
+    /// Lets stop sequences match a special token, without the token appearing in the output. The
+    /// token's name is buffered for the next `push` only if a stop sequence contains the name or is
+    /// a prefix of it.
     pub(super) fn push_special_token(&mut self, name: &str) {
         if self.stops.iter().any(|stop| stop.contains(name) || name.starts_with(stop.as_str())) {
             self.buffer.push_str(name);
@@ -73,7 +74,7 @@ mod tests {
 
     #[test]
     fn stop_position_does_not_depend_on_chunk_boundaries() {
-        for (text, stops, expected, reason) in [
+        for (text, stops, expected, expected_stop) in [
             ("xaaab.", &["aab"][..], "xa", Some("aab")),
             ("xabc", &["abc", "b"], "xa", Some("b")),
             ("xabc", &["bc", "abc"], "x", Some("abc")),
@@ -95,7 +96,7 @@ mod tests {
                 }
                 assert_eq!(
                     (&*(visible_text + &matcher.finish()), matched_stop.as_deref()),
-                    (expected, reason)
+                    (expected, expected_stop)
                 );
             }
         }

@@ -113,6 +113,7 @@ impl MeshCase {
                 mesh.tensor_rank(rank),
             ]
         };
+        // This rank's data-parallel (0), pipeline (1) and tensor-parallel (2) groups.
         let groups = [0, 1, 2].map(|axis| -> Vec<u32> {
             let is_member = |other: &u32| {
                 (0..3).all(|i| i == axis || coordinates_of(*other)[i] == coordinates_of(rank)[i])
@@ -121,9 +122,9 @@ impl MeshCase {
         });
         let [data_rank, stage, _] = coordinates_of(rank);
         let stages = mesh.stages as usize;
-        let message = |label, chunk: usize| {
+        let message = |message_id, chunk: usize| {
             let other = groups[1][chunk % stages];
-            (ExchangeKind::Message(label), vec![rank.min(other), rank.max(other)])
+            (ExchangeKind::Message(message_id), vec![rank.min(other), rank.max(other)])
         };
 
         let exchange_flags = self.gradient_exchange_flags(data_rank);
@@ -152,10 +153,13 @@ impl MeshCase {
         for task in tasks {
             let action = match task {
                 PipelineTask::Compute(action) => action,
-                PipelineTask::Send(label) | PipelineTask::Receive(label, _) => {
-                    let other =
-                        if let PipelineTask::Receive(_, from) = task { from } else { label.chunk };
-                    sequence.push(message(label, other));
+                PipelineTask::Send(message_id) | PipelineTask::Receive(message_id, _) => {
+                    let other = if let PipelineTask::Receive(_, from) = task {
+                        from
+                    } else {
+                        message_id.chunk
+                    };
+                    sequence.push(message(message_id, other));
                     continue;
                 }
             };
@@ -173,7 +177,8 @@ impl MeshCase {
             }
 
             for block in blocks {
-                // In training, the head is a part of the backward pass.
+                // In training, the last block's forward computation is deferred to the backward
+                // pass.
                 let is_deferred = is_training
                     && block + 1 == table.blocks.len()
                     && action.pass == PassKind::Forward;
@@ -277,10 +282,10 @@ fn check_messages(seeds: std::ops::Range<u64>) {
                             action.pass == PassKind::Forward,
                         ));
                     }
-                    PipelineTask::Send(label) => {
+                    PipelineTask::Send(message_id) => {
                         assert!(
-                            unsent.remove(&label)
-                                || matches!(label.kind, StageMessageKind::Weights(_))
+                            unsent.remove(&message_id)
+                                || matches!(message_id.kind, StageMessageKind::Weights(_))
                         );
                     }
                     PipelineTask::Receive(StageMessageId { kind, chunk, microbatch }, _) => {

@@ -1,4 +1,6 @@
-//! Tests the migration of endpoint records written by release 2e51e9c, in each state.
+//! Tests the migration of endpoint records written at commit 2e51e9c, in each state. In that
+//! format, `former` is the previous configuration or model, and `wanted` lists the desired
+//! variants.
 
 use super::*;
 use crate::migrate::migrate;
@@ -18,8 +20,8 @@ fn legacy_workload(
         "gang": [{ "rank": 0, "worker": "w1", "model": model }],
     });
     let record = json!({ "id": id, "name": name, "owner": "ann", "spec": spec, "status": status });
-    let name = put_record(KIND_NAME, &format!("endpoint/{name}"), &json!({ "newest": id }));
-    vec![put_record("endpoint", id, &record).expect("JSON"), name.expect("JSON")]
+    let name_record = put_record(KIND_NAME, &format!("endpoint/{name}"), &json!({ "newest": id }));
+    vec![put_record("endpoint", id, &record).expect("JSON"), name_record.expect("JSON")]
 }
 
 fn legacy_variant(name: &str, workload: &str, model: &str) -> Value {
@@ -115,6 +117,7 @@ fn sagemaker_endpoint_keeps_its_name_tags_and_scaling() {
         ..ScalingConfig::default()
     };
     assert_eq!(endpoint.spec.scaling["a"], expected);
+    // No variant uses the workload `web--2`, so it gets an endpoint of its own.
     assert_eq!([parent_id(&records, "web"), parent_id(&records, "web--2")], ["web", "web--2"]);
 }
 

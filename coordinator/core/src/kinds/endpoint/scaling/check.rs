@@ -8,14 +8,14 @@ use api::units::{ByteSize, TimeSpan};
 use super::super::record::{EndpointSpec, Variant, VariantSpec};
 use super::{ReplicaCount, ScalingConfig, TargetPolicy, TrackedMetric};
 
-/// Maximum number of targets, of step policies and of scheduled actions per variant, and of steps
-/// per policy.
+/// The limit for each of these lists: a variant's target policies, its step policies, its scheduled
+/// actions, and the steps of one policy.
 const MAX_RULES: usize = 50;
 const MAX_NAME_CHARS: usize = 256;
 const MAX_CONCURRENCY: u32 = 10_000;
 /// No replica can start with less.
 const MIN_MEMORY: ByteSize = ByteSize(32 << 20);
-/// Gateways report their requests every second.
+/// Gateways report their requests once a second, so a shorter idle time cannot be measured.
 const MIN_IDLE_TIMEOUT: TimeSpan = TimeSpan::seconds(1);
 
 /// Validates the scaling rules, and fills in their timestamps.
@@ -27,24 +27,25 @@ pub(in super::super) fn admit(spec: &mut EndpointSpec, now_ms: u64) -> Result<()
             scaling.set_limits(min, max);
             scaling.ensure_default_policy(&variant.serving);
         }
-        // A change needs a replica to check the model.
+        // Even a variant that can scale to zero starts with a replica, to check that the model
+        // works.
         if variant.serving.serverless.is_some() || spec.scaling.contains_key(&variant.name) {
             variant.replicas = variant.replicas.max(1);
         }
     }
 
     for (name, scaling) in &mut spec.scaling {
-        admit_rules(scaling, now_ms).map_err(|error| format!("variant {name}: {error}"))?;
+        validate_and_timestamp_rules(scaling, now_ms)
+            .map_err(|error| format!("variant {name}: {error}"))?;
     }
     Ok(())
 }
 
-fn admit_rules(scaling: &mut ScalingConfig, now_ms: u64) -> Result<(), String> {
-    let ScalingConfig { policies, steps, schedule, created_ms, limits_set_ms: limited_ms, .. } =
-        scaling;
-    let sizes = steps.iter().map(|policy| policy.steps.len());
+fn validate_and_timestamp_rules(scaling: &mut ScalingConfig, now_ms: u64) -> Result<(), String> {
+    let ScalingConfig { policies, steps, schedule, created_ms, limits_set_ms, .. } = scaling;
+    let step_counts = steps.iter().map(|policy| policy.steps.len());
     let largest_count =
-        sizes.chain([policies.len(), steps.len(), schedule.len()]).max().unwrap_or(0);
+        step_counts.chain([policies.len(), steps.len(), schedule.len()]).max().unwrap_or(0);
     if largest_count > MAX_RULES {
         return Err(format!(
             "found {largest_count} policies, steps or actions, expected at most {MAX_RULES}"
@@ -74,7 +75,7 @@ fn admit_rules(scaling: &mut ScalingConfig, now_ms: u64) -> Result<(), String> {
     }
 
     created_ms.get_or_insert(now_ms);
-    limited_ms.get_or_insert(now_ms);
+    limits_set_ms.get_or_insert(now_ms);
     Ok(())
 }
 
@@ -141,6 +142,7 @@ pub(in super::super) fn validate_variant(
     }
 
     match (max_replicas, variant.listen.port()) {
+        // Port 0 means any free port.
         (0 | 1, _) | (_, 0) => Ok(()),
         (max_replicas, port) => Err(format!(
             "{max_replicas} replicas cannot all use port {port}, because several may run on one host: do not set a port"
@@ -173,8 +175,8 @@ fn check_serverless(serverless: &ServerlessConfig, provisioned: u32) -> Result<(
     }
 }
 
-/// Initializes the scaling state and replica count of a variant in a change. `previous` is the
-/// existing variant with the same name.
+/// Initializes the scaling state and replica count of a variant that is being deployed. `previous`
+/// is the existing variant with the same name.
 pub(in super::super) fn prepare_variant(
     variant: &mut Variant,
     previous: Option<&Variant>,
@@ -206,13 +208,14 @@ pub(in super::super) fn apply_deploy_options(
     was_serverless: bool,
     replicas: Option<ReplicaCount>,
     targets: Vec<TargetPolicy>,
-    sets_idle: bool,
+    sets_idle_timeout: bool,
 ) -> Result<(), String> {
     let primary = &mut spec.deployment.variants[0];
     primary.replicas = primary.replicas.max(1);
     let is_serverless = primary.serving.serverless.is_some();
 
-    // Scaling rules mean something different for a serverless variant.
+    // The rules of a serverless variant control only its provisioned replicas, so rules cannot
+    // carry over from one mode to the other.
     if is_serverless != was_serverless {
         spec.scaling.remove(&primary.name);
     }
@@ -231,7 +234,7 @@ pub(in super::super) fn apply_deploy_options(
     }
 
     let mut scaling = spec.scaling.get_mut(&primary.name).filter(|_| !is_serverless);
-    if sets_idle && !is_serverless && scaling.is_none() {
+    if sets_idle_timeout && !is_serverless && scaling.is_none() {
         return Err("--idle needs --serverless, or a range such as --replicas 0..4".into());
     }
 

@@ -1,7 +1,8 @@
 //! Chooses the number of replicas of a variant.
 //!
 //! Invariants:
-//! - a request that waits for a variant without replicas gets one, unless its maximum is 0;
+//! - if a request is waiting and the variant has no replicas, a replica starts, unless the maximum
+//!   is 0;
 //! - no policy removes the last replica, which stops only after the idle timeout. A new leader
 //!   restarts that timeout.
 
@@ -43,7 +44,7 @@ struct VariantScaler<'a> {
     cause: String,
     /// Whether scaling to zero is blocked even without requests, for example by an alarm or a
     /// custom metric.
-    keeps_awake: bool,
+    blocks_scale_to_zero: bool,
 }
 
 /// Sets the replica count of a serving variant, and marks it for resubmission if the count changes.
@@ -57,11 +58,19 @@ pub(in super::super) fn scale(
     let scaling = spec.scaling.get(&variant.spec.name);
     let current_replicas = variant.spec.replicas;
     let state = ScalingState { problem: None, ..variant.scaling_state.clone() };
-    let demands = view.demand(&variant.workload);
+    let demand_tracker = view.demand(&variant.workload);
     let cause = String::new();
-    let keeps_awake = false;
-    let mut scaler =
-        VariantScaler { variant, workload, view, demands, plan, state, cause, keeps_awake };
+    let blocks_scale_to_zero = false;
+    let mut scaler = VariantScaler {
+        variant,
+        workload,
+        view,
+        demands: demand_tracker,
+        plan,
+        state,
+        cause,
+        blocks_scale_to_zero,
+    };
 
     let target_replicas = match (&variant.spec.serving.serverless, scaling) {
         (Some(serverless), _) => scaler.scale_serverless(serverless, scaling),
@@ -87,8 +96,9 @@ pub(in super::super) fn scale(
     variant.scaling_state = state;
 }
 
-/// Starts a replica for each scaled-to-zero variant with a waiting request, unless the change in
-/// progress starts it. This is the only scaling during a change.
+/// Starts a replica for each scaled-to-zero variant with a waiting request. This is the only
+/// scaling while the endpoint is being updated. Skips variants whose workload the update has
+/// already submitted.
 pub(in super::super) fn wake_idle_variants(
     spec: &EndpointSpec,
     view: &ReconcileView<'_>,
@@ -139,6 +149,7 @@ impl VariantScaler<'_> {
         let current_replicas = self.variant.spec.replicas;
         let now = self.view.now;
         let provisioned = self.state.provisioned.unwrap_or(serverless.provisioned);
+        // The 0 lets the policies remove every provisioned replica.
         self.state.provisioned = scaling.map(|scaling| self.apply_rules(scaling, provisioned, 0));
         let provisioned = self.state.provisioned.unwrap_or(serverless.provisioned);
 
@@ -146,6 +157,7 @@ impl VariantScaler<'_> {
         let peak = self.demands.peak(now, window);
         let mut needed_replicas =
             ((peak - CONCURRENCY_TOLERANCE) / f64::from(serverless.per_replica)).ceil() as u32;
+        // A new leader has not yet observed a full window, so it must not scale in.
         if now.since(self.view.leader_since) < window {
             needed_replicas = needed_replicas.max(current_replicas);
         }
@@ -169,7 +181,7 @@ impl VariantScaler<'_> {
                     }
                 }
             });
-        if provisioned == 0 { self.sleep_or_wake(target_replicas) } else { target_replicas }
+        if provisioned == 0 { self.scale_to_or_from_zero(target_replicas) } else { target_replicas }
     }
 
     /// Returns the replica count that the limits and policies call for.
@@ -181,15 +193,16 @@ impl VariantScaler<'_> {
         let may_shrink = !scaling.scale_in_suspended
             && (scaling.policies.is_empty()
                 || scaling.policies.iter().any(|it| !it.disable_scale_in));
-        self.keeps_awake |= !may_shrink;
+        self.blocks_scale_to_zero |= !may_shrink;
         match scaling.limits(&self.state) {
-            (0, 1..) => self.sleep_or_wake(target_replicas),
+            // The minimum is 0, and the maximum allows a replica.
+            (0, 1..) => self.scale_to_or_from_zero(target_replicas),
             _ => target_replicas,
         }
     }
 
     /// Scales a variant to zero when it is idle, and back to one replica when a request is waiting.
-    fn sleep_or_wake(&mut self, replicas: u32) -> u32 {
+    fn scale_to_or_from_zero(&mut self, replicas: u32) -> u32 {
         let now = self.view.now;
         let status = &self.workload.status;
         let demand = self.demands.current(now);
@@ -213,7 +226,7 @@ impl VariantScaler<'_> {
             !status.gang.is_empty() && status.replicas.is_empty() && status.failures == 0;
         let is_busy =
             demand.waiting > 0 || demand.running > 0.0 || replicas > self.variant.spec.replicas;
-        if now < idle_deadline || is_starting || is_busy || self.keeps_awake {
+        if now < idle_deadline || is_starting || is_busy || self.blocks_scale_to_zero {
             self.recheck_at(if now < idle_deadline {
                 idle_deadline
             } else {
@@ -270,11 +283,12 @@ impl VariantScaler<'_> {
         let proposals = self.step_proposals(scaling, replicas).into_iter();
         let clamped_proposals = proposals
             .map(|(proposed_replicas, policy, alarm)| (clamp(proposed_replicas), policy, alarm));
-        let best_proposal =
+        let largest_proposal =
             clamped_proposals.max_by_key(|(proposed_replicas, ..)| *proposed_replicas);
 
         let needed_replicas = requirement.map_or(0, |requirement| requirement.replicas);
-        if let Some((proposed_replicas, policy, alarm)) = &best_proposal {
+        if let Some((proposed_replicas, policy, alarm)) = &largest_proposal {
+            // A step policy may not scale in below what target tracking needs.
             let proposed_replicas = if *proposed_replicas < replicas {
                 needed_replicas.min(replicas).max(*proposed_replicas)
             } else {
@@ -291,7 +305,8 @@ impl VariantScaler<'_> {
             {
                 let last_step = self.state.last_alarm_step;
                 let cooldown = u64::from(policy.cooldown) * 1000;
-                // A larger step within the cooldown continues the last one.
+                // A further scale-out within the cooldown counts as part of the last step, and
+                // keeps that step's base replica count.
                 let continued_step = last_step.filter(|(time, base_replicas)| {
                     *base_replicas < replicas
                         && now.since(Millis(*time)) < cooldown.max(WINDOW_MS)
@@ -308,7 +323,7 @@ impl VariantScaler<'_> {
         }
 
         let Some(mut requirement) = requirement else { return replicas };
-        if let Some((proposed_replicas, ..)) = best_proposal {
+        if let Some((proposed_replicas, ..)) = largest_proposal {
             requirement.replicas = requirement.replicas.max(proposed_replicas.min(replicas));
         }
 
@@ -355,7 +370,8 @@ impl VariantScaler<'_> {
             for breach in
                 alarms.iter().filter_map(|alarm| policy.find_breach(alarm, scaling_target))
             {
-                self.keeps_awake |= policy
+                // Do not scale to zero if this alarm would immediately add replicas again.
+                self.blocks_scale_to_zero |= policy
                     .adjusted_replicas(0, breach.threshold_offset)
                     .is_some_and(|proposed_replicas| proposed_replicas > 0);
                 let proposed_replicas = policy.replicas_with_cooldown(
@@ -396,7 +412,7 @@ impl VariantScaler<'_> {
                 });
                 // Without a value, keep the current count.
                 let Some(value) = value else { return replicas };
-                self.keeps_awake |= value > policy.target;
+                self.blocks_scale_to_zero |= value > policy.target;
                 match replicas {
                     0 => return u32::from(value > policy.target),
                     _ => value * f64::from(replicas),

@@ -78,18 +78,19 @@ impl StepPolicy {
     /// Returns whether `arn` identifies this policy on the given endpoint and variant.
     pub fn has_arn(&self, arn: &str, (endpoint, variant): (&str, &str)) -> bool {
         let names = arn.split_once(":resource/sagemaker/endpoint/").and_then(|(_, rest)| {
-            let (title, rest) = rest.split_once("/variant/")?;
-            Some((title, rest.split_once(":policyName/")?))
+            let (resource_name, rest) = rest.split_once("/variant/")?;
+            Some((resource_name, rest.split_once(":policyName/")?))
         });
 
-        // A component has only one variant.
+        // An inference component has only one variant, so its ARN omits the variant name.
         let names = names.or_else(|| {
             let (_, rest) = arn.split_once(":resource/sagemaker/inference-component/")?;
-            rest.split_once(":policyName/").map(|(title, policy)| (title, (variant, policy)))
+            rest.split_once(":policyName/")
+                .map(|(resource_name, policy)| (resource_name, (variant, policy)))
         });
 
-        names.is_some_and(|(title, names)| {
-            crate::full_name::is_same_name(title.to_lowercase(), endpoint.to_lowercase())
+        names.is_some_and(|(resource_name, names)| {
+            crate::full_name::is_same_name(resource_name.to_lowercase(), endpoint.to_lowercase())
                 && names == (variant, self.name.as_str())
         })
     }
@@ -103,7 +104,7 @@ impl StepPolicy {
     ) -> Option<AlarmBreach> {
         let spec = &alarm.spec;
         let status = &alarm.status;
-        let is_named =
+        let is_own_alarm_raised =
             self.alarm.as_ref().is_some_and(|it| crate::full_name::is_same_name(it, &alarm.id))
                 && status.state == AlarmState::Alarm;
         let is_alarm_action = spec
@@ -114,7 +115,7 @@ impl StepPolicy {
         let threshold_offset =
             status.value.zip(spec.rule.as_ref()).map(|(value, rule)| value - rule.threshold);
 
-        (is_alarm_action || is_named).then(|| AlarmBreach {
+        (is_alarm_action || is_own_alarm_raised).then(|| AlarmBreach {
             alarm: alarm::display_title(alarm).to_owned(),
             threshold_offset: threshold_offset.unwrap_or_default(),
             since_ms: status.changed_ms,

@@ -99,7 +99,7 @@ impl StepPolicy {
             let (lower, upper) = step.range();
             (lower..=upper).contains(&threshold_offset)
         });
-        // A bound belongs to the step that is further from the threshold.
+        // A value on the boundary between two steps selects the step further from the threshold.
         let distance = |step: &&StepAdjustment| {
             if threshold_offset < 0.0 { -step.range().1 } else { step.range().0 }
         };
@@ -137,6 +137,7 @@ impl StepPolicy {
             return Some(target_replicas);
         }
 
+        // (this step scales out, the last step scaled out)
         Some(match (target_replicas > replicas, base_replicas < replicas) {
             // The replicas that the last step added count towards this step.
             (true, true) => {
@@ -176,6 +177,7 @@ impl fmt::Display for StepPolicy {
 mod tests {
     use super::*;
 
+    /// Builds a policy from (lower bound, upper bound, amount) steps.
     fn policy(adjustment: AdjustmentType, steps: &[(Option<f64>, Option<f64>, i32)]) -> StepPolicy {
         let steps =
             steps.iter().map(|&(lower, upper, amount)| StepAdjustment { lower, upper, amount });

@@ -69,8 +69,9 @@ pub struct TargetPolicy {
 
 impl Default for TargetPolicy {
     fn default() -> Self {
-        // The target is low on purpose: callers that wait for each response can never exceed a
-        // target that is above a replica's throughput.
+        // The target is low on purpose. Callers that wait for each response send only as fast as a
+        // replica responds. A target above that throughput would never be exceeded, so no replica
+        // would be added.
         Self::new(TrackedMetric::Requests, 120.0)
     }
 }

@@ -73,7 +73,7 @@ pub struct CostModel {
     rates: BTreeMap<RecordKey, (String, UsageTotals)>,
     workloads: BTreeMap<RecordKey, UsageTotals>,
     projects: BTreeMap<String, UsageTotals>,
-    /// The amount paid by deleted projects of the same name.
+    /// For each project name, the amount paid by earlier, deleted projects with that name.
     paid_by_deleted: BTreeMap<String, f64>,
     /// When each project was first seen to be over budget.
     over_budget_since: BTreeMap<String, Millis>,
@@ -122,6 +122,7 @@ impl Audit {
             };
             let expected = self.costs.workloads.get(key);
             let cost = new.status.cost.total();
+            // The recorded cost is comparable only if the leader has just brought it up to date.
             let matches = new.status.accounted_ms != Some(commit.now.0)
                 || expected
                     .copied()
@@ -240,8 +241,8 @@ fn is_preemptible(spec: &WorkloadSpec) -> bool {
     }
 }
 
-/// Returns the CPUs that count against a quota. A workload that is ending and a replica's successor
-/// do not count.
+/// Returns the CPUs that count against a quota. A workload that is finishing does not count, nor
+/// does a new replica that is replacing an old one.
 fn quota_cpus(Workload { spec, status, .. }: &Workload<WorkloadSpec>) -> usize {
     let keeps_running = matches!(status.phase, Phase::Starting | Phase::Running)
         && status.preemption_reason.is_none()
@@ -253,6 +254,7 @@ fn quota_cpus(Workload { spec, status, .. }: &Workload<WorkloadSpec>) -> usize {
                 status.gang.iter().filter(|placement| spec.matches_placement(placement)).count();
             current_replicas.max(status.gang.len() - current_replicas).min(spec.replicas() as usize)
         }
+        // A workload that has recorded its model is finishing.
         _ if status.model.is_some() => 0,
         _ => status.gang.len() - status.completed_ranks.len(),
     }

@@ -36,7 +36,8 @@ impl Audit {
             Command::Stop { .. } => record.is_none_or(|record| match &record.workload {
                 Some(workload) if !workload.status.phase.is_terminal() => {
                     self.pending_stops.insert(key.clone());
-                    // The replicas follow their endpoint, which may have to wait for the index.
+                    // Replicas are stopped through their endpoint. The endpoint may have to wait
+                    // for the archive index first, so it is enough that it is marked as stopping.
                     let is_ending = |parent: &MirroredRecord| {
                         parent.record.desired_state != DesiredState::Running
                     };
@@ -54,15 +55,22 @@ impl Audit {
     }
 
     fn check_created(&self, child: &MirroredRecord) {
-        // A key is the child of its user, who belongs to no project.
-        let Some(key) = child.parent.as_ref().filter(|_| child.key.kind != "key") else { return };
-        let id = &child.key;
-        let parent = self.mirror.get(key).unwrap_or_else(|| panic!("no parent: `{id}` of {key}"));
-        assert_eq!(child.record.project, parent.record.project, "`{id}` of {key}");
+        // Skip API keys. A key's parent is its user, who belongs to no project.
+        let Some(parent_key) = child.parent.as_ref().filter(|_| child.key.kind != "key") else {
+            return;
+        };
+        let child_key = &child.key;
+        let parent = self
+            .mirror
+            .get(parent_key)
+            .unwrap_or_else(|| panic!("no parent: `{child_key}` of {parent_key}"));
+        assert_eq!(child.record.project, parent.record.project, "`{child_key}` of {parent_key}");
 
-        // The event for a change is written with it, and this change may be the one that stops the trigger.
-        let is_wanted = parent.record.desired_state == DesiredState::Running || id.kind == "event";
-        assert!(is_wanted, "a new child after the stop: `{id}` of {key}");
+        // A stopped trigger can still get an event. Events are written in the same transaction as
+        // the change that causes them, which may be the one that stops the trigger.
+        let is_allowed =
+            parent.record.desired_state == DesiredState::Running || child_key.kind == "event";
+        assert!(is_allowed, "a new child after the stop: `{child_key}` of {parent_key}");
     }
 
     fn check_changed(
@@ -81,7 +89,8 @@ impl Audit {
         let is_allowed = match new.desired_state {
             desired if desired == old.desired_state => true,
             _ if old.desired_state == DesiredState::Deleted => false,
-            // The program of a run that was stopped may still log how it has ended.
+            // A stopped run's program may still log its final status, which can reset the desired
+            // state.
             DesiredState::Running => {
                 new.revision > old.revision
                     || matches!(commit.request_for(key), Some(Command::Log(_)))
@@ -109,13 +118,13 @@ impl Audit {
 
     fn may_delete(&self, commit: &AuditedCommit<'_>, target: &MirroredRecord) -> bool {
         let is_requested = matches!(commit.request_for(&target.key), Some(Command::Delete { .. }));
-        let by_parent = self.mirror.parent(target).is_some_and(|parent| {
+        let is_deleted_by_parent = self.mirror.parent(target).is_some_and(|parent| {
             parent.record.desired_state == DesiredState::Deleted
                 || (parent.key.kind == "analysis"
                     && target.key.kind == "endpoint"
                     && parent.has_ended)
         });
-        is_requested || by_parent
+        is_requested || is_deleted_by_parent
     }
 
     fn check_removed(&mut self, commit: &AuditedCommit<'_>, target: &MirroredRecord) {
@@ -130,15 +139,16 @@ impl Audit {
             // `exactly_once.rs` checks how the event was handled.
             "event" => true,
             "endpoint" => {
+                // An inference component is removed along with the endpoint that hosts it.
                 let host = target.record.spec["component"]["host"].as_str();
                 let host = host.map(|id| self.mirror.get(&RecordKey::new("endpoint", id)));
-                let has_lost_host = host.is_some_and(|host| {
+                let is_host_endpoint_gone = host.is_some_and(|host| {
                     host.is_none_or(|host| {
                         host.created_in_transaction > target.created_in_transaction
                             || host.record.desired_state != DesiredState::Running
                     })
                 });
-                desired == DesiredState::Stopped || has_lost_host
+                desired == DesiredState::Stopped || is_host_endpoint_gone
             }
             "invitation" => {
                 let spec = match &commit.request {
@@ -161,8 +171,9 @@ impl Audit {
             "deleted while in use: `{key}`"
         );
 
-        // A stopped endpoint's replicas stay, with their logs. Another project may reuse the
-        // endpoint's name.
+        // A stopped endpoint's finished replicas are retained for their logs, and are not orphans.
+        // Nor are finished children in another project, which belong to an earlier endpoint with
+        // the same name.
         let deletes_children = is_deleted
             && !(key.kind == "endpoint"
                 && desired == DesiredState::Stopped

@@ -50,8 +50,8 @@ impl Audit {
         self.check_events(commit);
     }
 
-    /// Describes the role that a new record has for its parent. No other child may have the same
-    /// role.
+    /// Describes what the parent created the new record for, such as "trial 3". A second child with
+    /// the same description means that the action happened twice.
     fn describe_child_action(
         &self,
         commit: &AuditedCommit<'_>,
@@ -66,7 +66,7 @@ impl Audit {
             let running = runs().filter(|it| !it.has_ended && it.resume_count == 0).count() as u64;
             assert!(running <= limit.unwrap_or(u64::MAX), "too many at once: `{key}`");
         };
-        let one_unless_allowed = |overlap: &Value| (*overlap != "allow").then_some(1);
+        let parallel_limit_for_overlap = |overlap: &Value| (*overlap != "allow").then_some(1);
 
         let action = match (parent.key.kind.as_str(), key.kind.as_str()) {
             ("endpoint", _) | (_, "event" | "alarm" | "trigger") => return None,
@@ -80,11 +80,11 @@ impl Audit {
                 self.describe_step_attempt(commit, parent, new_record)
             }
             ("schedule", _) => {
-                check_parallel(one_unless_allowed(&spec["overlap"]));
+                check_parallel(parallel_limit_for_overlap(&spec["overlap"]));
                 format!("the run for {}", new_record.tag("scheduled-for"))
             }
             ("trigger", _) => {
-                check_parallel(one_unless_allowed(&spec["target"]["start"]["overlap"]));
+                check_parallel(parallel_limit_for_overlap(&spec["target"]["start"]["overlap"]));
                 let event = commit.removed_records().find(|it| it.is_child_of(&parent.key));
                 format!("the run for {}", event.expect("a run takes its event").key)
             }
@@ -92,7 +92,8 @@ impl Audit {
                 let is_running = |it: &&MirroredRecord| it.key.kind == key.kind && !it.has_ended;
                 let running = self.mirror.children(&parent.key).filter(is_running).count();
                 assert!(running <= 1, "a second analysis at once: `{key}`");
-                // A user can ask for the same time again.
+                // A user can request the same window again, so the description includes the
+                // revision.
                 let time = new_record.record.spec["window"]["time_ms"].as_u64()?;
                 format!("the window to {time} in revision {}", parent.record.revision)
             }
@@ -118,9 +119,10 @@ impl Audit {
     ) -> String {
         let name = new_record.tag("pipeline-step");
         let steps = &run.record.status["steps"];
-        let copy = self.mirror.get(&RecordKey::new("pipeline-copy", &run.key.id)).expect("a copy");
+        let pipeline_copy =
+            self.mirror.get(&RecordKey::new("pipeline-copy", &run.key.id)).expect("a copy");
         let mut defined_steps =
-            copy.record.spec["definition"]["steps"].as_array().expect("steps").iter();
+            pipeline_copy.record.spec["definition"]["steps"].as_array().expect("steps").iter();
         let step =
             defined_steps.find(|it| it["name"].as_str() == name.split('[').next()).expect("a step");
         let mut dependencies =
@@ -133,18 +135,19 @@ impl Audit {
 
         let (before, _) =
             commit.updated_records().find(|(_, it)| it.key == run.key).expect("its run");
-        let is_done = is_success(&before.record.status["steps"][name]);
+        let had_succeeded = is_success(&before.record.status["steps"][name]);
         let is_other_attempt =
             |it: &&MirroredRecord| it.tag("pipeline-step") == name && it.key != new_record.key;
         let mut other_attempts = self.mirror.children(&run.key).filter(is_other_attempt);
         let is_still_running = other_attempts.any(|it| !it.has_ended && it.resume_count == 0);
-        assert!(!is_done && !is_still_running, "a step begins again: `{}`", new_record.key);
+        assert!(!had_succeeded && !is_still_running, "a step begins again: `{}`", new_record.key);
 
         format!("attempt {} of step {name}", steps[name]["attempts"])
     }
 
-    /// Describes the actions that a new model version stands for: it takes the next number, and is
-    /// the only result of its workload or step.
+    /// Describes the unique actions behind a new model version: taking its version number, and
+    /// being the result of its workload or pipeline step. Asserts that no version number is
+    /// skipped.
     fn describe_model_actions(
         &self,
         commit: &AuditedCommit<'_>,
@@ -180,7 +183,7 @@ impl Audit {
         actions
     }
 
-    /// Asserts that each due time of a schedule starts a run, waits, or is counted as skipped.
+    /// Asserts that each time a schedule is due, a run is started, queued, or counted as skipped.
     fn check_schedule(
         &mut self,
         commit: &AuditedCommit<'_>,
@@ -296,14 +299,14 @@ impl Audit {
             }
 
             let kinds = watch["kinds"].as_array().expect("kinds");
-            let causes = commit.updated_records().filter(|(before, after)| {
+            let matching_successes = commit.updated_records().filter(|(before, after)| {
                 (before.phase != after.phase && after.phase == api::records::Phase::Succeeded)
                     && kinds.iter().any(|kind| *kind == after.key.kind)
                     && after.record.project == record.project
                     && record.desired_state == DesiredState::Running
             });
             let events = commit.created_records().filter(|it| it.is_child_of(key));
-            assert_eq!(events.count(), causes.count(), "the new events of `{key}`");
+            assert_eq!(events.count(), matching_successes.count(), "the new events of `{key}`");
         }
     }
 }

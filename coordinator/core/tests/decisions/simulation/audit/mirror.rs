@@ -24,7 +24,8 @@ pub struct MirroredRecord {
     /// The phase as listings show it.
     pub phase: Phase,
     pub has_ended: bool,
-    /// The number of the transaction that created the record. A later record may reuse the key.
+    /// The number of the transaction that created the record. This distinguishes it from a later
+    /// record with the same key.
     pub created_in_transaction: u64,
     /// How many times the record was resumed after it had ended.
     pub resume_count: u32,

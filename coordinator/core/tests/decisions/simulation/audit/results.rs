@@ -49,6 +49,8 @@ impl Audit {
             return;
         }
 
+        // `argv[0]` selects the simulated program: `ranks` trains like a job, and `train` is a
+        // plain process that writes a model.
         let (did_work, has_model) = match &after.spec {
             WorkloadSpec::Command(spec) if spec.argv[0] != "ranks" => {
                 let mut tasks = old.gang.iter().map(|placement| placement.task(id, old.generation));
@@ -81,9 +83,12 @@ impl Audit {
         let has_just_ended =
             |trial: &&Value| !trial["ended_ms"].is_null() && !previous_trials.contains(trial);
         for trial in trials.iter().filter(has_just_ended) {
-            let was_ended =
+            let had_already_ended =
                 |old: &Value| old["number"] == trial["number"] && !old["ended_ms"].is_null();
-            assert!(!previous_trials.iter().any(was_ended), "a result changes: `{key}`, {trial}");
+            assert!(
+                !previous_trials.iter().any(had_already_ended),
+                "a result changes: `{key}`, {trial}"
+            );
             let x = trial["parameters"]["x"].as_str().and_then(|text| text.parse().ok());
             let loss = trial["objective"].as_f64();
             assert!(loss.is_none() || loss == x, "another loss: `{key}`, {trial}");
@@ -93,6 +98,8 @@ impl Audit {
             assert!(phases_match, "not the end of its run: `{key}`, {trial}");
         }
 
+        // Check the best trial when the search succeeds, unless some trials have moved to separate
+        // page records.
         if after.phase != Phase::Succeeded
             || before.phase == Phase::Succeeded
             || status["pages"] != 0
@@ -109,8 +116,8 @@ impl Audit {
         assert!(is_complete, "trials are missing: `{key}` {status}");
     }
 
-    /// Asserts that a step succeeds only if its record did, that its result never changes, and that
-    /// a run succeeds only with all its steps.
+    /// Asserts that a step succeeds only if the record that it started has succeeded, and that its
+    /// result never changes. A run may succeed only if every step succeeded or was skipped.
     fn check_pipeline_run(&self, before: &MirroredRecord, after: &MirroredRecord) {
         let key = &after.key;
         let status = &after.record.status;
@@ -130,9 +137,10 @@ impl Audit {
         }
 
         if after.phase == Phase::Succeeded && before.phase != Phase::Succeeded {
-            let copy = self.mirror.get(&RecordKey::new("pipeline-copy", &key.id)).expect("a copy");
+            let pipeline_copy =
+                self.mirror.get(&RecordKey::new("pipeline-copy", &key.id)).expect("a copy");
             let defined_steps =
-                copy.record.spec["definition"]["steps"].as_array().expect("steps").iter();
+                pipeline_copy.record.spec["definition"]["steps"].as_array().expect("steps").iter();
             let defined_steps = defined_steps.filter_map(|step| step["name"].as_str());
             let mut all_steps =
                 defined_steps.map(|name| &status["steps"][name]).chain(steps.values());

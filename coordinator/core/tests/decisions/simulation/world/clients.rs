@@ -66,6 +66,7 @@ impl World {
         self.feed_request(input, Some(request_index));
     }
 
+    /// Resends one of the last four requests.
     pub(super) fn repeat_request(&mut self) {
         let request_count = self.clients.requests.len() as u64;
         let Some(request_index) = request_count.checked_sub(1 + self.rng.below(4)) else { return };
@@ -127,7 +128,7 @@ impl World {
     /// empty.
     pub(super) fn edit_random_record(&mut self, verb: &str, kinds: &str) {
         let is_selected = |kind: &&String| match kinds {
-            // No command or page offers to change these.
+            // These records are internal: neither the CLI nor the console lets users change them.
             "" => !["pipeline-copy", "tuning-page"].contains(&kind.as_str()),
             _ => kinds.split(' ').any(|it| it == *kind),
         };
@@ -149,6 +150,7 @@ impl World {
             "delete" => Command::Delete { kind, name, when_unused: self.rng.one_in(2) },
             "tag" => Command::Tag { kind, name, set: Default::default(), remove: Vec::new() },
             "resume" => Command::Resume { name, spec: None },
+            // The verb `again` reapplies the unchanged spec.
             _ => return self.update_spec(key, &json!({})),
         };
 

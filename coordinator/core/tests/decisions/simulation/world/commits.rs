@@ -1,6 +1,7 @@
-//! Simulates Raft commits, as in `coordinator/src/leader/term.rs`: the leader decides ahead of its
-//! commits, and effects and replies wait for their commit. When the leader changes, only a prefix
-//! of the pending transactions is committed, and only a prefix of those has its effects executed.
+//! Simulates Raft commits, as in `coordinator/src/leader/term.rs`. The leader keeps deciding while
+//! earlier transactions are uncommitted, but effects and replies wait for their commit. When the
+//! leader changes, only a prefix of the pending transactions is committed, and only a prefix of
+//! those has its effects executed.
 
 use std::collections::VecDeque;
 
@@ -65,6 +66,7 @@ impl World {
         self.commits.rollback_point = None;
         if !std::mem::replace(&mut self.commits.is_draining, true) {
             while !self.commits.pending.is_empty() {
+                // `true`: also run the decision's effects.
                 self.commit_next(true);
             }
             self.commits.is_draining = false;
@@ -72,7 +74,7 @@ impl World {
     }
 
     /// Commits the oldest pending decision, and returns whether it had a transaction.
-    fn commit_next(&mut self, runs_effects: bool) -> bool {
+    fn commit_next(&mut self, should_run_effects: bool) -> bool {
         let (step, time, request_index) = self.commits.pending.pop_front().expect("a decision");
         let DecisionStep { decision, workloads, .. } = step;
         if let Some(transaction) = &decision.transaction {
@@ -80,7 +82,7 @@ impl World {
             self.audit.check_commit(time, transaction, &workloads, command);
         }
 
-        if !runs_effects {
+        if !should_run_effects {
             self.coverage.count_if("lost effects", !decision.effects.is_empty());
             return decision.transaction.is_some();
         }
@@ -104,7 +106,8 @@ impl World {
             Effect::Diagnose { job, generation } => {
                 self.store.diagnoses.push_back((job, generation));
             }
-            // A deposed leader's records include changes that were never committed.
+            // Skip garbage collection for a deposed leader, because its records include changes
+            // that were never committed.
             Effect::CollectGarbage { .. } if self.commits.is_deposed => {}
             Effect::CollectGarbage { job, ended_generation: exited_generation } => {
                 self.schedule_garbage_collection(job, exited_generation)
@@ -113,14 +116,16 @@ impl World {
                 self.delete_files(&owner, &workload, model.as_deref());
             }
             Effect::StartTask { ticket, owner, task } => self.tasks.start(ticket, owner, task),
-            Effect::PlaceTask { ticket, placement: place } => self.tasks.place(ticket, &place),
+            Effect::PlaceTask { ticket, placement: task_placement } => {
+                self.tasks.place(ticket, &task_placement)
+            }
             Effect::CancelTask { ticket } => self.tasks.cancel(ticket),
             Effect::Publish { .. } | Effect::ForgetSecret { .. } => {}
         }
     }
 
-    /// Deposes the leader, and starts a new one after `milliseconds`.
-    pub(super) fn change_leader(&mut self, milliseconds: u64) {
+    /// Deposes the leader, and starts a new one after `outage_ms`.
+    pub(super) fn change_leader(&mut self, outage_ms: u64) {
         self.coverage.add("leaders", 1);
         if let Some(rollback_point) = self.commits.rollback_point.take() {
             let pending = &mut self.commits.pending;
@@ -151,7 +156,7 @@ impl World {
         self.store.searches.clear();
         self.store.diagnoses.clear();
 
-        self.harness.now = self.harness.now.plus(milliseconds);
+        self.harness.now = self.harness.now.plus(outage_ms);
         self.start_term();
     }
 
@@ -170,6 +175,7 @@ impl World {
     pub(super) fn check_log_replay(&mut self) {
         let mut replayed = Records::default();
         let log = &self.harness.log;
+        // An arbitrary but reproducible position in the log.
         let snapshot_index = self.steps_started * 7 % (log.len() + 1);
         for (index, transaction) in log.iter().enumerate() {
             if index == snapshot_index {

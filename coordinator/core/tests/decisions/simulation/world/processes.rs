@@ -1,5 +1,5 @@
-//! Simulated worker processes: replicas, apps and plain programs. `ranks.rs` has the processes that
-//! train together.
+//! Simulated worker processes: replicas, apps (programs that listen on a port) and plain programs.
+//! `ranks.rs` has the processes that train together.
 //!
 //! A command's first word selects its behaviour. `ranks STEPS` becomes a training rank. `train X`
 //! reports the loss X and saves a model. Any other command works for a while and exits.
@@ -26,7 +26,7 @@ pub enum ProcessStage {
     /// The group has formed, and the training state is being transferred.
     ReceivingState,
     Running,
-    /// A spare that is ready.
+    /// A spare (a standby process that can become a rank) that is ready.
     Idle,
 }
 
@@ -35,7 +35,7 @@ pub enum ProcessStage {
 pub struct SimulatedProcess {
     pub assignment: Assignment,
     pub resources: GrantedResources,
-    /// The generation that the process belongs to.
+    /// The generation (incarnation of the workload's group) that the process belongs to.
     pub generation: Generation,
     /// `None` for a spare or a replica.
     pub rank: Option<Rank>,
@@ -76,7 +76,7 @@ impl SimulatedProcess {
             generation: assignment.generation(),
             rank: rank.filter(|_| !assignment.is_spare()),
             world_size,
-            restore_step: restore_step.map(|fact| fact.step.0),
+            restore_step: restore_step.map(|checkpoint| checkpoint.step.0),
             assignment,
             resources,
             state_step: None,
@@ -109,7 +109,7 @@ impl SimulatedProcess {
         self.world_size = regroup.world_size;
         self.is_pausing = false;
         self.is_waiting = false;
-        self.restore_step = regroup.restore.map(|fact| fact.step.0);
+        self.restore_step = regroup.restore.map(|checkpoint| checkpoint.step.0);
         self.stage = ProcessStage::Starting;
         self.address = None;
         self.has_peers = false;
@@ -123,7 +123,7 @@ impl SimulatedProcess {
     }
 }
 
-pub fn signal(signal: i32) -> ExitCause {
+pub fn killed_by_signal(signal: i32) -> ExitCause {
     ExitCause::Signal { signal, message: String::new() }
 }
 
@@ -156,7 +156,9 @@ impl World {
 
         match process.stage {
             _ if process.is_rank() => self.advance_rank(worker_name, task),
-            _ if process.is_stopping && !is_replica => worker.exit_process(task, signal(15)),
+            _ if process.is_stopping && !is_replica => {
+                worker.exit_process(task, killed_by_signal(15))
+            }
             ProcessStage::Starting if is_replica || is_app => {
                 let report = process.listen(task, String::new());
                 worker.report(task, report);
@@ -176,7 +178,9 @@ impl World {
         let Assignment::Command(command) = &process.assignment else { return };
         let spec = &command.spec;
         let count = process.steps_taken;
-        let is_last = count >= BASE_WORK_STEPS + u64::from(task.rank.0) + 3 * u64::from(spec.app);
+        // Apps run for three extra steps.
+        let is_last_step =
+            count >= BASE_WORK_STEPS + u64::from(task.rank.0) + 3 * u64::from(spec.app);
         let loss = spec.argv.get(1).filter(|_| spec.argv[0] == "train");
         let loss: Option<f64> = loss.and_then(|text| text.parse().ok());
 
@@ -184,32 +188,32 @@ impl World {
         if spec.transform.is_some() {
             let records = count;
             let bytes = count;
-            let sent = count;
-            let all_files = 1;
-            let all_bytes = 100;
+            let records_sent = count;
+            let total_files = 1;
+            let total_bytes = 100;
             let progress = TransformProgress {
                 records,
                 bytes,
-                records_sent: sent,
-                total_files: all_files,
-                total_bytes: all_bytes,
-                is_finished: is_last,
+                records_sent,
+                total_files,
+                total_bytes,
+                is_finished: is_last_step,
             };
             reports.push(RankReport::TransformProgress(progress));
         } else if task.rank == Rank(0) {
-            // A labeling job starts its editor unless the check reports that everything is
-            // labelled.
+            // A labeling job runs a check and then, if labels are missing, an editor app. Report
+            // `complete` as 0 from the check and 1 from the app, so that both run.
             let (metric, value) =
                 loss.map_or(("complete", f64::from(spec.app)), |loss| ("loss", loss));
             reports.push(RankReport::Measured { metrics: [(metric.into(), value)].into() });
             if command.watch.marks.as_ref().is_some_and(|marks| marks.positions.contains(&count)) {
-                let mark = Milestone { count, value: loss, mean: loss, min: loss, max: loss };
+                let milestone = Milestone { count, value: loss, mean: loss, min: loss, max: loss };
                 reports.push(RankReport::RulesEvaluated {
                     verdicts: Vec::new(),
-                    milestones: vec![mark],
+                    milestones: vec![milestone],
                 });
             }
-            if is_last && (loss.is_some() || spec.model.is_some()) {
+            if is_last_step && (loss.is_some() || spec.model.is_some()) {
                 let key = format!("models/{}/{}", task.workload, task.generation);
                 let program = Some(Box::new(CommandSpec::new(spec.name.clone(), vec!["a".into()])));
                 reports.push(RankReport::Finished(ModelArtifact {
@@ -225,7 +229,7 @@ impl World {
         }
 
         reports.into_iter().for_each(|report| worker.report(task, report));
-        if is_last {
+        if is_last_step {
             self.audit
                 .ground_truth
                 .finished_tasks
@@ -247,22 +251,17 @@ impl World {
         let message = "oh".to_owned();
         let retryable = !self.rng.one_in(4);
         let is_killed = self.rng.one_in(2);
-        let damaged = None;
+        let damaged_checkpoint = None;
         let worker = self.worker(worker_name);
         if !is_killed && worker.process(&task).command().is_none() {
             let message = message.clone();
             worker.report(
                 &task,
-                RankReport::Failed {
-                    message,
-                    retryable,
-                    culprit_rank: None,
-                    damaged_checkpoint: damaged,
-                },
+                RankReport::Failed { message, retryable, culprit_rank: None, damaged_checkpoint },
             );
         }
 
-        let code = ExitCause::Code { code: 1, message, retryable, damaged_checkpoint: damaged };
-        worker.exit_process(&task, if is_killed { signal(9) } else { code });
+        let error_exit = ExitCause::Code { code: 1, message, retryable, damaged_checkpoint };
+        worker.exit_process(&task, if is_killed { killed_by_signal(9) } else { error_exit });
     }
 }

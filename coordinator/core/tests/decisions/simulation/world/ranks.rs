@@ -1,6 +1,7 @@
-//! Simulated training ranks. Ranks form a group once all are present, and adopt the newest state
-//! that any of them holds. A rank holds a state only after receiving all of it. Some ranks hang
-//! until they are killed, and one host may have different numerics.
+//! Simulated training ranks. In each generation (incarnation of a job's group), the ranks form a
+//! group once all are present, and adopt the newest state that any of them holds. A rank holds a
+//! state only after receiving all of it. Some ranks hang until they are killed, and one host may
+//! have different numerics.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +15,11 @@ use api::spec::command::PROGRAM_FINGERPRINT;
 use coordinator_core::LeaderInput;
 
 use super::World;
-use super::processes::{ProcessStage, SimulatedProcess, signal};
+use super::processes::{ProcessStage, SimulatedProcess, killed_by_signal};
 use crate::support::step_metrics;
 
 impl World {
-    /// Advances a rank or a spare by one stage.
+    /// Advances a rank or a spare (standby process) by one stage.
     pub(super) fn advance_rank(&mut self, worker_name: &'static str, task: &TaskId) {
         let fingerprint = self.fingerprint(worker_name, task);
         let job = self.audit.mirror.workload(&task.workload);
@@ -27,13 +28,13 @@ impl World {
         let is_departing = worker.is_departing();
         let process = worker.process(task);
 
-        // Hang detection ends with a program's training loop, so the program must not hang after
-        // that.
+        // A program is released once its training loop has finished. The leader no longer detects
+        // hangs then, so clear any injected hang.
         process.is_hung &= !is_released;
         match process.stage {
             _ if process.is_waiting || process.is_hung => {}
             ProcessStage::Starting if process.is_stopping && process.command().is_some() => {
-                worker.exit_process(task, signal(15));
+                worker.exit_process(task, killed_by_signal(15));
             }
             ProcessStage::Starting if process.rank.is_none() => {
                 process.stage = ProcessStage::Idle;
@@ -102,7 +103,7 @@ impl World {
     fn form_group(&mut self, worker_name: &'static str, task: &TaskId) {
         let is_ready = |it: &SimulatedProcess| it.stage == ProcessStage::Listening && it.has_peers;
         let Some(group) = self.complete_group(worker_name, task, is_ready) else { return };
-        let SimulatedProcess { generation, restore_step: restore, .. } =
+        let SimulatedProcess { generation, restore_step: checkpoint_step, .. } =
             self.workers[worker_name].tasks[task];
 
         let fingerprints: BTreeSet<_> =
@@ -110,7 +111,10 @@ impl World {
         assert_eq!(fingerprints.len(), 1, "ranks that compute otherwise meet: `{task}`");
         let members =
             || group.iter().map(|(worker_name, task)| &self.workers[worker_name].tasks[task]);
-        assert!(members().all(|it| it.restore_step == restore), "other checkpoints: `{task}`");
+        assert!(
+            members().all(|it| it.restore_step == checkpoint_step),
+            "other checkpoints: `{task}`"
+        );
         let newest_state = members().filter_map(|it| it.state_step).max();
 
         // A generation that keeps surviving processes exists only to reuse the state that they
@@ -129,7 +133,7 @@ impl World {
         for (worker_name, task) in &group {
             let process = self.worker(worker_name).process(task);
             process.stage = ProcessStage::ReceivingState;
-            process.resume_step = newest_state.max(restore).unwrap_or(0);
+            process.resume_step = newest_state.max(checkpoint_step).unwrap_or(0);
         }
     }
 
@@ -193,8 +197,9 @@ impl World {
         if step >= final_step {
             self.finish_training(worker_name, task, Step(final_step));
         } else if process.rank == Some(Rank(0)) {
-            let fact = self.store.write_checkpoint(job, generation, step, true);
-            self.worker(worker_name).report(task, RankReport::Checkpoint(fact));
+            // `true`: the checkpoint is complete.
+            let checkpoint = self.store.write_checkpoint(job, generation, step, true);
+            self.worker(worker_name).report(task, RankReport::Checkpoint(checkpoint));
             self.coverage.add("checkpoints", 1);
             // Step metrics are best effort: the worker sends them only if connected, and never
             // resends them.
@@ -222,7 +227,7 @@ impl World {
         let process = worker.process(task);
         let is_rank_zero = process.rank == Some(Rank(0));
         let is_program = process.command().is_some();
-        // The loss of a trial is its hyperparameter.
+        // A tuning trial reports its hyperparameter `x` as its loss.
         let loss = match &process.assignment {
             Assignment::Train(train) => serde_json::json!(train.spec.hyperparameters)["x"].as_f64(),
             _ => None,
@@ -242,11 +247,14 @@ impl World {
 
     /// Makes a rank crash, hang or report a failure.
     pub(super) fn inject_rank_failure(&mut self, worker_name: &'static str, task: &TaskId) {
+        // Modes: 0 reports a failure, 1 also exits, 2 sometimes fails fatally, 3 reports a broken
+        // group, and 6 and 7 hang a running rank. All other cases get SIGKILL.
         let failure_mode = self.rng.below(8);
         let blamed_rank = self.rng.below(4) as u32;
         let worker = self.workers.get_mut(worker_name).expect("a worker");
         let process = worker.process(task);
         if let Some(step) = process.state_step.filter(|_| process.stage == ProcessStage::Running) {
+            // Leave an incomplete checkpoint in the store.
             self.store.write_checkpoint(&task.workload, process.generation, step + 5, false);
             if failure_mode >= 6 {
                 return self
@@ -256,26 +264,29 @@ impl World {
         }
 
         let step = process.state_step.map(Step);
-        let blames = Some(Rank(blamed_rank));
-        let damaged = process.restore_step.filter(|_| step.is_none()).map(Step);
+        let culprit = Some(Rank(blamed_rank));
+        let damaged_step = process.restore_step.filter(|_| step.is_none()).map(Step);
         let failure_report = |retryable: bool| RankReport::Failed {
             message: "oh".into(),
             retryable,
-            culprit_rank: blames.filter(|_| retryable),
-            damaged_checkpoint: damaged.filter(|_| !retryable),
+            culprit_rank: culprit.filter(|_| retryable),
+            damaged_checkpoint: damaged_step.filter(|_| !retryable),
         };
         let exit_cause = |retryable: bool| {
-            let damaged = damaged.filter(|_| !retryable);
+            let damaged_step = damaged_step.filter(|_| !retryable);
             ExitCause::Code {
                 code: 1,
                 message: String::new(),
                 retryable,
-                damaged_checkpoint: damaged,
+                damaged_checkpoint: damaged_step,
             }
         };
 
         match failure_mode {
-            _ if damaged.is_some() && blamed_rank > 0 || failure_mode == 2 && blamed_rank == 0 => {
+            // A fatal failure. `blamed_rank` only serves as a random number here.
+            _ if damaged_step.is_some() && blamed_rank > 0
+                || failure_mode == 2 && blamed_rank == 0 =>
+            {
                 worker.report(task, failure_report(false));
                 worker.exit_process(task, exit_cause(false));
             }
@@ -283,7 +294,7 @@ impl World {
                 process.is_waiting = true;
                 worker.report(
                     task,
-                    RankReport::Broken { step, message: "oh".into(), culprit_rank: blames },
+                    RankReport::Broken { step, message: "oh".into(), culprit_rank: culprit },
                 );
             }
             0 => worker.report(task, failure_report(true)),
@@ -291,7 +302,7 @@ impl World {
                 worker.report(task, failure_report(true));
                 worker.exit_process(task, exit_cause(true));
             }
-            _ => worker.exit_process(task, signal(9)),
+            _ => worker.exit_process(task, killed_by_signal(9)),
         }
     }
 

@@ -151,7 +151,8 @@ impl World {
         let changes =
             self.audit.mirror.all().filter_map(|it| Some((it.key.clone(), spec_overrides(it)?)));
         for (key, fields) in Vec::from_iter(changes) {
-            // A monitor whose endpoint is gone cannot be changed.
+            // A monitor whose endpoint is gone cannot be changed, so stop any monitor that the
+            // first round failed to pause.
             match round > 0 && key.kind == "monitor" {
                 true => self.edit_record("stop", &key),
                 false => self.update_spec(&key, &fields),
@@ -171,7 +172,7 @@ impl World {
         let status = &entry.record.status;
         let is_non_empty =
             |field: &str| status[field].as_array().is_some_and(|items| !items.is_empty());
-        let is_waiting = |trigger: &MirroredRecord| {
+        let is_retrying_run = |trigger: &MirroredRecord| {
             let has_retries = trigger.record.status["retries"]
                 .as_object()
                 .is_some_and(|retries| !retries.is_empty());
@@ -195,11 +196,12 @@ impl World {
             }
             ("monitor", _) => ("it waits for an analysis", !status["running"].is_null()),
             ("backup-schedule", _) => ("it waits for a backup", !status["running"].is_null()),
-            // A rejected run is retried for a day.
-            ("trigger", _) if is_waiting(entry) => return None,
+            // A trigger retries a rejected run for a day, which is longer than the simulation
+            // waits.
+            ("trigger", _) if is_retrying_run(entry) => return None,
             ("event", _) => {
                 let trigger = entry.parent.as_ref().and_then(|key| self.audit.mirror.get(key));
-                ("it still waits", !trigger.is_some_and(is_waiting))
+                ("it still waits", !trigger.is_some_and(is_retrying_run))
             }
             ("trigger", _) => {
                 let watches_objects = !entry.record.spec["source"]["objects"].is_null();

@@ -15,10 +15,10 @@ pub struct SimulatedStore {
     checkpoints: BTreeSet<(Name, Generation, u64, bool)>,
     /// The leader's pending searches for checkpoints.
     pub searches: VecDeque<(Name, Generation, Option<Step>)>,
-    /// The gangs whose flight logs the leader has requested.
+    /// The job generations for which the leader has requested a hang diagnosis.
     pub diagnoses: VecDeque<(Name, Generation)>,
-    /// Pending garbage collections. Some use the records from the time of the request, as a
-    /// partitioned leader would.
+    /// Pending garbage collections, as `(job, exited generation, stale records)`. Stale records
+    /// date from the time of the request, and simulate a partitioned leader.
     collections: VecDeque<(Name, Option<Generation>, Option<Records>)>,
 }
 
@@ -31,15 +31,16 @@ impl SimulatedStore {
         is_complete: bool,
     ) -> CheckpointInfo {
         self.checkpoints.insert((job.clone(), generation, step, is_complete));
-        checkpoint_fact(job, generation, step)
+        checkpoint_info(job, generation, step)
     }
 
-    pub fn has_checkpoint(&self, job: &Name, fact: &CheckpointInfo) -> bool {
-        self.checkpoints.contains(&(job.clone(), fact.generation, fact.step.0, true))
+    pub fn has_checkpoint(&self, job: &Name, checkpoint: &CheckpointInfo) -> bool {
+        self.checkpoints.contains(&(job.clone(), checkpoint.generation, checkpoint.step.0, true))
     }
 }
 
-fn checkpoint_fact(job: &Name, generation: Generation, step: u64) -> CheckpointInfo {
+fn checkpoint_info(job: &Name, generation: Generation, step: u64) -> CheckpointInfo {
+    // An arbitrary loss that goes up and down with the step.
     let metrics = [("validation:loss".into(), (step * 7 % 5) as f64)].into();
     CheckpointInfo {
         metrics,
@@ -50,18 +51,18 @@ fn checkpoint_fact(job: &Name, generation: Generation, step: u64) -> CheckpointI
 impl World {
     pub(super) fn run_checkpoint_search(&mut self) {
         let Some((job, generation, after)) = self.store.searches.pop_front() else { return };
-        let facts = self.store.checkpoints.iter().filter(
+        let found_checkpoints = self.store.checkpoints.iter().filter(
             |(name, written_generation, step, is_complete)| {
                 let is_new = after.is_none_or(|after| *step > after.0);
                 *is_complete && *name == job && *written_generation == generation && is_new
             },
         );
-        let facts = facts
+        let found_checkpoints = found_checkpoints
             .map(|(name, written_generation, step, _)| {
-                checkpoint_fact(name, *written_generation, *step)
+                checkpoint_info(name, *written_generation, *step)
             })
             .collect();
-        self.feed(LeaderInput::Adopted { job, generation, checkpoints: facts });
+        self.feed(LeaderInput::Adopted { job, generation, checkpoints: found_checkpoints });
     }
 
     pub(super) fn schedule_garbage_collection(
@@ -109,9 +110,14 @@ impl World {
     }
 
     /// Deletes a record's files, and asserts that the record was deleted first.
-    pub(super) fn delete_files(&mut self, owner: &RecordKey, workload: &Name, key: Option<&str>) {
+    pub(super) fn delete_files(
+        &mut self,
+        owner: &RecordKey,
+        workload: &Name,
+        model_key: Option<&str>,
+    ) {
         assert!(self.audit.mirror.get(owner).is_none(), "the files of `{owner}` are deleted");
-        if key.is_none() {
+        if model_key.is_none() {
             let is_used = self.audit.mirror.workload(workload).is_some();
             assert!(!is_used, "`{owner}` deletes the files of the workload `{workload}`");
             self.store.checkpoints.retain(|(job, ..)| job != workload);

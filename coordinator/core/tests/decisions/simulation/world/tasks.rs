@@ -1,5 +1,8 @@
 //! Simulates the leader's background tasks. A task can succeed, fail, be lost, or report again when
 //! nobody is waiting for it.
+//!
+//! A ticket is the number that identifies a task. A heavy task must be placed on a host before it
+//! runs.
 
 use std::collections::BTreeMap;
 
@@ -82,6 +85,8 @@ impl World {
             .for_each(|it| self.finish_task(it, verb));
     }
 
+    /// Ends a task as the step verb says: `task` succeeds, `task-fails` fails, and `task-is-lost`
+    /// loses the attempt.
     fn finish_task(&mut self, ticket: u64, verb: &str) {
         if let Some(attempt) =
             self.tasks.running.get(&ticket).and_then(|it| it.pending_attempt.clone())
@@ -101,7 +106,7 @@ impl World {
         }
 
         self.tasks.cancel(ticket);
-        // A task that fails may still have done its work.
+        // A lost task does its work but reports a failure. With `task-fails`, no work is done.
         let output = (verb != "task-fails").then(|| self.perform_task(&task));
         let result = output.filter(|_| verb == "task").ok_or_else(|| "it has failed".to_owned());
         self.coverage.count_if("failed tasks", result.is_err());
@@ -123,7 +128,7 @@ impl World {
         let ground_truth = &mut self.audit.ground_truth;
         let as_string = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let count_range = |value: &Value| 0..value.as_u64().expect("a number");
-        let fact =
+        let artifact =
             json!({ "key": input["key"], "sha256": "", "bytes": 1, "step": 0, "metrics": {} });
         let reports_problem = !self.is_settling && self.rng.one_in(3);
 
@@ -160,10 +165,10 @@ impl World {
                 Value::Null
             }
             "import a model" | "import a logged model" => {
-                let files = json!({ "algorithm": "image-classification", "fact": fact });
+                let files = json!({ "algorithm": "image-classification", "fact": artifact });
                 json!({ "files": files, "fingerprint": as_string(&input["source"]["fingerprint"]) })
             }
-            "combine models" => fact,
+            "combine models" => artifact,
             "publish the results" => {
                 ground_truth
                     .published_workloads
@@ -186,7 +191,7 @@ impl World {
                 Value::Null
             }
             "look for new objects" => {
-                // A listing is identified by its object count.
+                // The cursor `seen` is the number of objects in the previous listing.
                 let listed_count = as_string(&input["seen"]).parse().ok();
                 let object_count = self.tasks.object_count;
                 let event =

@@ -20,8 +20,10 @@ use crate::support::{LEASE_MS, worker_hello};
 /// A worker's processes, and the events that the leader has not acknowledged.
 #[derive(Debug, Default)]
 pub struct SimulatedWorker {
+    /// Identifies the worker process, and increases on each restart.
     incarnation: u64,
     pub session: Option<SessionId>,
+    /// Whether the worker is suspended: it sends no messages and its processes make no progress.
     pub is_frozen: bool,
     /// Whether the worker is shutting down. It starts no more tasks, and comes back as a new
     /// incarnation.
@@ -33,8 +35,8 @@ pub struct SimulatedWorker {
     deferred_drain: Option<bool>,
     /// Whether a client's drain request was acknowledged, with no undrain since.
     pub is_drain_requested: bool,
-    /// Whether a leader has accepted this incarnation. Until then, requests refer to the previous
-    /// one.
+    /// Whether a leader has accepted this incarnation. Until then, drain requests apply to the
+    /// previous incarnation.
     pub is_registered: bool,
     /// The failure message, if the last host check failed.
     unhealthy: Option<String>,
@@ -70,17 +72,15 @@ impl SimulatedWorker {
         // An error before a process has done anything is a setup failure.
         let is_in_setup = self.tasks.get(task).is_some_and(SimulatedProcess::is_in_setup);
         let is_error = matches!(cause, ExitCause::Code { damaged_checkpoint: None, .. });
-        let setup = (is_in_setup && is_error).then_some(SetupFailure::Failed);
+        let setup_failure = (is_in_setup && is_error).then_some(SetupFailure::Failed);
 
         let assignment = self.tasks.remove(task).map(|process| process.assignment);
-        let saving =
+        let is_uploading =
             matches!(assignment, Some(Assignment::Command(_))) && cause != ExitCause::Completed;
-        self.unsent_events.push_back((
-            task.clone(),
-            TaskEvent::Exited { cause, is_uploading: saving, setup_failure: setup },
-        ));
         self.unsent_events
-            .extend(saving.then(|| (task.clone(), TaskEvent::Saved { checkpoint: None })));
+            .push_back((task.clone(), TaskEvent::Exited { cause, is_uploading, setup_failure }));
+        self.unsent_events
+            .extend(is_uploading.then(|| (task.clone(), TaskEvent::Saved { checkpoint: None })));
     }
 
     fn unreported_exits(&self) -> impl Iterator<Item = &TaskId> {
@@ -244,10 +244,10 @@ impl World {
     pub(super) fn kill_worker(&mut self, name: &'static str) {
         let worker = self.worker(name);
         let incarnation = worker.incarnation + 1;
-        let unhealthy = worker.unhealthy.take();
+        let unhealthy_reason = worker.unhealthy.take();
         *worker = SimulatedWorker {
             incarnation,
-            unhealthy,
+            unhealthy: unhealthy_reason,
             is_frozen: true,
             ..SimulatedWorker::default()
         };
@@ -301,16 +301,16 @@ impl World {
         }
     }
 
-    /// Stops a worker's processes, along with all other ranks in the same gangs.
+    /// Stops a worker's processes, along with the other ranks of the same jobs and generations.
     fn stop_processes(&mut self, name: &'static str) {
         let ranks = self.workers[name].tasks.iter().filter(|(_, process)| process.is_rank());
         let gangs: Vec<(Name, Generation)> =
             ranks.map(|(task, _)| (task.workload.clone(), task.generation)).collect();
 
-        for (other, worker) in &mut self.workers {
+        for (worker_name, worker) in &mut self.workers {
             for (task, process) in &mut worker.tasks {
                 let is_in_same_gang = gangs.contains(&(task.workload.clone(), task.generation));
-                process.is_stopping |= is_in_same_gang || *other == name;
+                process.is_stopping |= is_in_same_gang || *worker_name == name;
             }
         }
         self.report_if_leaving(name);
@@ -415,8 +415,8 @@ impl World {
             let is_older = process.generation < assignment.generation() && !is_spare;
             other.workload == task.workload && assignment.is_in_gang() && is_older
         };
-        let older = worker.tasks.iter().filter(is_older).map(|(other, _)| other.clone());
-        for other in Vec::from_iter(older) {
+        let superseded_tasks = worker.tasks.iter().filter(is_older).map(|(other, _)| other.clone());
+        for other in Vec::from_iter(superseded_tasks) {
             let is_member = job.status.gang.iter().any(|placement| {
                 placement.worker.as_str() == name
                     && placement.task(&job.id, job.status.generation) == other
@@ -468,8 +468,9 @@ impl World {
             Assignment::Serve(_) => return,
         };
 
-        let is_stored =
-            restore.as_ref().is_none_or(|fact| self.store.has_checkpoint(&task.workload, fact));
+        let is_stored = restore
+            .as_ref()
+            .is_none_or(|checkpoint| self.store.has_checkpoint(&task.workload, checkpoint));
         assert!(is_stored, "the state of `{task}` is gone");
         let has_finished =
             self.audit.ground_truth.finished_tasks.get(task).is_some_and(|it| !it.is_empty());
@@ -482,8 +483,8 @@ impl World {
             assert_eq!(assignment.generation(), status.generation, "`{task}`");
         }
 
-        // When survivors continue, every other old process is fenced off by its generation and
-        // dies.
+        // If the new generation keeps surviving processes, it need not wait for the other old ones.
+        // Their outdated generation excludes them from the group, and they die.
         if status.gang.iter().any(|placement| placement.started_as.is_some()) {
             return;
         }
@@ -491,13 +492,16 @@ impl World {
         for (name, worker) in &self.workers {
             let has_valid_lease =
                 worker.last_heard_at.is_some_and(|it| self.harness.now.since(it) <= LEASE_MS);
-            // A generation that began while the worker was away may continue.
-            let was_visible =
-                |older: &&TaskId| worker.missed_generations.get(*older) != Some(&task.generation);
-            for older in worker.tasks.keys().filter(|_| has_valid_lease).filter(was_visible) {
+            // Exempt a generation that started while this worker's lease had expired, because the
+            // leader then considered the worker's tasks lost.
+            let was_visible = |other_task: &&TaskId| {
+                worker.missed_generations.get(*other_task) != Some(&task.generation)
+            };
+            for other_task in worker.tasks.keys().filter(|_| has_valid_lease).filter(was_visible) {
                 assert!(
-                    older.workload != task.workload || older.generation >= task.generation,
-                    "`{task}` starts while {older} still runs on {name}"
+                    other_task.workload != task.workload
+                        || other_task.generation >= task.generation,
+                    "`{task}` starts while {other_task} still runs on {name}"
                 );
             }
         }

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::*;
 
+/// Returns the host of `worker`. Pass "" for a coordinator's host or the local host.
 fn healthy_host(worker: &str) -> HostFacts {
     HostFacts {
         worker: worker.into(),
@@ -37,7 +38,7 @@ fn healthy_cluster() -> DoctorFacts {
         },
         ..CoordinatorFacts::default()
     };
-    let view = |node: u64| CoordinatorView {
+    let coordinator_view = |node: u64| CoordinatorView {
         node: NodeId(node),
         address: format!("c{node}:7070"),
         state: if node == 1 { CoordinatorState::Leader } else { CoordinatorState::Follower },
@@ -56,7 +57,7 @@ fn healthy_cluster() -> DoctorFacts {
         term: 1,
         commit_index: 1,
         applied_index: 1,
-        coordinators: (1..=3).map(view).collect(),
+        coordinators: (1..=3).map(coordinator_view).collect(),
         restored_from: String::new(),
     };
     let cluster = ClusterFacts {
@@ -99,12 +100,13 @@ fn take_down_coordinator(facts: &mut DoctorFacts, index: usize) {
     facts.status.as_mut().expect("a status").coordinators[index].state = CoordinatorState::Down;
 }
 
-/// Applies `fault` to a healthy cluster. `expected` lists the status, check and hosts of every
-/// finding that did not pass, and the first of those must contain `expected_text`.
+/// Applies `inject_fault` to a healthy cluster, and checks the findings that did not pass.
+/// `expected` lists each as "STATUS CHECK [HOSTS]". The detail and advice of the first must contain
+/// `expected_text`.
 #[track_caller]
-fn assert_findings(expected: &str, expected_text: &str, fault: impl Fn(&mut DoctorFacts)) {
+fn assert_findings(expected: &str, expected_text: &str, inject_fault: impl Fn(&mut DoctorFacts)) {
     let mut facts = healthy_cluster();
-    fault(&mut facts);
+    inject_fault(&mut facts);
 
     let mut findings = run_checks(&facts);
     assert!(
@@ -206,7 +208,7 @@ fn clocks_are_compared_with_the_leader() {
         facts.coordinators[2].clock_offset_ms = Some(400_000)
     });
 
-    // Only this host is wrong.
+    // All coordinators agree with each other, so this host's clock is the wrong one.
     assert_findings("failed clocks [this host]", "behind", |facts| {
         facts.coordinators.iter_mut().for_each(|node| node.clock_offset_ms = Some(3_600_000));
     });
@@ -276,6 +278,7 @@ fn roles_need_root_and_should_be_strict() {
 
 #[test]
 fn open_buckets_and_listing_errors_are_reported() {
+    // "claim" is the first word of the advice, which follows the detail.
     for (open_buckets, error, expected_text) in [
         ("s3://b s3://a", "", "; found s3://a, s3://b claim"),
         ("", "", "; found none claim"),
