@@ -85,7 +85,7 @@ fn leave_is_sent_first_and_awaited_only_while_connected() {
 
     ledger.set_connected(true);
     assert!(ledger.awaits_leave_ack());
-    assert_eq!(summary(&drain(&ledger)), ["2 Ends: x", "3 r0 started"]);
+    assert_eq!(summary(&drain(&ledger)), ["2 Exit: x", "3 r0 started"]);
     ledger.acknowledge(1);
     assert!(ledger.awaits_leave_ack());
     ledger.acknowledge(2);
@@ -95,7 +95,7 @@ fn leave_is_sent_first_and_awaited_only_while_connected() {
     assert!(!ledger.has_unsent(), "the same once more is nothing new");
 
     ledger.begin_session();
-    assert_eq!(summary(&drain(&ledger)), ["2 Ends: x", "3 r0 started"]);
+    assert_eq!(summary(&drain(&ledger)), ["2 Exit: x", "3 r0 started"]);
 
     // "Staying" is also repeated in each session, since the leader may still think that the worker
     // is leaving.
