@@ -229,44 +229,43 @@ fn build_description(
     let inference_specification = models::files_url(api, version)
         .map(|url| json!({ "Containers": [{ "ModelDataUrl": url }] }));
 
-    let fields =
-        [
-            // SDK version 3 uses this name to fetch the package again.
-            (
-                "ModelPackageName",
-                json!(version_number.map_or(group.to_owned(), |it| format!("{group}/{it}"))),
-            ),
-            ("ModelPackageGroupName", json!(is_versioned.then_some(group))),
-            ("ModelPackageVersion", json!(version_number)),
-            ("ModelPackageArn", json!(arn)),
-            ("ModelPackageDescription", json!(annotations.description)),
-            ("CreationTime", to_epoch_seconds(version.created_ms)),
-            ("CreatedBy", user_context(&version.owner)),
-            ("LastModifiedTime", to_epoch_seconds(status.updated_ms.max(version.created_ms))),
-            ("LastModifiedBy", json!(review.map(|last_review| user_context(&last_review.user)))),
-            ("ModelPackageStatus", json!(state)),
-            (
-                "ModelPackageStatusDetails",
-                json!({ "ValidationStatuses": [validation_status], "ImageScanStatuses": [] }),
-            ),
-            (
-                "ModelApprovalStatus",
-                json!(approval.filter(|_| is_versioned || review.is_some()).map(|it| it.0)),
-            ),
-            ("ApprovalDescription", json!(review.map(|last_review| &last_review.reason))),
-            (
-                "CustomerMetadataProperties",
-                json!(Some(&annotations.metadata).filter(|it| !it.is_empty())),
-            ),
-            ("CertifyForMarketplace", json!(false)),
-            ("InferenceSpecification", json!(inference_specification)),
-            (
-                "SourceUri",
-                json!(Some(&annotations.uri).filter(|_| {
-                    request::stored_field(version, "InferenceSpecification").is_null()
-                })),
-            ),
-        ];
+    let fields = [
+        // SDK version 3 uses this name to fetch the package again.
+        (
+            "ModelPackageName",
+            json!(version_number.map_or(group.to_owned(), |it| format!("{group}/{it}"))),
+        ),
+        ("ModelPackageGroupName", json!(is_versioned.then_some(group))),
+        ("ModelPackageVersion", json!(version_number)),
+        ("ModelPackageArn", json!(arn)),
+        ("ModelPackageDescription", json!(annotations.description)),
+        ("CreationTime", to_epoch_seconds(version.created_ms)),
+        ("CreatedBy", user_context(&version.owner)),
+        ("LastModifiedTime", to_epoch_seconds(status.updated_ms.max(version.created_ms))),
+        ("LastModifiedBy", json!(review.map(|last_review| user_context(&last_review.user)))),
+        ("ModelPackageStatus", json!(state)),
+        (
+            "ModelPackageStatusDetails",
+            json!({ "ValidationStatuses": [validation_status], "ImageScanStatuses": [] }),
+        ),
+        (
+            "ModelApprovalStatus",
+            json!(approval.filter(|_| is_versioned || review.is_some()).map(|it| it.0)),
+        ),
+        ("ApprovalDescription", json!(review.map(|last_review| &last_review.reason))),
+        (
+            "CustomerMetadataProperties",
+            json!(Some(&annotations.metadata).filter(|it| !it.is_empty())),
+        ),
+        ("CertifyForMarketplace", json!(false)),
+        ("InferenceSpecification", json!(inference_specification)),
+        (
+            "SourceUri",
+            json!(Some(&annotations.uri).filter(|_| {
+                request::stored_field(version, "InferenceSpecification").is_null()
+            })),
+        ),
+    ];
     let fields = fields.into_iter().filter(|(_, value)| !value.is_null() && value != "");
     let mut description: Map<_, _> = fields.map(|(name, value)| (name.to_owned(), value)).collect();
 
