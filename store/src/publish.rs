@@ -505,8 +505,10 @@ pub(crate) fn move_file(source: &Path, destination: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use api::Generation;
+    use api::config::EncryptionSection;
 
     use super::*;
+    use crate::encryption::bucket_files::register_root;
 
     struct Fixture {
         folder: TempDir,
@@ -586,6 +588,33 @@ mod tests {
                 fixture.publish_and_list(fixture.new_publisher().await).await,
                 (format!("{files} z=0"), true)
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn claim_removes_stale_outputs_from_an_encrypted_bucket() {
+        let mut fixture = Fixture::new();
+        fixture.publication.outputs[0].form = OutputFormat::Objects;
+        fixture.publication.is_last = true;
+        let key_file = fixture.folder.path().join("key");
+        fs::write(&key_file, "5a".repeat(32)).expect("written");
+        let encryption = EncryptionSection { key_file, ..EncryptionSection::default() };
+        register_root(&fixture.folder.path().join("buckets"), &encryption);
+
+        let bucket = fixture.folder.path().join("buckets/mine");
+        let publication = &fixture.publication;
+        for (files, has_b) in [
+            (r#"a=1 b=2 .published.json={"name":"flow","files":["a","b"],"kept":[]}"#, true),
+            (r#"a=1 .published.json={"name":"flow","files":["a"],"kept":[]}"#, false),
+        ] {
+            fixture.save(files).await;
+            let publisher = fixture.new_publisher().await;
+            publisher
+                .publish_output(publication, &publication.outputs[0])
+                .await
+                .expect("published");
+            assert!(fs::read(bucket.join("a")).expect("readable").starts_with(b"COHORT"));
+            assert_eq!(bucket.join("b").exists(), has_b, "{files}");
         }
     }
 

@@ -14,6 +14,7 @@ use serde::Deserialize;
 
 use super::{PublishTarget, Publisher, READ_CHUNK_BYTES, join_key};
 use crate::confined;
+use crate::encryption::bucket_files::BucketFileReader;
 use crate::error::StoreError;
 use crate::store::with_retries;
 use crate::trees::tree::FileTree;
@@ -83,7 +84,7 @@ impl PublishTarget {
             Self::Folder(root, sandbox) => {
                 let path = root.join(name);
                 confined::check_path(&path)?;
-                match sandbox.run_blocking(|| fs::read(&path)) {
+                match sandbox.run_blocking(|| File::open(&path)) {
                     Err(error)
                         if matches!(
                             error.kind(),
@@ -92,9 +93,11 @@ impl PublishTarget {
                     {
                         Ok(None)
                     }
-                    result => {
-                        result.map(Some).map_err(|error| StoreError::from_local_io(&path, &error))
-                    }
+                    file => file
+                        .and_then(|file| BucketFileReader::from_file(file, &path))
+                        .and_then(|reader| reader.read(0..reader.bytes))
+                        .map(|bytes| Some(bytes.to_vec()))
+                        .map_err(|error| StoreError::from_local_io(&path, &error)),
                 }
             }
             Self::Server(bucket, key) => {
@@ -117,7 +120,12 @@ impl PublishTarget {
                     return Ok(None);
                 }
                 let file = sandbox.run_blocking(|| File::open(&path));
-                let result = file.and_then(|file| hasher.update_reader(file).map(drop));
+                let result = file.and_then(|file| {
+                    BucketFileReader::from_file(file, &path)?.for_each_chunk(|chunk| {
+                        hasher.update(&chunk);
+                        Ok(())
+                    })
+                });
                 result.map_err(|error| StoreError::from_local_io(&path, &error))?;
             }
             Self::Server(bucket, key) => {

@@ -35,7 +35,8 @@ const NON_SETTING_FIELDS: [&str; 15] = [
     "source",
     "tags",
 ];
-/// The value of a variable whose name ends with one of these words is not shown.
+/// The value of a variable whose name ends with one of these words is never shown. Other
+/// variables, such as `hf_token`, follow the rule for command-line options.
 const SECRET_WORDS: [&str; 4] = ["KEY", "PASSWORD", "SECRET", "TOKEN"];
 /// How many digits of a digest or commit are shown.
 const DIGITS_SHOWN: usize = 12;
@@ -134,8 +135,10 @@ impl AttributeTable {
     /// Adds a specification field, flattening nested fields to dotted names as `--set` does.
     fn add_setting(&mut self, name: &str, value: &Value) {
         let last_word = name.rsplit(['.', '_']).next().unwrap_or(name);
-        let is_secret = name.starts_with("secrets.")
-            || name.starts_with("environment.") && SECRET_WORDS.contains(&last_word);
+        let looks_secret = SECRET_WORDS.contains(&last_word)
+            || options::is_secret(name, value.as_str().unwrap_or_default());
+        let is_secret =
+            name.starts_with("secrets.") || name.starts_with("environment.") && looks_secret;
 
         let text = match value {
             Value::Object(fields) => {
@@ -385,4 +388,25 @@ fn add_results(attributes: &mut AttributeTable, spec: &WorkloadSpec, status: &Jo
 
 fn format_seconds(milliseconds: u64) -> String {
     format!("{:.1}", milliseconds as f64 / 1e3)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_variables_are_hidden_in_any_letter_case() {
+        for (name, expected) in [
+            ("environment.HF_TOKEN", REDACTED),
+            ("environment.hf_token", REDACTED),
+            ("environment.Db_Password", REDACTED),
+            ("environment.max_tokens", "value"),
+            ("environment.eos_token", "value"),
+            ("model.key", "value"),
+        ] {
+            let mut attributes = AttributeTable::default();
+            attributes.add_setting(name, &json!("value"));
+            assert_eq!(Vec::from_iter(attributes.0.into_values()), [expected], "{name}");
+        }
+    }
 }
