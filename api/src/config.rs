@@ -83,7 +83,8 @@ pub struct ClusterSection {
     pub catalogue: Option<PathBuf>,
 }
 
-/// Returns the folder next to the token file that keeps previous tokens. Backups need them.
+/// Returns the folder next to the token file that keeps previous tokens. Restoring a backup needs
+/// the token that was current when the backup was made.
 pub fn previous_tokens_dir(token_file: &Path) -> PathBuf {
     let mut folder = token_file.as_os_str().to_owned();
     folder.push(".former");
@@ -263,7 +264,8 @@ impl ClusterConfig {
         self.coordinator.members.iter().find(is_this_node).map(|m| &m.address)
     }
 
-    /// Returns the absolute paths of the files and folders on this host that no project may see.
+    /// Returns the absolute paths of the files and folders on this host that must be hidden from
+    /// users' workloads.
     pub fn secret_paths(&self) -> Vec<PathBuf> {
         let cluster = &self.cluster;
         let store = &self.store;
@@ -330,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn ineffective_notice_settings_are_rejected() {
+    fn ineffective_spot_notice_settings_are_rejected() {
         let validate_toml = |text: &str| {
             let config: ClusterConfig = document::parse(text, "cluster.toml").expect("parses");
             config.validate().map_err(|error| error.to_string())
@@ -379,7 +381,7 @@ mod tests {
     fn data_between_hosts_is_encrypted_unless_the_user_turns_it_off() {
         let mut config = ClusterConfig::default();
         config.worker.data_address = Some(IpAddr::from([10, 0, 0, 1]));
-        let text = config.validate().expect_err("in the open").to_string();
+        let text = config.validate().expect_err("unencrypted").to_string();
         for part in ["worker.data_address = 10.0.0.1", "[tls]", "worker.plaintext_data = true"] {
             assert!(text.contains(part), "`{part}` is missing: {text}");
         }
@@ -446,7 +448,7 @@ mod tests {
         assert!(config.validate().is_ok());
 
         config.worker.price_per_hour = -1.0;
-        let text = config.validate().expect_err("no amount").to_string();
+        let text = config.validate().expect_err("negative price").to_string();
         assert!(text.starts_with("worker.price_per_hour = -1: expected an amount"), "{text}");
 
         let mut config = ClusterConfig::default();

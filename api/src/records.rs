@@ -9,9 +9,13 @@
 
 pub(crate) mod checkpoint;
 mod envelope;
+mod goodput;
 pub(crate) mod phase;
+mod placement;
+mod replicas;
 mod setup;
 mod timeline;
+mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,24 +27,25 @@ pub use self::envelope::{
     AnyRecord, DEFAULT_PROJECT, DesiredState, Record, RecordRef, project_folder, project_name,
     stored_project_name,
 };
+pub use self::goodput::Goodput;
 pub use self::phase::Phase;
+pub use self::placement::{GenerationFailure, InitialRank, Placement};
+pub use self::replicas::ReplicasSpec;
 pub use self::setup::{FailedSetup, SetupAttempts};
 pub use self::timeline::{Incident, Timeline};
+pub use self::worker::{DrainRecord, WorkerState, WorkerView};
 use crate::cost::Cost;
 use crate::data_report::ChannelReport;
-use crate::ids::{Generation, ModelId, Name, Rank, Step, TaskId};
+use crate::ids::{Generation, ModelId, Name, Rank, Step};
 use crate::job::JobSpec;
 pub use crate::job::KIND_JOB;
-use crate::price::{HostPrice, SlotRate};
-use crate::protocol::exit_cause::ExitCause;
+use crate::price::SlotRate;
 use crate::provenance::Provenance;
 use crate::queue::WaitCause;
-use crate::resources::{HostResources, InstanceType};
 use crate::rules::{Milestone, RuleState, RuleVerdict, Rules};
 use crate::spec::buckets::PublishOutcome;
 use crate::spec::limit::{ResumeTimes, TimeLimit};
 use crate::spec::model::ModelArtifact;
-use crate::spec::serving::ServingOptions;
 use crate::spec::transform::TransformProgress;
 use crate::tracking::RunTracking;
 
@@ -65,87 +70,6 @@ pub const KIND_WORKLOAD: &str = "workload";
 /// Returns the user-facing name of a record kind.
 pub fn kind_display_name(kind: &str) -> &str {
     if kind == KIND_REPLICAS { KIND_ENDPOINT } else { kind }
-}
-
-/// The worker and the process of one rank.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placement {
-    /// The rank (train) or replica (serve).
-    pub rank: Rank,
-    /// The worker that runs the process.
-    pub worker: Name,
-    /// The generation and rank that the process started as, or `None` for the current ones. A
-    /// process that continues in a later generation keeps its task id, even if its rank changes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub started_as: Option<InitialRank>,
-    /// Number of the process among the workload's processes on the same worker. It selects the device
-    /// and never changes.
-    #[serde(default)]
-    pub local_rank: u32,
-    /// The ids of the process's GPUs. They are exclusive, except that a replica may share them with
-    /// its replacement.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub gpus: Vec<u32>,
-    /// An address at which this process of a command may listen. No other process gets its port.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub address: Option<SocketAddr>,
-    /// The model that a replica serves. The endpoint's current model may be a newer one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub model: Option<ModelId>,
-    /// The instance type that a replica was started for.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub instance: Option<String>,
-    /// The settings that a replica was started with.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub serving: Option<Box<ServingOptions>>,
-}
-
-/// The generation and rank that a process was started as.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InitialRank {
-    /// The generation.
-    pub generation: Generation,
-    /// The rank in that generation.
-    pub rank: Rank,
-}
-
-impl Placement {
-    /// Creates the placement of a new process.
-    pub fn new(rank: Rank, worker: Name, local_rank: u32) -> Self {
-        Self {
-            rank,
-            worker,
-            started_as: None,
-            local_rank,
-            gpus: Vec::new(),
-            address: None,
-            model: None,
-            instance: None,
-            serving: None,
-        }
-    }
-
-    /// Returns the process's task id. `generation` is the workload's current generation.
-    pub fn task(&self, workload: &Name, generation: Generation) -> TaskId {
-        let InitialRank { generation, rank } =
-            self.started_as.unwrap_or(InitialRank { generation, rank: self.rank });
-        TaskId { workload: workload.clone(), generation, rank }
-    }
-}
-
-/// The first failure of a generation, without the failures of other ranks that followed from it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct GenerationFailure {
-    /// The generation that failed.
-    pub generation: Generation,
-    /// The rank that failed first. `None` if a worker with several ranks was lost.
-    pub rank: Option<Rank>,
-    /// The worker of the rank.
-    pub worker: Name,
-    /// How the process ended.
-    pub cause: ExitCause,
-    /// Milliseconds since the Unix epoch, by the leader's clock.
-    pub time_ms: u64,
 }
 
 /// Anything that runs on the cluster: a training job, the replicas of a model, a command.
@@ -185,14 +109,6 @@ pub struct WaitReason {
     pub cause: WaitCause,
     /// The human-readable reason.
     pub reason: String,
-}
-
-impl JobStatus {
-    /// Records what the workload is waiting for, and makes that its reason.
-    pub fn wait_for(&mut self, wait: WaitReason) {
-        self.reason.clone_from(&wait.reason);
-        self.wait = Some(wait);
-    }
 }
 
 /// How a command's processes interact with the cluster.
@@ -389,6 +305,12 @@ pub struct JobStatus {
 }
 
 impl JobStatus {
+    /// Records what the workload is waiting for, and makes that its reason.
+    pub fn wait_for(&mut self, wait: WaitReason) {
+        self.reason.clone_from(&wait.reason);
+        self.wait = Some(wait);
+    }
+
     /// Returns the replicas that the current leader knows to accept requests.
     pub fn ready_replicas(&self) -> impl Iterator<Item = Rank> {
         self.replicas.keys().copied().filter(|rank| !self.unconfirmed_replicas.contains(rank))
@@ -434,77 +356,6 @@ impl JobStatus {
                 state => state,
             };
         }
-    }
-}
-
-/// A user's request to drain or undrain a worker. It is kept until the worker has confirmed it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DrainRecord {
-    /// The random id that the worker chose at startup. The request lapses if the worker restarts
-    /// with a new id.
-    pub incarnation: u64,
-    /// True to drain the worker, false to undrain it.
-    #[serde(rename = "drains")]
-    pub should_drain: bool,
-    /// The deadline for the worker's tasks, in milliseconds since the Unix epoch. With `None`, the
-    /// worker's own limit applies.
-    pub until_ms: Option<u64>,
-}
-
-/// How a job's time was used, in rank-milliseconds: one rank for one millisecond. It is counted up to
-/// the last write of the record.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Goodput {
-    /// Number of reported steps, including repeated ones.
-    pub steps: u64,
-    /// Number of steps that were computed again.
-    pub steps_redone: u64,
-    /// Reading samples, forward pass, backward pass and optimiser, without repeated steps.
-    pub useful_ms: u64,
-    /// Communication between ranks that did not overlap with computation.
-    pub communication_ms: u64,
-    /// Time for which training waited for checkpoints.
-    pub checkpoint_ms: u64,
-    /// From the first placement until training started.
-    pub starting_ms: u64,
-    /// From a failure or a change of the ranks until training continued.
-    pub recovery_ms: u64,
-    /// Lost work: repeated steps, and the unfinished step at each failure.
-    pub lost_ms: u64,
-    /// Time between steps, such as validation and the last checkpoint, and time that was not recorded
-    /// because the leader failed.
-    pub other_ms: u64,
-    /// Time in the queue. A queued job has no ranks, so this field is in plain milliseconds.
-    pub queued_ms: u64,
-}
-
-impl Goodput {
-    /// Returns each time category with its name, excluding the time in the queue.
-    pub fn breakdown(&self) -> [(&'static str, u64); 7] {
-        [
-            ("steps", self.useful_ms),
-            ("communication", self.communication_ms),
-            ("checkpoints", self.checkpoint_ms),
-            ("starting", self.starting_ms),
-            ("recovery", self.recovery_ms),
-            ("lost work", self.lost_ms),
-            ("between steps", self.other_ms),
-        ]
-    }
-
-    /// Returns the sum of the breakdown.
-    pub fn total_ms(&self) -> u64 {
-        self.breakdown().into_iter().map(|(_, ms)| ms).fold(0, u64::saturating_add)
-    }
-
-    /// Returns the fraction of the total spent on steps and their communication, excluding repeated
-    /// steps. Returns `None` if the total is 0.
-    pub fn fraction(&self) -> Option<f64> {
-        let total = self.total_ms();
-        let productive_ms = self.useful_ms.saturating_add(self.communication_ms);
-        (total > 0).then(|| productive_ms as f64 / total as f64)
     }
 }
 
@@ -571,149 +422,4 @@ impl ModelRecord {
     pub fn id(&self) -> ModelId {
         ModelId { name: self.name.clone(), version: Some(self.version) }
     }
-}
-
-/// The processes that serve one variant of an endpoint.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ReplicasSpec {
-    /// The workload's name. The first variant uses its endpoint's name.
-    pub name: Name,
-    /// The model. Without a version, this means the newest at the time of the request.
-    pub model: ModelId,
-    /// The address on which a replica listens. Port 0 picks any free port.
-    pub listen: SocketAddr,
-    /// Number of replicas. Defaults to the current number, or 1 for a new endpoint.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replicas: Option<u32>,
-    /// The name of the variant.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub variant: Option<String>,
-    /// The preferred instance type of each replica. Defaults to that of the model's program.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub instance: Option<InstanceType>,
-    /// The time within which the model's program must be ready. A timeout in the program's own spec
-    /// takes precedence.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ping_seconds: Option<u64>,
-    /// The GPUs that each replica needs. By default, the instance type or the model's program
-    /// decides.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gpus: Option<u32>,
-    /// The serving options.
-    #[serde(default, skip_serializing_if = "ServingOptions::is_default")]
-    pub serving: ServingOptions,
-}
-
-impl ReplicasSpec {
-    /// Creates a spec with defaults for all optional settings.
-    pub fn new(name: Name, model: ModelId, listen: SocketAddr) -> Self {
-        Self {
-            name,
-            model,
-            listen,
-            replicas: None,
-            variant: None,
-            instance: None,
-            ping_seconds: None,
-            gpus: None,
-            serving: ServingOptions::default(),
-        }
-    }
-
-    /// Records this spec's model, instance type and serving options in a new replica's placement.
-    pub fn apply_to_placement(&self, placement: &mut Placement) {
-        placement.model = Some(self.model.clone());
-        placement.instance = self.instance.as_ref().map(|instance| instance.name.clone());
-        placement.serving = (!self.serving.is_default()).then(|| Box::new(self.serving.clone()));
-    }
-
-    /// Returns whether a replica has this spec's model, instance type, serving options and GPU
-    /// count. Replicas that do not are replaced.
-    pub fn matches_placement(&self, placement: &Placement) -> bool {
-        placement.model.as_ref() == Some(&self.model)
-            && placement.instance.as_ref() == self.instance.as_ref().map(|instance| &instance.name)
-            && placement
-                .serving
-                .as_deref()
-                .map_or(self.serving.is_default(), |it| *it == self.serving)
-            && self.gpus.is_none_or(|gpus| placement.gpus.len() == gpus as usize)
-    }
-
-    /// Returns the number of replicas.
-    pub fn replicas(&self) -> u32 {
-        self.replicas.unwrap_or(1)
-    }
-}
-
-/// Whether a worker takes tasks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum WorkerState {
-    /// The worker accepts tasks.
-    #[default]
-    Attached,
-    /// The worker is not connected.
-    Away,
-    /// The worker exits as soon as its tasks have ended.
-    Leaving,
-    /// A user is draining the worker, and its tasks are ending.
-    Draining,
-    /// The worker has no tasks, and gets none until it is undrained.
-    Drained,
-    /// The host may be reclaimed soon. Running tasks continue, but no new ones start.
-    Avoided,
-    /// The host is being checked. Running tasks continue, but no new ones start.
-    Checking,
-    /// The worker's host failed its check, or is cordoned because setups keep failing there. The
-    /// host is retried later.
-    Unhealthy,
-    /// The worker stopped responding without notice. Appears only in the list of all workers.
-    Lost,
-    /// The worker exited after announcing it, or after a drain. Appears only in the list of all
-    /// workers.
-    Left,
-}
-
-api_job::impl_display_via_serde!(WorkerState);
-
-/// The state of a worker. The leader persists this struct in its list of workers, so a new field
-/// needs a default for old entries to be readable.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct WorkerView {
-    /// The worker's name.
-    pub name: Name,
-    /// The host's name.
-    pub host: String,
-    /// Number of tasks that the worker can run at the same time.
-    pub slots: u32,
-    /// Number of slots in use.
-    #[serde(rename = "used")]
-    pub used_slots: u32,
-    /// The host's CPUs, memory and GPUs.
-    #[serde(default)]
-    pub resources: HostResources,
-    /// Whether the worker is connected.
-    #[serde(rename = "attached")]
-    pub is_connected: bool,
-    /// Whether the worker accepts tasks.
-    #[serde(default)]
-    pub state: WorkerState,
-    /// Why the worker is leaving, draining, avoided, being checked, unhealthy or on probation.
-    /// Otherwise empty.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub reason: String,
-    /// Milliseconds until the worker counts as lost if it sends nothing.
-    pub lease_ms: u64,
-    /// When the worker last sent a message. Set only in the list of all workers.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_seen_ms: Option<u64>,
-    /// Market and prices of its host.
-    #[serde(default)]
-    pub price: HostPrice,
-    /// The worker's tasks.
-    pub tasks: Vec<String>,
-    /// Whether the worker has its own certificate and key, instead of the cluster token.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_identity: bool,
 }

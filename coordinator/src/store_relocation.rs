@@ -24,7 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(crate) async fn relocation_transactions(
     records: &Records,
     store_base: StoreBase,
-    (store, uri): (&Store, &str),
+    store: &Store,
+    uri: &str,
     term_ended: &CancellationToken,
 ) -> Result<Vec<Transaction>, StoreRequestError> {
     let deny_access_to_other_stores = || {

@@ -1,4 +1,4 @@
-//! Fuzzes JSON paths and pipeline definitions, expressions, placeholders and conditions.
+//! Fuzzes JSON paths and the pipeline parsers (definitions, expressions, placeholders, conditions).
 
 #![no_main]
 
@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 cohort_fuzz::fuzz!(fuzz_input);
 
-/// The second line is both the document that a path selects from and every parameter's value.
+/// The input's first line is the text to parse. The rest is JSON, which serves as both
+/// the document that a path selects from and every parameter's value.
 fn fuzz_input(bytes: &[u8]) {
     let Some((text, json)) = cohort_fuzz::split_first_line(bytes) else { return };
     let document: Value = serde_json::from_str(json).unwrap_or_default();

@@ -51,7 +51,8 @@ impl ContainerServer {
     /// `context`.
     pub(crate) async fn start(
         mut frontend: Frontend,
-        (model, exec): (&ModelArtifact, ModelPlans),
+        model: &ModelArtifact,
+        exec: ModelPlans,
         context: ReplicaContext,
         mut failure_receiver: mpsc::Receiver<ServeError>,
     ) -> Result<Self, ServeError> {

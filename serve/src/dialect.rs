@@ -39,7 +39,7 @@ impl ApiDialect {
     ///
     /// # Errors
     /// If a variable has an unknown value.
-    pub fn from_environment(
+    pub(crate) fn from_environment(
         environment: &BTreeMap<String, String>,
     ) -> Result<Option<Self>, String> {
         let read_choice = |name: &str, choices: &[&'static str]| {

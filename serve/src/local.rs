@@ -42,7 +42,8 @@ impl ProgramServer {
         let serving = ServingOptions::default();
         let metrics = frontend.metrics.clone();
         let context = ReplicaContext { config, serving, store, metrics, gpu, failure_sender };
-        ContainerServer::start(frontend, model, context, failure_receiver).await.map(Self)
+        let (artifact, plans) = model;
+        ContainerServer::start(frontend, artifact, plans, context, failure_receiver).await.map(Self)
     }
 
     /// Returns the listening address.

@@ -55,7 +55,8 @@ pub(crate) struct MultiModelContainer {
 impl MultiModelContainer {
     /// Starts the process that the models share, which `exec` describes.
     pub(crate) async fn start(
-        (prefix, model): (&str, &ModelArtifact),
+        prefix: &str,
+        model: &ModelArtifact,
         exec: ExecPlan,
         context: &ReplicaContext,
     ) -> Result<Self, ServeError> {
@@ -90,9 +91,9 @@ impl MultiModelContainer {
             "the models in {prefix} get {memory_limit} of memory with their program, and {disk_limit} of disk"
         );
 
-        let source_and_runner = (ModelSource::new(&context.store, prefix), runner);
         let models = ModelManager::start(
-            source_and_runner,
+            ModelSource::new(&context.store, prefix),
+            runner,
             context.clone(),
             folder,
             Footprint { memory, disk },
@@ -173,8 +174,8 @@ impl Container for MultiModelContainer {
                 Err(failure) => return failure.into_response(),
             };
 
-            let model = (&*lease.model.artifact.name, &lease.model.instance);
-            let response = self.models.runner.invoke(model, head, body).await;
+            let name = &*lease.model.artifact.name;
+            let response = self.models.runner.invoke(name, &lease.model.instance, head, body).await;
             match response.status() {
                 status if status.is_success() => lease.record_success(),
                 status if status.is_server_error() => lease.record_failure(),

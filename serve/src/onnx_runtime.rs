@@ -39,7 +39,7 @@ impl LoadedModel {
             // The compute thread reports a panic as a model failure.
             run_inference(&mut socket, images, probabilities).expect("ONNX Runtime answers");
         };
-        match self.predictor.use_external_network(Box::new(network)) {
+        match self.predictor.delegate_forward_pass(Box::new(network)) {
             true => Ok(()),
             false => Err(ServeError::Model("is no image classifier".into())),
         }

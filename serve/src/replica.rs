@@ -200,9 +200,14 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
                         .flatten(),
                     failure_sender,
                 };
-                let model = (&assignment.model, exec);
-                let server =
-                    ContainerServer::start(frontend, model, context, failure_receiver).await?;
+                let server = ContainerServer::start(
+                    frontend,
+                    &assignment.model,
+                    exec,
+                    context,
+                    failure_receiver,
+                )
+                .await?;
                 let preferences =
                     if is_transform { Some(server.batch_preferences().await) } else { None };
                 (server.address(), preferences, server.run(shutdown.clone()).boxed())
@@ -230,7 +235,7 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
 
     if let Some((transform, preferences)) = transform.zip(preferences) {
         return tokio::select! {
-            result = transform.run((address.port(), preferences), server_task, control) => result,
+            result = transform.run(address.port(), preferences, server_task, control) => result,
             () = wait_for_stop() => Err(ServeError::Stopped),
         };
     }

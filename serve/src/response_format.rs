@@ -30,7 +30,7 @@ impl ResponseFormat {
 
     /// Returns this format if the client accepts it, otherwise another accepted one. `accept` is
     /// the request's header, or empty if absent.
-    pub fn negotiate(self, accept: &str) -> Result<Self, String> {
+    pub(crate) fn negotiate(self, accept: &str) -> Result<Self, String> {
         if accept.trim().is_empty() {
             return Ok(self);
         }

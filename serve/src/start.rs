@@ -44,7 +44,7 @@ pub(crate) fn start_container<'a>(
             }
             (Some(ModelPlans::Single(exec)), None) => match &artifact.multi_model_uri {
                 Some(prefix) => {
-                    Box::new(MultiModelContainer::start((prefix, artifact), *exec, context).await?)
+                    Box::new(MultiModelContainer::start(prefix, artifact, *exec, context).await?)
                 }
                 None => Box::new(UserProgram::start(*exec, context).await?),
             },

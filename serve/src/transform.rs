@@ -187,7 +187,7 @@ impl ShardTransformer {
         for file in &files {
             // This only validates the file's type, so the record limit and partition flag are
             // placeholders.
-            input::FileFormat::detect(&file.name, &shard.batch, (1, false))
+            input::FileFormat::detect(&file.name, &shard.batch, 1, false)
                 .map_err(ServeError::Transform)?;
         }
         Ok(Self { shard, storage, files })
@@ -197,7 +197,8 @@ impl ShardTransformer {
     /// fails.
     pub(crate) async fn run(
         self,
-        (port, preferences): (u16, BatchPreferences),
+        port: u16,
+        preferences: BatchPreferences,
         server: impl Future<Output = Result<(), ServeError>>,
         control: &ControlSocket,
     ) -> Result<(), ServeError> {
@@ -391,7 +392,12 @@ impl TransformContext {
                     save_task = Some(tokio::spawn(run_off_runtime(move || async move {
                         context
                             .storage
-                            .save_piece(context.file_with_limits(file), piece, output)
+                            .save_piece(
+                                &context.plan.files[file],
+                                context.plan.limits,
+                                piece,
+                                output,
+                            )
                             .await
                     })));
                 }
@@ -416,7 +422,10 @@ impl TransformContext {
                 PipelineStep::FileEnd(file) => {
                     let context = Arc::clone(&self);
                     let assemble = move || async move {
-                        context.storage.assemble_output(context.file_with_limits(file)).await
+                        context
+                            .storage
+                            .assemble_output(&context.plan.files[file], context.plan.limits)
+                            .await
                     };
                     run_off_runtime(assemble).await.map_err(classify_store_error)?;
                     continue;
@@ -430,9 +439,5 @@ impl TransformContext {
         }
 
         reader.await.map_err(join_error)
-    }
-
-    fn file_with_limits(&self, index: usize) -> (&InputFile, SplitLimits) {
-        (&self.plan.files[index], self.plan.limits)
     }
 }

@@ -212,10 +212,11 @@ impl ObjectClient {
 
             let content_type = content_type.map(str::to_owned);
             if let Some(key) = broker::brokered_key(&path) {
-                let write_options = (content_type, may_replace);
                 return broker::file_writer::write_file(
-                    (&path, key),
-                    write_options,
+                    &path,
+                    key,
+                    content_type,
+                    may_replace,
                     content,
                     commit_error,
                 )

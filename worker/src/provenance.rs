@@ -77,6 +77,14 @@ enum ProvenancePart {
     Other(Provenance),
 }
 
+/// The stores that provenance is collected from.
+pub(crate) struct ProvenanceStores {
+    /// The worker's store for this task.
+    pub(crate) store: Store,
+    /// The settings with which the process reads its data.
+    pub(crate) data_store: StoreSection,
+}
+
 impl ProvenanceCollector {
     pub(crate) fn for_job(spec: &api::JobSpec) -> Self {
         Self { channels: spec.channel_uris(), selections: spec.selections(), ..Self::default() }
@@ -103,12 +111,11 @@ impl ProvenanceCollector {
         }
     }
 
-    /// Starts collecting, once the process has started. `stores` is the worker's store for this
-    /// task, and the settings with which the process reads its data.
+    /// Starts collecting, once the process has started.
     pub(crate) fn start(
         self,
         context: Arc<WorkerContext>,
-        stores: (Store, StoreSection),
+        stores: ProvenanceStores,
         run_as: FileIdentity,
         report: impl Fn(RankReport) + Send + 'static,
     ) -> ProvenanceTask {
@@ -128,12 +135,13 @@ impl ProvenanceCollector {
     async fn run(
         self,
         context: Arc<WorkerContext>,
-        (store, data_store): (Store, StoreSection),
+        stores: ProvenanceStores,
         run_as: FileIdentity,
         process_exited: CancellationToken,
         cancel: CancellationToken,
         report: impl Fn(RankReport),
     ) {
+        let ProvenanceStores { store, data_store } = stores;
         let Self { channels, selections, source, setup_file, project_prefix, .. } = self;
         let parts = FuturesUnordered::new();
         let version =

@@ -178,7 +178,9 @@ impl WorkingFolder {
     pub(crate) fn new(
         user_folder: &Path,
         cluster_dir: &Path,
-        (task, parent, isolation): (&TaskId, Option<&str>, FolderIsolation),
+        task: &TaskId,
+        parent: Option<&str>,
+        isolation: FolderIsolation,
         is_single_process: bool,
         mut passthrough_dirs: Vec<PathBuf>,
     ) -> Self {

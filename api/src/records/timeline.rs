@@ -6,7 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{GenerationFailure, InitialRank, JobStatus, Placement};
+use super::JobStatus;
+use super::placement::{GenerationFailure, InitialRank, Placement};
 use crate::display::truncate;
 use crate::ids::{Generation, Name, Rank, Step};
 

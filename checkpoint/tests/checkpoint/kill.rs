@@ -1,4 +1,4 @@
-//! A writer that is killed at random moments never leaves a manifest without complete shards.
+//! Every manifest has complete shards, even if the writer is killed at a random moment.
 //!
 //! The writer is a child process running this test binary. Set `COHORT_TEST_SEED` to repeat a run's
 //! kill times.

@@ -10,4 +10,5 @@ mod outages;
 mod pressure;
 mod reshard;
 mod s3;
+mod slices;
 mod support;

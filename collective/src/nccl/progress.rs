@@ -24,6 +24,8 @@ pub(super) struct GroupFlightLog {
 }
 
 impl GroupFlightLog {
+    /// Creates the log of the GPU group that has the same members as `cpu_group`. Both groups share
+    /// one flight recorder.
     pub fn for_cpu_group(cpu_group: &dyn Communicator) -> Self {
         let (recorder, members) = cpu_group.flight_recorder();
         let name = format!("{} on GPUs", cpu_group.name()).into();
@@ -33,7 +35,7 @@ impl GroupFlightLog {
     }
 }
 
-/// An exchange that has been enqueued in the stream.
+/// One collective call (an exchange) that has been enqueued in the CUDA stream.
 pub(super) struct LaunchedExchange {
     pub flight_log: Arc<GroupFlightLog>,
     call: CallSignature,

@@ -33,8 +33,10 @@ impl SharedMemory {
     pub(super) unsafe fn sum_two_ranks<T: Element>(
         &mut self,
         peers: &mut PeerMesh,
-        (numbered_call, op): (NumberedCall, ReduceOp),
-        (input, output): (*const T, *mut T),
+        numbered_call: NumberedCall,
+        op: ReduceOp,
+        input: *const T,
+        output: *mut T,
         len: usize,
     ) -> CollectiveResult<()> {
         let peer = 1 - self.rank;
@@ -79,7 +81,7 @@ impl SharedMemory {
                 let next = std::slice::from_raw_parts(input.add(next.start), next.len());
                 pulp::Arch::new().dispatch(
                     #[inline(always)]
-                    || add_and_refill(terms, (sums, current.len()), window, next),
+                    || add_and_refill(terms, sums, current.len(), window, next),
                 );
                 if op == ReduceOp::Avg {
                     let sums = std::slice::from_raw_parts_mut(sums, current.len());
@@ -103,7 +105,8 @@ impl SharedMemory {
 #[inline(always)]
 unsafe fn add_and_refill<T: Element>(
     [left, right]: [*const T; 2],
-    (sums, len): (*mut T, usize),
+    sums: *mut T,
+    len: usize,
     window: *mut T,
     next: &[T],
 ) {

@@ -221,11 +221,12 @@ impl SharedMemory {
             && !operands.scatter
             && matches!(reduction.op, ReduceOp::Sum | ReduceOp::Avg)
         {
-            let call = (reduction.site, reduction.op);
-            let buffers = (operands.partials[0], operands.outputs[0]);
+            let (input, output) = (operands.partials[0], operands.outputs[0]);
             // SAFETY: the pointers come from the caller: either one buffer used in place, or a
             // shared slice and a mutable slice.
-            return unsafe { self.sum_two_ranks(peers, call, buffers, operands.len) };
+            return unsafe {
+                self.sum_two_ranks(peers, reduction.site, reduction.op, input, output, operands.len)
+            };
         }
 
         self.reduce_in_pieces(peers, reduction, operands)

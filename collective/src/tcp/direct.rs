@@ -33,7 +33,8 @@ impl<'a, T: Element> DirectReduction<'a, T> {
         local_rank: usize,
         plan: &'a PartialCombiner,
         partials: &'a [&'a [T]],
-        (receive_buffer, partial_len): (&'a mut [T], usize),
+        receive_buffer: &'a mut [T],
+        partial_len: usize,
     ) -> Self {
         Self { local_rank, plan, partials, receive_buffer, partial_len }
     }

@@ -675,7 +675,19 @@ mod tests {
         let result = Handshake::accept([0; 32]).receive(&acceptor, 1, &[0; 7]);
         assert!(matches!(result, HandshakeStep::Failed(HandshakeFailure::Rejected(_), _)));
 
-        assert!(parse_body_len(b"GET / HT").is_err());
-        assert!(parse_body_len(&[b'C', b'H', b'H', b'S', 1, 1, 0xff, 0xff]).is_err());
+        assert!(parse_body_len(b"GET / HT").unwrap_err().contains("protocol"));
+    }
+
+    #[test]
+    fn rejects_oversized_bodies_and_other_versions() {
+        let parse = |version: u8, len: usize| {
+            let [low, high] = (len as u16).to_le_bytes();
+            parse_body_len(&[b'C', b'H', b'H', b'S', version, 1, low, high])
+        };
+        assert_eq!(parse(VERSION, MAX_BODY_BYTES), Ok(MAX_BODY_BYTES));
+        for len in [MAX_BODY_BYTES + 1, 0xffff] {
+            assert!(parse(VERSION, len).unwrap_err().contains(&format!("{len} bytes")));
+        }
+        assert!(parse(1, 0).unwrap_err().contains("version 1"));
     }
 }

@@ -161,7 +161,7 @@ impl PeerMesh {
         let remote_partials = scratch.elements::<T>(combiner.remote_count * len);
 
         let mut payload =
-            DirectReduction::new(members.local_index, combiner, partials, (remote_partials, len));
+            DirectReduction::new(members.local_index, combiner, partials, remote_partials, len);
         self.run_exchange(call, members, &mut payload)?;
         combiner.combine(partials, remote_partials, output, op, self.world_size);
 

@@ -1,13 +1,13 @@
 //! Expands a JSON schema's `$ref`, `allOf`, `anyOf` and `oneOf` into a list of alternative *cases*.
 //! A case is a list of schema nodes. A value is valid if it matches any case, which means
-//! satisfying the other keywords of every node in that case.
+//! satisfying every node in that case, ignoring the four keywords that were expanded.
 
 use std::collections::HashSet;
 
 use crate::error::{Error, Result};
 use crate::language::ExprBuilder;
 use crate::schema::{
-    ALL_TYPES, ARRAY, BOOLEAN, INTEGER, NULL, NUMBER, NodeId, OBJECT, ONLY_NULL, STRING,
+    ALL_TYPES, ARRAY, BOOLEAN, INTEGER, NULL, NULL_SCHEMA_NODE, NUMBER, NodeId, OBJECT, STRING,
     SchemaNode, TypeSet,
 };
 
@@ -105,9 +105,10 @@ impl<'a> CaseResolver<'a> {
             return Err(Error::at(&node.location, message));
         }
 
+        // Each case costs a fixed overhead of 4 work units, plus one per node.
         self.builder.charge_work(cases.iter().map(|case| 4 + case.nodes.len()).sum())?;
         let null_cases = match node.is_nullable {
-            true => self.apply_node(cases.clone(), ONLY_NULL, 0)?,
+            true => self.apply_node(cases.clone(), NULL_SCHEMA_NODE, 0)?,
             false => Vec::new(),
         };
 

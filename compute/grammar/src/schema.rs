@@ -43,7 +43,7 @@ pub(crate) const ALL_TYPES: TypeSet = 127;
 pub(crate) type NodeId = usize;
 pub(crate) const ROOT: NodeId = 1;
 /// A node that allows only null.
-pub(crate) const ONLY_NULL: NodeId = 0;
+pub(crate) const NULL_SCHEMA_NODE: NodeId = 0;
 
 /// The keywords of one schema.
 #[derive(Default)]
@@ -109,7 +109,7 @@ pub(crate) fn parse(text: &str, lookup_format: FormatLookup) -> Result<Vec<Schem
     };
     parser.intern(&root, "#".into());
 
-    // The first node is `ONLY_NULL`. Parsing a node appends its subschemas to the work list.
+    // The first node is `NULL_SCHEMA_NODE`. Parsing a node appends its subschemas to the work list.
     let mut nodes = vec![SchemaNode { excluded_types: ALL_TYPES & !NULL, ..SchemaNode::default() }];
     while let Some((json, location)) = parser.subschemas.get(nodes.len() - ROOT).cloned() {
         if parser.subschemas.len() > MAX_NODES {

@@ -52,7 +52,9 @@ pub use flat::FlatBuffer;
 pub use group_norm::{EPSILON as GROUP_NORM_EPSILON, GroupNormShape, group_norm};
 pub use head_norms::head_norms;
 pub use hook::{enter_tensor_parallel, leave_tensor_parallel, with_gradient};
-pub use linear::{Activation, CUBE as GELU_CUBE, SLOPE as GELU_SLOPE, linear, linear_transposed};
+pub use linear::{
+    Activation, CUBE as GELU_CUBE, SLOPE as GELU_SIGMOID_SCALE, linear, linear_transposed,
+};
 pub use low_rank::{LoraPair, lora_linear};
 pub use matmul::{Addend, Matrix, RightOperand, bf16_instructions, enable_bf16, product};
 pub use matrices::{DeferredGradient, MatrixGuard, create_placeholder};

@@ -142,7 +142,10 @@ impl Linear {
         let Self { activation, is_transposed } = self;
         match inputs.iter().find_map(OpInput::gpu) {
             Some(gpu) => {
-                apply_op(gpu::linear::GpuLinear::new(gpu, sizes, activation, is_transposed), inputs)
+                let (shape, weight_len) = sizes;
+                let op =
+                    gpu::linear::GpuLinear::new(gpu, shape, weight_len, activation, is_transposed);
+                apply_op(op, inputs)
             }
             None => apply_op(self, inputs),
         }

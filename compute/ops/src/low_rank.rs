@@ -56,7 +56,8 @@ impl LoraPair {
 /// update, the weight and bias are frozen and get no gradient.
 pub fn lora_linear(
     x: Tensor<2>,
-    (weight, bias): (Tensor<1>, Option<Tensor<1>>),
+    weight: Tensor<1>,
+    bias: Option<Tensor<1>>,
     activation: Activation,
     pairs: Vec<LoraPair>,
 ) -> Tensor<2> {

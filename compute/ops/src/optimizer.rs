@@ -67,7 +67,9 @@ impl UpdateFormula {
         match self {
             Self::AdamW { step_size, beta1, beta2, inverse_sqrt_correction, epsilon } => {
                 update_on_cpu(
-                    ([w, m, v], gradient_parts, gradient_scale),
+                    [w, m, v],
+                    gradient_parts,
+                    gradient_scale,
                     #[inline(always)]
                     move |[w, m, v], g, decay_factor| {
                         let m = m * beta1 + g * (1.0 - beta1);
@@ -82,12 +84,16 @@ impl UpdateFormula {
                 )
             }
             Self::Sgd { learning_rate, .. } if m.is_empty() => update_on_cpu(
-                ([w], gradient_parts, gradient_scale),
+                [w],
+                gradient_parts,
+                gradient_scale,
                 #[inline(always)]
                 move |[w], g, decay_factor| [w * decay_factor - g * learning_rate],
             ),
             Self::Sgd { learning_rate, momentum } => update_on_cpu(
-                ([w, m], gradient_parts, gradient_scale),
+                [w, m],
+                gradient_parts,
+                gradient_scale,
                 #[inline(always)]
                 move |[w, m], g, decay_factor| {
                     let m = m * momentum + g;
@@ -101,7 +107,9 @@ impl UpdateFormula {
 /// Applies an update on the CPU. `update_element` computes a new weight and its moments from their
 /// current values, the gradient and the decay factor.
 fn update_on_cpu<const N: usize>(
-    (state, gradient_parts, gradient_scale): ([&mut FlatBuffer; N], &[(FlatBuffer, f32)], f32),
+    state: [&mut FlatBuffer; N],
+    gradient_parts: &[(FlatBuffer, f32)],
+    gradient_scale: f32,
     update_element: impl Fn([f32; N], f32, f32) -> [f32; N] + Copy + Sync,
 ) {
     let gradients: Vec<_> = gradient_parts
@@ -120,7 +128,7 @@ fn update_on_cpu<const N: usize>(
     }
 
     tasks.into_par_iter().for_each(|(state, gradient, decay_factor)| {
-        vectorized!(update_slices(update_element, state, gradient, (gradient_scale, decay_factor)));
+        vectorized!(update_slices(update_element, state, gradient, gradient_scale, decay_factor));
     });
 }
 
@@ -129,7 +137,8 @@ fn update_slices<const N: usize>(
     update_element: impl Fn([f32; N], f32, f32) -> [f32; N],
     state: [&mut [f32]; N],
     gradient: &[f32],
-    (gradient_scale, decay_factor): (f32, f32),
+    gradient_scale: f32,
+    decay_factor: f32,
 ) {
     for (i, g) in gradient.iter().enumerate() {
         let mut values = [0.0; N];

@@ -20,14 +20,15 @@ impl TensorGroup {
     /// Creates a group with only one rank.
     pub fn single_rank() -> Self {
         // Rank 0 of 1, whose all-reduce returns its input.
-        Self::new((0, 1), |values| values)
+        Self::new(0, 1, |values| values)
     }
 
     /// Creates the group as seen from one rank. `all_reduce` sums the values of all ranks and must
     /// return bit-identical results on each. It cannot return an error, so if communication fails,
     /// the code that supplied it must abandon the pass.
     pub fn new(
-        (rank_index, rank_count): (usize, usize),
+        rank_index: usize,
+        rank_count: usize,
         all_reduce: impl FnMut(FlatBuffer) -> FlatBuffer + Send + 'static,
     ) -> Self {
         Self { rank_index, rank_count, all_reduce: Arc::new(Mutex::new(all_reduce)) }

@@ -24,7 +24,9 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::commands::{check_model_name_available, check_step_allowed};
 pub use self::name_resolution::NameScope;
-pub use self::references::{REJECT_TASK, check_address, is_built_in, jumpstart_key};
+pub use self::references::{
+    AddressCheckError, REJECT_TASK, check_address, is_built_in, jumpstart_key,
+};
 pub(crate) use self::references::{check_references, confine_task_to_project};
 pub use self::uri::{project_of_outputs, project_of_uri};
 pub use crate::decision::AccessDenied;

@@ -294,7 +294,8 @@ impl CommandExecutor {
                 let key = authenticator.resolve_name(
                     &permissions,
                     command_name,
-                    (&[KIND_JOB, KIND_COMMAND][..], job.as_str()),
+                    &[KIND_JOB, KIND_COMMAND],
+                    job.as_str(),
                     |records| job_key(records, job),
                 )?;
                 return self
@@ -421,16 +422,11 @@ impl CommandExecutor {
     ) -> Result<pb::ExecuteReply, Status> {
         let records = self.raft.records();
         let key =
-            authenticator.resolve_name(
-                permissions,
-                "get",
-                (&[kind][..], id),
-                |records| match kind {
-                    KIND_WORKLOAD => Ok(find_workload(records, id)?.0),
-                    KIND_ANY_RUN => run::find(records, id).map_err(rejection_status),
-                    _ => find_key(records, kind, id),
-                },
-            )?;
+            authenticator.resolve_name(permissions, "get", &[kind], id, |records| match kind {
+                KIND_WORKLOAD => Ok(find_workload(records, id)?.0),
+                KIND_ANY_RUN => run::find(records, id).map_err(rejection_status),
+                _ => find_key(records, kind, id),
+            })?;
 
         let record = leadership.journal.get_record(&key).await?;
         // If the run has ended, write its description to the object store before responding. A

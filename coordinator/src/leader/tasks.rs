@@ -255,8 +255,9 @@ impl RunningTask {
         let confinement = self.access_scope().await.map(|access_scope| {
             let records = self.raft.records();
             let project = access_scope.project.clone();
-            let access_check: AccessCheck =
-                Box::new(move |uri| check_address(&records, &project, uri));
+            let access_check: AccessCheck = Box::new(move |uri| {
+                check_address(&records, &project, uri).map_err(|error| error.to_string())
+            });
             Confinement {
                 scope: access_scope,
                 store_uri: self.handlers.store_uri.clone(),

@@ -75,7 +75,7 @@ impl LogHistory {
         for generation in filter.generations(newest_generation) {
             let open_readers = stream::iter(ranks.clone().map(Rank)).map(|rank| {
                 let window = window.remove(&(generation, rank)).unwrap_or_default();
-                let open_reader = TaskLogReader::open(store, &self.job, (generation, rank), window);
+                let open_reader = TaskLogReader::open(store, &self.job, generation, rank, window);
                 async move {
                     let mut task = open_reader.await;
                     task.seek(filter.sequence_range(generation, rank));

@@ -184,8 +184,7 @@ impl LogFollower {
         }
 
         let mut task_reader =
-            TaskLogReader::open(&self.store, &self.workload.id, (generation, rank), vec![line])
-                .await;
+            TaskLogReader::open(&self.store, &self.workload.id, generation, rank, vec![line]).await;
         task_reader.seek(*expected_sequence..sequence_after_line.min(sequences.end));
         while let Some(line) = task_reader.next_selected(&self.filter).await {
             if !send(line).await {

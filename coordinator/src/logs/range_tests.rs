@@ -143,7 +143,7 @@ async fn a_reader_gets_every_line_once_while_the_files_are_merged() {
             });
         hide_file();
         let mut task =
-            TaskLogReader::open(&log.store, &log.job, (Generation(1), Rank(0)), Vec::new()).await;
+            TaskLogReader::open(&log.store, &log.job, Generation(1), Rank(0), Vec::new()).await;
         restore_file();
 
         let sequences = 0..end;

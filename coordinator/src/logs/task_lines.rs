@@ -89,7 +89,8 @@ impl TaskLogReader {
     pub(crate) async fn open(
         store: &Store,
         job: &Name,
-        (generation, rank): (Generation, Rank),
+        generation: Generation,
+        rank: Rank,
         window: Vec<LogLine>,
     ) -> Self {
         let store = store.clone();

@@ -19,13 +19,14 @@ use std::time::{Duration, Instant};
 use api::NodeId;
 use api::lock;
 use coordinator_core::members::RaftMembership;
-use coordinator_core::{DecodeError, Records, Transaction, TransactionOutcome};
+use coordinator_core::{Records, Transaction, TransactionOutcome};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
 use tokio::sync::oneshot;
 
-use super::folder::RaftFolderError;
+use super::election::election_timeout;
+use super::fatal_error::FatalError;
 use super::handle::{Proposal, ProposeError, RaftInput, RaftStatus, SharedRaftState};
 use super::options::RaftOptions;
 use super::outbox::OutgoingMessage;
@@ -43,46 +44,6 @@ const MAX_PROPOSAL_BATCH_BYTES: usize = 1 << 20;
 const MAX_LOG_BYTES: u64 = 64 << 20;
 /// A snapshot triggered by log size needs at least this many new entries.
 const MIN_ENTRIES_PER_SNAPSHOT: u64 = 16;
-
-/// Why the node cannot continue.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum FatalError {
-    /// The disk failed.
-    #[error(transparent)]
-    Folder(#[from] RaftFolderError),
-    /// raft-rs failed.
-    #[error("raft: {0}")]
-    Raft(#[from] raft::Error),
-    /// A committed entry cannot be read.
-    #[error("log entry {index}: {cause}")]
-    Entry { index: u64, cause: DecodeError },
-    /// A peer knows that this node is no longer a member.
-    #[error("it was removed")]
-    Removed,
-    /// According to the records, this node's newest token was retired.
-    #[error("{}", super::TOKEN_RETIRED_MESSAGE)]
-    RetiredToken,
-    /// A committed entry contains an unreadable membership change.
-    #[error("log entry {index} changes the members: run the version of `cluster` that wrote it")]
-    MembershipChange { index: u64 },
-    /// A snapshot cannot be read, although it was valid when it was received.
-    #[error("snapshot at entry {index}: {cause}")]
-    Snapshot { index: u64, cause: snapshot::SnapshotError },
-    /// This node has lost log entries that it once acknowledged.
-    #[error(
-        "the leader knows that {node} had log entry {expected}, but its log ends with {found}: its \
-         folder was lost or restored from an old copy. Its earlier votes may be missing, so it must not \
-         be used with its old id"
-    )]
-    LostLog { node: NodeId, expected: u64, found: u64 },
-    /// A peer knows this node under a different *folder identity*, the random number that a Raft
-    /// data folder gets when it is created.
-    #[error(
-        "{message}: the folder of {node} was lost or replaced. Its earlier votes are missing, so it must \
-         not be used with its old id. Restore the old folder"
-    )]
-    LostFolder { node: NodeId, message: String },
-}
 
 /// A proposal that is in the log but not applied yet.
 struct PendingProposal {
@@ -661,20 +622,6 @@ impl RaftDriver {
     }
 }
 
-/// Returns a pseudo-random timeout in `ticks..2 * ticks`.
-fn election_timeout(seed: u64, node: NodeId, term: u64, ticks: usize) -> usize {
-    let draw = splitmix64(splitmix64(seed ^ splitmix64(node.0)) ^ term);
-    ticks + (draw % ticks as u64) as usize
-}
-
-/// The output function of SplitMix64 (Steele, Lea, Flood 2014).
-fn splitmix64(seed: u64) -> u64 {
-    let z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
-
 /// raft-rs uses 0 for an unknown leader.
 fn known_leader(leader: u64) -> Option<NodeId> {
     (leader != raft::INVALID_ID).then_some(NodeId(leader))
@@ -692,23 +639,4 @@ fn batch_length(proposals: &[Proposal]) -> usize {
         bytes <= MAX_PROPOSAL_BATCH_BYTES
     };
     proposals.iter().take_while(fits).count().max(1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn election_timeouts_are_repeatable_in_range_and_rarely_tie() {
-        let mut ties = 0;
-        for term in 0..1000 {
-            let draw = |node| election_timeout(42, NodeId(node), term, 10);
-            assert_eq!(draw(1), draw(1));
-            assert!((1..=3).all(|node| (10..20).contains(&draw(node))), "term {term}");
-            ties += usize::from(draw(1) == draw(2));
-        }
-
-        // One in ten, as for independent draws.
-        assert!((50..150).contains(&ties), "{ties} ties in 1000 terms");
-    }
 }

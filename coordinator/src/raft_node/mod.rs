@@ -9,8 +9,8 @@
 //! - **Nothing that was confirmed is lost.** A proposal succeeds only after a majority has synced
 //!   its entry to disk and this node has applied it.
 //! - **The data on disk is always consistent.** Entries, hard state, snapshot and truncation are in one
-//!   redb file, and everything that must agree is written in one transaction. The records are not stored:
-//!   they result from the last snapshot and the committed entries after it.
+//!   redb file, and everything that must agree is written in one transaction. The state machine
+//!   (`Records`) is rebuilt from the last snapshot and the committed entries after it.
 //! - **A request is safe to retry.** The records remember each request's result, so a duplicate is
 //!   not applied again.
 //! - **No caller waits forever.** On a leader without a majority, raft-rs accepts a proposal and
@@ -23,14 +23,16 @@
 //!  peers ── Step ──▶ RaftService ────┘ channel   RawNode + LogStore └─▶ Outbox ─▶ task ─▶ peer 3
 //! ```
 //!
-//! The initial members come from cluster.toml, and later ones from a record; see [`membership`]. A
+//! The initial members come from cluster.toml. Changes go through the log; see [`membership`]. A
 //! coordinator whose data folder was lost must not come back with its old id, because it has
 //! forgotten its votes and could vote twice in one term. Every folder therefore has a random
 //! identity that the other nodes remember; see [`folder`] and [`service`].
 
 mod change_log;
 mod driver;
+mod election;
 mod entry;
+mod fatal_error;
 mod folder;
 mod handle;
 mod keys;

@@ -13,7 +13,8 @@ use coordinator_core::Records;
 use raft::RawNode;
 use tokio::sync::{Semaphore, watch};
 
-use super::driver::{DriverParts, FatalError, RaftDriver};
+use super::driver::{DriverParts, RaftDriver};
+use super::fatal_error::FatalError;
 use super::folder::{DATABASE_FILE, RaftFolderError};
 use super::handle::{
     INPUT_CHANNEL_CAPACITY, MAX_PROPOSALS, MESSAGE_CAPACITY_UNITS, RaftHandle, RaftInput,

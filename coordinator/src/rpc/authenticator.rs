@@ -183,7 +183,8 @@ impl Authenticator {
         &self,
         permissions: &Permissions,
         operation: &str,
-        (kinds, name): (&[&str], &str),
+        kinds: &[&str],
+        name: &str,
         lookup: impl Fn(&Records) -> Result<RecordKey, Status>,
     ) -> Result<RecordKey, Status> {
         let records = self.raft.records();

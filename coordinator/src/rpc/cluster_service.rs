@@ -66,11 +66,11 @@ impl ClusterService {
     ) -> Result<Permissions, Status> {
         let permissions = self.authenticator.permissions(caller, operation)?;
         if !permissions.is_administrator || !name.starts_with('@') {
-            let kinds_and_name = (&[api::records::KIND_WORKLOAD][..], name.as_str());
             let key = self.authenticator.resolve_name(
                 &permissions,
                 operation,
-                kinds_and_name,
+                &[api::records::KIND_WORKLOAD],
+                name.as_str(),
                 |records| Ok(find_workload(records, name)?.0),
             )?;
             *name = format!("@{}", key.id);

@@ -155,9 +155,7 @@ pub(crate) async fn stream_metrics(
         let (frame_tx, frame_rx) = mpsc::channel(MAX_BUFFERED_FRAMES);
         let sender = frame_tx.clone();
         let read_task =
-            tokio::spawn(
-                async move { send_run(&store, (run, sources), &selection, &sender).await },
-            );
+            tokio::spawn(async move { send_run(&store, run, sources, &selection, &sender).await });
         tokio::spawn(async move {
             // Report panics too, so that the client does not mistake partial curves for complete
             // ones. Sending fails only if the client has disconnected.

@@ -62,7 +62,8 @@ impl Process {
     }
 }
 
-/// Returns the rank processes that `parent` started, each with its original rank number.
+/// Returns the rank processes that `parent` started, each with the rank that it started as.
+/// Elastic training may have renumbered the ranks since.
 pub fn rank_processes(parent: u32) -> Vec<(u32, Pid)> {
     let mut ranks: Vec<(u32, Pid)> = procfs::processes()
         .filter(|(_, stat)| u32::try_from(stat.parent) == Ok(parent))
@@ -243,8 +244,8 @@ pub fn current_binary() -> Result<PathBuf> {
     std::env::current_exe().or_internal("cannot find the file of this program")
 }
 
-/// The environment variable in which a replay passes its process id to its children. A replay is a
-/// `cluster chaos` run that starts its own cluster to replay a trace of spot nodes.
+/// `cluster chaos` starts its own cluster to replay a recorded trace of spot interruptions. It
+/// passes its process id in this variable, so that the cluster's processes die with it.
 pub const REPLAY_PID_VARIABLE: &str = "COHORT_DIES_WITH";
 
 /// Makes the kernel kill this coordinator or worker when the replay that started it ends.

@@ -265,7 +265,8 @@ impl AutoMlResult {
 /// Renders the section above a pipeline run's steps, if one of the steps trains with `automl`.
 pub(crate) async fn render_pipeline_summary(
     context: &RequestContext,
-    (spec, definition): (&PipelineRunSpec, &PipelineDefinition),
+    spec: &PipelineRunSpec,
+    definition: &PipelineDefinition,
     steps: &[StepNode],
     page: &mut Page,
 ) -> Result<Markup> {
@@ -283,7 +284,7 @@ pub(crate) async fn render_pipeline_summary(
         return Ok(render_progress_or_error(context, &run, spec));
     };
 
-    let plots = pictures::render_section(context, (run.kind, &run.id), &result.model_key).await;
+    let plots = pictures::render_section(context, run.kind, &run.id, &result.model_key).await;
     Ok(html! {
         p.row #next {
             @if let Some(path) = created_record_path(steps, KIND_ENDPOINT) { a.button.primary href=(path) { "Try the endpoint" } }

@@ -49,7 +49,7 @@ pub(crate) async fn fill_page(
     let endpoints = crate::endpoint::list_endpoints(context).await?;
     let artifact = model::to_flat_record(&version).fact;
     let plots =
-        crate::pictures::render_section(context, (KIND_MODEL, &version.id), &artifact.key).await;
+        crate::pictures::render_section(context, KIND_MODEL, &version.id, &artifact.key).await;
     let chain = artifact.chain;
 
     let lineage_facts = [

@@ -27,8 +27,8 @@ use crate::page::{PageError, Result};
 use crate::session::{self, UnauthenticatedRequest};
 
 const SIGN_IN_PATH: &str = "/sign-in/openid";
-/// The name suffix and path of the cookie that holds the seed.
-const ATTEMPT_COOKIE: (&str, &str) = ("-openid", SIGN_IN_PATH);
+/// The name suffix of the cookie that holds the seed.
+const ATTEMPT_COOKIE_SUFFIX: &str = "-openid";
 /// How long a user may take to sign in at the provider.
 const ATTEMPT_SECONDS: u64 = 900;
 
@@ -107,7 +107,13 @@ pub(crate) async fn start_sign_in(
         ("code_challenge_method", "S256"),
     ]);
 
-    let cookie = session::format_cookie(&options, ATTEMPT_COOKIE, &seed, ATTEMPT_SECONDS);
+    let cookie = session::format_cookie(
+        &options,
+        ATTEMPT_COOKIE_SUFFIX,
+        SIGN_IN_PATH,
+        &seed,
+        ATTEMPT_SECONDS,
+    );
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to(url.map_err(unavailable_error)?.as_str()))
         .into_response())
 }
@@ -120,7 +126,7 @@ pub(crate) async fn finish_sign_in(
     let options = &*auth_context.options;
     let query = FormFields::parse(request.uri().query().unwrap_or_default().as_bytes());
     let callback_uri = redirect_uri(options, &request);
-    let seeds = session::cookie_values(options, ATTEMPT_COOKIE.0, request.headers());
+    let seeds = session::cookie_values(options, ATTEMPT_COOKIE_SUFFIX, request.headers());
 
     let authentication = async {
         let identity = identify(options, &query, &seeds, &callback_uri).await?;
@@ -135,9 +141,13 @@ pub(crate) async fn finish_sign_in(
         .map_err(|reason| auth_context.reject(&format!("The sign-in has failed: {reason}.")));
 
     let mut response = auth_context.sign_in(caller, options.openid.session.0.as_secs()).await;
-    if let Ok(expired_cookie) =
-        HeaderValue::from_str(&session::format_cookie(options, ATTEMPT_COOKIE, "", 0))
-    {
+    if let Ok(expired_cookie) = HeaderValue::from_str(&session::format_cookie(
+        options,
+        ATTEMPT_COOKIE_SUFFIX,
+        SIGN_IN_PATH,
+        "",
+        0,
+    )) {
         response.headers_mut().append(header::SET_COOKIE, expired_cookie);
     }
     response

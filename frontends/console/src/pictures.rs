@@ -35,7 +35,8 @@ pub(crate) const ASSETS: [&str; 2] = ["tuning.css", "pictures.css"];
 /// folder in the store.
 pub(crate) async fn render_section(
     context: &RequestContext,
-    (kind, id): (&str, &str),
+    kind: &str,
+    id: &str,
     model_key: &str,
 ) -> Markup {
     let plot_values = match read_plots(&context.options.store, model_key).await {

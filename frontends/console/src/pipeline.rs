@@ -150,7 +150,8 @@ async fn fill_run_page(
     let steps = pipeline::build_graph(&snapshot.spec.definition, Some(&run.status));
     let training_summary = crate::automl_result::render_pipeline_summary(
         context,
-        (&run.spec, &snapshot.spec.definition),
+        &run.spec,
+        &snapshot.spec.definition,
         &steps,
         page,
     )

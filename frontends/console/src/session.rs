@@ -56,7 +56,8 @@ fn cookie_name(token: &Secret, suffix: &str) -> String {
 /// by path.
 pub(crate) fn format_cookie(
     options: &ConsoleOptions,
-    (suffix, path): (&str, &str),
+    suffix: &str,
+    path: &str,
     value: &str,
     seconds: u64,
 ) -> String {
@@ -196,7 +197,7 @@ impl UnauthenticatedRequest {
 }
 
 fn redirect_with_cookie(options: &ConsoleOptions, value: &str, seconds: u64) -> Response {
-    ([(header::SET_COOKIE, format_cookie(options, ("", "/"), value, seconds))], Redirect::to("/"))
+    ([(header::SET_COOKIE, format_cookie(options, "", "/", value, seconds))], Redirect::to("/"))
         .into_response()
 }
 

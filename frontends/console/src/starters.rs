@@ -47,7 +47,7 @@ pub(crate) async fn fill_schedule_page(
             (card("What it does", parts::definition_list(settings)))
             @if status.next_ms.is_some() { (card("Next times", html! { ul { @for time in upcoming_times { li { code { (time) } } } } })) }
         }
-        (render_recent_runs(context, &spec.run, (SCHEDULE_TAG, &id), ("Scheduled for", TIME_TAG)).await?)
+        (render_recent_runs(context, &spec.run, SCHEDULE_TAG, &id, ("Scheduled for", TIME_TAG)).await?)
     };
     Ok(())
 }
@@ -68,7 +68,7 @@ pub(crate) async fn fill_trigger_page(
             settings.extend(describe_target(run, bindings, *overlap));
             (
                 "Runs",
-                render_recent_runs(context, run, (TRIGGER_TAG, &id), ("Event", EVENT_TAG)).await?,
+                render_recent_runs(context, run, TRIGGER_TAG, &id, ("Event", EVENT_TAG)).await?,
             )
         }
         webhook => {
@@ -127,7 +127,8 @@ fn describe_target(
 async fn render_recent_runs(
     context: &RequestContext,
     run: &ChildSpec,
-    (tag, id): (&str, &str),
+    tag: &str,
+    id: &str,
     cause_column: (&str, &str),
 ) -> Result<Markup> {
     let kind = run.kind();

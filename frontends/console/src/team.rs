@@ -337,7 +337,8 @@ pub(crate) async fn select_project(context: RequestContext, form: Bytes) -> Resu
     let seconds = if project.is_empty() { 0 } else { session::SESSION_SECONDS };
     let cookie = session::format_cookie(
         &context.options,
-        (session::PROJECT_COOKIE_SUFFIX, "/"),
+        session::PROJECT_COOKIE_SUFFIX,
+        "/",
         &project,
         seconds,
     );

@@ -87,8 +87,8 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
             return Ok(respond(&records::handle_operation(&api, &head, &body).await?));
         }
         if signature.service == "athena" {
-            let (operation, request) =
-                athena::resolve_operation(&head, parse_json_request(&head.headers, &body)?);
+            let (operation, request) = parse_json_request(&head.headers, &body)?;
+            let (operation, request) = athena::resolve_operation(&head, operation, request);
             let call = OperationCall::new(&api, &caller, &operation, &request);
             return Ok(respond(&athena::answer(call).await?));
         }

@@ -17,8 +17,9 @@ use crate::endpoints::title;
 use crate::error::{ApiError, Result};
 use crate::values::{get_str, paginate_entries, reject_if_used, to_epoch_seconds};
 
-/// The namespace field and its only supported value.
-const NAMESPACE: (&str, &str) = ("ServiceNamespace", "sagemaker");
+const NAMESPACE_FIELD: &str = "ServiceNamespace";
+/// The only supported namespace.
+const NAMESPACE: &str = "sagemaker";
 const DIMENSION_FIELD: &str = "ScalableDimension";
 /// The dimensions for an instance-backed variant and, below, for a serverless variant.
 const INSTANCE_COUNT_DIMENSION: &str = "sagemaker:variant:DesiredInstanceCount";
@@ -97,11 +98,11 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 async fn update_scaling(
     OperationCall { api, caller, operation, request }: OperationCall<'_>,
 ) -> Result<Value> {
-    require_value(request, NAMESPACE)?;
+    require_value(request, NAMESPACE_FIELD, NAMESPACE)?;
     if request[DIMENSION_FIELD] != CONCURRENCY_DIMENSION
         && request[DIMENSION_FIELD] != COPY_COUNT_DIMENSION
     {
-        require_value(request, (DIMENSION_FIELD, INSTANCE_COUNT_DIMENSION))?;
+        require_value(request, DIMENSION_FIELD, INSTANCE_COUNT_DIMENSION)?;
     }
 
     let id = get_str(request, "ResourceId");
@@ -136,7 +137,7 @@ async fn update_scaling(
             variant: matching_variant.ok_or_else(no_target)?,
         };
         let variant = target.variant.spec.name.as_str();
-        require_value(request, (DIMENSION_FIELD, target.dimension()))?;
+        require_value(request, DIMENSION_FIELD, target.dimension())?;
 
         let scaling = match (operation, spec.scaling.remove(variant)) {
             ("RegisterScalableTarget", existing_scaling) => {
@@ -199,7 +200,7 @@ fn parse_field<T: DeserializeOwned>(request: &Value, name: &str) -> Result<Optio
     result.map_err(|error| ApiError::validation(format!("{name}: {error}")))
 }
 
-fn require_value(request: &Value, (name, expected): (&str, &str)) -> Result<()> {
+fn require_value(request: &Value, name: &str, expected: &str) -> Result<()> {
     match &request[name] {
         actual if actual == expected => Ok(()),
         actual => Err(ApiError::validation(format!(
@@ -222,7 +223,7 @@ async fn describe_resources(
     list_field: &str,
     request: &Value,
 ) -> Result<Value> {
-    require_value(request, NAMESPACE)?;
+    require_value(request, NAMESPACE_FIELD, NAMESPACE)?;
     let mut all_entries = Vec::new();
     let mut alarms = Vec::new();
     let query = |kind: &str| Query { kinds: vec![kind.into()], ..Query::default() };
@@ -248,9 +249,11 @@ async fn describe_resources(
                 _ => list_activities(&target),
             };
             for (key, mut entry) in entries {
-                for (name, value) in
-                    [NAMESPACE, (DIMENSION_FIELD, target.dimension()), ("ResourceId", &id)]
-                {
+                for (name, value) in [
+                    (NAMESPACE_FIELD, NAMESPACE),
+                    (DIMENSION_FIELD, target.dimension()),
+                    ("ResourceId", &id),
+                ] {
                     entry[name] = value.into();
                 }
                 all_entries.push((format!("{key} {id}"), entry));

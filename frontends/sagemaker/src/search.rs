@@ -74,7 +74,7 @@ const RESOURCES: [(&str, SearchResource); 14] = [
 ];
 
 impl SearchResource {
-    /// Returns the service model shape of this resource's documents.
+    /// Returns the name of this resource's type (its *shape*) in SageMaker's API definition.
     fn shape(self) -> &'static str {
         if self == Self::TuningJob {
             "HyperParameterTuningJobSearchEntity"
@@ -233,7 +233,7 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    #[allow(clippy::too_many_arguments, reason = "it has two callers")]
+    #[allow(clippy::too_many_arguments, reason = "a private constructor")]
     fn new(
         api: &'a ApiContext,
         caller: &'a ApiCaller,
@@ -573,11 +573,15 @@ async fn call_operation(
     request: &Value,
 ) -> Result<Value> {
     let call = OperationCall { api, caller, operation, request };
-    match operation.contains("Model") {
-        _ if operation.contains(tuning::FIELD_PREFIX) => tuning::handle_operation(call).await,
-        _ if operation.contains("Pipeline") => Box::pin(pipelines::handle_operation(call)).await,
-        true if operation.contains("Package") => registry::handle_operation(call).await,
-        true => models::handle_operation(call).await,
-        false => endpoints::handle_operation(call).await,
+    if operation.contains(tuning::FIELD_PREFIX) {
+        tuning::handle_operation(call).await
+    } else if operation.contains("Pipeline") {
+        Box::pin(pipelines::handle_operation(call)).await
+    } else if operation.contains("Model") && operation.contains("Package") {
+        registry::handle_operation(call).await
+    } else if operation.contains("Model") {
+        models::handle_operation(call).await
+    } else {
+        endpoints::handle_operation(call).await
     }
 }

@@ -104,7 +104,8 @@ impl Drop for ModelLease {
 
 impl ModelManager {
     pub(super) fn start(
-        (source, runner): (ModelSource, ModelRunner),
+        source: ModelSource,
+        runner: ModelRunner,
         context: ReplicaContext,
         folder: PathBuf,
         limit: Footprint,

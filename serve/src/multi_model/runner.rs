@@ -161,7 +161,8 @@ impl ModelRunner {
 
     pub(super) async fn invoke(
         &self,
-        (name, instance): (&str, &ModelInstance),
+        name: &str,
+        instance: &ModelInstance,
         mut head: Parts,
         body: Payload,
     ) -> Response {

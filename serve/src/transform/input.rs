@@ -63,8 +63,10 @@ pub(super) struct FileFormat {
     pub(super) max_records: usize,
     /// The header row of CSV.
     pub(super) header_row: Option<String>,
-    /// `None` if the model gets raw rows. Otherwise it gets normalized cells, and the inner value
-    /// is their header, or `None` if the model does not use column names.
+    /// What the model receives:
+    /// - `None`: raw rows.
+    /// - `Some(None)`: normalized cells without column names.
+    /// - `Some(Some(header))`: normalized cells under this header.
     pub(super) normalized_header: Option<Option<String>>,
     /// Present if the records of the output get ids.
     pub(super) ids: Option<InferenceIds>,
@@ -76,7 +78,8 @@ impl FileFormat {
     pub(super) fn detect(
         name: &str,
         batch: &BatchConfig,
-        (max_records, is_partitioned): (u32, bool),
+        max_records: u32,
+        is_partitioned: bool,
     ) -> Result<Self, String> {
         let lowercase_name = name.to_lowercase();
         let extension =
@@ -243,6 +246,7 @@ impl InputReader {
             let has_record =
                 self.records.next_record(record).map_err(|e| (self.records.position, e))?;
             let position = self.records.position;
+            // Record framing is kept only if a request can hold several records.
             let is_sent_alone = !self.records.keeps_frames;
             let is_record = match self.records.split {
                 _ if !has_record => return Ok(None),
@@ -284,7 +288,7 @@ mod tests {
         let read = |name: &str, bytes: &'static [u8]| {
             let batch = BatchConfig::default();
             let source = TableSource::from_bytes(name, bytes.into());
-            let format = FileFormat::detect(name, &batch, (9, false)).expect("known");
+            let format = FileFormat::detect(name, &batch, 9, false).expect("known");
             let mut input = InputReader::open(&source, bytes, &format, &batch, 99).expect("open");
             let mut record = Vec::new();
             let mut rendered = String::new();

@@ -438,7 +438,7 @@ mod tests {
     /// Renders `request>output` for a file with these records. `|` stands for a newline.
     fn render(name: &str, records: &str, batch: Value, response: (&str, &str)) -> String {
         let batch: BatchConfig = serde_json::from_value(batch).expect("valid");
-        let mut format = FileFormat::detect(name, &batch, (9, false)).expect("known");
+        let mut format = FileFormat::detect(name, &batch, 9, false).expect("known");
         let mut records: Vec<&str> = records.split('|').collect();
         format.header_row = batch.header.map(|_| records.remove(0).to_owned());
         let ends = (1..=records.len()).map(|end| (records[..end].concat().len(), end as u64));

@@ -172,7 +172,7 @@ fn split_file(
     });
     let is_partitioned =
         required_columns.clone().any(|it| source.partitions.iter().any(|(key, _)| *key == it.name));
-    let mut format = FileFormat::detect(&file.name, batch, (limits.records, is_partitioned))?;
+    let mut format = FileFormat::detect(&file.name, batch, limits.records, is_partitioned)?;
 
     let row_reader = (format.is_table() && !batch.is_verbatim)
         .then(|| TableReader::open(&source, batch, model.as_ref()));

@@ -277,7 +277,8 @@ impl TransformStorage {
     /// Saves a piece's output. Blocks the thread.
     pub(super) async fn save_piece(
         &self,
-        (file, limits): (&InputFile, SplitLimits),
+        file: &InputFile,
+        limits: SplitLimits,
         piece: FilePiece,
         output: Bytes,
     ) -> Result<(), StoreError> {
@@ -305,7 +306,8 @@ impl TransformStorage {
     /// Writes a file's output if all its pieces have been saved. Blocks the thread.
     pub(super) async fn assemble_output(
         &self,
-        (file, limits): (&InputFile, SplitLimits),
+        file: &InputFile,
+        limits: SplitLimits,
     ) -> Result<(), StoreError> {
         let store = &self.store;
         let folder = format!("{}/{}", self.root, file.id());

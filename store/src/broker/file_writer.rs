@@ -15,8 +15,10 @@ use crate::error::StoreError;
 /// Writes the file at `path`, whose store key is `key`. The content is encrypted if the path is in
 /// an encrypted bucket.
 pub(crate) async fn write_file(
-    (path, key): (&Path, String),
-    (content_type, may_replace): (Option<String>, bool),
+    path: &Path,
+    key: String,
+    content_type: Option<String>,
+    may_replace: bool,
     content: impl Stream<Item = Result<Bytes, StoreError>> + Send,
     to_store_error: impl Fn(io::Error) -> StoreError + Send + Sync,
 ) -> Result<(), StoreError> {

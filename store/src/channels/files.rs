@@ -208,10 +208,12 @@ impl TransformOutputs {
         let destination = root.join(name);
         let to_store_error = |error: io::Error| StoreError::from_local_io(&destination, &error);
         if let Some(key) = broker::brokered_key(&destination) {
-            // `(None, true)`: store no content type, and replace any existing file.
+            // Store no content type, and replace any existing file.
             return broker::file_writer::write_file(
-                (&destination, key),
-                (None, true),
+                &destination,
+                key,
+                None,
+                true,
                 content,
                 to_store_error,
             )

@@ -146,7 +146,7 @@ fn resolve_settings(
     let suffix = field("EndpointSuffix").unwrap_or_else(|| "core.windows.net".to_owned());
     let server = endpoint.unwrap_or_else(|| format!("https://{account}.blob.{suffix}"));
     let server = server.trim_end_matches('/').to_owned();
-    check_endpoint(("Azure", "azure"), &server, config.allow_http)?;
+    check_endpoint("Azure", "azure", &server, config.allow_http)?;
 
     let reveal = |secret: &Option<Secret>| non_empty(secret.as_ref()?.reveal());
     // These are in order of precedence. The first that is set wins.

@@ -92,7 +92,8 @@ fn resolve_settings(
     let server = non_empty(&config.endpoint).or(emulator.clone());
     let server = server.as_deref().unwrap_or(DEFAULT_ENDPOINT).trim_end_matches('/').to_owned();
     check_endpoint(
-        ("Google Cloud Storage", "gcs"),
+        "Google Cloud Storage",
+        "gcs",
         &server,
         config.allow_http || emulator.is_some(),
     )?;

@@ -131,7 +131,12 @@ impl BucketFileReader {
     /// Opens any file. Encryption is detected from the content, because symlinks can lead into or
     /// out of a bucket.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let file = crate::broker::open(path)?;
+        Self::from_file(crate::broker::open(path)?, path)
+    }
+
+    /// Wraps a file that was opened at `path`. Call this outside a sandbox, because it may read the
+    /// store's key file.
+    pub(crate) fn from_file(file: File, path: &Path) -> io::Result<Self> {
         let metadata = file.metadata()?;
         let mut key = None;
         let mut bytes = metadata.len();

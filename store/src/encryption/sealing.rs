@@ -316,7 +316,7 @@ mod tests {
         assert!(!debug_output.contains("abab") && !debug_output.contains("171"), "{debug_output}");
         assert_eq!(debug_output.len(), "MasterKey()".len() + 16);
         // Ids must not change, so that existing objects stay readable.
-        assert_eq!(master_key(0).id(), master_key(0).id());
+        assert_eq!(format_key_id(&master_key(0).id()), "550fe503ca97be49");
         assert_ne!(master_key(0).id(), master_key(1).id());
     }
 }

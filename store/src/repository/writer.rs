@@ -137,7 +137,8 @@ impl BackupWriter {
     /// Completes the backup. Returns its head and the number of bytes written.
     pub async fn finish(
         self,
-        (cluster, token_id): (String, String),
+        cluster: String,
+        token_id: String,
         missing: Vec<String>,
     ) -> Result<(BackupHead, u64), StoreError> {
         let BackupSnapshot { repository, index } = &self.files;

@@ -17,8 +17,9 @@ use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use tokio::time::Instant;
 
+use super::RETRY_TIMEOUT;
 use super::credentials::S3CredentialProvider;
-use super::{RETRY_TIMEOUT, S3Settings, aws_endpoint};
+use super::settings::{S3Settings, aws_endpoint};
 use crate::error::xml_element_text;
 use crate::transport::{body_chunks, unknown_http_error};
 

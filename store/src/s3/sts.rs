@@ -20,7 +20,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 pub use self::error::IssueError;
-use super::{STS_VARIABLE, non_empty, read_env_var};
+use super::settings::{STS_VARIABLE, aws_endpoint, is_aws_endpoint, non_empty, read_env_var};
 use crate::default_bucket::default_uri;
 use crate::error::{root_cause, xml_element_text};
 use crate::transport::{self, CONNECT_TIMEOUT, IDLE_TIMEOUT};
@@ -187,16 +187,16 @@ pub async fn issue_credentials(
     let settings = super::resolve_settings(config, bucket, &read_env_var)?;
     let server = match non_empty(&config.sts_endpoint).or_else(|| read_env_var(STS_VARIABLE)) {
         Some(endpoint) => endpoint,
-        None if super::is_aws_endpoint(settings.endpoint.as_deref()) => {
+        None if is_aws_endpoint(settings.endpoint.as_deref()) => {
             api::offline::check_host_allowed(
                 "AWS's STS",
                 "name it with `sts_endpoint` under [store.s3]",
             )?;
-            super::aws_endpoint(&settings.region).replace("//s3.", "//sts.")
+            aws_endpoint(&settings.region).replace("//s3.", "//sts.")
         }
         None => super::server_url(&settings),
     };
-    super::check_endpoint(("STS", "s3"), &server, config.allow_http)?;
+    super::check_endpoint("STS", "s3", &server, config.allow_http)?;
 
     super::install_crypto();
     let ca_bundle = super::load_ca_bundle(config, &settings)?;

@@ -390,7 +390,8 @@ impl TableHead {
     /// header only if it has known names.
     pub(crate) fn detect(
         text: &[u8],
-        (separator, quote): (Option<u8>, u8),
+        separator: Option<u8>,
+        quote: u8,
         is_first_file: bool,
         options: &ReadOptions,
         notes: &mut Vec<String>,

@@ -115,7 +115,8 @@ impl TablePart {
         source: TableSource,
         options: &Arc<ReadOptions>,
         previous_header: Option<&[String]>,
-        (is_sample, quote): (bool, u8),
+        is_sample: bool,
+        quote: u8,
         notes: &mut Vec<String>,
     ) -> Result<Self, String> {
         let resolve_encoding = |name: &String| {
@@ -214,7 +215,8 @@ impl TablePart {
 
         let head = TableHead::detect(
             &prefix,
-            (separator, quote),
+            separator,
+            quote,
             previous_header.is_none(),
             options_with_header_names.as_ref().unwrap_or(options),
             notes,

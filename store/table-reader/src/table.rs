@@ -87,7 +87,8 @@ impl Table {
                 source,
                 &options,
                 previous_header,
-                (is_sample, b'"'),
+                is_sample,
+                b'"',
                 &mut part_notes,
             );
             parts.extend(

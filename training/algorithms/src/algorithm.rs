@@ -71,7 +71,7 @@ pub trait Algorithm: Send + Sync {
 }
 
 /// The model and data that a job's ranks train.
-#[expect(clippy::large_enum_variant, reason = "a process has one")]
+#[expect(clippy::large_enum_variant, reason = "created once per process, so size is irrelevant")]
 pub enum TrainingTask {
     /// A neural network, which the trainer's optimiser updates.
     Network(NetworkProblem),
@@ -177,7 +177,7 @@ pub trait Predictor: Send {
 
     /// Delegates the forward pass to an external runtime. Returns `false` if this predictor does
     /// not support delegation.
-    fn use_external_network(&mut self, _network: ExternalNetwork) -> bool {
+    fn delegate_forward_pass(&mut self, _network: ExternalNetwork) -> bool {
         false
     }
 }

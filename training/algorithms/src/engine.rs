@@ -119,7 +119,8 @@ impl Activations {
         model: &Model,
         blocks: Range<usize>,
         mut input: BlockInput,
-        (context, retention): (ForwardContext, Option<RetentionPolicy>),
+        context: ForwardContext,
+        retention: Option<RetentionPolicy>,
         host: &mut dyn BlockHost,
     ) -> Result<Self, PassAbandoned> {
         let blocks = blocks.start..blocks.end.min(model.blocks.len() - 1);

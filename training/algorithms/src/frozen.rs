@@ -29,9 +29,11 @@ impl FrozenWeights {
     /// If the model's file is damaged.
     pub fn load(
         &mut self,
-        (problem, table): (&NetworkProblem, &ParamTable),
+        problem: &NetworkProblem,
+        table: &ParamTable,
         blocks: impl IntoIterator<Item = usize>,
-        (tensor_rank, device): (usize, &Device),
+        tensor_rank: usize,
+        device: &Device,
     ) -> Result<(), AlgorithmError> {
         let Some(table) = &table.frozen else { return Ok(()) };
         let entries = blocks.into_iter().flat_map(|block| &table.blocks[block]);

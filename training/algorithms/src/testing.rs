@@ -43,7 +43,8 @@ pub(crate) fn resolved_job(algorithm: &dyn Algorithm, file: &Path, settings: &st
 pub(crate) fn test_geometry(
     [height, width, channels]: [usize; 3],
     classes: usize,
-    (mean, std): (f32, f32),
+    mean: f32,
+    std: f32,
 ) -> ImageGeometry {
     let labels = (0..classes).map(|class| format!("class {class}")).collect();
     let white_level = 255.0;
@@ -118,7 +119,7 @@ pub(crate) fn sharded_logits(
         ForwardContext { group: group.clone(), ..ForwardContext::single_rank(Mode::Evaluate) };
     let head = model.blocks.len() - 1;
     for blocks in [0..head / 2, head / 2..head] {
-        let pass = Activations::forward(model, blocks, input, (context.clone(), None), &mut host);
+        let pass = Activations::forward(model, blocks, input, context.clone(), None, &mut host);
         input = BlockInput::Features(pass.expect("not abandoned").output());
     }
     model.blocks[head].forward(&weights[head], input, &context)
@@ -142,15 +143,12 @@ pub(crate) fn retains_weights(
         gradients: Vec::new(),
     };
 
-    let pass_options = (
-        ForwardContext::single_rank(TRAIN_MODE),
-        Some(RetentionPolicy { recompute: Recompute::None, retain_matrices }),
-    );
     let pass = Activations::forward(
         model,
         0..model.blocks.len(),
         batch.input.clone(),
-        pass_options,
+        ForwardContext::single_rank(TRAIN_MODE),
+        Some(RetentionPolicy { recompute: Recompute::None, retain_matrices }),
         &mut host,
     );
     drop(host);
@@ -248,7 +246,7 @@ pub(crate) fn gradients_on_device(
             ForwardContext { mode: TRAIN_MODE, group: group.clone(), sequences: batch.sequences() };
         let blocks = 0..model.blocks.len();
         let input = batch.input.clone();
-        let pass = Activations::forward(model, blocks, input, (context, retention), &mut host);
+        let pass = Activations::forward(model, blocks, input, context, retention, &mut host);
         let pass = pass.expect("not abandoned");
         let sums = pass.evaluate(model, batch, &mut host).expect("not abandoned");
 
@@ -273,16 +271,23 @@ pub(crate) fn gradients_on_device(
     first
 }
 
+/// The settings of a finite-difference gradient check.
+pub(crate) struct GradientCheck {
+    /// The finite-difference step.
+    pub(crate) step: f32,
+    /// The relative error allowed.
+    pub(crate) tolerance: f64,
+    /// Absolute errors below `tolerance · floor` are always accepted.
+    pub(crate) floor: f64,
+}
+
 /// Checks the block-wise gradients against two references: a single autograd graph over the whole
 /// model, and finite differences along one random direction per parameter.
-///
-/// `step` is the finite-difference step and `tolerance` is the relative error allowed. Absolute
-/// errors below `tolerance · floor` are always accepted.
 pub(crate) fn check_gradients(
     model: &Model,
     values: &[f32],
     batch: &Microbatch,
-    (step, tolerance, floor): (f32, f64, f64),
+    GradientCheck { step, tolerance, floor }: GradientCheck,
 ) {
     let (_, actual) = compute_gradients(model, values, batch);
 
@@ -398,7 +403,8 @@ pub(crate) fn to_weight_file(model: &Model, values: &[f32]) -> crate::WeightFile
 /// tests/export.py.
 pub(crate) fn compare_with_external_runtimes(
     export: impl Fn() -> ExportedModel,
-    (shape, input): (&[usize], serde_json::Value),
+    shape: &[usize],
+    input: serde_json::Value,
     output: &[f32],
 ) {
     let Ok(python) = std::env::var("COHORT_TEST_PYTHON") else {

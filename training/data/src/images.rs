@@ -427,7 +427,11 @@ impl Dataset for ImageDataset {
             if let Some(key) = augment
                 && !self.augment.is_disabled()
             {
-                let shape = (geometry.channels, geometry.height, geometry.width);
+                let shape = ImageShape {
+                    height: geometry.height,
+                    width: geometry.width,
+                    channels: geometry.channels,
+                };
                 self.augment.apply(key, position as u64, shape, image, &mut scratch);
             }
             classes.push(self.classes[row] as i32);

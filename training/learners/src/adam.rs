@@ -54,7 +54,8 @@ impl AdamStep {
     /// Panics unless `gradient` is as long as `weights`, and `moments` twice as long.
     pub fn update(
         self,
-        (weights, moments): (&mut [f32], &mut [f32]),
+        weights: &mut [f32],
+        moments: &mut [f32],
         gradient: &[f32],
         [learning_rate, scale, decay]: [f32; 3],
     ) {
@@ -90,7 +91,7 @@ mod tests {
         for updates in 0..1000 {
             let gradient = [100.0 * (weights[0] - 3.0), 0.01 * (weights[1] + 1.0)];
             let adam = AdamStep::new(AdamStep::BETAS, updates);
-            adam.update((&mut weights, &mut moments), &gradient, [0.1, 1.0, 0.0]);
+            adam.update(&mut weights, &mut moments, &gradient, [0.1, 1.0, 0.0]);
             assert!(updates > 0 || (weights[0] - 0.1).abs() + (weights[1] + 0.1).abs() < 1e-5);
         }
         assert!((weights[0] - 3.0).abs() + (weights[1] + 1.0).abs() < 1e-3, "{weights:?}");

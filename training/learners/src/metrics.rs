@@ -39,7 +39,8 @@ impl<T: MetricAccumulator> MetricAccumulator for Vec<T> {
 /// `chunk_rows` rows per call.
 pub(crate) fn accumulate_over_rows<T: MetricAccumulator>(
     lanes: &mut LaneExecutor<'_>,
-    (rows, chunk_rows): (u64, u64),
+    rows: u64,
+    chunk_rows: u64,
     mut initial: T,
     accumulate: impl Fn(Range<u64>, &mut T) -> Result<(), LearnError> + Sync,
 ) -> Result<T, LearnError> {
@@ -344,7 +345,8 @@ mod tests {
             ((RegressionErrors::new(5000), ConfusionMatrix::new(70)), ScoreHistogram::new());
         let totals = accumulate_over_rows(
             &mut LaneExecutor::single_rank(3),
-            (5000, 64),
+            5000,
+            64,
             initial,
             |rows, accumulator| {
                 let ((errors, confusion), histogram) = accumulator;

@@ -6,7 +6,7 @@ use std::fmt;
 
 use super::schedule::{PassKind, PipelineLayout, StageAction};
 
-/// How long one microbatch takes in one run of blocks, in any unit.
+/// How long one microbatch takes in one model chunk (a run), in any unit.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PassDurations {
     /// The forward pass.
@@ -149,7 +149,8 @@ fn count_peak_in_flight(actions: &[StageAction]) -> usize {
 }
 
 /// Draws one row per stage and one column per unit of time: `F` forward, `B` backward, `I` gradient
-/// of the input, `W` gradients of the weights, with the microbatch, and the run if there are several.
+/// of the input, `W` gradients of the weights. `F3` is the forward pass of microbatch 3. If stages
+/// have several runs, `F3.1` is that pass in run 1.
 impl fmt::Display for Timeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let has_multiple_runs = self.stages.iter().flatten().any(|(action, _, _)| action.run > 0);

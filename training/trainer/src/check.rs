@@ -242,7 +242,7 @@ fn describe_host(libraries: &Libraries) -> CheckResult {
 fn check_serving(gpu: Gpu) -> CheckResult {
     for format in inference::gpu::CHECKED_FORMATS {
         emit_event(&CheckEvent::Started(format!("weights in {format}")));
-        let outcome = inference::gpu::check_format(gpu, format);
+        let outcome = inference::gpu::check_format(gpu, format).map_err(|error| error.to_string());
         emit_event(&CheckEvent::Served { format: format.to_string(), outcome });
     }
 

@@ -66,7 +66,8 @@ impl Checkpointer {
     /// Starts this rank's saver; `base` is the checkpoint that the job was restored from.
     pub fn start(
         spec: &JobSpec,
-        (membership, mesh): (&Membership, &Mesh),
+        membership: &Membership,
+        mesh: &Mesh,
         store: Store,
         info: ManifestInfo,
         base: Option<&Manifest>,

@@ -1,7 +1,8 @@
 //! Makes the host's NVIDIA driver available inside an image. The driver's files must come from the
 //! host, because they have to match its kernel module. The devices come with the host's `/dev`.
 //!
-//! Source: the capabilities `utility`, `compute` and `video` of libnvidia-container (`src/nvc_info.c`).
+//! The file lists below come from the capabilities `utility`, `compute` and `video` of
+//! libnvidia-container (`src/nvc_info.c`).
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

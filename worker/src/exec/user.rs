@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::image::resolve_in_root;
+use super::image::layer::resolve_in_root;
 
 /// The identity that the process has inside the container.
 #[derive(Debug, PartialEq, Eq)]

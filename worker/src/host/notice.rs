@@ -126,22 +126,37 @@ impl NoticeWatcher {
         for source in &section.sources {
             let mut register_source = || {
                 latest_notices.push(None);
-                (latest_notices.len() - 1, sender.clone())
+                latest_notices.len() - 1
             };
             match source {
                 NoticeSource::Aws => {
                     let aws = AwsPoller::new(&endpoint, timing, section.act_on_rebalance);
-                    tasks.spawn(watch_source(aws, timing.interval, register_source()));
+                    tasks.spawn(watch_source(
+                        aws,
+                        timing.interval,
+                        register_source(),
+                        sender.clone(),
+                    ));
                 }
                 NoticeSource::Gcp => {
                     for item in [MetadataItem::Preempted, MetadataItem::MaintenanceEvent] {
                         let gcp = GcpPoller::new(&endpoint, timing, item);
-                        tasks.spawn(watch_source(gcp, timing.interval, register_source()));
+                        tasks.spawn(watch_source(
+                            gcp,
+                            timing.interval,
+                            register_source(),
+                            sender.clone(),
+                        ));
                     }
                 }
                 NoticeSource::Azure => {
                     let azure = AzurePoller::new(&endpoint, timing);
-                    tasks.spawn(watch_source(azure, timing.interval, register_source()));
+                    tasks.spawn(watch_source(
+                        azure,
+                        timing.interval,
+                        register_source(),
+                        sender.clone(),
+                    ));
                 }
                 NoticeSource::File => {
                     for path in std::iter::once(&section.file).chain(&section.file_next_to_config) {
@@ -149,6 +164,7 @@ impl NoticeWatcher {
                             NoticeFile::new(path.clone()),
                             timing.interval,
                             register_source(),
+                            sender.clone(),
                         ));
                     }
                 }
@@ -187,7 +203,8 @@ impl NoticeWatcher {
 async fn watch_source<S: NoticePoller>(
     mut source: S,
     interval: Duration,
-    (source_index, sender): (usize, mpsc::Sender<NoticeChange>),
+    source_index: usize,
+    sender: mpsc::Sender<NoticeChange>,
 ) {
     let name = source.name();
     let mut last_sent = None;

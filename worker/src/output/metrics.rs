@@ -71,19 +71,21 @@ impl MetricsCollector {
 
     /// Polls until `task_exited` fires, then reads the rest of the files.
     ///
-    /// `gpus` holds the meter and the task's GPU IDs. `generation_and_rank` is a callback because
+    /// `gpus` holds the task's GPU IDs. `generation_and_rank` is a callback because
     /// both values can change when the job's process group is re-formed. `view` gives access to the
     /// process's view of the file system.
     pub(crate) async fn run(
         mut self,
-        gpus: (GpuMeter, Vec<u32>),
+        meter: GpuMeter,
+        gpus: Vec<u32>,
         generation_and_rank: impl Fn() -> (Generation, Rank) + Clone + Send + 'static,
         view: impl Fn() -> Option<Arc<ProcessView>>,
         run_as: FileIdentity,
         task_exited: CancellationToken,
     ) {
         // Poll the GPUs in a separate task, because `nvidia-smi` can hang.
-        let gpu_poller = watch_gpus(gpus, self.recorder.clone(), generation_and_rank.clone());
+        let gpu_poller =
+            watch_gpus(meter, gpus, self.recorder.clone(), generation_and_rank.clone());
         let _gpu_task = AbortOnDropHandle::new(tokio::spawn(gpu_poller));
 
         let mut ticks = interval_at((Instant::now() + POLL_INTERVAL).into(), POLL_INTERVAL);
@@ -136,13 +138,15 @@ impl MetricsCollector {
             self.recorder.report_last_values(Instant::now());
         }
 
-        self.recorder.tick(generation_and_rank, view.is_some());
+        let (generation, rank) = generation_and_rank;
+        self.recorder.tick(generation, rank, view.is_some());
         self.recorder.flush();
     }
 }
 
 async fn watch_gpus(
-    (meter, gpus): (GpuMeter, Vec<u32>),
+    meter: GpuMeter,
+    gpus: Vec<u32>,
     recorder: MetricsRecorder,
     generation_and_rank: impl Fn() -> (Generation, Rank),
 ) {

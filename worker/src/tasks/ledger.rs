@@ -11,6 +11,7 @@
 //! leaving, or staying after all, which is sent once per session. Then come responses to the
 //! leader's requests. These are never resent, because the caller does not wait long.
 
+mod sample;
 mod setup;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,14 +21,15 @@ use api::lock;
 use api::pb::WorkerFrame;
 use api::protocol::events::CheckpointInfo;
 use api::protocol::session::{
-    ExitCause, LogLine, LogStream, MAX_LOG_LINE_BYTES, MAX_MESSAGE_BYTES, RankMessage, RankReport,
-    TaskEvent, TaskView, WorkerMessage,
+    ExitCause, LogLine, MAX_LOG_LINE_BYTES, MAX_MESSAGE_BYTES, RankMessage, RankReport, TaskEvent,
+    TaskView, WorkerMessage,
 };
 use api::resources::GrantedResources;
 use api::{Generation, TaskId};
 use tokio::sync::watch;
 use tracing::warn;
 
+use self::sample::{LOG_LINE_OVERHEAD, LogGap, Sample, is_sample};
 use crate::host::leave::LeaveReason;
 use crate::setup::TaskSetup;
 
@@ -37,14 +39,10 @@ const MAX_FACTS: usize = 65_536;
 /// Largest size of all log lines and metrics. This is enough for a few minutes of ranks that print
 /// a lot.
 const MAX_SAMPLE_BYTES: usize = 8 << 20;
-/// The size that a metrics report is counted as, which exceeds its real size.
-const METRICS_BYTES: usize = 1 << 10;
 /// Lines in one frame.
 const LOG_BATCH_LINES: usize = 1_024;
 /// Text in one frame, in bytes.
 const LOG_BATCH_BYTES: usize = 256 << 10;
-/// Bytes of a line besides its text, for JSON keys and numbers.
-const LOG_LINE_OVERHEAD: usize = 128;
 /// The size limit for queued responses. Beyond it, the oldest are dropped. A rank's largest
 /// response is about 256 KiB.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
@@ -63,31 +61,10 @@ struct Fact {
     sent_sequence: Option<u64>,
 }
 
-enum Sample {
-    Metrics { task: TaskId, generation: Generation, report: RankReport },
-    Logs { task: TaskId, gap: Option<LogGap>, lines: Vec<LogLine>, bytes: usize },
-}
-
 struct QueuedSample {
     insertion_order: u64,
     sample: Sample,
     sent_sequence: Option<u64>,
-}
-
-/// Lines that were dropped from the queue.
-#[derive(Clone, Debug)]
-struct LogGap {
-    /// The sequence number of the last dropped line. The note takes this number, so the next line
-    /// follows it directly.
-    sequence: u64,
-    time_ms: u64,
-    lines: u64,
-}
-
-impl LogGap {
-    fn merge_earlier(self, earlier: Option<Self>) -> Self {
-        Self { lines: self.lines + earlier.map_or(0, |gap| gap.lines), ..self }
-    }
 }
 
 struct TaskEntry {
@@ -158,44 +135,6 @@ pub(crate) struct WorkerOverview {
 pub(crate) struct Ledger {
     inner: Mutex<LedgerState>,
     changes: watch::Sender<u64>,
-}
-
-impl Sample {
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Metrics { .. } => METRICS_BYTES,
-            Self::Logs { lines, bytes, .. } => bytes + lines.len() * LOG_LINE_OVERHEAD,
-        }
-    }
-
-    fn to_message(&self) -> WorkerMessage {
-        match self {
-            Self::Metrics { task, generation, report } => WorkerMessage::Task {
-                task: task.clone(),
-                event: TaskEvent::Report { generation: *generation, report: report.clone() },
-            },
-            Self::Logs { task, gap, lines, .. } => {
-                let note = gap.iter().map(|gap| LogLine {
-                    sequence: gap.sequence,
-                    time_ms: gap.time_ms,
-                    stream: LogStream::Gap,
-                    text: format!(
-                        "{} lines are missing here: the worker could not reach a coordinator in \
-                         time; the object store may have them",
-                        gap.lines
-                    ),
-                });
-                WorkerMessage::Logs {
-                    task: task.clone(),
-                    lines: note.chain(lines.iter().cloned()).collect(),
-                }
-            }
-        }
-    }
-}
-
-fn is_sample(report: &RankReport) -> bool {
-    matches!(report, RankReport::Step(_) | RankReport::Evaluation(_) | RankReport::Busy { .. })
 }
 
 impl LedgerState {

@@ -1,4 +1,10 @@
 //! Starts, supervises and stops task processes.
+//!
+//! - `ledger` lists the tasks and queues their messages for the leader.
+//! - `staged` uploads checkpoints that a program has staged in shared memory.
+//! - `stopped` detects processes that a signal has suspended.
+//! - `descendants` kills the processes that a task has started.
+//! - `strays` kills the processes left by a previous run of this worker.
 
 pub(crate) mod agent;
 pub(crate) mod app;

@@ -228,7 +228,7 @@ impl ProcessGroup {
     }
 
     /// Directs future signals to `group`, which the main process is moving to.
-    pub(crate) fn follow(&self, group: u32, start_ticks: u64) {
+    pub(crate) fn redirect_signals_to(&self, group: u32, start_ticks: u64) {
         self.followed_group.get_or_init(|| (Pid::from_raw(group.cast_signed()), start_ticks));
     }
 
@@ -306,7 +306,7 @@ mod tests {
             let start_ticks =
                 ProcessStat::read(other.id().cast_signed()).expect("runs").start_ticks;
             let group = ProcessGroup::new(main_child.id());
-            group.follow(other.id(), start_ticks - ticks_offset);
+            group.redirect_signals_to(other.id(), start_ticks - ticks_offset);
 
             group.kill();
             assert_eq!(group.wait(main_child).signal(), Some(Signal::SIGKILL as i32));

@@ -311,7 +311,8 @@ impl TaskProgram {
             let is_set = |name: &str| program.environment.contains_key(name);
             program.input = ConfinementPlan::encode_for_order(
                 jail,
-                (task, &context.binary_path),
+                task,
+                &context.binary_path,
                 first_order,
                 is_set,
             );

@@ -10,6 +10,7 @@ mod command;
 mod connect;
 mod exit;
 mod handle;
+mod launch;
 mod link;
 mod orders;
 mod report_validator;
@@ -24,16 +25,14 @@ use std::process::ExitStatus;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use api::config::StoreSection;
 use api::diagnosis::flight::MAX_FLIGHT_ENTRIES;
 use api::lock;
-use api::protocol::environment::SCRATCH_VARIABLE;
 use api::protocol::session::{
     ExitCause, FINAL_FLIGHT_LOG_REQUEST, MAX_MESSAGE_BYTES, RankMessage, RankOrder, RankReport,
 };
 use api::resources::GrantedResources;
 use api::units::ByteSize;
-use api::{Rank, Secret, TaskId};
+use api::{Rank, TaskId};
 use nix::sys::signal::Signal;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -45,19 +44,22 @@ use tracing::{info, warn};
 use self::exit::{exit_cause, start_failure_cause, truncate_message};
 use self::handle::{LiveTaskState, ORDER_QUEUE_CAPACITY};
 pub(crate) use self::handle::{STOP_TIMEOUT_REASON, TaskHandle};
+use self::launch::build_launch;
+pub(crate) use self::launch::store_config_for_ranks;
 use self::link::ProgramLink;
 use self::orders::record_open_files;
 use self::reports::ReportReader;
 use crate::host::cgroup::{ProjectGroup, TaskGroup};
 use crate::host::gpu_use::IdleGpuWatcher;
-use crate::host::resources::{device_environment, measurable_gpus};
+use crate::host::resources::measurable_gpus;
 use crate::host::usage::UsageMeter;
 use crate::output::capture::OutputCapture;
 use crate::output::metrics::{MetricsCollector, MetricsRecorder, open_regular};
+use crate::provenance::ProvenanceStores;
 use crate::rules::RuleWatcher;
 use crate::tasks::context::WorkerContext;
 use crate::tasks::memory;
-use crate::tasks::process::{LaunchSpec, ProcessGroup, SpawnedProcess};
+use crate::tasks::process::{ProcessGroup, SpawnedProcess};
 use crate::tasks::program::TaskProgram;
 use crate::tasks::run_folder::{FolderRole, METRICS_FILE_VARIABLE};
 use crate::tasks::stacks::{self};
@@ -67,7 +69,6 @@ use crate::tasks::strays::RankRecord;
 use crate::tasks::warm;
 use crate::tenant::TaskTenancy;
 use crate::tenant::acting::FileIdentity;
-use crate::tenant::built_in;
 use crate::tenant::fences::{FenceLease, ProjectFences};
 
 /// A report must fit in one session frame.
@@ -83,15 +84,6 @@ const FINAL_FLIGHT_LOG_TIMEOUT: Duration = Duration::from_millis(500);
 const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits the message of an exit cause, which is recorded in the transaction log.
 const MAX_MESSAGE_CHARS: usize = 1_024;
-/// Credentials that are removed from the environment, because ranks get them through the socket.
-const SECRET_VARIABLES: [&str; 2] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
-/// Removed for apps, so that the `cluster` CLI inside an app does not find the worker's settings.
-const WORKER_CONFIG_VARIABLE: &str = "COHORT_CONFIG";
-/// With user roles enabled, a process that runs with the worker's permissions gets only these
-/// variables. The user controls the other variables, and could use `LD_PRELOAD`, for example, to
-/// run code with those permissions.
-const SAFE_VARIABLES: [&str; 5] =
-    [METRICS_FILE_VARIABLE, "COHORT_JOB", "COHORT_GENERATION", "RANK", "RAYON_NUM_THREADS"];
 
 /// The Tokio task that reads a process's reports. Its error describes a protocol violation.
 type ReportReaderHandle = JoinHandle<Result<(), String>>;
@@ -129,35 +121,6 @@ pub(crate) struct Task {
     disk_violation: watch::Receiver<Option<String>>,
     /// The task's process group, shared with the thread that monitors the disk.
     process_group: Arc<OnceLock<ProcessGroup>>,
-}
-
-/// Returns the store settings for ranks. Credentials missing from the configuration are taken from
-/// the worker's environment.
-pub(crate) fn store_config_for_ranks(mut store: StoreSection, uri: String) -> StoreSection {
-    store.uri = uri;
-    store::add_cloud_secrets(&mut store);
-
-    // A rank may have a different working directory.
-    let files =
-        [&mut store.encryption.key_file, &mut store.s3.ca_bundle, &mut store.gcs.credentials_file];
-    for file in files {
-        if let Ok(absolute) = std::path::absolute(&*file) {
-            *file = absolute;
-        }
-    }
-
-    let from_environment = |name: &str| std::env::var(name).ok().map(Secret::new);
-    let s3 = &mut store.s3;
-    if s3.access_key_id.is_empty() {
-        s3.access_key_id = std::env::var("AWS_ACCESS_KEY_ID").unwrap_or_default();
-    }
-    if s3.secret_access_key.is_none() {
-        s3.secret_access_key = from_environment(SECRET_VARIABLES[0]);
-        if s3.session_token.is_none() {
-            s3.session_token = from_environment(SECRET_VARIABLES[1]);
-        }
-    }
-    store
 }
 
 impl Task {
@@ -355,7 +318,13 @@ impl Task {
         let id = self.id.clone();
         let context = self.context.clone();
         let started_ms = api::now_ms();
-        let launch = self.build_launch(cgroup.clone());
+        let launch = build_launch(
+            &self.id,
+            &self.program,
+            &self.granted_resources,
+            &self.context,
+            cgroup.clone(),
+        );
         let _app_proxy = match self.program.app.take() {
             Some(app) => {
                 let tenant = self.program.tenancy.as_ref().map(|_| self.file_identity.clone());
@@ -400,7 +369,8 @@ impl Task {
         let provenance_task = self.program.provenance.take().map(|collector| {
             let data_store =
                 TaskTenancy::store_config_for(self.program.tenancy.as_deref(), &context);
-            let stores = (context.folders.stores.for_task(&id), data_store);
+            let stores =
+                ProvenanceStores { store: context.folders.stores.for_task(&id), data_store };
             let id = id.clone();
             let ledger = context.ledger.clone();
             let live_state = self.live_state.clone();
@@ -646,7 +616,7 @@ impl Task {
         let id = self.id.clone();
         let live_state = self.live_state.clone();
         let folders = self.context.folders.clone();
-        let gpus = (self.context.gpu_meter.clone(), measurable_gpus(&self.granted_resources.gpus));
+        let gpus = measurable_gpus(&self.granted_resources.gpus);
         let generation_and_rank =
             move || (live_state.generation(), live_state.process_identity().rank);
         // A built-in process runs as the worker's user, so its files need no other identity.
@@ -656,6 +626,7 @@ impl Task {
             self.file_identity.clone()
         };
         let collector_future = collector.run(
+            self.context.gpu_meter.clone(),
             gpus,
             generation_and_rank,
             move || folders.view(&id),
@@ -697,44 +668,6 @@ impl Task {
         };
         let can_respond = self.live_state.is_rank() && self.live_state.suspended_pid().is_none();
         can_respond && self.order_sender.try_send(order).is_ok()
-    }
-
-    fn build_launch(&self, cgroup: TaskGroup) -> LaunchSpec {
-        let TaskProgram { path, arguments, folder, environment, gpus, control, input, .. } =
-            &self.program;
-        let mut environment = environment.clone();
-        // `cluster exec` sets the remaining variables and the working directory.
-        let is_confined =
-            self.program.tenancy.is_some() && environment.contains_key(METRICS_FILE_VARIABLE);
-        environment.retain(|name, _| !is_confined || SAFE_VARIABLES.contains(&name.as_str()));
-        if control.is_socket() && !input.is_empty() {
-            environment.insert(built_in::CONFINED_VARIABLE.into(), "1".into());
-        }
-
-        let scratch = self.context.scratch_dir.to_string_lossy().into_owned();
-        environment.insert(SCRATCH_VARIABLE.into(), scratch);
-        let devices = device_environment(
-            &self.context.resources,
-            gpus.as_ref().unwrap_or(&self.granted_resources.gpus),
-        );
-        environment.extend(devices.into_iter().map(|(key, value)| (key.into(), value)));
-
-        let mut removed_variables = store::cloud_secret_variables(&self.context.store);
-        removed_variables.extend(SECRET_VARIABLES);
-        removed_variables.extend(self.program.app.is_some().then_some(WORKER_CONFIG_VARIABLE));
-
-        LaunchSpec {
-            task: self.id.clone(),
-            program: path.clone(),
-            arguments: arguments.clone(),
-            folder: folder.clone().filter(|_| !is_confined),
-            environment,
-            removed_variables,
-            has_control_socket: control.is_socket(),
-            input: input.clone(),
-            cgroup,
-            owns_descendants: true,
-        }
     }
 }
 

@@ -4,14 +4,15 @@
 //! Every process starts normally, and its `sitecustomize` connects to the worker and sends these lines:
 //!
 //! ```text
-//! start       the response is `cold [REASON]`, or `fork ADDRESS PID SECRET` for the server
+//! start       the response is `cold [REASON]`, or `fork ADDRESS PID SECRET` naming a fork server
 //! warm PID    after `fork`: this fork is now the program; the response is `go`
-//! stale       after `fork`: the server does not match, so the process starts cold
+//! stale       after `fork`: the server does not match this process, which starts cold
 //! record HEX  the imports of a cold process so far
 //! ban HEX     an import that must not be preloaded
 //! ```
 //!
-//! After `warm`, the worker's child is only a proxy: it joins the fork's process group and mirrors its exit.
+//! After `warm`, the original process is only a proxy: it joins the fork's process group and
+//! mirrors its exit.
 
 mod server;
 
@@ -205,8 +206,8 @@ async fn request_fork(
         server.invalidate(endpoint);
     }
 
-    // The worker will signal this process group, so verify that it is a fork: a grandchild of the
-    // server.
+    // The worker will signal this process group, so verify that it came from the server. The server
+    // forks twice, so the program must be its grandchild.
     let verify_fork = |pid: u32| {
         let fork_stat =
             ProcessStat::read(pid.cast_signed()).filter(|stat| stat.group == pid.cast_signed())?;
@@ -227,7 +228,8 @@ fn adopt_fork(
     cgroup: &TaskGroup,
 ) -> io::Result<()> {
     cgroup.add_process_tree(pid)?;
-    process.guard.0.follow(pid, start_ticks);
+    let process_group = &process.guard.0;
+    process_group.redirect_signals_to(pid, start_ticks);
     process.pid = pid;
     process.record = record;
     Ok(())

@@ -14,7 +14,7 @@ use std::net::Shutdown;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
@@ -89,7 +89,8 @@ impl BrokerConfig {
             let programs = Arc::clone(&programs);
             let handler = move |request| match request {
                 BrokerRequest::Start { exec, variables } => {
-                    start_program(&programs, &exec, variables, files)
+                    let (binary_path, plans) = &*programs;
+                    start_program(binary_path, plans, &exec, variables, files)
                 }
                 request => server.handle_request(request),
             };
@@ -164,7 +165,8 @@ fn send_request(request: &BrokerRequest, files: &[RawFd]) -> io::Result<BrokerRe
 /// `files` yields stdout and stderr, then the replica's pipe if `requested_plan` has one, then the
 /// socket if `variables` includes one.
 fn start_program(
-    (binary_path, plans): &(PathBuf, Vec<ExecPlan>),
+    binary_path: &Path,
+    plans: &[ExecPlan],
     requested_plan: &ExecPlan,
     variables: Vec<(String, String)>,
     mut files: impl Iterator<Item = File>,

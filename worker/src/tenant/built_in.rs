@@ -93,7 +93,8 @@ impl ConfinementPlan {
     /// returns whether the worker explicitly sets a variable for the process.
     pub(crate) fn encode_for_order(
         jail: &Jail,
-        (task, binary_path): (&TaskId, &Path),
+        task: &TaskId,
+        binary_path: &Path,
         order: &mut RankOrder,
         is_set: impl Fn(&str) -> bool,
     ) -> Vec<u8> {

@@ -2,6 +2,8 @@
 //! view). It gives the project a private loopback, blocks the cloud metadata service, and limits
 //! processes, shared memory and disk. A worker that cannot enforce all of these serves at most one
 //! project.
+//!
+//! A [`ProjectGroup`] implements a fence, and a [`Tenant`] describes a task's project.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,8 +26,8 @@ use crate::host::cgroup::{ProjectGroup, max_processes};
 use crate::tasks::context::WorkerContext;
 use crate::tasks::run_folder::RunFolders;
 
-/// A project's shared memory limit if the host's memory is unknown. The kernel would treat 0 as
-/// unlimited.
+/// The lower bound of a project's default shared memory limit, which is a quarter of the host's
+/// memory. If that is unknown it counts as 0, which the kernel would treat as unlimited.
 const MIN_SHM_BYTES: u64 = 64 << 20;
 
 /// The fences of a worker's projects.
@@ -38,8 +40,8 @@ pub(crate) struct ProjectFences {
     /// Resolved `HOST:PORT` strings, so that only the first task waits for DNS.
     dns_cache: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
     disk_quotas: Option<Arc<DiskQuotas>>,
-    /// The shared memory of the single project on a root worker that cannot create fences. Held
-    /// until the worker exits.
+    /// Shared memory mounts by name, held until the worker exits. Used only if the worker is root
+    /// but cannot create fences.
     unfenced_shm: Mutex<BTreeMap<String, SharedMemoryLease>>,
 }
 
@@ -138,7 +140,8 @@ impl ProjectFences {
             &context.control_groups,
             user,
             &allowed_addresses,
-            (process_limit, max_file_bytes),
+            process_limit,
+            max_file_bytes,
         );
         let mut fence = new_fence.map_err(|error| {
             io::Error::other(format!(
@@ -147,8 +150,8 @@ impl ProjectFences {
             ))
         })?;
 
-        // The fence holds the shared memory, because the fork server for warm restarts has it
-        // mounted and outlives the tasks.
+        // The fence holds the shared memory, because it can stay in use after the tasks exit: the
+        // process that preloads Python libraries for restarts (`tasks::warm`) has it mounted.
         fence.hold_guard(self.acquire_shm(jail, context)?);
         let fence = Arc::new(fence);
         fences_by_uid.insert(user, Arc::downgrade(&fence));
@@ -231,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_urls_open_a_port() {
+    fn host_and_port_needs_a_scheme_or_a_port() {
         for (text, expected) in [
             ("http://ann:secret@127.0.0.1:3128/", Some("127.0.0.1:3128")),
             ("own=https://localhost/simple?a=b", Some("localhost:443")),

@@ -39,9 +39,15 @@ impl Fixture {
         let workload = id.parse().expect("a name");
         let task = TaskId { workload, generation: Generation(1), rank: api::Rank(0) };
         let folder = self.folder();
-        let run = (&task, Some("parent"), isolation);
-        let working_folder =
-            WorkingFolder::new(&folder, &folder.join(".cohort"), run, false, Vec::new());
+        let working_folder = WorkingFolder::new(
+            &folder,
+            &folder.join(".cohort"),
+            &task,
+            Some("parent"),
+            isolation,
+            false,
+            Vec::new(),
+        );
 
         let lease = working_folder.acquire(&LogNotes::default()).expect("begins");
         lease.working_folder.prepare().expect("prepared");

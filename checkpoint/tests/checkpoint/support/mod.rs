@@ -1,6 +1,7 @@
 //! Helpers for the tests of this crate: a state to save, and functions that save and restore it.
 
 pub mod failing;
+pub mod mesh;
 pub mod server;
 
 use std::collections::BTreeMap;

@@ -15,13 +15,31 @@ pub const CHECKED_FORMATS: [WeightFormat; 5] = [
     WeightFormat::Q4_K,
 ];
 
+/// Why a weight format failed the GPU self-test.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum FormatCheckError {
+    /// The GPU's logits are too far from the CPU's.
+    #[error(
+        "the logits differ from the processor's by {error:.1e}, expected at most {tolerance:.0e}"
+    )]
+    CpuMismatch {
+        /// The largest difference, relative to the RMS of the CPU's logits.
+        error: f32,
+        /// The largest difference allowed.
+        tolerance: f32,
+    },
+    /// Batching changed a sequence's logits.
+    #[error("a text has other logits in a batch than alone")]
+    BatchMismatch,
+}
+
 /// Runs three sequences through a model with weights in `format`, in three ways: one at a time on
 /// the GPU, in chunks within a shared GPU batch, and on the CPU. Returns the largest difference
 /// from the CPU's logits, relative to their RMS.
 ///
 /// # Errors
 /// If batched logits are not bit-identical, or the difference from the CPU exceeds the tolerance.
-pub fn check_format(gpu: Gpu, format: WeightFormat) -> Result<f32, String> {
+pub fn check_format(gpu: Gpu, format: WeightFormat) -> Result<f32, FormatCheckError> {
     let heads = HeadLayout { query_heads: 4, kv_heads: 2, head_dim: 16 };
     let model_spec = RandomModelSpec {
         width: format.block_layout().0.max(64),
@@ -32,7 +50,11 @@ pub fn check_format(gpu: Gpu, format: WeightFormat) -> Result<f32, String> {
 }
 
 /// Runs the check. `length` is the token count of the longest sequence, and must be at least 35.
-fn compare_with_cpu(gpu: Gpu, model_spec: RandomModelSpec, length: usize) -> Result<f32, String> {
+fn compare_with_cpu(
+    gpu: Gpu,
+    model_spec: RandomModelSpec,
+    length: usize,
+) -> Result<f32, FormatCheckError> {
     let pages_per_sequence = length.div_ceil(PAGE_TOKENS);
     let model_spec = RandomModelSpec { context_length: length, ..model_spec };
     let generate_tokens = |seed: usize, length: usize| -> Vec<u32> {
@@ -78,9 +100,7 @@ fn compare_with_cpu(gpu: Gpu, model_spec: RandomModelSpec, length: usize) -> Res
     let error = max_relative_error(&gpu_logits.concat(), &cpu_logits.concat());
     let tolerance = if model_spec.format == WeightFormat::F32 { 1e-4 } else { 0.1 };
     if error > tolerance {
-        return Err(format!(
-            "the logits differ from the processor's by {error:.1e}, expected at most {tolerance:.0e}"
-        ));
+        return Err(FormatCheckError::CpuMismatch { error, tolerance });
     }
 
     backend.reserve_cache(3 * pages_per_sequence * backend.page_bytes(), 1);
@@ -109,7 +129,7 @@ fn compare_with_cpu(gpu: Gpu, model_spec: RandomModelSpec, length: usize) -> Res
         }
 
         if *backend.step(&chunks) != *expected_logits {
-            return Err("a text has other logits in a batch than alone".into());
+            return Err(FormatCheckError::BatchMismatch);
         }
         step += 1;
     }

@@ -8,7 +8,7 @@ mod network;
 mod plan;
 mod product;
 
-pub use check::{CHECKED_FORMATS, check_format};
+pub use check::{CHECKED_FORMATS, FormatCheckError, check_format};
 
 /// Returns all kernel source files.
 pub fn sources() -> impl Iterator<Item = &'static cuda::Source> {

@@ -2,7 +2,7 @@
 //! Weights come in *panels* of 16 outputs, one per SIMD lane. A *tile* is a group of activation
 //! rows whose sums are held in registers together.
 
-#![expect(clippy::needless_range_loop, reason = "loops of constant length become registers")]
+#![expect(clippy::needless_range_loop, reason = "unrolled loops keep the arrays in registers")]
 
 use super::lanes::{PanelSums, SimdLanes};
 use crate::WeightFormat;
@@ -108,6 +108,7 @@ impl<L: SimdLanes, const BYTES_PER_INPUT: usize, const BF16: bool>
         let lanes = self.lanes;
         let segments = &segments[..ROWS];
         let sums = &mut sums[..ROWS];
+        // A row's sums span `L::PARTS` SIMD registers, which is at most 2.
         let mut tile = [[lanes.splat(0.0); 2]; ROWS];
         for row in 0..ROWS {
             for part in 0..L::PARTS {

@@ -22,7 +22,11 @@ const THREADS: usize = 128;
 
 /// A kernel's name, and the rows and head columns that each thread block writes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TileKernel(pub &'static str, pub usize, pub usize);
+pub(super) struct TileKernel {
+    pub name: &'static str,
+    pub rows: usize,
+    pub columns: usize,
+}
 
 /// The forward and backward kernels. The generic and tensor core versions take the same parameters.
 #[derive(Clone, Copy, Debug)]
@@ -47,9 +51,9 @@ impl AttentionKernels {
         Self {
             // `SOURCE` is [f32, bf16].
             source: &SOURCE[usize::from(computes_in_bf16(gpu))],
-            forward: TileKernel(forward, TILE_SIZE, columns),
-            d_queries: TileKernel(d_queries, TILE_SIZE, columns),
-            d_keys: TileKernel("attention_d_keys", TILE_SIZE, TILE_SIZE),
+            forward: TileKernel { name: forward, rows: TILE_SIZE, columns },
+            d_queries: TileKernel { name: d_queries, rows: TILE_SIZE, columns },
+            d_keys: TileKernel { name: "attention_d_keys", rows: TILE_SIZE, columns: TILE_SIZE },
             alignment: 1,
         }
     }
@@ -97,7 +101,7 @@ impl GpuAttention {
     /// `buffers`.
     fn launch(
         &self,
-        TileKernel(name, rows, columns): TileKernel,
+        TileKernel { name, rows, columns }: TileKernel,
         head_count: usize,
         buffers: &[&dyn Argument],
     ) {

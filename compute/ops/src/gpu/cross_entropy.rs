@@ -232,7 +232,7 @@ fn run_in_two_rank_group(
                 receiver.recv().into_iter().for_each(|peer_values| values.accumulate(peer_values));
                 values
             };
-            crate::cross_entropy(logits, targets, &TensorGroup::new((rank, 2), sum))
+            crate::cross_entropy(logits, targets, &TensorGroup::new(rank, 2, sum))
         };
 
     let (to_peer, from_local) = channel();

@@ -90,7 +90,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
     };
 
     // Rank 1 of a tensor-parallel group, with an all-reduce that does nothing.
-    let second_rank_of = |ranks| TensorGroup::new((1, ranks), |values| values);
+    let second_rank_of = |ranks| TensorGroup::new(1, ranks, |values| values);
     vec![
         case("without positions", &[13 * 5], 5, TensorGroup::single_rank()),
         case(

@@ -29,15 +29,14 @@ struct KernelVariant {
     check_lengths: [usize; 3],
 }
 
-/// Each `TileKernel` is a name, then the rows and the head columns per thread block.
 const VARIANTS: [KernelVariant; 2] = [
     KernelVariant {
         max_head_dim: 64,
         kernels: AttentionKernels {
             source: &SOURCE,
-            forward: TileKernel("fast_attention_64", 128, 64),
-            d_queries: TileKernel("fast_attention_d_queries_64", 128, 64),
-            d_keys: TileKernel("fast_attention_d_keys_64", 64, 64),
+            forward: TileKernel { name: "fast_attention_64", rows: 128, columns: 64 },
+            d_queries: TileKernel { name: "fast_attention_d_queries_64", rows: 128, columns: 64 },
+            d_keys: TileKernel { name: "fast_attention_d_keys_64", rows: 64, columns: 64 },
             alignment: 16,
         },
         check_lengths: [3, 133, 1],
@@ -46,9 +45,9 @@ const VARIANTS: [KernelVariant; 2] = [
         max_head_dim: 128,
         kernels: AttentionKernels {
             source: &SOURCE,
-            forward: TileKernel("fast_attention_128", 64, 128),
-            d_queries: TileKernel("fast_attention_d_queries_128", 64, 128),
-            d_keys: TileKernel("fast_attention_d_keys_128", 64, 128),
+            forward: TileKernel { name: "fast_attention_128", rows: 64, columns: 128 },
+            d_queries: TileKernel { name: "fast_attention_d_queries_128", rows: 64, columns: 128 },
+            d_keys: TileKernel { name: "fast_attention_d_keys_128", rows: 64, columns: 128 },
             alignment: 16,
         },
         check_lengths: [3, 69, 1],
@@ -62,7 +61,7 @@ pub(super) fn verified_kernels(gpu: Gpu, head_dim: usize) -> Option<AttentionKer
         computes_in_bf16(gpu) && head_dim.is_multiple_of(8) && head_dim <= variant.max_head_dim
     };
     let variant = VARIANTS.iter().find(is_supported)?;
-    gpu.validate_kernel(variant.kernels.forward.0, || variant.verify(gpu))
+    gpu.validate_kernel(variant.kernels.forward.name, || variant.verify(gpu))
         .then_some(variant.kernels)
 }
 

@@ -57,7 +57,8 @@ impl GpuLinear {
     /// Creates the operation from the input's shape and the weight's element count.
     pub(crate) fn new(
         gpu: Gpu,
-        ([rows, inputs], weight_len): ([usize; 2], usize),
+        [rows, inputs]: [usize; 2],
+        weight_len: usize,
         activation: Activation,
         is_transposed: bool,
     ) -> Self {

@@ -154,7 +154,8 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                     crate::add_bias(tensors[0].clone().reshape([rows, inputs]), tensors[3].clone());
                 crate::lora_linear(
                     x,
-                    (tensors[1].clone(), Some(tensors[2].clone())),
+                    tensors[1].clone(),
+                    Some(tensors[2].clone()),
                     activation,
                     pairs,
                 )

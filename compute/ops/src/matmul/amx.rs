@@ -161,7 +161,9 @@ fn multiply_blockwise(
         let mut unrounded = Vec::new();
         pack_panels::<BLOCK_SIZE>(
             &mut unrounded,
-            (a.values, &a.column_offsets, &a.row_offsets),
+            a.values,
+            &a.column_offsets,
+            &a.row_offsets,
             // `use_bf16`: pack as f32, and round below.
             false,
         );
@@ -224,7 +226,9 @@ mod tests {
                 for first_column in (0..width).step_by(2 * BLOCK_SIZE) {
                     pack_panels::<BLOCK_SIZE>(
                         strip,
-                        (&b, &right.column_offsets[first_column..], &right.row_offsets),
+                        &b,
+                        &right.column_offsets[first_column..],
+                        &right.row_offsets,
                         // `use_bf16`
                         true,
                     );

@@ -158,7 +158,9 @@ impl StripProduct<'_, '_> {
         if columns.start == 0 && needs_packing {
             pack_panels::<TILE_ROWS>(
                 packed_left,
-                (a.values, &a.row_offsets, &a.column_offsets),
+                a.values,
+                &a.row_offsets,
+                &a.column_offsets,
                 use_bf16,
             );
         } else if columns.start == 0 && use_bf16 {
@@ -220,7 +222,9 @@ mod tests {
                 let panel_shape = [depth, P];
                 pack_panels::<P>(
                     strip,
-                    (&b, &right.column_offsets[columns.clone()], &right.row_offsets),
+                    &b,
+                    &right.column_offsets[columns.clone()],
+                    &right.row_offsets,
                     use_bf16,
                 );
                 let out = &mut actual.chunks_mut(width).collect::<Vec<_>>();

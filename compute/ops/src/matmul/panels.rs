@@ -20,7 +20,9 @@ pub(super) fn is_contiguous(offsets: &[usize]) -> bool {
 /// stored as one row. `out` is reallocated if it is too short.
 pub(super) fn pack_panels<const W: usize>(
     out: &mut Vec<f32>,
-    (values, column_offsets, row_offsets): (&[f32], &[usize], &[usize]),
+    values: &[f32],
+    column_offsets: &[usize],
+    row_offsets: &[usize],
     use_bf16: bool,
 ) {
     let length = column_offsets.len().next_multiple_of(W) * row_offsets.len();

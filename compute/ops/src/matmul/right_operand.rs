@@ -142,9 +142,9 @@ impl<'a> RightOperand<'a> {
         let columns = &columns[first_column..columns.len().min(first_column + self.strip_width)];
 
         match panel_width(self.matrix.column_offsets.len()) {
-            16 => pack_panels::<16>(out, (values, columns, rows), is_bf16_enabled()),
-            32 => pack_panels::<32>(out, (values, columns, rows), is_bf16_enabled()),
-            _ => pack_panels::<64>(out, (values, columns, rows), is_bf16_enabled()),
+            16 => pack_panels::<16>(out, values, columns, rows, is_bf16_enabled()),
+            32 => pack_panels::<32>(out, values, columns, rows, is_bf16_enabled()),
+            _ => pack_panels::<64>(out, values, columns, rows, is_bf16_enabled()),
         }
     }
 }

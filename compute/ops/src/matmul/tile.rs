@@ -138,17 +138,23 @@ impl TileRow<'_, '_> {
                 }
             }
 
-            let b = (strip, width);
-            let destination = (&mut out, first_column, accumulate);
             match width.min(columns.len() - first_column).div_ceil(S::F32_LANES) {
-                1 => store_tile(simd, compute_tile::<S, 1>(simd, multiply_add, a, b), destination),
+                1 => {
+                    let sums = compute_tile::<S, 1>(simd, multiply_add, a, strip, width);
+                    store_tile(simd, sums, &mut out, first_column, accumulate);
+                }
                 2 if const { N > 2 } => {
-                    store_tile(simd, compute_tile::<S, 2>(simd, multiply_add, a, b), destination)
+                    let sums = compute_tile::<S, 2>(simd, multiply_add, a, strip, width);
+                    store_tile(simd, sums, &mut out, first_column, accumulate);
                 }
                 3 if const { N > 3 } => {
-                    store_tile(simd, compute_tile::<S, 3>(simd, multiply_add, a, b), destination)
+                    let sums = compute_tile::<S, 3>(simd, multiply_add, a, strip, width);
+                    store_tile(simd, sums, &mut out, first_column, accumulate);
                 }
-                _ => store_tile(simd, compute_tile::<S, N>(simd, multiply_add, a, b), destination),
+                _ => {
+                    let sums = compute_tile::<S, N>(simd, multiply_add, a, strip, width);
+                    store_tile(simd, sums, &mut out, first_column, accumulate);
+                }
             }
             first_column += width;
             strip = &strip[depth * width..];
@@ -162,7 +168,8 @@ fn compute_tile<S: Simd, const N: usize>(
     simd: S,
     multiply_add: impl MultiplyAdd<S>,
     a: impl LeftRows,
-    (b, width): (&[f32], usize),
+    b: &[f32],
+    width: usize,
 ) -> [[S::f32s; N]; TILE_ROWS] {
     let term_count = a.column_count();
     assert!(N * S::F32_LANES <= width && term_count * width <= b.len(), "sizes fit");
@@ -192,7 +199,9 @@ fn compute_tile<S: Simd, const N: usize>(
 fn store_tile<S: Simd, const N: usize>(
     simd: S,
     sums: [[S::f32s; N]; TILE_ROWS],
-    (out, first_column, accumulate): (&mut [&mut [f32]; TILE_ROWS], usize, bool),
+    out: &mut [&mut [f32]; TILE_ROWS],
+    first_column: usize,
+    accumulate: bool,
 ) {
     let end_column = first_column + N * S::F32_LANES;
     if end_column <= out[TILE_ROWS - 1].len() {

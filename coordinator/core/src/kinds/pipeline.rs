@@ -32,9 +32,9 @@ pub use self::definition::{
     PipelineStep, RetryPolicy, StepAction,
 };
 pub use self::expression::{
-    FileValueRef, GetExpression, PathRoot, ResolveError, RunContext, STEP_OUTPUT_VARIABLE,
-    StepScope, get_expr, is_expression, join_expr, json_get_expr, references, to_plain_string,
-    uri_expr,
+    ExpressionError, FileValueRef, GetExpression, PathRoot, ResolveError, RunContext,
+    STEP_OUTPUT_VARIABLE, StepScope, get_expr, is_expression, join_expr, json_get_expr, references,
+    to_plain_string, uri_expr,
 };
 pub use self::graph::{StepNode, build_graph, element_name};
 pub use self::inputs::{CacheKeyParts, UncacheableError};

@@ -77,7 +77,8 @@ impl<'a> QueueHead<'a> {
     pub(super) fn backfill_limit(
         &self,
         leader: &Leader,
-        (worker, resources): (&Name, &FreeResources),
+        worker: &Name,
+        resources: &FreeResources,
         request: &ResourceRequest,
         occupancy: Occupancy,
     ) -> u32 {

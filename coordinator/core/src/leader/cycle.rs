@@ -177,14 +177,15 @@ impl<'a> SchedulingCycle<'a> {
     /// ignored.
     fn max_tasks_on_worker(
         &self,
-        worker_entry: (&Name, &FreeResources),
+        worker: &Name,
+        resources: &FreeResources,
         request: &ResourceRequest,
         occupancy: Option<Occupancy>,
     ) -> u32 {
         let heads = self.heads.iter().filter_map(|head| Some((head, occupancy?)));
-        heads.fold(worker_entry.1.task_capacity(request), |limit, (head, occupancy)| match limit {
+        heads.fold(resources.task_capacity(request), |limit, (head, occupancy)| match limit {
             0 => 0,
-            _ => limit.min(head.backfill_limit(self.leader, worker_entry, request, occupancy)),
+            _ => limit.min(head.backfill_limit(self.leader, worker, resources, request, occupancy)),
         })
     }
 
@@ -200,11 +201,11 @@ impl<'a> SchedulingCycle<'a> {
             }
             false => u32::MAX,
         };
-        let task_limits = self.free_now.iter().map(|worker_entry| {
+        let task_limits = self.free_now.iter().map(|(worker, resources)| {
             (
-                worker_entry.0,
-                self.max_tasks_on_worker(worker_entry, request, occupancy)
-                    .min(unreserved_tasks(worker_entry.0)),
+                worker,
+                self.max_tasks_on_worker(worker, resources, request, occupancy)
+                    .min(unreserved_tasks(worker)),
             )
         });
         task_limits
@@ -329,7 +330,7 @@ impl<'a> SchedulingCycle<'a> {
             && may_preempt
             && self.failed_search_count < MAX_FAILED_VICTIM_SEARCHES;
         let count_fitting = |name: &Name, resources: &FreeResources| {
-            self.max_tasks_on_worker((name, resources), request, occupancy)
+            self.max_tasks_on_worker(name, resources, request, occupancy)
         };
         if should_search
             && preemption.may_preempt_any(leader.scheduler.usage())
@@ -430,8 +431,8 @@ impl<'a> SchedulingCycle<'a> {
             return false;
         }
 
-        let all_limits = self.free_soon().iter().map(|worker_entry| {
-            (worker_entry.0, self.max_tasks_on_worker(worker_entry, request, occupancy))
+        let all_limits = self.free_soon().iter().map(|(worker, resources)| {
+            (worker, self.max_tasks_on_worker(worker, resources, request, occupancy))
         });
         let task_limits =
             all_limits.filter(|(_, tasks)| *tasks > 0).map(|(name, tasks)| (name.clone(), tasks));

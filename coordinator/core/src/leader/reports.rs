@@ -401,7 +401,7 @@ impl Leader {
             }
             RankReport::RulesEvaluated { verdicts, milestones } => {
                 if let Some(workload) = &workload {
-                    self.record_verdicts(draft, workload, rank, (verdicts, milestones));
+                    self.record_verdicts(draft, workload, rank, verdicts, milestones);
                 }
             }
             RankReport::Finished(model) => {

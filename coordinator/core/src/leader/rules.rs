@@ -45,7 +45,8 @@ impl Leader {
         draft: &mut DecisionBuilder,
         workload: &Workload,
         rank: Rank,
-        (verdicts, milestones): (Vec<RuleVerdict>, Vec<Milestone>),
+        verdicts: Vec<RuleVerdict>,
+        milestones: Vec<Milestone>,
     ) {
         let mut rules = workload.status.rules.clone();
         let mut recorded_milestones = workload.status.milestones.clone();

@@ -30,7 +30,7 @@ use crate::kinds::team::closed_locations::{self, relative_to};
 use crate::kinds::team::{self, BUILT_IN_BUCKET, Project, roles_enabled, store_uri, tombstones};
 use crate::kinds::trigger::Trigger;
 use crate::kinds::{self, Envelope, Kind, RecordOf, alarm};
-use crate::records::Records;
+use crate::records::{ArchiveUnavailable, Records};
 use crate::tenant;
 use crate::text::quoted;
 
@@ -102,18 +102,30 @@ pub(crate) fn check_references(
     Ok(result.map_err(AccessDenied::forbidden)?)
 }
 
+/// Why [`check_address`] did not allow an address.
+#[derive(Debug, thiserror::Error)]
+pub enum AddressCheckError {
+    /// The project may not use the address, for this reason.
+    #[error("{0}")]
+    Denied(String),
+    /// The check needs archived records that cannot be read.
+    #[error(transparent)]
+    Archive(#[from] ArchiveUnavailable),
+}
+
 /// Checks a reference that one of the leader's background tasks discovered while running, for
 /// example in a manifest or in a pipeline step that has not started.
 ///
 /// # Errors
-/// A message for the user.
+/// Fails if the project may not use the address, or if the archive cannot be read.
 pub fn check_address(
     records: &Records,
     project: &str,
     address: &SpecAddress,
-) -> Result<(), String> {
+) -> Result<(), AddressCheckError> {
     let result = ReferenceChecker::new(records, project).check(address);
-    records.check_archive_reads().map_err(|error| error.to_string()).and(result)
+    records.check_archive_reads()?;
+    result.map_err(AddressCheckError::Denied)
 }
 
 /// Rejects a model that names only a subfolder of an import. Deleting a version deletes its folder,

@@ -54,7 +54,7 @@ fn checkpoints_on_disk(root: &Path, job: &Name) -> Vec<(u64, u64)> {
 }
 
 /// Returns the recorded metadata for the checkpoint at this step and generation.
-fn checkpoint_info(job: &Name, (step, generation): (u64, u64)) -> CheckpointInfo {
+fn checkpoint_info(job: &Name, step: u64, generation: u64) -> CheckpointInfo {
     let step = Step(step);
     let generation = Generation(generation);
     let manifest_key = keys::manifest(job, step, generation);
@@ -77,7 +77,7 @@ fn job_records(
     has_placed_ranks: bool,
     recorded: &[(u64, u64)],
 ) -> Records {
-    let info_at = |step_and_generation| checkpoint_info(job, step_and_generation);
+    let info_at = |(step, generation)| checkpoint_info(job, step, generation);
     let text = format!("name = \"{job}\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 9\n");
     let spec = JobSpec::parse(&text, "job.toml", Path::new("/"), &[]).expect("a job");
     let worker = "w1".parse().expect("a name");
@@ -445,7 +445,7 @@ async fn damaged_checkpoint_does_not_supersede_those_saved_after_rollback() {
     let damage_reason = Some("a shard is gone".to_owned());
     let record = CheckpointRecord {
         job: job_name(),
-        fact: checkpoint_info(&job_name(), (60, 3)),
+        fact: checkpoint_info(&job_name(), 60, 3),
         committed_ms: 1,
         damage_reason,
     };

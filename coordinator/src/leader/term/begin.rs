@@ -137,7 +137,8 @@ async fn sync_with_configured_store(
     let transactions = match crate::store_relocation::relocation_transactions(
         records,
         store_base,
-        (store, uri),
+        store,
+        uri,
         &leadership.term_ended,
     )
     .await

@@ -110,7 +110,7 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
             "cost": cost::cost_json(status),
         });
         if let Some(model) = status.model.as_ref().filter(|_| algorithm.is_some()) {
-            results::add_results(global, &mut document, (&model.key, None)).await;
+            results::add_results(global, &mut document, &model.key, None).await;
         }
         wait_reasons.add_to_json(&mut document, kind, id);
         output::print_json(&retired::workload_with_legacy_fields(&document));

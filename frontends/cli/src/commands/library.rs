@@ -103,7 +103,7 @@ async fn print_result(
         });
         if let Some(model_info) = model_info {
             let folder = local_dir.map(|dir| run::model_folder(dir, &model_info.key));
-            results::add_results(global, &mut document, (&model_info.key, folder.as_deref())).await;
+            results::add_results(global, &mut document, &model_info.key, folder.as_deref()).await;
         }
         output::print_json(&document);
     } else if let Some(model) = model {

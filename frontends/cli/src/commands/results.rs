@@ -45,7 +45,8 @@ async fn fetch_chart_fields(global: &GlobalArgs, key: &str) -> Result<Map<String
 pub(super) async fn add_results(
     global: &GlobalArgs,
     document: &mut Value,
-    (key, folder): (&str, Option<&Path>),
+    key: &str,
+    folder: Option<&Path>,
 ) {
     let chart_fields = match folder {
         Some(folder) => {

@@ -93,7 +93,7 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
     } else {
         let (access, store, client) = ClusterAccess::find_and_connect(global).await?;
         let spec =
-            prepare_for_cluster(global, args, (spec.clone(), secrets), &access, &store).await?;
+            prepare_for_cluster(global, args, spec.clone(), secrets, &access, &store).await?;
         let Some(launched) = launch(&access, &client, spec, &mut signals).await? else {
             return Ok(());
         };
@@ -137,7 +137,8 @@ pub(super) fn read_command(args: &RunArgs) -> Result<CommandWithSecrets> {
 pub(super) async fn prepare_for_cluster(
     global: &GlobalArgs,
     args: &RunArgs,
-    (mut spec, secrets): CommandWithSecrets,
+    mut spec: CommandSpec,
+    secrets: Vec<(String, Secret)>,
     access: &ClusterAccess,
     store: &StoreSection,
 ) -> Result<CommandSpec> {

@@ -69,9 +69,10 @@ pub async fn from_command(global: &GlobalArgs, args: &RunArgs) -> Result<ChildSp
         return Err(CliError::usage("its runs need a name: add --name NAME, or `name` in [run]"));
     }
 
-    let command = run::read_command(args)?;
+    let (command, secrets) = run::read_command(args)?;
     let (access, store) = ClusterAccess::find(global)?;
-    let mut command = run::prepare_for_cluster(global, args, command, &access, &store).await?;
+    let mut command =
+        run::prepare_for_cluster(global, args, command, secrets, &access, &store).await?;
     command.folder_isolation =
         (command.source.is_none() && !args.shared_folder).then_some(FolderIsolation::Run);
     Ok(ChildSpec::Workload(command.into()))

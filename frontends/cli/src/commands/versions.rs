@@ -206,7 +206,7 @@ async fn print_version(global: &GlobalArgs, version: &VersionRecord, group: Opti
         if python::LibraryAlgorithm::find_by_name(&describe_model_kind(version)).is_some()
             && model_info.program.is_some()
         {
-            results::add_results(global, &mut document, (&model_info.key, None)).await;
+            results::add_results(global, &mut document, &model_info.key, None).await;
         }
         return output::print_json(&document);
     }

@@ -137,18 +137,22 @@ impl<'a> Layout<'a> {
         let y_at = |y: f64| f64::from(bottom - 4) - f64::from(bottom - top - 8) * y;
 
         let title = shorten_to_width(&chart.title, TITLE_SIZE, right - left);
-        panel.draw_text(&title, (left, PADDING + 6), (TITLE_SIZE, HPos::Left, TEXT_COLOUR))?;
+        panel.draw_text(
+            &title,
+            (left, PADDING + 6),
+            LabelStyle { size: TITLE_SIZE, anchor: HPos::Left, colour: TEXT_COLOUR },
+        )?;
         for (y, label) in &y_ticks {
             panel
                 .draw_grid_line([(left.into(), y_at(*y)), (right.into(), y_at(*y))], GRID_COLOUR)?;
             panel.draw_text(
                 label,
                 (left - 8, y_at(*y) as i32),
-                (TEXT_SIZE, HPos::Right, TEXT_COLOUR),
+                LabelStyle { size: TEXT_SIZE, anchor: HPos::Right, colour: TEXT_COLOUR },
             )?;
         }
 
-        let centred = (TEXT_SIZE, HPos::Center, TEXT_COLOUR);
+        let centred = LabelStyle { size: TEXT_SIZE, anchor: HPos::Center, colour: TEXT_COLOUR };
         for (x, label) in chart.x.ticks(self.width as usize / 120) {
             panel.draw_grid_line([(x_at(x), top.into()), (x_at(x), bottom.into())], GRID_COLOUR)?;
             panel.draw_text(&label, (x_at(x) as i32, bottom + 14), centred)?;
@@ -176,7 +180,11 @@ impl<'a> Layout<'a> {
                 *next_marker == *last_marker && (x_at(*next_x) - x_at(*last_x)).abs() < 9.0
             });
             for (x, marker) in markers {
-                let style = (TITLE_SIZE, HPos::Center, trace_colour(trace));
+                let style = LabelStyle {
+                    size: TITLE_SIZE,
+                    anchor: HPos::Center,
+                    colour: trace_colour(trace),
+                };
                 panel.draw_text(&marker.symbol().to_string(), (x_at(x) as i32, top - 9), style)?;
             }
         }
@@ -185,7 +193,7 @@ impl<'a> Layout<'a> {
 
     fn draw_legend<B: DrawingBackend>(&self, chart: &Chart, panel: &Panel<B>) -> DrawResult<B> {
         let (columns, width) = self.legend_columns(chart);
-        let text_style = (TEXT_SIZE, HPos::Left, TEXT_COLOUR);
+        let text_style = LabelStyle { size: TEXT_SIZE, anchor: HPos::Left, colour: TEXT_COLOUR };
         let mut y = self.height + LINE_HEIGHT / 2;
         for row in chart.traces.chunks(columns) {
             for (column, trace) in (0..).zip(row) {
@@ -206,6 +214,14 @@ impl<'a> Layout<'a> {
     }
 }
 
+/// The font size, horizontal alignment and colour of a text label.
+#[derive(Clone, Copy)]
+struct LabelStyle {
+    size: i32,
+    anchor: HPos,
+    colour: RGBColor,
+}
+
 /// The drawing area for one chart, which scales everything by `zoom`.
 struct Panel<B: DrawingBackend> {
     area: DrawingArea<B, Shift>,
@@ -219,15 +235,11 @@ impl<B: DrawingBackend> Panel<B> {
         (zoomed(x), zoomed(y))
     }
 
-    fn draw_text(
-        &self,
-        text: &str,
-        position: (i32, i32),
-        (size, anchor, text_colour): (i32, HPos, RGBColor),
-    ) -> DrawResult<B> {
+    fn draw_text(&self, text: &str, position: (i32, i32), style: LabelStyle) -> DrawResult<B> {
+        let LabelStyle { size, anchor, colour } = style;
         // The bitmap backend places letters slightly too high.
         let position = (position.0, position.1 + if self.is_bitmap { size / 5 } else { 0 });
-        let font = (FONT_FAMILY, size * self.zoom).into_font().color(&text_colour);
+        let font = (FONT_FAMILY, size * self.zoom).into_font().color(&colour);
         self.area.draw_text(
             text,
             &font.pos(Pos::new(anchor, VPos::Center)),

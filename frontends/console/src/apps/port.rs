@@ -95,7 +95,7 @@ fn start_session(auth_context: &UnauthenticatedRequest, name: &str, uri: &Uri) -
         TicketKind::AppSession(name).issue(&options.keys.current_token(), &caller, expires_ms);
     let target = query.get("to").unwrap_or_default().trim_start_matches('/');
     let target = format!("{prefix}{}", utf8_percent_encode(target, PATH_ESCAPE_SET));
-    let cookie = session::format_cookie(options, ("", &prefix), &session, SESSION_SECONDS);
+    let cookie = session::format_cookie(options, "", &prefix, &session, SESSION_SECONDS);
     ([(header::SET_COOKIE, cookie)], Redirect::to(&target)).into_response()
 }
 

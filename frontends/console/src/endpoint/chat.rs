@@ -44,7 +44,8 @@ async fn call_openai_route(
     context: &RequestContext,
     gateway: Router,
     name: &str,
-    (method, route): (Method, &str),
+    method: Method,
+    route: &str,
     body: Body,
 ) -> Result<Body> {
     let name = name.parse::<Name>().map_err(|error| PageError::invalid(error.to_string()))?;
@@ -76,7 +77,7 @@ pub(crate) async fn show(
     Path(name): Path<String>,
 ) -> Result<Page> {
     let model_list =
-        call_openai_route(&context, gateway, &name, (Method::GET, "models"), Body::empty()).await?;
+        call_openai_route(&context, gateway, &name, Method::GET, "models", Body::empty()).await?;
     let model_list = read_json(model_list).await;
     if model_list["data"][0]["chat"] != true {
         let message =
@@ -126,8 +127,7 @@ pub(crate) async fn stream_completion(
     body: Body,
 ) -> Result<Response> {
     let events =
-        call_openai_route(&context, gateway, &name, (Method::POST, "chat/completions"), body)
-            .await?;
+        call_openai_route(&context, gateway, &name, Method::POST, "chat/completions", body).await?;
     // Never forward the endpoint's content type, because user code could respond with an HTML page.
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], events).into_response())
 }

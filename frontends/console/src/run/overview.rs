@@ -51,7 +51,7 @@ pub(super) async fn fill_page(context: &RequestContext, run: &Run, page: &mut Pa
         read_latest_step(context, run),
         detail_rows(context, run),
         store::read_packages(&context.options.store, run.packages_digest()),
-        pictures::render_section(context, (run.kind, &run.id), model_key),
+        pictures::render_section(context, run.kind, &run.id, model_key),
     );
     let (child_runs, next_page) = child_result?;
     let checkpoint_records = checkpoint_records?;

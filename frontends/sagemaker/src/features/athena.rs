@@ -63,7 +63,8 @@ impl From<OfflineTaskError> for ApiError {
 /// ones in the path.
 pub(crate) fn resolve_operation(
     head: &Parts,
-    (operation, request): (String, Value),
+    operation: String,
+    request: Value,
 ) -> (String, Value) {
     let method = head.method.as_str();
     let path = head.uri.path();

@@ -133,8 +133,8 @@ async fn describe_record(
 /// pipeline engine itself validates step names, and the properties of steps that make no API
 /// request.
 pub(super) fn validate_references(value: &Value, steps: &[PipelineStep]) -> Result<(), String> {
-    for reference in references(value)?.iter().filter(|reference| reference.root == PathRoot::Steps)
-    {
+    let all_references = references(value).map_err(|error| error.to_string())?;
+    for reference in all_references.iter().filter(|reference| reference.root == PathRoot::Steps) {
         let step = steps.iter().find(|step| step.name == reference.name);
         let Some(StepAction::Request { operation, arguments, .. }) = step.map(|it| &it.action)
         else {

@@ -291,9 +291,9 @@ pub(super) fn describe(
 
         let triggers_policy = |alarm: &&AlarmRecord| {
             let actions = &alarm.spec.actions;
-            let target_names = (target.endpoint, target.variant.spec.name.as_str());
+            let variant_name = target.variant.spec.name.as_str();
             let mut action_arns = actions.alarm.iter().chain(&actions.ok).chain(&actions.insufficient_data);
-            policy.alarm.as_ref() == Some(&alarm.id) || action_arns.any(|arn| policy.has_arn(arn, target_names))
+            policy.alarm.as_ref() == Some(&alarm.id) || action_arns.any(|arn| policy.has_arn(arn, target.endpoint, variant_name))
         };
         let alarms = alarms.iter().filter(triggers_policy).map(alarm::display_title).map(|name| {
             let arn = format!("arn:aws:cloudwatch:{}:{AWS_ACCOUNT_ID}:alarm:{name}", target.caller.region);

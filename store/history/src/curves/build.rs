@@ -93,7 +93,8 @@ fn read_unit(label: &SeriesLabel) -> ReadUnit {
 /// optimizations, rather than in the caller's.
 pub fn send_run<'a>(
     store: &'a Store,
-    (mut run, sources): (RunCurves, Vec<CurveSource>),
+    mut run: RunCurves,
+    sources: Vec<CurveSource>,
     selection: &'a CurveSelection,
     frames: &'a mpsc::Sender<Result<Vec<u8>, CurveError>>,
 ) -> BoxFuture<'a, Result<(), CurveError>> {

@@ -282,7 +282,7 @@ async fn receive_run(
     selection: &CurveSelection,
 ) -> RunCurves {
     let (frames, mut receiver) = tokio::sync::mpsc::channel(8);
-    send_run(store, (RunCurves::default(), vec![source]), selection, &frames).await.expect("sent");
+    send_run(store, RunCurves::default(), vec![source], selection, &frames).await.expect("sent");
 
     let mut decoder = MessageDecoder::default();
     let mut runs = Vec::new();

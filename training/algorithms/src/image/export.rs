@@ -194,7 +194,7 @@ mod tests {
 
     fn test_model() -> (ModelDescriptor, WeightFile) {
         // Arguments: `[height, width, channels]`, class count, `(mean, std)`.
-        let geometry = test_geometry([17, 18, 3], 3, (90.0, 70.0));
+        let geometry = test_geometry([17, 18, 3], 3, 90.0, 70.0);
         let model = NETWORK.build_model(&geometry);
         let weights = to_weight_file(&model, &perturbed_params(&model, 0.1));
         (
@@ -267,6 +267,6 @@ mod tests {
         }
 
         let export = || export(&descriptor, &weights).expect("exports");
-        compare_with_external_runtimes(export, (&shape, planar.into()), &probabilities);
+        compare_with_external_runtimes(export, &shape, planar.into(), &probabilities);
     }
 }

@@ -125,7 +125,7 @@ impl Predictor for ImagePredictor {
         inputs.into_iter().map(|input| input.and_then(&mut next_response)).collect()
     }
 
-    fn use_external_network(&mut self, network: ExternalNetwork) -> bool {
+    fn delegate_forward_pass(&mut self, network: ExternalNetwork) -> bool {
         self.external_network = Some(network);
         true
     }

@@ -10,7 +10,7 @@ use crate::descriptor::ModelDescriptor;
 use crate::parameters::ParamTable;
 use crate::request::{ImageInput, InferenceRequest, InferenceResponse};
 use crate::testing::{
-    DescentResult, assert_thread_count_invariant, check_gradients, check_on_gpu,
+    DescentResult, GradientCheck, assert_thread_count_invariant, check_gradients, check_on_gpu,
     check_reduced_precision, compute_gradients, compute_loss, perturbed_params,
     run_gradient_descent, seeded_noise, test_geometry, to_weight_file,
 };
@@ -18,7 +18,8 @@ use data::{BlockInput, ImageGeometry, Microbatch};
 use ops::{Mode, tensor_from_slice, tensor_into_vec};
 
 const NETWORK: ResNetConfig = ResNetConfig { width: 6, stages: 2, blocks: 1, stem_stride: 0 };
-const MEAN_AND_STD: (f32, f32) = (0.5, 2.0);
+const PIXEL_MEAN: f32 = 0.5;
+const PIXEL_STD: f32 = 2.0;
 
 /// Generates noisy textures: plain, vertical stripes, horizontal stripes and a checkerboard.
 fn microbatch(geometry: &ImageGeometry, samples: usize) -> Microbatch {
@@ -67,12 +68,17 @@ fn load_predictor(descriptor: &ModelDescriptor, weights: &crate::WeightFile) -> 
 #[test]
 fn gradients_are_correct_across_blocks() {
     for shape in [[5, 6, 1], [7, 4, 3]] {
-        let geometry = test_geometry(shape, 3, MEAN_AND_STD);
+        let geometry = test_geometry(shape, 3, PIXEL_MEAN, PIXEL_STD);
         let model = NETWORK.build_model(&geometry);
         // The loss is highly nonlinear here, so the finite-difference step is small and rounding
         // noise matters more.
         let values = perturbed_params(&model, 0.3);
-        check_gradients(&model, &values, &microbatch(&geometry, 3), (1e-4, 5e-2, 0.2));
+        check_gradients(
+            &model,
+            &values,
+            &microbatch(&geometry, 3),
+            GradientCheck { step: 1e-4, tolerance: 5e-2, floor: 0.2 },
+        );
     }
 }
 
@@ -80,7 +86,7 @@ fn gradients_are_correct_across_blocks() {
 fn a_gpu_pass_matches_cpu() {
     // The second case shrinks to one pixel and has a block with an identity shortcut at that size.
     for (shape, blocks) in [([7, 4, 3], 1), ([2, 2, 1], 2)] {
-        let geometry = test_geometry(shape, 3, MEAN_AND_STD);
+        let geometry = test_geometry(shape, 3, PIXEL_MEAN, PIXEL_STD);
         let model = ResNetConfig { width: 4, blocks, ..NETWORK }.build_model(&geometry);
         check_on_gpu(&model, &perturbed_params(&model, 0.3), &microbatch(&geometry, 2));
     }
@@ -88,7 +94,7 @@ fn a_gpu_pass_matches_cpu() {
 
 #[test]
 fn gradients_are_bitwise_identical_for_any_thread_count() {
-    let geometry = test_geometry([17, 16, 3], 3, MEAN_AND_STD);
+    let geometry = test_geometry([17, 16, 3], 3, PIXEL_MEAN, PIXEL_STD);
     assert_thread_count_invariant(|| {
         let model = ResNetConfig { width: 24, ..NETWORK }.build_model(&geometry);
         compute_gradients(&model, &perturbed_params(&model, 0.3), &microbatch(&geometry, 21))
@@ -97,7 +103,7 @@ fn gradients_are_bitwise_identical_for_any_thread_count() {
 
 #[test]
 fn thirty_steps_of_plain_descent_lower_the_loss() {
-    let geometry = test_geometry([8, 8, 1], 4, MEAN_AND_STD);
+    let geometry = test_geometry([8, 8, 1], 4, PIXEL_MEAN, PIXEL_STD);
     let batch = microbatch(&geometry, 16);
     let DescentResult { loss_before: before, loss_after: after, .. } =
         run_gradient_descent(&NETWORK.build_model(&geometry), &batch, 0.1, 30, false);
@@ -106,13 +112,13 @@ fn thirty_steps_of_plain_descent_lower_the_loss() {
 
 #[test]
 fn reduced_precision_barely_changes_the_loss() {
-    let geometry = test_geometry([8, 8, 1], 4, MEAN_AND_STD);
+    let geometry = test_geometry([8, 8, 1], 4, PIXEL_MEAN, PIXEL_STD);
     check_reduced_precision(&NETWORK.build_model(&geometry), &microbatch(&geometry, 16));
 }
 
 #[test]
 fn images_in_a_batch_are_independent() {
-    let geometry = test_geometry([8, 8, 1], 4, MEAN_AND_STD);
+    let geometry = test_geometry([8, 8, 1], 4, PIXEL_MEAN, PIXEL_STD);
     let model = NETWORK.build_model(&geometry);
     let values = perturbed_params(&model, 0.2);
     let batch = microbatch(&geometry, 4);
@@ -136,7 +142,7 @@ fn images_in_a_batch_are_independent() {
 fn names_and_sizes_follow_from_network_and_images() {
     let network = ResNetConfig { width: 16, stages: 3, blocks: 1, stem_stride: 0 };
     let param_names_and_shapes = |side: usize| -> Vec<String> {
-        let model = network.build_model(&test_geometry([side, side, 1], 10, MEAN_AND_STD));
+        let model = network.build_model(&test_geometry([side, side, 1], 10, PIXEL_MEAN, PIXEL_STD));
         let entries = ParamTable::from_model(&model).entries.into_iter();
         entries.map(|entry| format!("{} {:?}", entry.spec.name, entry.spec.shape)).collect()
     };
@@ -165,7 +171,7 @@ fn names_and_sizes_follow_from_network_and_images() {
 
 /// Trains a model on [`microbatch`] and returns its descriptor and weights.
 fn train_model() -> (ModelDescriptor, crate::WeightFile) {
-    let geometry = test_geometry([8, 8, 1], 4, MEAN_AND_STD);
+    let geometry = test_geometry([8, 8, 1], 4, PIXEL_MEAN, PIXEL_STD);
     let model = NETWORK.build_model(&geometry);
     let DescentResult { loss_after: after, values, .. } =
         run_gradient_descent(&model, &microbatch(&geometry, 32), 0.01, 60, true);
@@ -180,7 +186,8 @@ fn predictions_keep_order_and_bad_requests_fail_individually() {
     let descriptor = serde_json::from_str(&text).expect("readable");
     let mut predictor = load_predictor(&descriptor, &weights);
 
-    let images = microbatch(&test_geometry([8, 8, 1], 4, MEAN_AND_STD), 32).input.features();
+    let images =
+        microbatch(&test_geometry([8, 8, 1], 4, PIXEL_MEAN, PIXEL_STD), 32).input.features();
     // Undo the normalization, because the predictor applies it itself.
     let raw_pixels = tensor_into_vec(images * 2.0 + 0.5);
     let mut requests: Vec<InferenceRequest> =
@@ -238,7 +245,7 @@ fn encoded_images_are_resized_to_the_training_geometry() {
 
 #[test]
 fn nested_pixels_must_match_the_model_layout() {
-    let geometry = test_geometry([4, 5, 3], 2, MEAN_AND_STD);
+    let geometry = test_geometry([4, 5, 3], 2, PIXEL_MEAN, PIXEL_STD);
     let model = NETWORK.build_model(&geometry);
     let weights = to_weight_file(&model, &perturbed_params(&model, 0.0));
     let predictor = load_predictor(&descriptor(NETWORK, geometry), &weights);
@@ -256,7 +263,7 @@ fn nested_pixels_must_match_the_model_layout() {
 
 #[test]
 fn invalid_model_files_give_descriptive_errors() {
-    let geometry = test_geometry([8, 8, 1], 4, MEAN_AND_STD);
+    let geometry = test_geometry([8, 8, 1], 4, PIXEL_MEAN, PIXEL_STD);
     let model = NETWORK.build_model(&geometry);
     let weights = to_weight_file(&model, &perturbed_params(&model, 0.0));
     let load_error = |network: ResNetConfig, geometry: ImageGeometry| {

@@ -261,7 +261,8 @@ impl LayerAdapter {
     pub(super) fn updates(
         &self,
         tensors: &[Tensor<1>],
-        (matrix, group): (LayerMatrix, &TensorGroup),
+        matrix: LayerMatrix,
+        group: &TensorGroup,
         mode: Mode,
     ) -> Vec<LoraPair> {
         let update = |(pair, factors): (&AdapterMatrices, &[Tensor<1>; 2])| {

@@ -13,7 +13,11 @@ use data::BlockInput;
 use ops::{Activation, FlatBuffer, HeadLayout, LoraPair, Mode, RotaryAngles, TensorGroup};
 
 /// The weight and optional bias of a linear layer or norm.
-type WeightAndBias<'a> = (&'a Tensor<1>, Option<&'a Tensor<1>>);
+#[derive(Clone, Copy)]
+struct WeightAndBias<'a> {
+    weight: &'a Tensor<1>,
+    bias: Option<&'a Tensor<1>>,
+}
 
 /// A linear layer's output, and any bias that has not been added yet.
 type ResidualBranch = (Tensor<2>, Option<Tensor<1>>);
@@ -43,7 +47,7 @@ impl<'a> LayerParams<'a> {
         let mut params = params.iter();
         let mut next_part = |has_bias: bool| {
             let weight = params.next().expect("every part has a weight");
-            (weight, if has_bias { params.next() } else { None })
+            WeightAndBias { weight, bias: if has_bias { params.next() } else { None } }
         };
         let has_bias = architecture.family.has_biases();
         let has_qkv_bias = architecture.family.has_qkv_bias();
@@ -58,7 +62,7 @@ impl<'a> LayerParams<'a> {
             attention_norm: next_part(has_bias),
             qkv: next_part(has_qkv_bias),
             head_norms: (architecture.family.qk_norm_epsilon())
-                .map(|epsilon| ([next_part(false).0, next_part(false).0], epsilon)),
+                .map(|epsilon| ([next_part(false).weight, next_part(false).weight], epsilon)),
             output: next_part(has_bias),
             mlp_norm: next_part(has_bias),
             up: next_part(has_bias),
@@ -75,7 +79,7 @@ impl<'a> LayerParams<'a> {
     fn lora_updates(&self, matrix: LayerMatrix, group: &TensorGroup) -> Vec<LoraPair> {
         let updates = self
             .adapter
-            .map(|(adapter, tensors, mode)| adapter.updates(tensors, (matrix, group), mode));
+            .map(|(adapter, tensors, mode)| adapter.updates(tensors, matrix, group, mode));
         updates.unwrap_or_default()
     }
 
@@ -162,23 +166,27 @@ impl<'a> LayerParams<'a> {
 /// sum. On a GPU it is also returned, to be fused with the residual addition.
 fn row_parallel_linear(
     x: Tensor<2>,
-    (weight, bias): WeightAndBias<'_>,
+    WeightAndBias { weight, bias }: WeightAndBias<'_>,
     updates: Vec<LoraPair>,
     group: &TensorGroup,
 ) -> ResidualBranch {
     if group.rank_count() == 1 && !FlatBuffer::from(x.clone()).is_on_device() {
-        return (apply_linear(x, (weight, bias), updates, Activation::None), None);
+        return (apply_linear(x, WeightAndBias { weight, bias }, updates, Activation::None), None);
     }
     (
         ops::leave_tensor_parallel(
-            apply_linear(x, (weight, None), updates, Activation::None),
+            apply_linear(x, WeightAndBias { weight, bias: None }, updates, Activation::None),
             group,
         ),
         bias.cloned(),
     )
 }
 
-fn apply_norm(family: ModelFamily, x: Tensor<2>, (weight, bias): WeightAndBias<'_>) -> Tensor<2> {
+fn apply_norm(
+    family: ModelFamily,
+    x: Tensor<2>,
+    WeightAndBias { weight, bias }: WeightAndBias<'_>,
+) -> Tensor<2> {
     match (family, bias) {
         (ModelFamily::Llama(llama), _) => {
             ops::rms_norm(x, weight.clone(), llama.norm_epsilon as f32)
@@ -192,11 +200,11 @@ fn apply_norm(family: ModelFamily, x: Tensor<2>, (weight, bias): WeightAndBias<'
 
 fn apply_linear(
     x: Tensor<2>,
-    (weight, bias): WeightAndBias<'_>,
+    WeightAndBias { weight, bias }: WeightAndBias<'_>,
     updates: Vec<LoraPair>,
     activation: Activation,
 ) -> Tensor<2> {
-    ops::lora_linear(x, (weight.clone(), bias.cloned()), activation, updates)
+    ops::lora_linear(x, weight.clone(), bias.cloned(), activation, updates)
 }
 
 /// Computes each row's logits for this rank's vocabulary shard. `params` holds the head's
@@ -208,7 +216,8 @@ fn compute_logits(
     group: &TensorGroup,
 ) -> Tensor<2> {
     let [scale, shift @ .., weight] = params else { panic!("a head has a norm and a weight") };
-    let normed = apply_norm(architecture.family, x, (scale, shift.first()));
+    let normed =
+        apply_norm(architecture.family, x, WeightAndBias { weight: scale, bias: shift.first() });
     let normed = ops::enter_tensor_parallel(normed, group);
     if architecture.tied {
         return ops::linear_transposed(normed, weight.clone());

@@ -231,7 +231,7 @@ mod tests {
 
             let export = || export(&descriptor, &weights).expect("exports");
             assert_eq!(export().dangling_names(), Vec::<String>::new());
-            compare_with_external_runtimes(export, (&[3, 11], tokens.into()), &logits);
+            compare_with_external_runtimes(export, &[3, 11], tokens.into(), &logits);
         }
     }
 }

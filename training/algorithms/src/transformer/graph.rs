@@ -7,7 +7,7 @@ use crate::export::{
     Dimension, FLOAT, Graph, INT64, Operand, float_attribute, int_attribute, ints_attribute,
 };
 use Operand::{Floats, Integer, Integers, Named};
-use ops::{GELU_CUBE, GELU_SLOPE, LAYER_NORM_EPSILON};
+use ops::{GELU_CUBE, GELU_SIGMOID_SCALE, LAYER_NORM_EPSILON};
 
 /// Builds the graph that maps token IDs to next-token logits.
 pub(super) fn build_graph(architecture: &Architecture) -> Graph {
@@ -235,7 +235,7 @@ fn gelu(graph: &mut Graph, x: &str) -> String {
     let cube = graph.add_node("Pow", &[Named(x), Floats(&[3.0])], &[]);
     let cube = graph.add_node("Mul", &[Named(&cube), Floats(&[GELU_CUBE])], &[]);
     let sum = graph.add_node("Add", &[Named(x), Named(&cube)], &[]);
-    let sum = graph.add_node("Mul", &[Named(&sum), Floats(&[GELU_SLOPE])], &[]);
+    let sum = graph.add_node("Mul", &[Named(&sum), Floats(&[GELU_SIGMOID_SCALE])], &[]);
     let sigmoid = graph.add_node("Sigmoid", &[Named(&sum)], &[]);
     graph.add_node("Mul", &[Named(x), Named(&sigmoid)], &[])
 }

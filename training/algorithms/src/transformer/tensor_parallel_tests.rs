@@ -13,7 +13,7 @@ pub(super) fn thread_groups(ranks: usize) -> Vec<TensorGroup> {
     let shared = Arc::new((Barrier::new(ranks), Mutex::new(vec![FlatBuffer::default(); ranks])));
     let group = |tensor_rank| {
         let shared = Arc::clone(&shared);
-        TensorGroup::new((tensor_rank, ranks), move |values| {
+        TensorGroup::new(tensor_rank, ranks, move |values| {
             let (barrier, parts) = &*shared;
             parts.lock().expect("no panic")[tensor_rank] = values;
             barrier.wait();

@@ -11,7 +11,7 @@ use crate::generation::{Completion, CompletionDelta, GenerateInput, Prompt};
 use crate::parameters::ParamTable;
 use crate::request::{ImageInput, InferenceRequest, InferenceResponse};
 use crate::testing::{
-    DescentResult, TRAIN_MODE, assert_thread_count_invariant, check_gradients,
+    DescentResult, GradientCheck, TRAIN_MODE, assert_thread_count_invariant, check_gradients,
     check_reduced_precision, compute_gradients, compute_loss, perturbed_params, retains_weights,
     run_gradient_descent, sharded_logits, to_weight_file,
 };
@@ -141,8 +141,7 @@ fn gradients_are_correct_across_blocks() {
             &model,
             &values,
             &repeating_microbatch(architecture, 2),
-            // Finite-difference step, relative tolerance and noise floor.
-            (step, 2e-2, 0.05),
+            GradientCheck { step, tolerance: 2e-2, floor: 0.05 },
         );
     }
 }
@@ -156,7 +155,12 @@ fn gradients_are_correct_with_a_chunked_head() {
         5 * crate::CPU_TARGETS_PER_CHUNK / 2 / TINY.sequence_length,
     );
     let values = perturbed_params(&model, 0.2);
-    check_gradients(&model, &values, &batch, (1e-2, 2e-2, 5.0));
+    check_gradients(
+        &model,
+        &values,
+        &batch,
+        GradientCheck { step: 1e-2, tolerance: 2e-2, floor: 5.0 },
+    );
     assert!(
         (compute_gradients(&model, &values, &batch).0
             / compute_loss(&model, &values, &batch, TRAIN_MODE)
@@ -184,7 +188,12 @@ fn gradients_are_correct_with_dropout() {
     let model = TINY.build_model(0.3);
     let batch = repeating_microbatch(TINY, 2);
     let values = perturbed_params(&model, 0.2);
-    check_gradients(&model, &values, &batch, (1e-2, 2e-2, 0.05));
+    check_gradients(
+        &model,
+        &values,
+        &batch,
+        GradientCheck { step: 1e-2, tolerance: 2e-2, floor: 0.05 },
+    );
 
     let other_mode = Mode::Train(StepKey { seed: 3, step: 1, microbatch: 3 });
     let loss_in_mode = |mode| compute_loss(&model, &values, &batch, mode);

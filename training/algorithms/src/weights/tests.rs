@@ -9,6 +9,7 @@ fn param_spec(name: &str, shape: &[usize]) -> ParamSpec {
 
 /// Builds a matrix whose values every format represents exactly.
 fn test_matrix(format: WeightFormat, outputs: usize) -> Matrix {
+    // The first value of each block is the format's extreme, which pins the block's scale to 1.
     let value_at = |index: usize| match (format, index % 32) {
         (WeightFormat::Q8_0, 0) => 127.0,
         (_, 0) => -8.0,
@@ -25,7 +26,8 @@ const FUSED_PARTS: [(WeightFormat, usize); 3] =
 fn mixed_format_file() -> ([ParamSpec; 3], WeightFile) {
     let specs =
         [param_spec("fused", &[32, 32]), param_spec("table", &[32, 32]), param_spec("bias", &[3])];
-    let table = MatrixPacking::new(32, &[(WeightFormat::F16, 32)], true);
+    let is_table = true;
+    let table = MatrixPacking::new(32, &[(WeightFormat::F16, 32)], is_table);
     let packings = [Some(MatrixPacking::new(32, &FUSED_PARTS, false)), Some(table), None];
 
     let mut bytes = Vec::new();
@@ -48,6 +50,7 @@ fn adding_an_adapter_preserves_matrix_formats() {
     let ([fused, table, bias], base_file) = mixed_format_file();
     let adapter_spec = param_spec("adapters.a", &[1]);
     let mut bytes = Vec::new();
+    // Retain every tensor of the base file.
     write_weights(Some((&base_file, &|_| true)), &[&adapter_spec], &mut bytes, |_| Ok(vec![7.0]))
         .expect("written");
     let file = WeightFile::new(bytes.into()).expect("valid");

@@ -4,6 +4,7 @@
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
+use crate::images::geometry::ImageShape;
 use ops::StepKey;
 
 /// The augmentations to apply.
@@ -28,7 +29,7 @@ impl AugmentOptions {
         &self,
         key: StepKey,
         position: u64,
-        (planes, height, width): (usize, usize, usize),
+        ImageShape { channels: planes, height, width }: ImageShape,
         image: &mut [f32],
         scratch: &mut Vec<f32>,
     ) {
@@ -87,7 +88,7 @@ fn random_below(rng: &mut ChaCha8Rng, bound: u32) -> u32 {
 mod tests {
     use super::*;
 
-    const SHAPE: (usize, usize, usize) = (2, 3, 4);
+    const SHAPE: ImageShape = ImageShape { channels: 2, height: 3, width: 4 };
 
     fn test_image() -> Vec<f32> {
         (1..=24).map(|v| v as f32).collect()
@@ -131,7 +132,9 @@ mod tests {
             let transforms = (-1..=1).flat_map(|d| (-1..=1).map(move |r| (d, r)));
             let transforms = transforms.flat_map(|(d, r)| [(d, r, false), (d, r, true)]);
             let matches: Vec<_> = transforms
-                .filter(|&transform| reference_transform(transform) == augmented_image)
+                .filter(|&(down, right, is_mirrored)| {
+                    reference_transform(down, right, is_mirrored) == augmented_image
+                })
                 .collect();
             assert_eq!(matches.len(), 1, "step {step} gave {augmented_image:?}");
             seen_transforms.insert(matches[0]);
@@ -148,7 +151,7 @@ mod tests {
     }
 
     /// Applies a transform by scattering source pixels, whereas `apply` gathers them.
-    fn reference_transform((shift_down, shift_right, is_mirrored): (i32, i32, bool)) -> Vec<f32> {
+    fn reference_transform(shift_down: i32, shift_right: i32, is_mirrored: bool) -> Vec<f32> {
         let mut out = vec![0.0; 24];
         for (index, value) in test_image().into_iter().enumerate() {
             let plane = index / 12;

@@ -329,11 +329,34 @@ mod tests {
                 assert!(error.contains("cut off"), "{format:?}: {error}");
             }
         }
+    }
 
-        // Patch the header to claim 2^31 - 1 columns.
-        let mut oversized_png = encode_image(&image, ImageFormat::Png);
-        oversized_png[16..20].copy_from_slice(&0x7fff_ffffu32.to_be_bytes());
-        assert!(decode(&oversized_png).is_err());
+    /// Builds a small PNG whose valid header claims the given size.
+    fn png_claiming_size(width: u32, height: u32) -> Vec<u8> {
+        let mut png = encode_image(&noise_image(), ImageFormat::Png);
+        png[16..20].copy_from_slice(&width.to_be_bytes());
+        png[20..24].copy_from_slice(&height.to_be_bytes());
+        // The IHDR chunk's checksum covers its type and data.
+        let mut checksum = flate2::Crc::new();
+        checksum.update(&png[12..29]);
+        png[29..33].copy_from_slice(&checksum.sum().to_be_bytes());
+        png
+    }
+
+    #[test]
+    fn oversized_image_is_rejected_before_its_pixels_are_decoded() {
+        let max = MAX_IMAGE_SIDE;
+        // `open_decoder` reads only the header, so it does not notice the missing pixels.
+        assert_eq!(open_decoder(&png_claiming_size(max, 1)).err(), None);
+        assert_eq!(open_decoder(&png_claiming_size(1, max)).err(), None);
+
+        // The last size has valid sides, but exceeds the allocation limit.
+        for (width, height) in [(max + 1, 1), (1, max + 1), (0x7fff_ffff, 40), (max, max)] {
+            let png = png_claiming_size(width, height);
+            let error = open_decoder(&png).err().unwrap_or_default();
+            assert!(error.contains(&size_limit_hint()), "{width}x{height}: {error}");
+            assert_eq!(decode(&png).err(), Some(error));
+        }
     }
 
     #[test]

@@ -306,7 +306,8 @@ impl RowFormat {
 
         let content = render(&conversation, RenderScope::Whole)?;
         let (sequences, warnings) = tuning.encode_conversation(
-            (&conversation, &content),
+            &conversation,
+            &content,
             |index| !masked_messages.contains(&index),
             render,
         )?;

@@ -129,7 +129,8 @@ impl FineTuningOptions<'_> {
     /// index, the messages that may contribute to the loss.
     pub(crate) fn encode_conversation(
         &self,
-        (conversation, text): (&Conversation, &str),
+        conversation: &Conversation,
+        text: &str,
         is_trainable: impl Fn(usize) -> bool,
         render: ChatRenderer<'_>,
     ) -> Result<(Vec<TrainingSequence>, TemplateWarnings), String> {

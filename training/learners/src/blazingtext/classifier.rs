@@ -101,17 +101,23 @@ impl ClassifierLearner {
         let min_count = settings.min_count.unwrap_or(1);
         // `true` adds the end-of-sentence token to the vocabulary.
         let WordCounts { words, counts: word_counts } =
-            corpus_stats.build_vocabulary((min_count, true), &mut findings)?;
+            corpus_stats.build_vocabulary(min_count, true, &mut findings)?;
         let dictionary =
             Dictionary { words, grams: NgramConfig::new(&settings, settings.word_ngrams) };
 
         let mut used_features = dictionary.word_feature_set();
-        let vocabularies = (&dictionary, &labels.words);
-        let train = LabelledSentences::read(&channel, vocabularies, findings, |it| {
-            used_features.add(it.iter().copied())
-        })?;
+        let train =
+            LabelledSentences::read(&channel, &dictionary, &labels.words, findings, |it| {
+                used_features.add(it.iter().copied())
+            })?;
         let validation = validation_channel.map(|it| {
-            LabelledSentences::read(&it, vocabularies, ChannelFindings::new(&it.source()), |_| ())
+            LabelledSentences::read(
+                &it,
+                &dictionary,
+                &labels.words,
+                ChannelFindings::new(&it.source()),
+                |_| (),
+            )
         });
 
         let feature_rows = used_features.assign_rows();
@@ -127,7 +133,8 @@ impl ClassifierLearner {
             width,
             labels: labels.words.iter().map(String::from).zip(labels.counts.clone()).collect(),
             ..TextModelConfig::new(
-                (&settings, TrainingMode::Supervised),
+                &settings,
+                TrainingMode::Supervised,
                 &dictionary,
                 min_count,
                 corpus_stats.tokens,
@@ -279,7 +286,8 @@ impl ClassifierLearner {
             })
         });
         scatter_updates(
-            (input, stride),
+            input,
+            stride,
             sentences.flatten(),
             #[inline(always)]
             |_, row, delta| adagrad(row, delta, feature_rate, initial_accumulator),
@@ -303,7 +311,7 @@ impl ClassifierLearner {
         let empty_confusion =
             ConfusionMatrix::new(classes + usize::from(sentences.has_unknown_labels));
 
-        accumulate_over_rows(lanes, (count, 128), empty_confusion, |range, confusion| {
+        accumulate_over_rows(lanes, count, 128, empty_confusion, |range, confusion| {
             let pass = self.forward(weights, sentences, range.map(to_sentence_index))?;
             for (scores, (labels, ..)) in pass.scores.chunks(classes).zip(pass.sentences) {
                 let higher_scoring = |best: usize, position: usize| {

@@ -218,7 +218,8 @@ impl CorpusStats {
     /// Returns the words that get a vector, optionally including the end-of-sentence token.
     pub fn build_vocabulary(
         &mut self,
-        (min_count, include_end_token): (u64, bool),
+        min_count: u64,
+        include_end_token: bool,
         findings: &mut ChannelFindings,
     ) -> Result<WordCounts, LearnError> {
         let mut all_words = std::mem::take(&mut self.words);

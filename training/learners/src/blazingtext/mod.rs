@@ -145,7 +145,7 @@ impl LearningAlgorithm for BlazingText {
             TrainingMode::Supervised => {
                 Box::new(ClassifierLearner::open(job, settings, corpus_stats, findings)?)
             }
-            _ => Box::new(WordVectorLearner::open(job, (settings, mode), corpus_stats, findings)?),
+            _ => Box::new(WordVectorLearner::open(job, settings, mode, corpus_stats, findings)?),
         })
     }
 

@@ -47,7 +47,8 @@ pub(super) struct TextModelConfig {
 impl TextModelConfig {
     /// Creates a config with no labels.
     pub fn new(
-        (settings, mode): (&BlazingTextSettings, TrainingMode),
+        settings: &BlazingTextSettings,
+        mode: TrainingMode,
         dictionary: &Dictionary,
         min_count: u64,
         tokens: u64,

@@ -24,7 +24,8 @@ pub(super) fn check_table_size(rows: usize, stride: usize) -> Result<(), LearnEr
 /// Calls `apply(row_index, row, update)` for each of `updates`. Each row receives its updates in
 /// iteration order, so the result does not depend on the thread count.
 pub(super) fn scatter_updates<'a>(
-    (table, stride): (&mut [f32], usize),
+    table: &mut [f32],
+    stride: usize,
     updates: impl Iterator<Item = (u32, &'a [f32])>,
     apply: impl Fn(usize, &mut [f32], &[f32]) + Sync,
 ) {

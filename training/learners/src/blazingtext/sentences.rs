@@ -25,7 +25,8 @@ impl LabelledSentences {
     /// ID `labels.len()`.
     pub fn read(
         channel: &Channel<'_>,
-        (dictionary, labels): (&Dictionary, &WordTable),
+        dictionary: &Dictionary,
+        labels: &WordTable,
         mut findings: ChannelFindings,
         mut on_features: impl FnMut(&[u32]),
     ) -> Result<Self, LearnError> {

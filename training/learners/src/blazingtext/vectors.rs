@@ -79,7 +79,8 @@ pub(super) struct WordVectorLearner {
 impl WordVectorLearner {
     pub fn open(
         job: &JobContext<'_>,
-        (settings, mode): (BlazingTextSettings, TrainingMode),
+        settings: BlazingTextSettings,
+        mode: TrainingMode,
         mut corpus_stats: CorpusStats,
         mut findings: ChannelFindings,
     ) -> Result<Self, LearnError> {
@@ -87,7 +88,7 @@ impl WordVectorLearner {
         let min_count = settings.min_count.unwrap_or(5);
         // `false` leaves the end-of-sentence token out of the vocabulary.
         let WordCounts { words, counts } =
-            corpus_stats.build_vocabulary((min_count, false), &mut findings)?;
+            corpus_stats.build_vocabulary(min_count, false, &mut findings)?;
 
         let mut text = SpooledVec::default();
         let mut word_ids = Vec::new();
@@ -144,7 +145,8 @@ impl WordVectorLearner {
         let lane_count = u64::from(job.lane_count());
         let mut learner = Self {
             parameters: TextModelConfig::new(
-                (&settings, mode),
+                &settings,
+                mode,
                 &dictionary,
                 min_count,
                 corpus_stats.tokens,
@@ -388,13 +390,15 @@ impl WordVectorLearner {
         let expand_to_rows =
             |(word, delta)| self.rows_of_word(word).iter().map(move |&row| (row, delta));
         scatter_updates(
-            (&mut state[self.input.clone()], self.stride),
+            &mut state[self.input.clone()],
+            self.stride,
             deltas(0).flat_map(expand_to_rows),
             #[inline(always)]
             |index, row, delta| add_scaled_blocks(row, self.row_scales[index], delta),
         );
         scatter_updates(
-            (&mut state[self.output.clone()], self.stride),
+            &mut state[self.output.clone()],
+            self.stride,
             deltas(1),
             #[inline(always)]
             |_, row, delta| add_scaled_blocks(row, 1.0, delta),

@@ -141,7 +141,7 @@ impl ContextWindows {
 
             if averages_context {
                 delta.fill(0.0);
-                add_weighted_rows(&mut delta, (&errors, 1), &target_vectors);
+                add_weighted_rows(&mut delta, &errors, 1, &target_vectors);
                 for &word in context {
                     add_scaled_blocks(&mut inputs[row_range(word)], 1.0, &delta);
                 }
@@ -149,7 +149,8 @@ impl ContextWindows {
                 for (source, &word) in context.iter().enumerate() {
                     add_weighted_rows(
                         &mut inputs[row_range(word)],
-                        (&errors[source..], hidden_count),
+                        &errors[source..],
+                        hidden_count,
                         &target_vectors,
                     );
                 }
@@ -157,7 +158,8 @@ impl ContextWindows {
             for (target, &word) in words.iter().enumerate() {
                 add_weighted_rows(
                     &mut outputs[row_range(word)],
-                    (&errors[target * hidden_count..], 1),
+                    &errors[target * hidden_count..],
+                    1,
                     &hidden,
                 );
             }
@@ -203,14 +205,13 @@ fn next_dot_products<const N: usize>(
     sums
 }
 
-/// Adds a weighted sum of `rows` to `target`. `factors` holds the weights and the stride between
-/// them.
+/// Adds a weighted sum of `rows` to `target`. The weights are `step` apart in `factors`.
 #[inline(always)]
-fn add_weighted_rows(target: &mut [f32], factors: (&[f32], usize), rows: &[f32]) {
+fn add_weighted_rows(target: &mut [f32], factors: &[f32], step: usize, rows: &[f32]) {
     // Wide segments stay in registers while all rows are added.
-    let offset = add_weighted_segments::<{ 6 * SIMD_WIDTH }>(target, 0, factors, rows);
-    let offset = add_weighted_segments::<{ 2 * SIMD_WIDTH }>(target, offset, factors, rows);
-    add_weighted_segments::<SIMD_WIDTH>(target, offset, factors, rows);
+    let offset = add_weighted_segments::<{ 6 * SIMD_WIDTH }>(target, 0, factors, step, rows);
+    let offset = add_weighted_segments::<{ 2 * SIMD_WIDTH }>(target, offset, factors, step, rows);
+    add_weighted_segments::<SIMD_WIDTH>(target, offset, factors, step, rows);
 }
 
 /// Runs [`add_weighted_rows`] on segments of `N` values from `start` onward. Returns the end of the
@@ -219,7 +220,8 @@ fn add_weighted_rows(target: &mut [f32], factors: (&[f32], usize), rows: &[f32])
 fn add_weighted_segments<const N: usize>(
     target: &mut [f32],
     mut start: usize,
-    (factors, step): (&[f32], usize),
+    factors: &[f32],
+    step: usize,
     rows: &[f32],
 ) -> usize {
     let stride = target.len();

@@ -21,7 +21,8 @@ pub(super) fn evaluate(
     config: &DeepArConfig,
     forecaster: &Forecaster<'_>,
     test: &SeriesDataset,
-    (levels, samples): (&[f64], usize),
+    levels: &[f64],
+    samples: usize,
     lanes: &mut LaneExecutor<'_>,
 ) -> Result<Metrics, LearnError> {
     let season = config.frequency.season_length() as i64;

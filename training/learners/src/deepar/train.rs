@@ -279,7 +279,7 @@ impl Learner for DeepArLearner {
                 1.0 / count.max(norm / MAX_GRADIENT_NORM).max(1.0),
                 0.0,
             ];
-            AdamStep::new(AdamStep::BETAS, step).update((weights, moments), &gradient, rates);
+            AdamStep::new(AdamStep::BETAS, step).update(weights, moments, &gradient, rates);
 
             let averaging_rate = (20.0 / (step + 20) as f32).max(0.005);
             averaged_weights
@@ -326,7 +326,7 @@ impl Learner for DeepArLearner {
         let test_metrics = self
             .test
             .as_ref()
-            .map(|test| evaluate(config, &forecaster, test, (&levels, samples), lanes));
+            .map(|test| evaluate(config, &forecaster, test, &levels, samples, lanes));
         let mut metrics = test_metrics.transpose()?.unwrap_or_default();
         metrics.insert(
             "train:final_loss".into(),

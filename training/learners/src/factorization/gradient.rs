@@ -81,7 +81,8 @@ impl ModelView<'_> {
     #[inline(always)]
     pub fn accumulate_row(
         &self,
-        (keys, values): (&[u32], &[f32]),
+        keys: &[u32],
+        values: &[f32],
         label: f32,
         scratch: &mut [[SimdBlock; 3]],
         sums: &mut SparseSums<f32>,

@@ -113,7 +113,7 @@ pub(super) fn schema() -> AlgorithmSchema {
         description: "Regression and two classes with all pairs of sparse features, as for ratings and clicks.".into(),
         hyperparameters,
         channels: SupervisedData::channel_schemas("Rows on which the model is measured after each epoch."),
-        metrics: metric_schemas(&[PredictionTask::Regression, PredictionTask::Binary], (CROSS_ENTROPY, "Two classes: the mean logistic loss")),
+        metrics: metric_schemas(&[PredictionTask::Regression, PredictionTask::Binary], CROSS_ENTROPY, "Two classes: the mean logistic loss"),
         request_types: tables::request_content_types(),
         engine: Engine::Learner,
     }

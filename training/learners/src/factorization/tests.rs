@@ -25,7 +25,8 @@ fn gradients_and_curvatures_match_finite_differences() {
             let model = ModelView { task, bias: 0.2, records, width };
             let mut sums = SparseSums::new(width);
             let row = model.accumulate_row(
-                (&[0, 1, 2], &[2.0, -1.0, 3.0]),
+                &[0, 1, 2],
+                &[2.0, -1.0, 3.0],
                 1.0,
                 &mut [[[0.0; SIMD_WIDTH]; 3]; 2],
                 &mut sums,

@@ -91,7 +91,8 @@ impl FactorizationLearner {
                 &data,
                 job.seed(),
                 [settings.mini_batch_size, u64::MAX],
-                (settings.epochs, rounds),
+                settings.epochs,
+                rounds,
             ),
             head: PredictionHead::new(&data),
             seed: job.seed(),
@@ -268,14 +269,13 @@ impl FactorizationLearner {
         if let Some(table) = &self.data.validation {
             let max_rows = VALIDATION_WORK_BUDGET
                 / (self.data.mean_nonzeros_per_row() * self.settings.num_factors.max(16) as f64);
-            let rows = (
-                "validation",
-                &RowSample::new(table.rows(), max_rows as u64 + 100),
-                &self.metric_options(),
-            );
+            let sample = RowSample::new(table.rows(), max_rows as u64 + 100);
+            let options = self.metric_options();
             metrics = self
                 .head
-                .evaluate_sample(rows, lanes, &|rows| self.score_batch(state, table, rows))?
+                .evaluate_sample("validation", &sample, &options, lanes, &|rows| {
+                    self.score_batch(state, table, rows)
+                })?
                 .0;
         }
 
@@ -308,8 +308,10 @@ impl Learner for FactorizationLearner {
     ) -> Result<StepOutcome<'_>, LearnError> {
         match self.plan.phase(step) {
             StepPhase::Scan(positions) => {
-                let rows = (&self.data, &self.plan.statistics_sample, positions);
-                self.statistics.scan(rows, lanes, |state| self.initialize_weights(state))
+                let sample = &self.plan.statistics_sample;
+                self.statistics.scan(&self.data, sample, positions, lanes, |state| {
+                    self.initialize_weights(state)
+                })
             }
             StepPhase::Update(batch) => self.update(state, &batch, lanes),
             StepPhase::Evaluate(epoch) => self.finish_epoch(state, epoch, lanes),
@@ -323,7 +325,7 @@ impl Learner for FactorizationLearner {
     ) -> Result<TrainedModel, LearnError> {
         let score = |table: &Table, rows: &[u64]| self.score_batch(state, table, rows);
         let trained =
-            self.head.evaluate_all_channels((&self.data, &self.metric_options()), lanes, score)?;
+            self.head.evaluate_all_channels(&self.data, &self.metric_options(), lanes, score)?;
 
         // Fold the normalization into the weights, so that the model maps raw values to raw labels.
         let [label_mean, label_std] = self.label_normalization(state);

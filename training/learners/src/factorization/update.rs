@@ -35,7 +35,9 @@ impl RmsPropUpdate {
     #[inline(always)]
     fn apply(
         &self,
-        (means, variances, mean_square): (&mut [f32], &mut [f32], &mut f32),
+        means: &mut [f32],
+        variances: &mut [f32],
+        mean_square: &mut f32,
         [gradients, curvatures, precisions]: [&[f32]; 3],
         [row_fraction, updates]: [f32; 2],
         scratch: &mut [f32],
@@ -103,8 +105,10 @@ impl FactorizationLearner {
             for row_indices in batch.row_chunks(lane, 128) {
                 self.data.train.read_sparse_into(&row_indices[..], &mut rows)?;
                 ops::vectorized!(for (index, label) in rows.labels.iter().enumerate() {
+                    let (keys, values) = rows.row(index);
                     let row = model.accumulate_row(
-                        rows.row(index),
+                        keys,
+                        values,
                         (label - label_mean) / label_std,
                         &mut scratch,
                         &mut sums,
@@ -158,13 +162,10 @@ impl FactorizationLearner {
                     (scalar_sums[ROW_COUNT] / feature_scalars[ROW_COUNT]).min(1.0),
                     feature_scalars[UPDATE_COUNT],
                 ];
-                let group = (
+                factor_rule.apply(
                     means.as_flattened_mut(),
                     variances.as_flattened_mut(),
                     &mut feature_scalars[FACTOR_MEAN_SQUARE],
-                );
-                factor_rule.apply(
-                    group,
                     [gradients.as_flattened(), curvatures.as_flattened(), precisions],
                     fraction_and_updates,
                     &mut scratch,
@@ -178,7 +179,9 @@ impl FactorizationLearner {
                     &[linear_precision[0]],
                 ];
                 linear_rule.apply(
-                    (&mut mean, &mut variance, &mut feature_scalars[LINEAR_MEAN_SQUARE]),
+                    &mut mean,
+                    &mut variance,
+                    &mut feature_scalars[LINEAR_MEAN_SQUARE],
                     sums,
                     fraction_and_updates,
                     &mut scratch,
@@ -190,7 +193,9 @@ impl FactorizationLearner {
             // The bias has no variance, curvature or prior, and it occurs in every row.
             let (bias, mean_square) = scalars[BIAS..].split_at_mut(1);
             bias_rule.apply(
-                (bias, &mut [], &mut mean_square[0]),
+                bias,
+                &mut [],
+                &mut mean_square[0],
                 [&[bias_gradient], &[], &[0.0]],
                 [1.0, updates],
                 &mut scratch,

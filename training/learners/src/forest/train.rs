@@ -130,7 +130,8 @@ impl ForestLearner {
     /// Returns `[score, label]` for each shingle that ends at row `first` or later.
     fn score_table(
         &self,
-        (table, first): (&Table, u64),
+        table: &Table,
+        first: u64,
         trees: &[RandomCutTree],
         lanes: &mut LaneExecutor<'_>,
     ) -> Result<Vec<[f32; 2]>, LearnError> {
@@ -161,7 +162,8 @@ impl ForestLearner {
     /// anomaly is hidden.
     fn plot_anomalies(
         &self,
-        (table, first): (&Table, u64),
+        table: &Table,
+        first: u64,
         labelled_scores: &[[f32; 2]],
         threshold: f32,
     ) -> Result<ModelChart, LearnError> {
@@ -318,16 +320,21 @@ impl Learner for ForestLearner {
 
         let rows = self.train.rows();
         let preceding_rows = shingle as u64 - 1;
-        let scored_rows = match &self.test {
+        let (scored_table, first_row) = match &self.test {
             Some(test) => (test, preceding_rows),
             None => (&self.train, preceding_rows.max(rows.saturating_sub(MAX_PLOTTED_ROWS))),
         };
-        let labelled_scores =
-            self.score_table(scored_rows, &config.rebuild_trees(&points, &cuts)?, lanes)?;
+        let labelled_scores = self.score_table(
+            scored_table,
+            first_row,
+            &config.rebuild_trees(&points, &cuts)?,
+            lanes,
+        )?;
         let (mean, deviation) = mean_and_std(labelled_scores.iter().map(|[score, _]| *score));
         let threshold = (mean + 3.0 * deviation) as f32;
 
-        let mut charts = vec![self.plot_anomalies(scored_rows, &labelled_scores, threshold)?];
+        let mut charts =
+            vec![self.plot_anomalies(scored_table, first_row, &labelled_scores, threshold)?];
         let mut metrics = Metrics::new();
         let mut parameters = serde_json::json!(config);
         parameters["threshold"] = threshold.into();

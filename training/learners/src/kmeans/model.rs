@@ -51,7 +51,8 @@ impl KMeansModel {
         let search = self.centres.search(&self.origin);
         let sum = accumulate_over_rows(
             lanes,
-            (table.rows(), self.origin.block_rows() as u64),
+            table.rows(),
+            self.origin.block_rows() as u64,
             0.0,
             |rows, sum| {
                 let nearest = search.nearest(&self.origin.read(table, rows)?);
@@ -62,7 +63,7 @@ impl KMeansModel {
         if sum.is_finite() { Ok(sum) } else { Err(overflow_message().into()) }
     }
 
-    fn plot_clusters(&self, (channel, table): (&str, &Table)) -> Result<ModelChart, LearnError> {
+    fn plot_clusters(&self, channel: &str, table: &Table) -> Result<ModelChart, LearnError> {
         let features = table.features();
         let sampled_rows = sample_rows(table, ((1 << 24) / features).clamp(1, 1000), 0);
         let block = self.origin.read(table, &sampled_rows[..])?;
@@ -139,7 +140,8 @@ pub(super) fn build_trained_model(
         metrics.insert(format!("{channel}:ssd"), sum);
         metrics.insert(format!("{channel}:msd"), sum / table.rows() as f64);
     }
-    let charts = vec![model.plot_clusters(tables.table_to_plot())?];
+    let (plot_channel, plot_table) = tables.table_to_plot();
+    let charts = vec![model.plot_clusters(plot_channel, plot_table)?];
 
     let KMeansModel { preparation, origin, .. } = model;
     let parameters =

@@ -16,10 +16,11 @@ impl RowBlock {
         ops::vectorized!(for (row_index, score_gradients) in
             score_gradients.chunks(columns).enumerate()
         {
-            let (mut column_offset, row) = (0, rows.row(row_index));
-            scatter_gradient::<16>(row, score_gradients, gradient, &mut column_offset);
-            scatter_gradient::<4>(row, score_gradients, gradient, &mut column_offset);
-            scatter_gradient::<1>(row, score_gradients, gradient, &mut column_offset);
+            let (keys, values) = rows.row(row_index);
+            let mut column_offset = 0;
+            scatter_gradient::<16>(keys, values, score_gradients, gradient, &mut column_offset);
+            scatter_gradient::<4>(keys, values, score_gradients, gradient, &mut column_offset);
+            scatter_gradient::<1>(keys, values, score_gradients, gradient, &mut column_offset);
         });
     }
 }
@@ -66,10 +67,11 @@ impl<'a> LinearScorer<'a> {
         let mut scores = self.bias.repeat(rows.rows);
         ops::vectorized!(
             for (row_index, scores) in scores.chunks_mut(self.bias.len()).enumerate() {
-                let (mut column_offset, row) = (0, rows.row(row_index));
-                accumulate_scores::<16>(row, self.weights, scores, &mut column_offset);
-                accumulate_scores::<4>(row, self.weights, scores, &mut column_offset);
-                accumulate_scores::<1>(row, self.weights, scores, &mut column_offset);
+                let (keys, values) = rows.row(row_index);
+                let mut column_offset = 0;
+                accumulate_scores::<16>(keys, values, self.weights, scores, &mut column_offset);
+                accumulate_scores::<4>(keys, values, self.weights, scores, &mut column_offset);
+                accumulate_scores::<1>(keys, values, self.weights, scores, &mut column_offset);
             }
         );
         scores
@@ -80,7 +82,8 @@ impl<'a> LinearScorer<'a> {
 /// stay in registers.
 #[inline(always)]
 fn accumulate_scores<const N: usize>(
-    (keys, values): (&[u32], &[f32]),
+    keys: &[u32],
+    values: &[f32],
     weights: &[f32],
     scores: &mut [f32],
     column_offset: &mut usize,
@@ -103,7 +106,8 @@ fn accumulate_scores<const N: usize>(
 /// Runs the backward pass of [`accumulate_scores`].
 #[inline(always)]
 fn scatter_gradient<const N: usize>(
-    (keys, values): (&[u32], &[f32]),
+    keys: &[u32],
+    values: &[f32],
     score_gradients: &[f32],
     gradient: &mut [f32],
     column_offset: &mut usize,

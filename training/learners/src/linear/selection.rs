@@ -50,7 +50,8 @@ impl LinearTrainer {
         let zeros = vec![0.0; self.candidates.len()];
         let sums = accumulate_over_rows(
             lanes,
-            (sample.rows, self.rows_per_read()),
+            sample.rows,
+            self.rows_per_read(),
             zeros,
             |positions, sums| {
                 let (mut rows, mut scores) =
@@ -259,7 +260,7 @@ impl LinearTrainer {
         };
         let scorer = LinearScorer::new(&weights, bias, self.is_dense);
         let trained =
-            head.evaluate_all_channels((&self.data, &metric_options), lanes, |table, rows| {
+            head.evaluate_all_channels(&self.data, &metric_options, lanes, |table, rows| {
                 let (mut rows, scores) = scorer.read_and_score(table, rows)?;
                 let labels = rows.labels().to_vec();
                 let mut gradients = scores.clone();

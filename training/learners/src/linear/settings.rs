@@ -154,7 +154,7 @@ pub(super) fn schema() -> AlgorithmSchema {
         description: "Linear regression and classification of tables, dense or sparse.".into(),
         hyperparameters,
         channels: SupervisedData::channel_schemas("Rows that choose the epoch, the candidate and the threshold."),
-        metrics: metric_schemas(&[PredictionTask::Regression, PredictionTask::Binary, PredictionTask::Multiclass], (LOSS_METRIC, "The mean of `loss` without penalties")),
+        metrics: metric_schemas(&[PredictionTask::Regression, PredictionTask::Binary, PredictionTask::Multiclass], LOSS_METRIC, "The mean of `loss` without penalties"),
         request_types: tables::request_content_types(),
         engine: Engine::Learner,
     }

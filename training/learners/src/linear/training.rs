@@ -104,7 +104,8 @@ impl LinearTrainer {
                 &data,
                 job.seed(),
                 [batch_size, scaler_rows],
-                (settings.epochs, 15),
+                settings.epochs,
+                15,
             ),
             objective: Objective::new(loss, &settings, data.train.class_rows(), &candidates),
             statistics: FeatureStatistics::new(&mut layout, features),
@@ -276,8 +277,10 @@ impl Learner for LinearTrainer {
     ) -> Result<StepOutcome<'_>, LearnError> {
         match self.plan.phase(step) {
             StepPhase::Scan(positions) => {
-                let rows = (&self.data, &self.plan.statistics_sample, positions);
-                self.statistics.scan(rows, lanes, |state| self.initialize_weights(state))
+                let sample = &self.plan.statistics_sample;
+                self.statistics.scan(&self.data, sample, positions, lanes, |state| {
+                    self.initialize_weights(state)
+                })
             }
             StepPhase::Update(batch) => self.update(state, &batch, lanes),
             StepPhase::Evaluate(epoch) => self.evaluate_epoch(state, epoch, lanes),

@@ -71,9 +71,13 @@ impl PcaModel {
     ) -> Result<f64, LearnError> {
         let offset_squared_norm = self.offset.iter().map(|&it| f64::from(it) * f64::from(it)).sum();
         let map = self.projection_map();
-        let rows = (table.rows(), self.origin.block_rows() as u64);
-        let (retained, total) =
-            accumulate_over_rows(lanes, rows, (0.0, 0.0), |rows, (retained, total)| {
+        let chunk_rows = self.origin.block_rows() as u64;
+        let (retained, total) = accumulate_over_rows(
+            lanes,
+            table.rows(),
+            chunk_rows,
+            (0.0, 0.0),
+            |rows, (retained, total)| {
                 let block = self.origin.read(table, rows)?;
                 let projected = map.apply(&block, &self.bias);
                 vectorized!(
@@ -87,7 +91,8 @@ impl PcaModel {
                     }
                 );
                 Ok(())
-            })?;
+            },
+        )?;
 
         if total.is_finite() {
             Ok(variance_ratio(retained, total))
@@ -97,7 +102,7 @@ impl PcaModel {
     }
 
     /// Plots a sample of rows along the two largest components.
-    fn scatter_plot(&self, (channel, table): (&str, &Table)) -> Result<ModelChart, LearnError> {
+    fn scatter_plot(&self, channel: &str, table: &Table) -> Result<ModelChart, LearnError> {
         let map = self.projection_map();
         let rows = sample_rows(table, 1000, 0);
         let mut points = Vec::new();
@@ -185,7 +190,8 @@ pub(super) fn build_trained_model(
         title: "Share of the variance of train in the largest components".into(),
         figure: Figure::Bars { bars: (1..=50).zip(&variances).map(bar).collect() },
     };
-    let charts = vec![variance_chart, model.scatter_plot(tables.table_to_plot())?];
+    let (plot_channel, plot_table) = tables.table_to_plot();
+    let charts = vec![variance_chart, model.scatter_plot(plot_channel, plot_table)?];
 
     let PcaModel { preparation, origin, .. } = model;
     let parameters = PcaConfig { preparation, num_components: count, is_sparse: origin.is_sparse };

@@ -47,7 +47,8 @@ fn task_metrics(task: PredictionTask) -> &'static [(&'static str, MetricDirectio
 /// Returns the schemas of the loss metric and the tasks' metrics, for every channel.
 pub(crate) fn metric_schemas(
     tasks: &[PredictionTask],
-    (loss, description): (&str, &str),
+    loss: &str,
+    description: &str,
 ) -> Vec<MetricSchema> {
     let mut definitions = vec![(loss, Minimize, description)];
     definitions.extend(tasks.iter().flat_map(|&task| task_metrics(task)));
@@ -182,7 +183,8 @@ impl PredictionHead {
     /// Computes metrics for every channel, and a chart for the last one.
     pub fn evaluate_all_channels(
         &self,
-        (data, settings): (&SupervisedData, &MetricSettings),
+        data: &SupervisedData,
+        settings: &MetricSettings,
         lanes: &mut LaneExecutor<'_>,
         score_rows: impl Fn(&Table, &[u64]) -> Result<ScoredRows, LearnError> + Sync,
     ) -> Result<TrainedModel, LearnError> {
@@ -193,7 +195,7 @@ impl PredictionHead {
                 if name == "train" { MAX_TRAIN_METRIC_ROWS } else { u64::MAX },
             );
             let (metrics, chart) =
-                self.evaluate_sample((name, &sample, settings), lanes, &|rows| {
+                self.evaluate_sample(name, &sample, settings, lanes, &|rows| {
                     score_rows(table, rows)
                 })?;
             trained.metrics.extend(metrics);
@@ -205,7 +207,9 @@ impl PredictionHead {
     /// Computes the metrics and the chart for a sample of a channel.
     pub fn evaluate_sample(
         &self,
-        (channel, sample, settings): (&str, &RowSample, &MetricSettings),
+        channel: &str,
+        sample: &RowSample,
+        settings: &MetricSettings,
         lanes: &mut LaneExecutor<'_>,
         score_rows: &(dyn Fn(&[u64]) -> Result<ScoredRows, LearnError> + Sync),
     ) -> Result<(Metrics, ModelChart), LearnError> {
@@ -220,10 +224,14 @@ impl PredictionHead {
             (RegressionErrors::new(sample.rows), ConfusionMatrix::new(classes.len())),
             (score_histograms, vec![0.0; 3]),
         );
-        let chunking = (sample.rows, ((1 << 20) / outputs as u64).clamp(1, 128));
+        let chunk_rows = ((1 << 20) / outputs as u64).clamp(1, 128);
 
-        let ((errors, confusion), (score_histograms, sums)) =
-            accumulate_over_rows(lanes, chunking, empty_tally, |positions, tally| {
+        let ((errors, confusion), (score_histograms, sums)) = accumulate_over_rows(
+            lanes,
+            sample.rows,
+            chunk_rows,
+            empty_tally,
+            |positions, tally| {
                 let ((errors, confusion), (score_histograms, sums)) = tally;
                 let ScoredRows { scores, labels, loss_sum } =
                     score_rows(&sample.rows_at(positions.clone()))?;
@@ -256,7 +264,8 @@ impl PredictionHead {
                     }
                 }
                 Ok(())
-            })?;
+            },
+        )?;
 
         let mean = |index: usize| sums[index] / sample.rows as f64;
         let f_beta = |it: ClassCounts| it.f_beta(settings.f_beta);

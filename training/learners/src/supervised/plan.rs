@@ -132,7 +132,8 @@ impl StepSchedule {
         data: &SupervisedData,
         seed: u64,
         [batch_size, max_sample_rows]: [u64; 2],
-        (epochs, default_rounds): (Option<u64>, u64),
+        epochs: Option<u64>,
+        default_rounds: u64,
     ) -> Self {
         let rows = data.train.rows();
         let batches_per_epoch = rows.div_ceil(batch_size);

@@ -69,7 +69,9 @@ impl FeatureStatistics {
     /// `on_complete` to update the state.
     pub fn scan<'a>(
         &'a self,
-        (data, sample, positions): (&SupervisedData, &RowSample, Range<u64>),
+        data: &SupervisedData,
+        sample: &RowSample,
+        positions: Range<u64>,
         lanes: &mut LaneExecutor<'_>,
         on_complete: impl FnOnce(&mut [f32]) + 'a,
     ) -> Result<StepOutcome<'a>, LearnError> {

@@ -76,7 +76,8 @@ impl GradientReducer for GradientBuckets {
     /// reduction.
     fn push(
         &mut self,
-        (block, gradient): (usize, FlatSegments),
+        block: usize,
+        gradient: FlatSegments,
         assigned_lane: AssignedLane,
         lanes: &LanePlan,
         peers: &PeerGroup,

@@ -18,10 +18,11 @@ pub trait GradientReducer {
     /// Starts the reduction if possible.
     ///
     /// # Errors
-    /// If the group breaks.
+    /// If communication with a peer fails.
     fn push(
         &mut self,
-        block: (usize, FlatSegments),
+        block: usize,
+        gradient: FlatSegments,
         assigned_lane: AssignedLane,
         lanes: &LanePlan,
         peers: &PeerGroup,
@@ -30,7 +31,7 @@ pub trait GradientReducer {
     /// Waits for the sums. Returns them with the total exchange time.
     ///
     /// # Errors
-    /// If the group breaks.
+    /// If communication with a peer fails.
     fn collect(&mut self) -> Result<(FlatSegments, Duration), CollectiveError>;
 }
 

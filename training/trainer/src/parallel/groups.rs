@@ -34,7 +34,9 @@ impl ProcessGroups {
     pub fn new(
         mut world: impl Communicator + 'static,
         mesh: &Mesh,
-        (table, device, nccl): (&ParamTable, &Device, Option<NcclContext>),
+        table: &ParamTable,
+        device: &Device,
+        nccl: Option<NcclContext>,
         register_abort_handles: impl Fn(Vec<AbortHandle>),
     ) -> Result<Self, CollectiveError> {
         let mut handles = vec![world.abort_handle()];
@@ -87,12 +89,12 @@ impl ProcessGroups {
                     links.insert((from, to), group);
                 }
             }
-            stages = Some(StageLinks::new((coordinates[1], mesh.stages), links, link_handles));
+            stages = Some(StageLinks::new(coordinates[1], mesh.stages, links, link_handles));
         }
 
         register_abort_handles(handles);
         let tensor_group =
-            TensorParallelGroup::new(tensor, (coordinates[2] as usize, mesh.tensor_size as usize));
+            TensorParallelGroup::new(tensor, coordinates[2] as usize, mesh.tensor_size as usize);
         let world = PeerGroup::new(Box::new(world), device, nccl.as_ref())?;
         Ok(Self { world, data, stages, tensor_group, nccl })
     }

@@ -78,7 +78,8 @@ impl GradientReducer for ShardedGradients {
     /// In the last round, a rank with no lane left sends a duplicate, which the receivers ignore.
     fn push(
         &mut self,
-        (block, gradient): (usize, FlatSegments),
+        block: usize,
+        gradient: FlatSegments,
         assigned_lane: AssignedLane,
         lanes: &LanePlan,
         peers: &PeerGroup,

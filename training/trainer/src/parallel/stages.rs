@@ -84,7 +84,8 @@ pub struct StageLinks {
 impl StageLinks {
     /// Creates one stage's links. `abort_handles` interrupt the blocked calls of all links.
     pub fn new(
-        (own_stage, stage_count): (u32, u32),
+        own_stage: u32,
+        stage_count: u32,
         links: HashMap<(u32, u32), PeerGroup>,
         abort_handles: Vec<AbortHandle>,
     ) -> Self {

@@ -21,14 +21,14 @@ pub struct TensorParallelGroup {
 
 impl TensorParallelGroup {
     /// Creates the group from this rank's index and the group size.
-    pub fn new(peers: Option<PeerGroup>, rank_and_size: (usize, usize)) -> Self {
+    pub fn new(peers: Option<PeerGroup>, rank_index: usize, rank_count: usize) -> Self {
         let failure: Arc<Mutex<Option<CollectiveError>>> = Arc::default();
         let Some(peers) = peers else {
             return Self { group: TensorGroup::single_rank(), failure };
         };
 
         let first_failure = Arc::clone(&failure);
-        let group = TensorGroup::new(rank_and_size, move |values| {
+        let group = TensorGroup::new(rank_index, rank_count, move |values| {
             let len = values.len();
             peers.run(Exchange::Sum, vec![values]).map(FlatBuffer::concat).unwrap_or_else(|error| {
                 lock(&first_failure).get_or_insert(error);

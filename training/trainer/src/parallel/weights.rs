@@ -1,4 +1,5 @@
-//! Provides each block's weights as tensors, as views of the training state where possible.
+//! Provides the weight tensors of each model block, such as a layer. Where possible, they are views
+//! of the training state.
 //!
 //! If the weights are sharded across a data-parallel group, a block is gathered when a pass needs
 //! it, and the block that followed it in the previous step is prefetched. All ranks in the group
@@ -75,7 +76,7 @@ impl BlockWeights {
     /// Returns the parameters that a block owns, as one flat buffer.
     ///
     /// # Errors
-    /// If the group breaks.
+    /// If communication with a peer fails.
     pub fn flat_params(
         &mut self,
         block: usize,
@@ -97,7 +98,7 @@ impl BlockWeights {
     /// Returns a block's parameter tensors.
     ///
     /// # Errors
-    /// If the group breaks.
+    /// If communication with a peer fails.
     pub fn block_tensors(
         &mut self,
         block: usize,

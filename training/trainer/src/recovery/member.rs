@@ -211,7 +211,8 @@ impl GangMember {
         let store = self.store.clone();
         let mut checkpoints = Checkpointer::start(
             &rank_state.spec,
-            (membership, &mesh),
+            membership,
+            &mesh,
             store,
             info,
             base.as_ref(),
@@ -240,7 +241,9 @@ impl GangMember {
         let groups = ProcessGroups::new(
             communicator,
             &mesh,
-            (&rank_state.table, &rank_state.device, library.map(create_nccl).transpose()?),
+            &rank_state.table,
+            &rank_state.device,
+            library.map(create_nccl).transpose()?,
             |handles| {
                 control
                     .on_abort(move |reason| handles.iter().for_each(|handle| handle.abort(reason)));

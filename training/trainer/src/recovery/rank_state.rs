@@ -119,8 +119,8 @@ impl RankState {
     pub fn load_frozen(&mut self, mesh: &Mesh, rank: u32) -> Result<(), TrainError> {
         let Some(problem) = self.training.network() else { return Ok(()) };
         let blocks = mesh.chunks_of(mesh.data_rank_and_stage(rank).1).into_iter().flatten();
-        let target = (mesh.tensor_rank(rank) as usize, &self.device);
-        Ok(self.frozen_weights.load((problem, &self.table), blocks, target)?)
+        let tensor_rank = mesh.tensor_rank(rank) as usize;
+        Ok(self.frozen_weights.load(problem, &self.table, blocks, tensor_rank, &self.device)?)
     }
 
     /// Returns the learner, if the job has one.

@@ -219,7 +219,7 @@ impl Trainer {
 
             let microbatch = action.microbatch;
             let work = &work_items[action.microbatch];
-            let pass_id = (pipeline.position(stage, action.run), microbatch);
+            let chunk = pipeline.position(stage, action.run);
             match action.pass {
                 PassKind::Forward => {
                     let key = step.map(|step| StepKey {
@@ -232,7 +232,7 @@ impl Trainer {
                         Some(validation) if step.is_none() => validation,
                         _ => &problem.train,
                     };
-                    if passes.needs_data(pass_id.0) || samples.is_packed() {
+                    if passes.needs_data(chunk) || samples.is_packed() {
                         let fetch_started_at = Instant::now();
                         let device_idle_at = DeviceInstant::now(rank_state.device);
                         batch = Some(samples.microbatch(&work.indices, key)?);
@@ -241,13 +241,23 @@ impl Trainer {
                             *data_wait_seconds += fetch_started_at.elapsed().as_secs_f64();
                         }
                     }
-                    passes.forward(pass_id, key.map_or(Mode::Evaluate, Mode::Train), batch)?;
+                    passes.forward(
+                        chunk,
+                        microbatch,
+                        key.map_or(Mode::Evaluate, Mode::Train),
+                        batch,
+                    )?;
                 }
                 pass @ (PassKind::Backward | PassKind::BackwardInput) => {
                     let assigned_lane = work.ends_lane.then_some(work.assigned_lane);
-                    passes.backward(pass_id, assigned_lane, pass == PassKind::BackwardInput)?;
+                    passes.backward(
+                        chunk,
+                        microbatch,
+                        assigned_lane,
+                        pass == PassKind::BackwardInput,
+                    )?;
                 }
-                PassKind::BackwardWeights => passes.add_deferred_gradients(pass_id)?,
+                PassKind::BackwardWeights => passes.add_deferred_gradients((chunk, microbatch))?,
             }
         }
 

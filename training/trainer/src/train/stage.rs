@@ -110,7 +110,8 @@ impl<'a> StagePasses<'a> {
     /// Runs a forward pass.
     pub(super) fn forward(
         &mut self,
-        (chunk, microbatch): PassId,
+        chunk: usize,
+        microbatch: usize,
         mode: Mode,
         batch: Option<Microbatch>,
     ) -> Result<(), TrainError> {
@@ -129,7 +130,7 @@ impl<'a> StagePasses<'a> {
         let model = &self.rank_state.problem().model;
         let blocks = self.mesh.chunks[chunk].clone();
         let activations =
-            Activations::forward(model, blocks, input, (context, self.retention), &mut self.host);
+            Activations::forward(model, blocks, input, context, self.retention, &mut self.host);
         let activations = activations.map_err(|PassAbandoned| self.host.take_error())?;
 
         let batch = batch.filter(|_| self.is_last(chunk));
@@ -153,7 +154,8 @@ impl<'a> StagePasses<'a> {
     /// another stage.
     pub(super) fn backward(
         &mut self,
-        (chunk, microbatch): PassId,
+        chunk: usize,
+        microbatch: usize,
         completed_lane: Option<AssignedLane>,
         defers_weight_gradients: bool,
     ) -> Result<(), TrainError> {
@@ -316,7 +318,7 @@ impl BlockHost for StageHost<'_> {
         let Some(completed_lane) = self.completed_lane else { return Ok(()) };
         let gradient = self.take_gradients(block);
         let result =
-            self.gradients.push((block, gradient), completed_lane, self.lanes, self.source.peers);
+            self.gradients.push(block, gradient, completed_lane, self.lanes, self.source.peers);
         result.map_err(|error| self.abandon(error))
     }
 }

@@ -9,9 +9,9 @@ use std::{fs, io};
 use tracing::warn;
 
 use super::list::{PathContext, RequirementLine, RequirementsList};
+use super::requirements::{EnvironmentRequirements, REQUIRES_PYTHON_KEY, is_requirements_txt};
 use super::uv::Uv;
 use super::versions::find_setting;
-use super::{EnvironmentRequirements, REQUIRES_PYTHON_KEY, is_requirements_txt};
 use crate::exec::HostCache;
 use crate::exec::subprocess::run;
 

@@ -8,11 +8,12 @@ use std::{fs, io};
 
 use serde::Serialize;
 
+use super::indexes;
 use super::interpreter::{COMPILE_VARIABLE, PackageResolver, create_venv};
 use super::list::PathContext;
+use super::requirements::EnvironmentRequirements;
 use super::uv::{self, ResolvedPackage, Uv};
 use super::versions::{PythonVersion, PythonVersionSet};
-use super::{EnvironmentRequirements, indexes};
 use crate::exec::HostCache;
 use crate::exec::subprocess::run;
 

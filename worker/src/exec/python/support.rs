@@ -6,8 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use super::indexes;
+use super::requirements::REQUIRES_PYTHON_KEY;
 use super::versions::{PythonVersion, PythonVersionSet};
-use super::{REQUIRES_PYTHON_KEY, indexes};
 
 /// A host's Python interpreters, and any compatibility problems.
 #[derive(Debug)]

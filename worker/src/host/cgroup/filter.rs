@@ -187,8 +187,9 @@ fn destination_program(hook: Hook, tag: i32, allowed_addresses: &[SocketAddr]) -
     code.push(op(STORE16, STACK_REG, PORT_REG, TUPLE_END_OFFSET - 2, 0));
 
     let mut add_rule = |subnet: Subnet, port: Option<u16>, action: &[Instruction]| {
-        if !is_v4 || subnet.0.is_ipv4() || subnet == ANY_ADDRESS {
-            code.extend(if_destination_matches(subnet, port, action));
+        let (ip, prefix_length) = subnet;
+        if !is_v4 || ip.is_ipv4() || subnet == ANY_ADDRESS {
+            code.extend(if_destination_matches(ip, prefix_length, port, action));
         }
     };
     // A send on a connected socket has no address, and appears here as port 0. Allowing it is safe,
@@ -268,7 +269,8 @@ fn allow_project_listener(hook: Hook, is_v4: bool, tag: i32) -> Vec<Instruction>
 
 /// Returns code that runs `action` if the destination matches the subnet and, if given, the port.
 fn if_destination_matches(
-    (ip, prefix_length): Subnet,
+    ip: IpAddr,
+    prefix_length: u32,
     port: Option<u16>,
     action: &[Instruction],
 ) -> Vec<Instruction> {

@@ -76,7 +76,8 @@ impl ProjectGroup {
         groups: &ControlGroups,
         user: u32,
         allowed_addresses: &[SocketAddr],
-        (max_process_count, max_file_bytes): (u64, u64),
+        max_process_count: u64,
+        max_file_bytes: u64,
     ) -> io::Result<Self> {
         let mut limits =
             [(Resource::RLIMIT_NPROC, max_process_count), (Resource::RLIMIT_FSIZE, max_file_bytes)];

@@ -74,6 +74,13 @@ pub(crate) struct MetricsRecorder {
     pub(crate) notes: LogNotes,
 }
 
+/// A value to record. Without a `step`, the values of a metric are numbered consecutively.
+struct Measurement {
+    step: Option<u64>,
+    time_ms: u64,
+    value: f64,
+}
+
 struct Metric {
     source: PointSource,
     count: u64,
@@ -171,7 +178,7 @@ impl MetricsRecorder {
 
     /// Advances the rules' clock. `has_started` is true once a user's program has finished its
     /// setup.
-    pub(super) fn tick(&self, (generation, rank): (Generation, Rank), has_started: bool) {
+    pub(super) fn tick(&self, generation: Generation, rank: Rank, has_started: bool) {
         let mut inner = self.lock();
         let now_ms = inner.started_at.elapsed().as_millis() as u64;
         let is_running = has_started || inner.training_generation == Some(generation);
@@ -258,15 +265,10 @@ impl MetricsRecorder {
     ) {
         let mut inner = self.lock();
         let time_ms = now_ms();
+        let (generation, rank) = generation_and_rank;
         for (name, value) in values {
-            inner.push(
-                PointSource::BuiltIn,
-                name.as_ref(),
-                generation_and_rank,
-                step,
-                time_ms,
-                value,
-            );
+            let measurement = Measurement { step, time_ms, value };
+            inner.push(PointSource::BuiltIn, name.as_ref(), generation, rank, measurement);
         }
     }
 
@@ -442,7 +444,8 @@ impl RecorderState {
         value: f64,
     ) -> bool {
         let Some(reason) = self.check_limits(name) else {
-            self.push(source, name, self.generation_and_rank, step, time_ms, value);
+            let (generation, rank) = self.generation_and_rank;
+            self.push(source, name, generation, rank, Measurement { step, time_ms, value });
             return true;
         };
 
@@ -509,11 +512,11 @@ impl RecorderState {
         &mut self,
         source: PointSource,
         name: &str,
-        (generation, rank): (Generation, Rank),
-        step: Option<u64>,
-        time_ms: u64,
-        value: f64,
+        generation: Generation,
+        rank: Rank,
+        measurement: Measurement,
     ) {
+        let Measurement { step, time_ms, value } = measurement;
         self.check_rules(name, step, value);
 
         let metric = match self.metrics.get_mut(name) {

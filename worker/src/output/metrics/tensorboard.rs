@@ -32,10 +32,9 @@ const SKIPPED_DIRS: [&str; 3] = ["site-packages", "node_modules", "__pycache__"]
 /// Dataset split folders. Their name always prefixes the metric name, as in `train/loss`.
 const SPLIT_DIRS: [&str; 8] =
     ["train", "training", "val", "valid", "validation", "eval", "evaluation", "test"];
-/// Limits on the entries visited, as (total, per folder). The thorough search applies where event
-/// files are expected.
-const THOROUGH_SEARCH_LIMITS: (usize, usize) = (100_000, 100_000);
-const QUICK_SEARCH_LIMITS: (usize, usize) = (5_000, 500);
+/// The thorough search applies where event files are expected.
+const THOROUGH_SEARCH_LIMITS: SearchLimits = SearchLimits { total: 100_000, per_folder: 100_000 };
+const QUICK_SEARCH_LIMITS: SearchLimits = SearchLimits { total: 5_000, per_folder: 500 };
 /// The pause after a search is 50 times its duration, within these bounds.
 const SEARCH_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(1_500), Duration::from_secs(60));
@@ -48,6 +47,12 @@ const PROCESS_RETENTION_SECONDS: u64 = 600;
 const MAX_ANONYMOUS_AGE_SECONDS: u64 = 30;
 /// How many leading bytes identify a file. They contain the first event's timestamp.
 const HEAD_BYTES: usize = 24;
+
+/// Limits on the directory entries that a search visits.
+struct SearchLimits {
+    total: usize,
+    per_folder: usize,
+}
 
 /// Where a program may write event files.
 #[derive(Default)]
@@ -414,12 +419,16 @@ fn file_name(path: &Path) -> &str {
 }
 
 /// Returns the event files under `root`, breadth first, without following symlinks.
-fn find_event_files(root: &Path, (mut remaining, per_folder): (usize, usize)) -> Vec<PathBuf> {
+fn find_event_files(root: &Path, limits: SearchLimits) -> Vec<PathBuf> {
+    let mut remaining = limits.total;
     let mut event_files = Vec::new();
     let mut folders = VecDeque::from([root.to_owned()]);
     while let Some(folder) = folders.pop_front().filter(|_| remaining > 0) {
-        for entry in
-            fs::read_dir(folder).into_iter().flatten().flatten().take(per_folder.min(remaining))
+        for entry in fs::read_dir(folder)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .take(limits.per_folder.min(remaining))
         {
             remaining -= 1;
             let (name, Ok(file_type)) = (entry.file_name(), entry.file_type()) else { continue };

@@ -2,6 +2,7 @@
 //! are retained until acknowledged. *Samples*, such as log lines, may be dropped.
 
 use super::*;
+use api::protocol::session::LogStream;
 use api::{Generation, Rank};
 
 fn task(rank: u32) -> TaskId {

@@ -61,8 +61,8 @@ pub(super) fn build_programs(
         Some(chain) => {
             let members = chain.containers.iter().enumerate();
             let plans = members
-                .map(|member| {
-                    container_plan(task, member, shared_spec, serve, tenancy, secrets, context)
+                .map(|(index, member)| {
+                    container_plan(task, index, member, serve, tenancy, secrets, context)
                 })
                 .collect();
             ModelPlans::Chain(plans)
@@ -76,13 +76,14 @@ pub(super) fn build_programs(
 /// Returns the `cluster exec` input for one container of a multi-container model.
 fn container_plan(
     task: &TaskId,
-    (index, member): (usize, &ChainContainer),
-    shared_spec: &CommandSpec,
+    index: usize,
+    member: &ChainContainer,
     serve: &ServeAssignment,
     tenancy: Option<&Arc<TaskTenancy>>,
     secrets: &TaskSecrets,
     context: &WorkerContext,
 ) -> Option<ExecPlan> {
+    let shared_spec = serve.model.program.as_deref()?;
     let mut spec = member.artifact.program.as_deref().cloned()?;
     spec.environment.extend(shared_spec.environment.clone());
     spec.instance = shared_spec.instance.clone();

@@ -5,7 +5,7 @@ use api::protocol::data_plane::DataPlane;
 use api::resources::GpuList;
 use api::resources::HostResources;
 use api::units::ByteSize;
-use api::{Generation, Rank, Step};
+use api::{Generation, Rank, Secret, Step};
 use store::Store;
 use tempfile::TempDir;
 

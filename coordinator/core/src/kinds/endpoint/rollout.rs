@@ -12,7 +12,7 @@ use api::protocol::session::ExitCause;
 use super::errors::RequestCounts;
 use super::reconcile::EndpointReconciler;
 use super::record::{DeploymentChange, EndpointStatus, Rollout, Variant, VariantState};
-use super::strategy::{Fraction, RolloutStrategy, TrafficShift, find_active_alarm};
+use super::strategy::{RolloutStrategy, TrafficShift, find_active_alarm};
 use crate::decision::Millis;
 use crate::text::{format_count, quoted};
 
@@ -58,7 +58,7 @@ pub(super) fn max_variant_replicas(variants: &[Variant]) -> u32 {
 
 impl Variant {
     /// Temporarily limits the variant to this fraction of its replicas, rounded up.
-    fn resize(&mut self, (numerator, denominator): Fraction) {
+    fn resize(&mut self, numerator: u64, denominator: u64) {
         let replica_count =
             Some((u64::from(self.spec.replicas) * numerator).div_ceil(denominator) as u32);
         let replica_count =
@@ -96,7 +96,7 @@ impl EndpointStatus {
     pub(super) fn abandon_change(&mut self, change: &DeploymentChange, now_ms: u64) {
         let Some(rollout) = &change.rollout else { return };
         // Restore the full replica count (the fraction 1/1).
-        self.variants.iter_mut().for_each(|variant| variant.resize((1, 1)));
+        self.variants.iter_mut().for_each(|variant| variant.resize(1, 1));
         if rollout.share > 0.0 {
             self.switched_ms = Some(now_ms);
             self.replaced_workloads
@@ -159,14 +159,14 @@ impl EndpointReconciler<'_> {
         let strategy = &rollout.strategy;
         let replicas = max_variant_replicas(&change.variants);
         let (numerator, denominator) = strategy.share_after_step(rollout.step, replicas);
-        change.variants.iter_mut().for_each(|variant| variant.resize((numerator, denominator)));
+        change.variants.iter_mut().for_each(|variant| variant.resize(numerator, denominator));
         for variant in current_variants {
             // A rolling update shrinks the old variants by the share that earlier steps have moved.
             if matches!(strategy.shift, TrafficShift::Rolling(_)) {
-                variant.resize((
+                variant.resize(
                     denominator - strategy.share_after_step(rollout.step - 1, replicas).0,
                     denominator,
-                ));
+                );
             }
             if variant.state == VariantState::Pending {
                 self.submit(variant);

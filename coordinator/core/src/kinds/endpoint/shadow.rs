@@ -8,7 +8,7 @@ use crate::decision::Rejection;
 
 /// The name of a shadow variant created by `cluster deploy`.
 const DEFAULT_SHADOW_NAME: &str = "Shadow";
-/// Maximum length of an endpoint's role history.
+/// How many changes of a variant's role (production or shadow) an endpoint remembers.
 const MAX_ROLE_HISTORY: usize = 40;
 
 impl EndpointStatus {
@@ -19,7 +19,8 @@ impl EndpointStatus {
         Some((shadow, (shadow.spec.weight / weights.sum::<f64>()).min(1.0)))
     }
 
-    /// Returns the configuration that `workload` served at `time_ms`, and whether it was a shadow.
+    /// Returns a variant's endpoint configuration at `time_ms`, and whether it was a shadow.
+    /// `workload` is the id of the variant's replicas.
     pub fn role_at(&self, workload: &Name, time_ms: u64) -> (Option<&str>, bool) {
         let role = self.roles.iter().rfind(|it| it.workload == *workload && it.from_ms <= time_ms);
         role.map_or((None, false), |role| (role.config.as_deref(), role.is_shadow))
@@ -118,7 +119,7 @@ pub(super) fn validate(Deployment { shadow, variants, .. }: &Deployment) -> Resu
 
     let mut all_variants = variants.iter().chain(shadow);
     if let Some((name, reason)) =
-        all_variants.find_map(|it| Some((&it.name, it.side_by_side_blocker()?)))
+        all_variants.find_map(|it| Some((&it.name, it.single_replica_set_reason()?)))
     {
         return Err(format!("variant {name} {reason}, so the endpoint cannot have a shadow"));
     }

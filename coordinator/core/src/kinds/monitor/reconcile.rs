@@ -273,13 +273,13 @@ fn next_analysis_request(
         format!("{}-r{}", name_prefix.trim_end_matches('-'), view.records().applied_index() + 1);
     let name: Name = name.parse().ok()?;
 
-    let title = spec.request.as_ref().and_then(|it| it["MonitoringScheduleName"].as_str());
-    let title = title.unwrap_or(&record.id);
-    // Take the endpoint name from the capture folder, which preserves its capitals.
+    let schedule_name = spec.request.as_ref().and_then(|it| it["MonitoringScheduleName"].as_str());
+    let schedule_name = schedule_name.unwrap_or(&record.id);
+    // Take the endpoint name from the capture folder, which keeps its letter case, unlike the id.
     let first_folder =
         status.source.as_ref().filter(|it| !it.is_batch).and_then(|it| it.folders.first());
     let endpoint_name = first_folder.and_then(|folder| folder.split('/').next());
-    let parts = [Some(spec.output.trim_end_matches('/')), endpoint_name, Some(title)];
+    let parts = [Some(spec.output.trim_end_matches('/')), endpoint_name, Some(schedule_name)];
     let output_root = Vec::from_iter(parts.into_iter().flatten()).join("/");
 
     let model_to_query = |queries_model: bool| {
@@ -305,7 +305,7 @@ fn next_analysis_request(
     } else {
         let scope = if endpoint_name.is_some() { "Endpoints" } else { "ModelMonitoring" };
         let dimensions = endpoint_name.map(|it| ("Endpoint", it)).into_iter();
-        let dimensions = Vec::from_iter(dimensions.chain([("MonitoringSchedule", title)]));
+        let dimensions = Vec::from_iter(dimensions.chain([("MonitoringSchedule", schedule_name)]));
         let namespace = format!("aws/sagemaker/{scope}/{}", spec.subject.namespace());
         let metric = Metric::new(&namespace, "violations", &dimensions);
 
@@ -412,7 +412,7 @@ fn model_variables(
 
     let variables = [
         ("watched_model", Some(models.join(", ")).filter(|it| !it.is_empty())),
-        // For a baseline that does not name its model.
+        // If the baseline names no model, these times show whether the model is newer than it.
         ("watched_model_time", records.map(|it| it.created_ms).max().and_then(format_utc)),
         ("baseline_time", format_utc(status.baseline_ms)),
     ];
@@ -436,8 +436,8 @@ fn start_due_run(spec: &MonitorSpec, status: &mut MonitorStatus, now: u64) -> Op
         .then_some(now)
 }
 
-/// Returns the folder for a run's results: the hour's folder as in SageMaker, or one with the exact
-/// time.
+/// Returns the folder for a run's results: `DAY/HH`, as in SageMaker, for a run on the hour
+/// without a suffix. Other runs get `DAY/THHMMSS.mmm` and the suffix.
 fn results_folder(time_ms: u64, suffix: &str) -> String {
     let hour = hour_folder(time_ms);
     let ms_in_hour = time_ms % HOUR_MS;

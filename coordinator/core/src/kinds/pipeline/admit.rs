@@ -196,7 +196,8 @@ fn check_before_start(
         let invalid = |problem| Err(format!("step `{}`: {problem}", step.name));
         match &step.action {
             StepAction::Condition(conditions) if step.branch.is_none() => {
-                let uses_only_parameters = references(&json!(conditions))?
+                let uses_only_parameters = references(&json!(conditions))
+                    .map_err(|error| error.to_string())?
                     .iter()
                     .all(|it| it.root == PathRoot::Parameters);
                 if let (true, Err(ResolveError::Invalid(problem))) =

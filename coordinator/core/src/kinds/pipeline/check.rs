@@ -244,7 +244,7 @@ impl StepValidator<'_> {
         for (value, may_use_item) in [(&mut action, step.each.is_some()), (&mut each, false)] {
             // Check twice: as written, and again with property files replaced by their URIs.
             for _ in 0..2 {
-                for reference in references(value)? {
+                for reference in references(value).map_err(|error| error.to_string())? {
                     self.check_reference(&reference, may_use_item)?;
                     after.extend((reference.root == PathRoot::Steps).then_some(reference.name));
                 }

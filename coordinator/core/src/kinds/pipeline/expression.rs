@@ -166,15 +166,23 @@ pub fn is_expression(value: &Value) -> bool {
     !matches!(Expression::parse(value), Ok(None))
 }
 
+/// Why a value's expressions cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+pub enum ExpressionError {
+    /// An expression has an invalid path, an unknown function or the wrong operands.
+    #[error("{0}")]
+    Malformed(String),
+}
+
 /// Returns all `Get` expressions in a value.
 ///
 /// # Errors
 /// Fails if an expression is malformed.
-pub fn references(value: &Value) -> Result<Vec<GetExpression>, String> {
+pub fn references(value: &Value) -> Result<Vec<GetExpression>, ExpressionError> {
     let mut collected = Vec::new();
     let mut stack = vec![value];
     while let Some(value) = stack.pop() {
-        match (Expression::parse(value)?, value) {
+        match (Expression::parse(value).map_err(ExpressionError::Malformed)?, value) {
             (Some(Expression::Get(reference)), _) => collected.push(reference),
             (_, Value::Object(fields)) => stack.extend(fields.values().rev()),
             (_, Value::Array(elements)) => stack.extend(elements.iter().rev()),

@@ -113,7 +113,7 @@ async fn create_backup(
     writer.put(RECORDS_FILE, &copy_result.reply.records).await?;
     writer.put(MANIFEST_FILE, &manifest.encode()?.1).await?;
     let (backup_header, bytes_written) =
-        writer.finish((cluster_marker, manifest.token_id), copy_result.missing).await?;
+        writer.finish(cluster_marker, manifest.token_id, copy_result.missing).await?;
 
     let number = backup_header.number;
     let missing = backup_header.missing.join(", ");

@@ -12,7 +12,7 @@ pub fn args_from_file(args: &SubmitArgs, file: toml::Table) -> Result<RunArgs> {
         eprintln!("warning: {origin}: {problem}");
     }
 
-    let command = take_command_words(&origin, &mut run)?;
+    let command = take_command_allowing_operators(&origin, &mut run)?;
     let run: RunArgs = table::parse_options(&origin, "run", &run, command)?;
     let detach = !args.follow && !args.local;
     let experiment = args.experiment.clone().or(run.experiment);
@@ -29,7 +29,7 @@ pub fn args_from_table(origin: &str, mut run: toml::Table) -> Result<RunArgs> {
 pub fn take_command(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
     match shell_operator_error(table) {
         Some(problem) => Err(CliError::usage(format!("{origin}: {problem}"))),
-        None => take_command_words(origin, table),
+        None => take_command_allowing_operators(origin, table),
     }
 }
 
@@ -68,7 +68,7 @@ fn find_shell_operator(line: &str) -> Option<&'static str> {
     None
 }
 
-fn take_command_words(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
+fn take_command_allowing_operators(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
     let usage_error = |problem: String| CliError::usage(format!("{origin}: {problem}"));
     let command = match table.remove("command") {
         Some(toml::Value::String(line)) => shlex::split(&line),

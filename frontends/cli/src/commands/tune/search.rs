@@ -161,10 +161,15 @@ impl SearchPlan {
                 && let WorkloadSpec::Command(command) = &mut **template
                 && command.module().is_none()
             {
-                let command_with_secrets = (command.clone(), secrets.clone());
-                *command =
-                    run::prepare_for_cluster(global, args, command_with_secrets, access, store)
-                        .await?;
+                *command = run::prepare_for_cluster(
+                    global,
+                    args,
+                    command.clone(),
+                    secrets.clone(),
+                    access,
+                    store,
+                )
+                .await?;
                 let runs_in_user_folder = command.source.is_none() && !args.shared_folder;
                 command.folder_isolation = runs_in_user_folder.then_some(FolderIsolation::Trial);
             }

@@ -76,7 +76,7 @@ impl fmt::Display for CustomMetric {
 
 impl StepPolicy {
     /// Returns whether `arn` identifies this policy on the given endpoint and variant.
-    pub fn has_arn(&self, arn: &str, (endpoint, variant): (&str, &str)) -> bool {
+    pub fn has_arn(&self, arn: &str, endpoint: &str, variant: &str) -> bool {
         let names = arn.split_once(":resource/sagemaker/endpoint/").and_then(|(_, rest)| {
             let (resource_name, rest) = rest.split_once("/variant/")?;
             Some((resource_name, rest.split_once(":policyName/")?))
@@ -102,6 +102,7 @@ impl StepPolicy {
         alarm: &AlarmRecord,
         scaling_target: (&str, &str),
     ) -> Option<AlarmBreach> {
+        let (endpoint, variant) = scaling_target;
         let spec = &alarm.spec;
         let status = &alarm.status;
         let is_own_alarm_raised =
@@ -111,7 +112,7 @@ impl StepPolicy {
             .actions
             .for_state(status.state)
             .iter()
-            .any(|arn| self.has_arn(arn, scaling_target));
+            .any(|arn| self.has_arn(arn, endpoint, variant));
         let threshold_offset =
             status.value.zip(spec.rule.as_ref()).map(|(value, rule)| value - rule.threshold);
 
