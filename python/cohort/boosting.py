@@ -7,7 +7,10 @@ import difflib
 import math
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import numpy
 
 # Metrics that SageMaker adds to those of the XGBoost library.
 CUSTOM = (
@@ -234,7 +237,9 @@ def folds(rows: Mapping[str, Any], hyperparameters: Mapping[str, str]) -> Iterat
         yield numpy.flatnonzero(~is_validation), numpy.flatnonzero(is_validation)
 
 
-def held_out(labels: Any, predictions: list[tuple[Any, Any]], objective: str) -> Any:
+def held_out(
+    labels: numpy.ndarray, predictions: list[tuple[Any, Any]], objective: str
+) -> numpy.ndarray:
     """Builds `predictions.csv` from each fold's row indices and predictions.
 
     The columns are the label, the mean prediction and, for classification, the most frequent class.

@@ -48,9 +48,9 @@ def unquote_values(values: Sequence[str]) -> list[str]:
     return ["" if it == "null" else it.strip('"') for it in values]
 
 
-def cell_pattern(kind: str, is_json: bool) -> str:
-    quote = '"' * (is_json and kind in ("text", "date", "timestamp"))
-    return f"(?:{quote}(?:{CELL_PATTERNS[kind]}){quote}|{'null' * is_json}),"
+def cell_pattern(column_type: str, is_json: bool) -> str:
+    quote = '"' * (is_json and column_type in ("text", "date", "timestamp"))
+    return f"(?:{quote}(?:{CELL_PATTERNS[column_type]}){quote}|{'null' * is_json}),"
 
 
 class CleanRowMatcher:

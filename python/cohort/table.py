@@ -131,8 +131,8 @@ class _RequestTemplate:
     def row(self) -> clean_row.CleanRowMatcher:
         return clean_row.CleanRowMatcher(self.table["names"], self.options, self.is_json)
 
-    def parse(self, written: list[str]) -> Table | None:
-        if not (cells := self.row.cells(written)):
+    def parse(self, raw_cells: list[str]) -> Table | None:
+        if not (cells := self.row.cells(raw_cells)):
             return None
         table = Table.__new__(Table)
         vars(table).update(self.table, cells=[cells])
@@ -214,7 +214,7 @@ def _is_utf8(path: Path) -> bool:
 
 
 @contextlib.contextmanager
-def open_as_utf8(path: Path, say: Callable[[str], None]) -> Iterator[BinaryIO]:
+def open_as_utf8(path: Path, report_note: Callable[[str], None]) -> Iterator[BinaryIO]:
     """Opens a text file as UTF-8, converting it if the reader detects another encoding. Corrupt bytes are left as
     they are.
     """
@@ -224,7 +224,9 @@ def open_as_utf8(path: Path, say: Callable[[str], None]) -> Iterator[BinaryIO]:
             with contextlib.suppress(InputError):
                 response = _READER.ask({"text": os.path.abspath(path), "output": copy}, {}, b"")
                 if encoding := response["encoding"]:
-                    say(f"{format_value(path.name)} is not UTF-8, and is converted from {encoding}")
+                    report_note(
+                        f"{format_value(path.name)} is not UTF-8, and is converted from {encoding}"
+                    )
                     path = Path(copy)
         yield cast(BinaryIO, stack.enter_context(open_decompressed(path)))
 

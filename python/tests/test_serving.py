@@ -31,7 +31,9 @@ def create_files(folder, names):
     ],
 )
 def test_a_script_is_found_in_common_layouts(tmp_path, names, program, expected, model_dir):
-    script_path = script.find(create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program}, True)
+    script_path = script.find(
+        create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program}, is_strict=True
+    )
     assert script_path == (expected and Path(expected))
     assert script.model_folder(tmp_path, script_path) == tmp_path / model_dir
 
@@ -46,10 +48,11 @@ def test_a_script_is_found_in_common_layouts(tmp_path, names, program, expected,
 )
 def test_a_script_is_never_silently_ignored(tmp_path, names, program, message):
     with pytest.raises(script.Unusable, match=message):
-        script.find(create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program}, True)
+        script.find(create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program}, is_strict=True)
 
 
 def test_the_context_is_passed_only_to_handlers_that_expect_it():
+    # Each handler has one standard argument, and is called with 0. The context is "given".
     assert script.bind_context(lambda a, context=None: context, 1, "given")(0) == "given"
     assert script.bind_context(lambda a, other: other, 1, "given")(0) == "given"
     assert script.bind_context(lambda a, threshold=0.5: threshold, 1, "given")(0) == 0.5
@@ -76,6 +79,7 @@ def test_a_request_neither_runs_code_nor_opens_files():
 
     image_pipeline.image_processor = object()
     assert pipelines.predict({"inputs": __file__}, text_pipeline) == __file__
+    # Base64 content that is too long to be a path.
     assert pipelines.predict({"inputs": "QUJD" * 9999}, image_pipeline) == "QUJD" * 9999
 
     for inputs in ("/dev/zero", [{"image": f"file://{__file__}"}]):
@@ -124,7 +128,7 @@ def test_expensive_settings_are_limited_in_every_request_format(monkeypatch):
         (
             generation_task,
             {"inputs": "a", "parameters": {"generate_kwargs": {"max_length": 1e9}}},
-            "131072",
+            "131072",  # The limit on `max_length`.
         ),
         ("automatic-speech-recognition", {"audio_input": "00", "num_beams": "2"}, "a number"),
         ("zero-shot-classification", zero_shot_body, "are 65792"),
@@ -135,6 +139,7 @@ def test_expensive_settings_are_limited_in_every_request_format(monkeypatch):
 
 def test_an_xgboost_0_90_model_is_found_under_any_file_name(tmp_path):
     names = b"".join(len(name).to_bytes(8, "little") + name for name in (b"reg:linear", b"gbtree"))
+    # The old binary format starts with 136 bytes of parameters. The first is base_score, 0.5 as a float32.
     (tmp_path / "mine").write_bytes(b"\0\0\0?".ljust(136, b"\0") + names)
     (tmp_path / "notes").write_text("reg:linear gbtree " * 20)
     assert models.find_model_files(tmp_path, script.list_files(tmp_path)) == [Path("mine")]
@@ -161,7 +166,8 @@ def test_values_keep_their_types():
 def test_xgboost_returns_the_selected_outputs(objective, score, expected):
     keys = boosters.parse_output_keys("predicted_label, Probability,probabilities,predicted_score")
     assert (
-        boosters.write([score] * 2, "text/csv", keys, objective, 0)[0] == f"{expected}\n{expected}"
+        boosters.write([score] * 2, "text/csv", keys, objective, class_count=0)[0]
+        == f"{expected}\n{expected}"
     )
 
 

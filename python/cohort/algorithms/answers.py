@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..serving import formats
 from ..serving.defaults import DefaultHandlers
 from ..serving.formats import CSV, JSON, JSON_LINES, EncodedResponse
 from .preparation import Preparation
+
+if TYPE_CHECKING:
+    import numpy
 
 
 class TreeModelHandler(DefaultHandlers):
@@ -24,10 +27,10 @@ class TreeModelHandler(DefaultHandlers):
         # Whether the model was deployed with a SageMaker container image, whose response format differs.
         self.is_image = bool(os.environ.get("COHORT_IMAGE"))
 
-    def prepare(self, model: Any, is_predicting: bool) -> None:
+    def prepare(self, model: object, is_predicting: bool) -> None:
         pass
 
-    def layout(self, model: Any) -> dict[str, Any] | None:
+    def layout(self, model: object) -> dict[str, Any] | None:
         score_field = "prediction" if self.is_image else "score"
         output_layout: dict[str, Any] = {"kind": "regression", "score": score_field}
         if labels := self.preparation.labels:
@@ -35,10 +38,10 @@ class TreeModelHandler(DefaultHandlers):
             output_layout = {"kind": "classification", **fields, "classes": labels}
         return self.preparation.like | {"answers": output_layout}
 
-    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+    def decode(self, body: bytes, content_type: str, model: object) -> Any:
         return self.preparation.request(body, content_type)
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(self, prediction: numpy.ndarray, accept: str, model: object) -> EncodedResponse:
         response_type = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
         scores = formats.plain(prediction)
         labels = self.preparation.labels

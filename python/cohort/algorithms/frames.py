@@ -10,13 +10,16 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy
 import pandas
 
 from .. import table
 from ..files import InputError
+
+if TYPE_CHECKING:
+    import pyarrow
 
 NUMERIC_TYPES = ("integer", "number", "boolean")
 # The Arrow types whose values the table reader leaves unchanged.
@@ -180,7 +183,7 @@ def read_parquet_directly(files: Sequence[Path], options: Mapping[str, Any]) -> 
     return Frame(frame, layout, notes, locate_row)
 
 
-def to_float_series(cells: Any) -> Any:
+def to_float_series(cells: pyarrow.Array | pyarrow.ChunkedArray) -> pandas.Series:
     # Cast float32 through a string, so that 0.1 stays 0.1 in float64.
     cells = cells.cast("string") if str(cells.type) == "float" else cells
     return pandas.Series(cells.cast("float64", safe=False).to_numpy(), copy=False)

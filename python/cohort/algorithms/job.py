@@ -151,10 +151,10 @@ class Job:
         self.is_requested = "TRAINING_JOB_ARN" in os.environ
 
         # The raw hyperparameter strings.
-        self.written: dict[str, str] = self.config("hyperparameters")
+        self.raw_hyperparameters: dict[str, str] = self.config("hyperparameters")
         supplied = {
             name: strip_json_quotes(text)
-            for name, text in self.written.items()
+            for name, text in self.raw_hyperparameters.items()
             if not name.startswith("sagemaker_") and name != "_tuning_objective_metric"
         }
 
@@ -164,15 +164,15 @@ class Job:
         except ValueError as error:
             sys.exit(str(error))
 
-        # `given` names the hyperparameters that the user set. Jobs started from a job file arrive with all defaults
+        # `user_set_names` names the hyperparameters that the user set. Jobs started from a job file arrive with all defaults
         # filled in, so for them only non-default values count.
         defaults = {} if self.is_requested else resolve_hyperparameters(optional_rules(rules), {})
-        self.given = {
+        self.user_set_names = {
             it for it in supplied if it not in defaults or self.settings[it] != defaults[it]
         }
-        for name in sorted(self.given & rules.keys()):
+        for name in sorted(self.user_set_names & rules.keys()):
             if rules[name].get("ignored"):
-                self.say(
+                self.log(
                     f"hyperparameter `{name}` has no effect here. {rules[name]['description']}"
                 )
 
@@ -211,7 +211,7 @@ class Job:
             optional_channels = ", ".join(known_channels[1:])
             sys.exit(f"found the channels {actual}, expected train and any of {optional_channels}")
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         """Logs a line on rank 0 only."""
         if self.rank == 0:
             print(text, flush=True)
@@ -251,7 +251,7 @@ class Job:
             f"{name.replace(':', '-')}={value:.6f}" for name, value in values.items()
         )
         if line != "":
-            self.say(line or f"[{step}] {default_line}")
+            self.log(line or f"[{step}] {default_line}")
 
         if self.rank == 0 and (path := os.environ.get("CLUSTER_METRICS_FILE")):
             with open(path, "a") as file:

@@ -31,20 +31,20 @@ def save(folder: Path, network: torch.nn.Module, arguments: Sequence[Any]) -> No
     torch.save({"arguments": arguments, "weights": network.state_dict()}, folder / "model.pt")
 
 
-def load(folder: Path, make: Callable[..., Any]) -> Any:
+def load(folder: Path, create_network: Callable[..., Any]) -> Any:
     checkpoint = torch.load(folder / "model.pt", "cpu", weights_only=True)
-    network = make(*checkpoint["arguments"])
+    network = create_network(*checkpoint["arguments"])
     network.load_state_dict(checkpoint["weights"])
     return network.to(device()).eval()
 
 
-def build_optimizer(job: Job, kind: str, network: torch.nn.Module) -> Any:
+def build_optimizer(job: Job, optimizer_name: str, network: torch.nn.Module) -> Any:
     settings = job.settings
     options = {"lr": settings["learning_rate"], "weight_decay": settings["weight_decay"]}
     momentum = {"momentum": settings.get("momentum", 0)}
     # As in MXNet, Adadelta ignores `learning_rate`, because typical rates are too small for it to learn anything.
-    if kind == "adadelta" and "learning_rate" in job.given:
-        job.say("hyperparameter `learning_rate` has no effect with adadelta")
+    if optimizer_name == "adadelta" and "learning_rate" in job.user_set_names:
+        job.log("hyperparameter `learning_rate` has no effect with adadelta")
 
     optimizer_class, extra_options = {
         "adam": (torch.optim.Adam, {"fused": True}),
@@ -52,7 +52,7 @@ def build_optimizer(job: Job, kind: str, network: torch.nn.Module) -> Any:
         "rmsprop": (torch.optim.RMSprop, momentum | {"alpha": 0.9}),
         "adagrad": (torch.optim.Adagrad, {}),
         "adadelta": (torch.optim.Adadelta, {"lr": 1.0}),
-    }[kind]
+    }[optimizer_name]
     return optimizer_class(network.parameters(), **options | extra_options)
 
 
@@ -74,12 +74,12 @@ class Checkpoint:
             dist.broadcast_object_list(checkpoint)
 
         if checkpoint[0] and checkpoint[0]["identity"] != self.identity:
-            self.job.say("the checkpoint is of other data or settings, so training starts anew")
+            self.job.log("the checkpoint is of other data or settings, so training starts anew")
         elif checkpoint[0]:
             for name, component in self.parts.items():
                 component.load_state_dict(checkpoint[0][name])
             state.update(checkpoint[0]["state"])
-            self.job.say(f"continuing from the checkpoint of step {state['step']}")
+            self.job.log(f"continuing from the checkpoint of step {state['step']}")
 
     def save_if_due(self, state: dict[str, Any], is_stopped: bool) -> None:
         if not is_stopped and time.monotonic() - self.saved <= CHECKPOINT_SECONDS:
@@ -153,15 +153,15 @@ class TrainingLoop:
             self.state["sums"][name] = self.state["sums"].get(name, 0.0) + value
 
     def report(
-        self, at: int, metrics: dict[str, float], loss: float | None, min_delta: float
+        self, report_step: int, metrics: dict[str, float], loss: float | None, min_delta: float
     ) -> None:
         """Reports metrics, and retains the weights with the lowest `loss`.
 
         An improvement of `min_delta` or less increments `state["waited"]`.
         """
         state = self.state
-        self.job.report(at, metrics)
-        state["sums"], state["reported"] = {}, at
+        self.job.report(report_step, metrics)
+        state["sums"], state["reported"] = {}, report_step
 
         if loss is None:
             return
@@ -172,13 +172,18 @@ class TrainingLoop:
         state["waited"] = 0 if loss < best_loss - min_delta else state["waited"] + 1
         if loss < best_loss:
             network = copy.deepcopy(self.network.state_dict())
-            state["best"] = {"at": at, "loss": loss, "metrics": metrics, "network": network}
+            state["best"] = {
+                "at": report_step,
+                "loss": loss,
+                "metrics": metrics,
+                "network": network,
+            }
 
     def finish(self, save: Callable[[], None], build_charts: Callable[[int], list[Any]]) -> None:
         """Saves the best model. `build_charts` receives the step number for a final report."""
         job, state, best = self.job, self.state, self.state["best"]
         if best and best["at"] != state["reported"]:
-            job.say(f"the model is the best one, that of [{best['at']}]; its metrics follow")
+            job.log(f"the model is the best one, that of [{best['at']}]; its metrics follow")
             job.report(state["reported"] + 1, best["metrics"])
 
         if best:
@@ -189,7 +194,7 @@ class TrainingLoop:
         # After a stop request, there may be no time to evaluate.
         job.finish(build_charts(state["reported"] + 1) if state["is_over"] else [])
         if not state["is_over"]:
-            job.say(f"stopped at step {state['step']}, checkpoint saved")
+            job.log(f"stopped at step {state['step']}, checkpoint saved")
             sys.exit(STOPPED_EXIT_CODE)
 
 
@@ -200,10 +205,10 @@ def main(package: str | None, train: Callable[[Job], None], is_parallel: bool = 
     torch.manual_seed(job.seed)
 
     if job.gpus and device().type == "cpu":
-        job.say("warning: PyTorch finds no GPU, so it trains on the processor; check the driver")
+        job.log("warning: PyTorch finds no GPU, so it trains on the processor; check the driver")
     elif job.gpus > 1:
         advice = "; use more instances" * is_parallel
-        job.say(f"only one of the {job.gpus} GPUs of an instance is used{advice}")
+        job.log(f"only one of the {job.gpus} GPUs of an instance is used{advice}")
 
     try:
         job.check_channels()

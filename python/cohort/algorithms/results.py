@@ -107,8 +107,8 @@ def format_metrics_line(prefix: str, metrics: Mapping[str, float]) -> str:
 def report(
     job: Job,
     step: int,
-    known: Mapping[str, float],
-    measured: Sequence[Evaluation],
+    library_metrics: Mapping[str, float],
+    evaluations: Sequence[Evaluation],
     names: Mapping[str, str],
     is_added: bool = True,
 ) -> None:
@@ -117,16 +117,18 @@ def report(
     `names` maps Cohort's metric names to the library's, where they differ. If `is_added` is false, the metrics
     computed here are only logged, except for the test channel's.
     """
-    metrics = dict(known)
-    for evaluation in measured:
+    metrics = dict(library_metrics)
+    for evaluation in evaluations:
         for name, value in evaluation.metrics().items():
             metrics.setdefault(f"{evaluation.channel}:{names.get(name, name)}", value)
         if evaluation.predictions.ndim == 2 and len(numpy.unique(evaluation.labels)) == 1:
-            job.say(f"channel {evaluation.channel} has only one class, so it has no ROC curve")
+            job.log(f"channel {evaluation.channel} has only one class, so it has no ROC curve")
 
     test_metrics = {name: metrics.pop(name) for name in list(metrics) if name.startswith("test:")}
     if metrics:
-        recorded_metrics = {name: it for name, it in metrics.items() if is_added or name in known}
+        recorded_metrics = {
+            name: it for name, it in metrics.items() if is_added or name in library_metrics
+        }
         job.report(step, recorded_metrics, format_metrics_line("the model:", metrics))
     if test_metrics:
         # Use a different format, so that no metric pattern mistakes these for validation metrics.
@@ -137,7 +139,7 @@ def report(
 def report_importances(job: Job, gains: Sequence[tuple[str, float]]) -> list[dict[str, Any]]:
     """Logs the normalized feature importances and returns their chart, or no chart if the trees have no splits."""
     if not (total := sum(gain for _, gain in gains)):
-        job.say("warning: the model uses no feature, so all rows get the same answer")
+        job.log("warning: the model uses no feature, so all rows get the same answer")
         return []
 
     shares = sorted(((name, float(gain / total)) for name, gain in gains), key=lambda it: -it[1])
@@ -147,5 +149,5 @@ def report_importances(job: Job, gains: Sequence[tuple[str, float]]) -> list[dic
     suffix = f" and {len(shares) - MAX_LOGGED_IMPORTANCES:,} more" * (
         len(shares) > MAX_LOGGED_IMPORTANCES
     )
-    job.say(f"importances: {top_features}{suffix}")
+    job.log(f"importances: {top_features}{suffix}")
     return [pictures.bar_chart("Importance of the features", shares)]

@@ -16,7 +16,7 @@ from .images.sources import parse_json, read_text
 from .loop import device
 
 
-def validate_tokens(tokens: Any, size: int, location: str) -> list[int]:
+def validate_tokens(tokens: object, size: int, location: str) -> list[int]:
     if type(tokens) is not list:
         raise InputError(
             f"{location} is {tokens!r:.40}, expected a list of numbers such as [3, 17]"
@@ -69,7 +69,7 @@ def groups(
 class BidirectionalRnn(torch.nn.Module):  # type: ignore[misc]
     """A bidirectional RNN that ignores padding without using packed sequences, which are slow on a CPU."""
 
-    def __init__(self, cell: Any, inputs: int, output_size: int) -> None:
+    def __init__(self, cell: type[torch.nn.RNNBase], inputs: int, output_size: int) -> None:
         super().__init__()
         self.ahead = cell(inputs, output_size - output_size // 2, batch_first=True)
         self.back = cell(inputs, output_size // 2, batch_first=True)

@@ -54,7 +54,7 @@ class LabeledRows:
     labels: Any
     weights: Any = None
 
-    def __getitem__(self, selection: Any) -> LabeledRows:
+    def __getitem__(self, selection: numpy.ndarray | slice) -> LabeledRows:
         weights = None if self.weights is None else self.weights[selection]
         return LabeledRows(self.features[selection], self.labels[selection], weights)
 
@@ -140,14 +140,18 @@ def map_cells(cells: pandas.Series, function: Callable[[str], float | None]) -> 
 
 
 def check(
-    cells: pandas.Series, is_wrong: Any, place: Callable[[int], str], what: str, expected: str
+    cells: pandas.Series,
+    is_invalid: numpy.ndarray | pandas.Series,
+    locate_row: Callable[[int], str],
+    subject: str,
+    expected: str,
 ) -> None:
-    if is_wrong.any():
-        row = int(is_wrong.argmax())
+    if is_invalid.any():
+        row = int(is_invalid.argmax())
         cell_text = [format_value(it) for it in distinct_strings(cells[row : row + 1], 1)] or [
             "empty"
         ]
-        raise InputError(f"{place(row)}: {what} is {cell_text[0]}, expected {expected}")
+        raise InputError(f"{locate_row(row)}: {subject} is {cell_text[0]}, expected {expected}")
 
 
 def encode_labels(
@@ -211,7 +215,7 @@ class TableReader:
         self.options = {name: "" if it == AUTO else it for name, it in self.options.items()}
         self.target = target
         self.gather = gather
-        self.say = job.say
+        self.log = job.log
         self.preparation: Preparation | None = None
         # Additional columns to treat as categorical.
         self.categorical: set[int] = set()
@@ -231,7 +235,7 @@ class TableReader:
         files = [path for path in files if is_data_file(path)]
         options = {} if self.is_positional else {"root": root}
         if not options and any("=" in str(path.parent.relative_to(root)) for path in files):
-            self.say(
+            self.log(
                 f"channel {channel}: the names of folders are no columns, unless `label` is set"
             )
 
@@ -242,7 +246,7 @@ class TableReader:
                 frame, preparation = self.read_training_table(files, options)
             self.preparation = preparation
             for note in dict.fromkeys(it for notes in self.gather(frame.notes) for it in notes):
-                self.say(f"channel {channel}: {note}")
+                self.log(f"channel {channel}: {note}")
                 self.changes.append(note)
             return self.encode(channel, frame, preparation)
 
@@ -318,7 +322,7 @@ class TableReader:
                     "categorical_columns or ignored_columns; if that line is a header, set `label`"
                 )
             elif column.get("is_blank"):
-                self.say(f"warning: {preparation.title(index)} is empty in all rows")
+                self.log(f"warning: {preparation.title(index)} is empty in all rows")
 
         # Reread columns whose type changed, because a declared type must apply before any conversion.
         type_changes = {
@@ -352,7 +356,7 @@ class TableReader:
         for index, column in enumerate(frame.columns):
             is_index = column.get("is_index") or column["name"] in index_names
             if is_index and self.options["label"] != str(index + 1):
-                self.say(f"column {index + 1} is the index of a data frame: it is left out")
+                self.log(f"column {index + 1} is the index of a data frame: it is left out")
                 ignored.add(index)
 
         label_candidates = [
@@ -411,7 +415,7 @@ class TableReader:
             if preparation.classes
             else ""
         )
-        self.say(
+        self.log(
             f"the label is {preparation.title(preparation.label)}, with {class_summary or 'numbers'}"
         )
 
@@ -433,7 +437,7 @@ class TableReader:
             columns[index]["categories"] = categories if columns[index]["type"] == "text" else None
             self.changes += [it for it in categories if legacy_category(it) != it][:1]
             if columns[index]["type"] in ("date", "timestamp"):
-                self.say(
+                self.log(
                     f"warning: {preparation.title(index)} has dates, which become {len(categories):,} categories, "
                     "so any other date counts as missing: take it apart with a flow's step "
                     "`dates`, or leave it out with ignored_columns"
@@ -442,7 +446,7 @@ class TableReader:
             advice = "; if they identify rows, name it in ignored_columns" * (
                 len(categories) > rows / 2
             )
-            self.say(f"{preparation.title(index)} has {len(categories):,} categories{advice}")
+            self.log(f"{preparation.title(index)} has {len(categories):,} categories{advice}")
 
     def encode(self, channel: str, frame: Frame, preparation: Preparation) -> LabeledRows:
         index_by_name = {column["name"]: index for index, column in enumerate(frame.columns)}
@@ -477,7 +481,7 @@ class TableReader:
         size = (
             f"{format_count(len(features), 'row')} of {format_count(features.shape[1], 'feature')}"
         )
-        self.say(f"channel {channel}: {size}{notes}")
+        self.log(f"channel {channel}: {size}{notes}")
 
         weights = cells[-1].to_numpy(dtype=float) if self.has_weights else None
         if weights is not None:

@@ -26,7 +26,11 @@ LABEL_KIND_BY_PREDICTOR_TYPE = {
 
 def tuned_metric(job: Job) -> str | None:
     """Returns the objective metric of the enclosing tuning job, if the library supports it."""
-    name = job.written.get("_tuning_objective_metric", "").strip('"').removeprefix("validation:")
+    name = (
+        job.raw_hyperparameters.get("_tuning_objective_metric", "")
+        .strip('"')
+        .removeprefix("validation:")
+    )
     return name if f"validation:{name}" in job.schema["metrics"] else None
 
 
@@ -60,9 +64,9 @@ class TabularProblem:
         if len(train_names := channels.keys() & {"train", "training"}) != 1:
             sys.exit("expected one channel with the name train")
         if "model" in channels:
-            job.say("the channel model has no effect here: training starts from the beginning")
+            job.log("the channel model has no effect here: training starts from the beginning")
         if job.gpus:
-            job.say(f"{job.schema['name']} trains on the processor: the GPUs are not used")
+            job.log(f"{job.schema['name']} trains on the processor: the GPUs are not used")
 
         train_channel = channels[train_names.pop()]
         files = {"train": train_channel.files(), "validation": []}
@@ -84,7 +88,7 @@ class TabularProblem:
                 for it in train_channel.files()
                 if it not in used_files and tables.is_data_file(it)
             ]:
-                job.say(
+                job.log(
                     f"only the folders train and validation are read, not {format_list(skipped_names)}"
                 )
         if "validation" in channels:
@@ -113,7 +117,7 @@ class TabularProblem:
             )
         if label_kind == tables.AUTO:
             problem = "classification" if self.classes else "regression"
-            job.say(f"this is taken for a {problem}; predictor_type changes that")
+            job.log(f"this is taken for a {problem}; predictor_type changes that")
 
         self.validation: LabeledRows | None = None
         if "validation" in channels or any(gather(bool(files["validation"]))):
@@ -127,7 +131,7 @@ class TabularProblem:
             is_validation = numpy.zeros(len(order), dtype=bool)
             is_validation[order[: max(1, int(fraction * len(order)))]] = True
             self.train, self.validation = self.train[~is_validation], self.train[is_validation]
-            job.say(f"{fraction:.0%} of the rows are kept for validation")
+            job.log(f"{fraction:.0%} of the rows are kept for validation")
 
         def gather_rows(rows: LabeledRows, is_sharded: bool) -> LabeledRows:
             if not is_sharded or job.count == 1:

@@ -103,7 +103,7 @@ def build(
         # Register each base image under its unexpanded name too, because buildah looks it up before substituting
         # build arguments.
         image_ids |= {
-            stage.written: image_ids[stage.base] for stage in stages if stage.base in image_ids
+            stage.raw_base: image_ids[stage.base] for stage in stages if stage.base in image_ids
         }
         flags += [
             f"--build-context={name}=container-image://{image_id}"

@@ -59,13 +59,15 @@ class Buildah:
                 break
         return arguments
 
-    def run(self, words: list[str], failure: LineFormatter, shown: LineFormatter = str) -> str:
+    def run(
+        self, arguments: list[str], failure: LineFormatter, format_line: LineFormatter = str
+    ) -> str:
         """Runs buildah, streams its output and returns the last line. `failure` rewrites its error message."""
         last_line = ""
         error = ""
         pipe = subprocess.PIPE
         with subprocess.Popen(
-            self.base_command + words, stdout=pipe, stderr=subprocess.STDOUT
+            self.base_command + arguments, stdout=pipe, stderr=subprocess.STDOUT
         ) as child:
             for line in (line.decode(errors="replace").rstrip() for line in child.stdout or []):
                 # Hold back an error line, so that buildah's final error is reported only once. If more output
@@ -74,7 +76,7 @@ class Buildah:
                     print(error, file=sys.stderr)
                 error = line if line.startswith("Error: ") else ""
                 if not error and not HIDDEN_OUTPUT.fullmatch(line):
-                    print(shown(line), file=sys.stderr)
+                    print(format_line(line), file=sys.stderr)
                 last_line = line or last_line
 
         if child.returncode:
@@ -131,7 +133,7 @@ class Buildah:
             (self.scratch / "apt").write_text('APT::Sandbox::User "root";\n')
             arguments.append(f"--volume={self.scratch}/apt:/etc/apt/apt.conf.d/99cohort-build:ro")
 
-        self.run(arguments + options, progress.failure, progress.see)
+        self.run(arguments + options, progress.failure, progress.process_line)
         return (self.scratch / "id").read_text()
 
     def push(self, image: str, reference: ImageReference) -> str:

@@ -27,7 +27,7 @@ class Instruction:
         keyword, *operands = self.text.split()
         return [keyword.upper(), *operands]
 
-    def tell(self, problem: str) -> str:
+    def format_error(self, problem: str) -> str:
         return f"line {self.line} of the Dockerfile: {problem}"
 
 
@@ -35,7 +35,7 @@ class Instruction:
 class Stage:
     name: str
     # The base image before and after substituting build arguments.
-    written: str
+    raw_base: str
     base: str
     steps: list[Instruction]
     # The images and stages that this stage uses, with their line numbers.
@@ -101,7 +101,9 @@ def stages(text: str, arguments: dict[str, str]) -> list[Stage]:
             expected = (
                 "an instruction, or `\\` at the end of the line before" if parsed_stages else "FROM"
             )
-            raise BuildError(step.tell(f"found `{step.text.split()[0]:.40}`, expected {expected}"))
+            raise BuildError(
+                step.format_error(f"found `{step.text.split()[0]:.40}`, expected {expected}")
+            )
 
         if keyword == "FROM":
             image, *rest = [word for word in words if not word.startswith("--")] or [""]
@@ -112,7 +114,7 @@ def stages(text: str, arguments: dict[str, str]) -> list[Stage]:
             try:
                 declarations = [word.partition("=") for word in shlex.split(" ".join(words))]
             except ValueError as error:
-                raise BuildError(step.tell(str(error).lower())) from None
+                raise BuildError(step.format_error(str(error).lower())) from None
             for name, has_value, value in declarations:
                 if has_value or name in arguments:
                     values[name] = arguments.get(name, expand_variables(value, values))
@@ -161,7 +163,7 @@ class BuildProgress:
         self.remaining_steps = [list(stage.steps) for stage in parsed_stages]
         self.step: Instruction | None = None
 
-    def see(self, line: str) -> str:
+    def process_line(self, line: str) -> str:
         """Updates the current step, and returns the line with base image IDs replaced by names."""
         match = STEP_LINE.fullmatch(line)
         if not match or not 1 <= int(match[1] or 1) <= len(self.remaining_steps):
@@ -183,4 +185,4 @@ class BuildProgress:
         text = " ".join(self.step.words)
         code = re.search(r"exit status (\d+)$", error)
         reason = f"exited with code {code[1]}" if code else "failed: " + error.partition('": ')[2]
-        return self.step.tell(f"`{text[:100]}{'…' * (len(text) > 100)}` {reason}")
+        return self.step.format_error(f"`{text[:100]}{'…' * (len(text) > 100)}` {reason}")

@@ -160,11 +160,11 @@ def csv_scan_sql(folder: Path, columns: dict[str, str]) -> str:
     )
 
 
-def column_info(name: str, kind: str) -> Json:
+def column_info(name: str, sql_type: str) -> Json:
     """Describes a column in the format of `GetQueryResults`."""
-    base_type = "array" if kind.endswith("]") else kind.partition("(")[0].lower()
+    base_type = "array" if sql_type.endswith("]") else sql_type.partition("(")[0].lower()
     info: Json = {"Name": name, "Label": name, "Type": RESULT_TYPES.get(base_type, base_type)}
-    if match := re.fullmatch(r"DECIMAL\((\d+),(\d+)\)", kind):
+    if match := re.fullmatch(r"DECIMAL\((\d+),(\d+)\)", sql_type):
         info |= {"Precision": int(match[1]), "Scale": int(match[2])}
     return {"Precision": 0, "Scale": 0, "Nullable": "UNKNOWN"} | info
 

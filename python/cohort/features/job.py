@@ -50,11 +50,11 @@ def sql_type(feature: Json) -> str:
     return SQL_TYPES[feature["type"]] + ("[]" if feature.get("collection") else "")
 
 
-def epoch_micros_sql(sql: str, kind: str) -> str:
+def epoch_micros_sql(sql: str, column_type: str) -> str:
     """Returns SQL that converts a timestamp or epoch seconds to microseconds since 1970."""
-    if kind in ("integer", "number", "float"):
+    if column_type in ("integer", "number", "float"):
         return f"CAST(CAST({sql} AS DOUBLE) * 1e6 AS BIGINT)"
-    return f"epoch_us(CAST({sql} AS {'TIMESTAMPTZ' if kind == 'string' else 'TIMESTAMP'}))"
+    return f"epoch_us(CAST({sql} AS {'TIMESTAMPTZ' if column_type == 'string' else 'TIMESTAMP'}))"
 
 
 @dataclass(frozen=True)
@@ -138,7 +138,7 @@ class Job:
         """Returns the column names of the user's table."""
         return list(self.read({}, limit=100).columns)
 
-    def read_with_times(self, types: Mapping[str, str], time: str) -> Frame:
+    def read_with_times(self, types: Mapping[str, str], time_column: str) -> Frame:
         """Reads the user's table, requiring a valid time in every row."""
         numeric_types = {
             name: column_type for name, column_type in types.items() if column_type in NUMERIC_TYPES
@@ -156,27 +156,29 @@ class Job:
             self.reject_leading_zeros(mistyped_columns)
             frame = self.read(types)
 
-        if frame.columns[time].type in ("text", "boolean"):
+        if frame.columns[time_column].type in ("text", "boolean"):
             # Force the type, so that the reader reports the row with the invalid time.
-            frame = self.read({**types, time: "timestamp"})
+            frame = self.read({**types, time_column: "timestamp"})
 
         date_format = dict(self.task["read"]).get("date_format")
         if date_format != EPOCH_SECONDS_FORMAT and (
-            is_date := self.numeric_date_condition(frame, time)
+            is_date := self.numeric_date_condition(frame, time_column)
         ):
             if not date_format:
                 hint = (
                     "that looks like a date or a month, not like seconds since 1970: say how it "
                     f"is written, as in --read date_format=%Y%m, or {EPOCH_SECONDS_FORMAT} for seconds"
                 )
-                self.reject_first_match(frame, time, is_date, hint)
-            frame = self.read({**types, time: "timestamp"})
+                self.reject_first_match(frame, time_column, is_date, hint)
+            frame = self.read({**types, time_column: "timestamp"})
 
-        column = frame.columns[time]
-        self.reject_first_match(frame, time, f"{column.sql} IS NULL", "expected a time")
+        column = frame.columns[time_column]
+        self.reject_first_match(frame, time_column, f"{column.sql} IS NULL", "expected a time")
         if column.type in NUMERIC_TYPES:
             hint = "expected seconds since 1970, or a time such as 2024-01-31T12:00:00Z"
-            self.reject_first_match(frame, time, f"abs({column.sql}) >= {MAX_EPOCH_SECONDS}", hint)
+            self.reject_first_match(
+                frame, time_column, f"abs({column.sql}) >= {MAX_EPOCH_SECONDS}", hint
+            )
             (latest_time,) = self.db.one(f"SELECT max({column.sql}) FROM {frame.sql}")
             if (
                 date_format != EPOCH_SECONDS_FORMAT
@@ -185,7 +187,7 @@ class Job:
             ):
                 day = datetime.fromtimestamp(latest_time, timezone.utc).date()
                 self.notes.append(
-                    f"{format_value(time)} was read as seconds since 1970, so its last time is on {day}"
+                    f"{format_value(time_column)} was read as seconds since 1970, so its last time is on {day}"
                 )
 
         self.notes += frame.notes

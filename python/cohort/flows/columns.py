@@ -53,18 +53,18 @@ ARITHMETIC_NODES = (
 WORD_PATTERN = r"[\p{L}\p{N}]+"
 
 
-def drop(table: FlowTable, keys: Settings) -> None:
-    dropped_columns = table.selected_columns(keys)
+def drop(table: FlowTable, settings: Settings) -> None:
+    dropped_columns = table.selected_columns(settings)
     table.show({name: it for name, it in table.columns.items() if name not in dropped_columns})
 
 
-def select(table: FlowTable, keys: Settings) -> None:
-    table.show(table.selected_columns(keys))
+def select(table: FlowTable, settings: Settings) -> None:
+    table.show(table.selected_columns(settings))
 
 
-def rename(table: FlowTable, keys: Settings) -> None:
-    old_name = keys["column"]
-    new_name = keys["to"]
+def rename(table: FlowTable, settings: Settings) -> None:
+    old_name = settings["column"]
+    new_name = settings["to"]
     table.column(old_name)
     if new_name.lower() != old_name.lower():
         table.check_name_available(new_name)
@@ -191,14 +191,14 @@ def is_arithmetic(table: FlowTable, text: str) -> bool:
     )
 
 
-def formula(table: FlowTable, keys: Settings) -> None:
-    name = keys["name"]
+def formula(table: FlowTable, settings: Settings) -> None:
+    name = settings["name"]
     new_expressions = list[str]()
     if name not in table.columns:
         table.check_name_available(name)
 
-    sql, sql_type, origins = compile_expression(table, keys["expression"])
-    takes_fractions = is_arithmetic(table, keys["expression"])
+    sql, sql_type, origins = compile_expression(table, settings["expression"])
+    takes_fractions = is_arithmetic(table, settings["expression"])
     takes_fractions &= sql_type in ("INTEGER", "BIGINT", "DOUBLE", "BOOLEAN", "VARCHAR")
     value, column_type = to_supported_type(sql, sql_type)
     # Avoid the integer cast, which would round fractional inputs.
@@ -213,10 +213,12 @@ def formula(table: FlowTable, keys: Settings) -> None:
     table.db.one(f"SELECT count({new_columns[name].sql}) FROM {table.sql}")
 
 
-def fill(table: FlowTable, keys: Settings) -> None:
-    method = keys["method"]
+def fill(table: FlowTable, settings: Settings) -> None:
+    method = settings["method"]
     new_columns = dict[str, list[NewColumn]]()
-    columns = table.selected_columns(keys, NUMERIC_TYPES if method in ("mean", "median") else ())
+    columns = table.selected_columns(
+        settings, NUMERIC_TYPES if method in ("mean", "median") else ()
+    )
     if method == "remove rows":
         table.filter_rows(
             " AND ".join(f"{it.sql} IS NOT NULL" for it in columns.values()) or "true"
@@ -227,12 +229,12 @@ def fill(table: FlowTable, keys: Settings) -> None:
     for name, column in columns.items():
         column_type = column.type
         if method == "value":
-            value, has_zone = constant_sql(table, name, keys["value"])
+            value, has_zone = constant_sql(table, name, settings["value"])
             if column.offset and not has_zone:
                 table.notes.append(
                     f"the value for {format_value(name)} names no zone, so it is in UTC"
                 )
-            is_integer = re.fullmatch(r"\s*[-+]?\d+(\.0*)?\s*", keys["value"])
+            is_integer = re.fullmatch(r"\s*[-+]?\d+(\.0*)?\s*", settings["value"])
             column_type = "number" if column_type == "integer" and not is_integer else column_type
         elif method == "most frequent":
             top_values = most_frequent(table.db, table.training(), column.sql, 1)
@@ -244,7 +246,7 @@ def fill(table: FlowTable, keys: Settings) -> None:
             column_type = "number"
 
         new_columns[name] = [(name, f"coalesce({column.sql}, {value})", column_type)]
-        if keys["indicator"]:
+        if settings["indicator"]:
             new_columns[name].append(
                 (f"{name}_missing", f"({column.sql} IS NULL)::BIGINT", "integer")
             )
@@ -268,21 +270,21 @@ def watch(table: FlowTable, name: str, values: list[str]) -> None:
         table.unknown.append((name, is_unknown))
 
 
-def encode(table: FlowTable, keys: Settings) -> None:
-    method = keys["method"]
+def encode(table: FlowTable, settings: Settings) -> None:
+    method = settings["method"]
     new_columns = dict[str, list[NewColumn]]()
     max_categories = MAX_ONE_HOT_COLUMNS if method == "one-hot" else MAX_CATEGORIES
-    if not 1 <= keys.get("top", 1) <= max_categories:
-        raise InputError(f"`top` is {keys['top']}, expected 1 to {max_categories:,}")
+    if not 1 <= settings.get("top", 1) <= max_categories:
+        raise InputError(f"`top` is {settings['top']}, expected 1 to {max_categories:,}")
 
     for name, column in table.selected_columns(
-        keys, () if "columns" in keys else ("text",)
+        settings, () if "columns" in settings else ("text",)
     ).items():
         table.check_text_use(name)
         # Every target class needs a label, even if it is absent from the training split.
         rows = table.sql if name == table.target and method != "frequency" else table.training()
         counts = dict(
-            most_frequent(table.db, rows, column.sql, keys.get("top", max_categories + 1))
+            most_frequent(table.db, rows, column.sql, settings.get("top", max_categories + 1))
         )
         if not counts:
             raise empty_column_error(name)
@@ -291,12 +293,12 @@ def encode(table: FlowTable, keys: Settings) -> None:
                 f"column {format_value(name)} has more than {max_categories:,} categories: set `top`, or drop it"
             )
 
-        values = keys.get("order") or list(counts)
+        values = settings.get("order") or list(counts)
         if unlisted_values := sorted(counts.keys() - values):
             raise InputError(
                 f"column {format_value(name)} has {format_list(unlisted_values)}: add them to `order`"
             )
-        if name != table.target and len(counts) != keys.get("top"):
+        if name != table.target and len(counts) != settings.get("top"):
             watch(table, name, values)
 
         if method == "one-hot":
@@ -317,9 +319,9 @@ def encode(table: FlowTable, keys: Settings) -> None:
     table.change(new_columns)
 
 
-def scale(table: FlowTable, keys: Settings) -> None:
-    method = keys["method"]
-    columns = table.selected_columns(keys, NUMERIC_TYPES)
+def scale(table: FlowTable, settings: Settings) -> None:
+    method = settings["method"]
+    columns = table.selected_columns(settings, NUMERIC_TYPES)
     new_columns = dict[str, list[NewColumn]]()
     stats = column_stats(table, columns) if method != "robust" else {}
     for name, column in columns.items():
@@ -343,11 +345,11 @@ def scale(table: FlowTable, keys: Settings) -> None:
     table.change(new_columns, takes_fractions=True)
 
 
-def bin(table: FlowTable, keys: Settings) -> None:
-    method = keys["method"]
-    columns = table.selected_columns(keys, NUMERIC_TYPES)
+def bin(table: FlowTable, settings: Settings) -> None:
+    method = settings["method"]
+    columns = table.selected_columns(settings, NUMERIC_TYPES)
     new_columns = dict[str, list[NewColumn]]()
-    bin_count = keys["bins"] if "bins" in keys else len(keys["edges"]) + 1
+    bin_count = settings["bins"] if "bins" in settings else len(settings["edges"]) + 1
     if not 2 <= bin_count <= MAX_BINS:
         raise InputError(f"found {format_count(bin_count, 'interval')}, expected 2 to {MAX_BINS}")
 
@@ -357,7 +359,7 @@ def bin(table: FlowTable, keys: Settings) -> None:
             bin_width = (stats[name].maximum - stats[name].minimum) / bin_count
             edges = [stats[name].minimum + index * bin_width for index in range(1, bin_count)]
         else:
-            edges = keys.get("edges") or quantiles(
+            edges = settings.get("edges") or quantiles(
                 table, name, [it / bin_count for it in range(1, bin_count)]
             )
 
@@ -377,32 +379,32 @@ def bin(table: FlowTable, keys: Settings) -> None:
     table.change(new_columns, takes_fractions=True)
 
 
-def dates(table: FlowTable, keys: Settings) -> None:
-    parts = {part: DATE_PARTS.get(part, part + "({})") for part in keys["parts"]}
+def dates(table: FlowTable, settings: Settings) -> None:
+    parts = {part: DATE_PARTS.get(part, part + "({})") for part in settings["parts"]}
     new_columns = {
         name: [
             (f"{name}_{part}", sql.format(zones.local_time_sql(column)), "integer")
             for part, sql in parts.items()
         ]
-        for name, column in table.selected_columns(keys, ("date", "timestamp")).items()
+        for name, column in table.selected_columns(settings, ("date", "timestamp")).items()
     }
-    table.change(new_columns, keys["keep"])
+    table.change(new_columns, settings["keep"])
 
 
-def text(table: FlowTable, keys: Settings) -> None:
-    method = keys["method"]
+def text(table: FlowTable, settings: Settings) -> None:
+    method = settings["method"]
     new_columns = dict[str, list[NewColumn]]()
-    pattern = literal(keys.get("pattern", ""))
+    pattern = literal(settings.get("pattern", ""))
     # Fail early if the pattern is invalid.
     table.db.one(f"SELECT regexp_matches('', {pattern})")
 
-    for name, column in table.selected_columns(keys, ("text",)).items():
+    for name, column in table.selected_columns(settings, ("text",)).items():
         words = f"regexp_extract_all(lower({column.sql}), {literal(WORD_PATTERN)})"
         if method == "word counts":
-            if not 1 <= keys["top"] <= MAX_COLUMNS:
-                raise InputError(f"`top` is {keys['top']}, expected 1 to {MAX_COLUMNS:,}")
+            if not 1 <= settings["top"] <= MAX_COLUMNS:
+                raise InputError(f"`top` is {settings['top']}, expected 1 to {MAX_COLUMNS:,}")
             rows = f"(SELECT unnest({words}) AS word FROM {table.training()})"
-            top_words = [word for word, _ in most_frequent(table.db, rows, "word", keys["top"])]
+            top_words = [word for word, _ in most_frequent(table.db, rows, "word", settings["top"])]
             words_column = f"w{next(table.numbers)}"
             table.extend([f"coalesce({words}, []) AS {words_column}"])
             new_columns[name] = [
@@ -418,14 +420,14 @@ def text(table: FlowTable, keys: Settings) -> None:
             new_columns[name] = [(f"{name}_{method}", f"len({measured_sql})", "integer")]
         else:
             # Count the pattern's capturing groups.
-            group_count = len(re.findall(r"(?<!\\)\((?!\?[^P<])", keys.get("pattern", "")))
+            group_count = len(re.findall(r"(?<!\\)\((?!\?[^P<])", settings.get("pattern", "")))
             sql = {
-                "replace": f"regexp_replace({column.sql}, {pattern}, {literal(keys.get('with', ''))}, 'g')",
+                "replace": f"regexp_replace({column.sql}, {pattern}, {literal(settings.get('with', ''))}, 'g')",
                 "extract": f"regexp_extract({column.sql}, {pattern}, {min(group_count, 1)})",
             }.get(method, f"{method}({column.sql})")
             new_columns[name] = [(name, f"nullif({sql}, '')", "text")]
             if method == "replace":
-                check_replacement(keys.get("with", ""), group_count)
+                check_replacement(settings.get("with", ""), group_count)
                 # Evaluate now, so that an error in `with` is attributed to this step.
                 table.db.one(f"SELECT count({sql}) FROM {table.sql}")
 
@@ -442,12 +444,12 @@ def check_replacement(text: str, group_count: int) -> None:
             )
 
 
-def outliers(table: FlowTable, keys: Settings) -> None:
-    method = keys["method"]
-    columns = table.selected_columns(keys, NUMERIC_TYPES)
+def outliers(table: FlowTable, settings: Settings) -> None:
+    method = settings["method"]
+    columns = table.selected_columns(settings, NUMERIC_TYPES)
     if (
-        min(keys.get("deviations", 1), keys.get("ranges", 1)) <= 0
-        or not 0 < keys.get("share", 0.1) < 0.5
+        min(settings.get("deviations", 1), settings.get("ranges", 1)) <= 0
+        or not 0 < settings.get("share", 0.1) < 0.5
     ):
         raise InputError("the limits need a positive distance, or a `share` between 0 and 0.5")
 
@@ -457,11 +459,11 @@ def outliers(table: FlowTable, keys: Settings) -> None:
     for name, column in columns.items():
         if method == "deviation":
             low = high = stats[name].mean
-            margin = keys["deviations"] * stats[name].deviation
+            margin = settings["deviations"] * stats[name].deviation
         else:
-            tail_fraction = keys.get("share", 0.25)
+            tail_fraction = settings.get("share", 0.25)
             low, high = quantiles(table, name, [tail_fraction, 1 - tail_fraction])
-            margin = keys.get("ranges", 0) * (high - low)
+            margin = settings.get("ranges", 0) * (high - low)
         if low - margin == high + margin:
             table.notes.append(
                 f"both limits of {format_value(name)} are {low:g}, so all other values are outliers"
@@ -472,14 +474,14 @@ def outliers(table: FlowTable, keys: Settings) -> None:
         upper_limit = double_literal(high + margin)
         in_range_conditions.append(f"coalesce({sql} BETWEEN {lower_limit} AND {upper_limit}, true)")
         clipped_sql = f"CASE WHEN {sql} < {lower_limit} THEN {lower_limit} WHEN {sql} > {upper_limit} THEN {upper_limit} ELSE {sql} END"
-        is_clipped = keys["action"] == "clip"
+        is_clipped = settings["action"] == "clip"
         new_columns[name] = [
             (name, clipped_sql, "number")
             if is_clipped
             else (name, f"CASE WHEN {in_range_conditions[-1]} THEN {sql} END", column.type)
         ]
 
-    if keys["action"] == "remove rows":
+    if settings["action"] == "remove rows":
         # Only training rows (`part` 0) are removed.
         table.filter_rows(f"part > 0 OR ({' AND '.join(in_range_conditions)})")
     else:

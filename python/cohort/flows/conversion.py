@@ -55,11 +55,11 @@ def constant_sql(table: FlowTable, name: str, text: str) -> tuple[str, bool]:
     )
 
 
-def convert_with_reader(table: FlowTable, name: str, keys: Settings) -> Column:
+def convert_with_reader(table: FlowTable, name: str, settings: Settings) -> Column:
     """Adds a column of converted values to both the table's query and the serving query."""
     db = table.db
     column = table.columns[name]
-    target_type = keys["to"]
+    target_type = settings["to"]
     text = f"{column.sql}::VARCHAR"
     raw_file = db.new_file("jsonl")
     converted_file = db.new_file("csv")
@@ -68,9 +68,14 @@ def convert_with_reader(table: FlowTable, name: str, keys: Settings) -> Column:
         f"TO {literal(str(raw_file))} (FORMAT csv, HEADER false, QUOTE '', DELIMITER '\x01')"
     )
 
-    read_options: Settings = {key: keys[key] for key in ("decimal", "date_format") if key in keys}
+    read_options: Settings = {
+        key: settings[key] for key in ("decimal", "date_format") if key in settings
+    }
     read_options |= {} if column.type == "text" else {"decimal": "."}
-    read_options |= {"drops_misfits": keys["invalid"] == "missing", "is_earlier": table.is_legacy}
+    read_options |= {
+        "drops_misfits": settings["invalid"] == "missing",
+        "is_earlier": table.is_legacy,
+    }
     read_options |= {"types": {name.strip(): target_type}}
     try:
         result = reader.read([raw_file], converted_file, is_request=True, **read_options)
@@ -133,13 +138,13 @@ def rewrite_location(table: FlowTable, message: str, file: str) -> str:
     )
 
 
-def convert(table: FlowTable, keys: Settings) -> None:
-    target_type = keys["to"]
-    for name, column in table.selected_columns(keys).items():
+def convert(table: FlowTable, settings: Settings) -> None:
+    target_type = settings["to"]
+    for name, column in table.selected_columns(settings).items():
         if target_type == "text":
             table.check_text_use(name)
         if target_type in (column.type, "text") or (column.type, target_type) in UNAMBIGUOUS_CASTS:
-            for key in keys.keys() & {"decimal", "date_format"}:
+            for key in settings.keys() & {"decimal", "date_format"}:
                 reason = f"{format_value(name)} has the type {column.type} already: set it for the source"
                 table.notes.append(f"`{key}` has no effect, because {reason}")
             sql = {"text": zones.text_output_sql, "date": zones.local_time_sql}.get(
@@ -149,7 +154,7 @@ def convert(table: FlowTable, keys: Settings) -> None:
                 {name: [(name, sql, target_type)]}, takes_fractions=target_type == "number"
             )
         elif table.rows:
-            new_columns = {name: convert_with_reader(table, name, keys)}
+            new_columns = {name: convert_with_reader(table, name, settings)}
             table.show(table.columns | new_columns)
         else:
             table.change({name: [(name, f"NULL::{SQL_TYPES[target_type]}", target_type)]})

@@ -26,7 +26,7 @@ class StepError(InputError):
     def __init__(self, step: int, location: str, reason: str) -> None:
         """Creates the error. `step` is one-based, or 0 for a source table."""
         super().__init__(f"{location}: {reason}")
-        self.step, self.why = step, reason if step else str(self)
+        self.step, self.reason = step, reason if step else str(self)
         # Set when a step fails: the source columns that release a4043d3 read as text.
         self.legacy_text_columns: list[str] = []
 
@@ -131,10 +131,10 @@ class StepRunner:
         raw_settings = dict(self.steps[number - 1])
         return resolve_settings(step_fields(raw_settings.pop("type", "")), raw_settings, notes)
 
-    def column(self, keys: Settings) -> str | None:
+    def column(self, settings: Settings) -> str | None:
         """Returns the SQL name of the column whose values determine a split."""
-        split_column = self.table.columns.get(keys.get("column", ""))
-        return split_column.sql if split_column and keys["method"] != "stratified" else None
+        split_column = self.table.columns.get(settings.get("column", ""))
+        return split_column.sql if split_column and settings["method"] != "stratified" else None
 
     def split_early(self) -> None:
         if self.table.parts or not self.split_steps:
@@ -148,20 +148,20 @@ class StepRunner:
             raise InputError(f"{explanation}, which cannot be made here: {error}") from None
         self.early_split = self.number, self.column(settings)
 
-    def apply(self, kind: str, keys: Settings) -> None:
-        if kind == "split" and self.number != self.split_steps[0]:
+    def apply(self, step_type: str, settings: Settings) -> None:
+        if step_type == "split" and self.number != self.split_steps[0]:
             raise InputError(f"step {self.split_steps[0]} has split the rows already")
 
         if self.early_split:
             explanation = f"step {self.early_split[0]} is fitted on the rows for training"
-            if kind in ("aggregate", "sql"):
+            if step_type in ("aggregate", "sql"):
                 raise InputError(
                     f"{explanation}, but the split comes after this step: move one of them"
                 )
-            if kind == "split":
-                if self.column(keys) not in (None, self.early_split[1]):
+            if step_type == "split":
+                if self.column(settings) not in (None, self.early_split[1]):
                     raise InputError(
-                        f"{explanation}, but {format_value(keys['column'])} changes later: move the split"
+                        f"{explanation}, but {format_value(settings['column'])} changes later: move the split"
                     )
                 self.table.notes.append(
                     f"the rows were divided before step {self.early_split[0]}, so that it is fitted on `train` alone"
@@ -170,9 +170,10 @@ class StepRunner:
                 return
 
         # Each step type is implemented by the function of the same name.
-        getattr(next(it for it in (rows, joins, conversion, columns) if hasattr(it, kind)), kind)(
-            self.table, keys
-        )
+        getattr(
+            next(it for it in (rows, joins, conversion, columns) if hasattr(it, step_type)),
+            step_type,
+        )(self.table, settings)
 
     def __iter__(self) -> Iterator[tuple[int, list[str]]]:
         for number, step in enumerate(self.steps, 1):

@@ -15,15 +15,15 @@ MAX_SERVED_ROWS = 2_000_000
 
 
 def key_columns(
-    table: FlowTable, right_table: Frame, keys: Settings
+    table: FlowTable, right_table: Frame, settings: Settings
 ) -> list[tuple[Column, Column]]:
-    name = keys["table"]
-    right_names = keys.get("table_on") or keys["on"]
+    name = settings["table"]
+    right_names = settings.get("table_on") or settings["on"]
     pairs = []
-    if len(right_names) != len(keys["on"]):
+    if len(right_names) != len(settings["on"]):
         raise InputError("`on` and `table_on` need equally many columns")
 
-    for left_name, right_name in zip(keys["on"], right_names, strict=True):
+    for left_name, right_name in zip(settings["on"], right_names, strict=True):
         if right_name not in right_table.columns:
             raise unknown_name_error(f"column in `{name}` named", right_name, right_table.columns)
         left = table.column(left_name)
@@ -92,21 +92,21 @@ def serve(
     table.serving_sql = f"(SELECT *, {', '.join(typed_columns)} FROM ({lookup_query}))"
 
 
-def join(table: FlowTable, keys: Settings) -> None:
+def join(table: FlowTable, settings: Settings) -> None:
     db = table.db
-    name = keys["table"]
+    name = settings["table"]
     if name not in table.others:
         raise InputError(f"there is no table {format_value(name)}: add it to [tables]")
 
     right_table = table.others[name]
-    pairs = key_columns(table, right_table, keys)
+    pairs = key_columns(table, right_table, settings)
     origins = frozenset[str]().union(*(left.origins for left, _ in pairs))
     table.whole |= origins
 
     columns = dict(table.columns)
     added_columns = dict[str, str]()
     for right_name, column in right_table.columns.items():
-        if right_name not in (keys.get("table_on") or keys["on"]):
+        if right_name not in (settings.get("table_on") or settings["on"]):
             output_name = unique(
                 right_name if unique(right_name, columns) == right_name else f"{name}_{right_name}",
                 columns,
@@ -167,7 +167,7 @@ def join(table: FlowTable, keys: Settings) -> None:
         )
     new_columns = [it for it in columns.values() if it.sql in added_columns]
     new_columns += [Column(it.offset, "integer") for it in new_columns if it.offset]
-    serve(table, rows, pairs, new_columns, " and ".join(keys["on"]))
+    serve(table, rows, pairs, new_columns, " and ".join(settings["on"]))
 
     table.show(columns)
     if matches:
@@ -175,8 +175,10 @@ def join(table: FlowTable, keys: Settings) -> None:
             f"(FROM {rows} WHERE their_place IN (SELECT unnest('{list(matches)}'::BIGINT[])))"
         )
         join_via_constants(
-            table, matched_rows, left.sql, list(added_columns), keys["how"] == "inner"
+            table, matched_rows, left.sql, list(added_columns), settings["how"] == "inner"
         )
     else:
         order = "place" if duplicate_key is None else "place, their_place"
-        table.store(f"{table.sql} {keys['how']} JOIN {rows} ON {join_condition} ORDER BY {order}")
+        table.store(
+            f"{table.sql} {settings['how']} JOIN {rows} ON {join_condition} ORDER BY {order}"
+        )

@@ -106,7 +106,7 @@ class Previewer:
         try:
             run_with_legacy_fallback(flow, attempt)
         except StepError as failure:
-            result["error"] = {"step": failure.step, "message": failure.why}
+            result["error"] = {"step": failure.step, "message": failure.reason}
         return result
 
 

@@ -31,19 +31,19 @@ AGGREGATE_FUNCTIONS = {
 }
 
 
-def filter(table: FlowTable, keys: Settings) -> None:
-    operator = keys["keep"]
-    name = keys.get("column", "")
+def filter(table: FlowTable, settings: Settings) -> None:
+    operator = settings["keep"]
+    name = settings.get("column", "")
     if operator == "sql":
-        condition, sql_type, _ = compile_expression(table, keys["condition"])
+        condition, sql_type, _ = compile_expression(table, settings["condition"])
         if sql_type != "BOOLEAN":
             raise InputError(
-                f"{format_value(keys['condition'])} is no condition: expected true or false"
+                f"{format_value(settings['condition'])} is no condition: expected true or false"
             )
         return table.filter_rows(condition)
 
     column = table.column(name, ("text",) if operator == "contains" else ())
-    raw_values = [it for it in keys.get("values", [keys.get("value")]) if it is not None]
+    raw_values = [it for it in settings.get("values", [settings.get("value")]) if it is not None]
     constants = [constant_sql(table, name, it) for it in raw_values]
     if len(has_zones := {has_zone for _, has_zone in constants}) > 1 and column.offset:
         raise InputError("only some of the values name a zone: write all in one form")
@@ -61,16 +61,16 @@ def filter(table: FlowTable, keys: Settings) -> None:
     table.filter_rows(conditions.get(operator, f"{sql} {operator} {values}"))
 
 
-def duplicates(table: FlowTable, keys: Settings) -> None:
-    columns = table.selected_columns(keys) if "columns" in keys else table.columns
+def duplicates(table: FlowTable, settings: Settings) -> None:
+    columns = table.selected_columns(settings) if "columns" in settings else table.columns
     first_occurrences = f"SELECT min(place) FROM {table.sql} GROUP BY {', '.join(it.sql for it in columns.values())}"
     table.store(f"{table.sql} WHERE place IN ({first_occurrences}) ORDER BY place")
 
 
-def sort(table: FlowTable, keys: Settings) -> None:
-    direction = "DESC" if keys["descending"] else "ASC"
+def sort(table: FlowTable, settings: Settings) -> None:
+    direction = "DESC" if settings["descending"] else "ASC"
     order = ", ".join(
-        f"{it.sql} {direction} NULLS LAST" for it in table.selected_columns(keys).values()
+        f"{it.sql} {direction} NULLS LAST" for it in table.selected_columns(settings).values()
     )
     table.store(f"{table.sql} ORDER BY {order}, place")
 
@@ -102,12 +102,12 @@ def replace_with_query(
     table.unservable_reason = table.unservable_reason or unservable_reason
 
 
-def aggregate(table: FlowTable, keys: Settings) -> None:
-    names = [*keys["by"], "rows"]
-    group_by = ", ".join(table.column(it).sql for it in keys["by"])
+def aggregate(table: FlowTable, settings: Settings) -> None:
+    names = [*settings["by"], "rows"]
+    group_by = ", ".join(table.column(it).sql for it in settings["by"])
     aggregates = ["count(*)"]
-    for name in keys.get("columns", ()):
-        for function in keys["functions"]:
+    for name in settings.get("columns", ()):
+        for function in settings["functions"]:
             sql, needs_numbers = AGGREGATE_FUNCTIONS[function]
             aggregates.append(
                 sql.format(table.column(name, NUMERIC_TYPES if needs_numbers else ()).sql)
@@ -118,8 +118,8 @@ def aggregate(table: FlowTable, keys: Settings) -> None:
     replace_with_query(table, query, names, "it aggregates rows")
 
 
-def sql(table: FlowTable, keys: Settings) -> None:
-    db, statements = table.db, table.db.connection.extract_statements(keys["query"])
+def sql(table: FlowTable, settings: Settings) -> None:
+    db, statements = table.db, table.db.connection.extract_statements(settings["query"])
     if [it.type for it in statements] != [duckdb.StatementType.SELECT]:
         raise InputError("expected one SELECT")
 
@@ -145,9 +145,9 @@ def row_hash_sql(table: FlowTable, purpose: str, sql: str = "place") -> str:
     return f"hash(xor({sql}, {salt}))"
 
 
-def class_index_sql(table: FlowTable, keys: Settings, rows: str) -> tuple[str, int]:
+def class_index_sql(table: FlowTable, settings: Settings, rows: str) -> tuple[str, int]:
     """Returns SQL for each row's class index, and the class count. The last class is for missing values."""
-    if not (name := keys.get("column", table.target)):
+    if not (name := settings.get("column", table.target)):
         raise InputError("`column` is missing, and the flow has no `target`")
 
     sql = table.column(name).sql
@@ -168,18 +168,18 @@ def per_class_value_sql(
     )
 
 
-def balance(table: FlowTable, keys: Settings) -> None:
+def balance(table: FlowTable, settings: Settings) -> None:
     rows = table.training()
     row_hash = row_hash_sql(table, "balance")
     repeat_counts = dict[int, list[int]]()
-    class_sql, class_count = class_index_sql(table, keys, rows)
+    class_sql, class_count = class_index_sql(table, settings, rows)
 
     def target_counts(sizes: dict[int, int]) -> dict[int, list[int]]:
         if sizes.get(class_count - 1):
             raise InputError(
                 f"the class is missing in {format_count(sizes[class_count - 1], 'row')}: fill or remove them first"
             )
-        target_size = (min if keys["method"] == "undersample" else max)(sizes.values())
+        target_size = (min if settings["method"] == "undersample" else max)(sizes.values())
         repeat_counts.update(
             {class_index: [target_size // size] for class_index, size in sizes.items()}
         )
@@ -193,16 +193,16 @@ def balance(table: FlowTable, keys: Settings) -> None:
     )
     # Repeat each training row a whole number of times, plus once more if its hash is below the class's threshold.
     copies = f"CASE WHEN part > 0 THEN 1 ELSE {per_class_value_sql(class_sql, class_count, repeat_counts, 0)}::BIGINT + ({row_hash} < {limit})::BIGINT END"
-    if keys["method"] == "undersample":
+    if settings["method"] == "undersample":
         table.filter_rows(f"{copies} > 0")
     else:
         table.store(f"(SELECT *, unnest(range({copies})) FROM {table.sql}) ORDER BY place")
 
 
-def split(table: FlowTable, keys: Settings) -> None:
-    method = keys["method"]
-    validation_fraction = keys["validation"]
-    test_fraction = keys["test"]
+def split(table: FlowTable, settings: Settings) -> None:
+    method = settings["method"]
+    validation_fraction = settings["validation"]
+    test_fraction = settings["test"]
     if (
         min(validation_fraction, test_fraction) < 0
         or not 0 < validation_fraction + test_fraction < 1
@@ -210,11 +210,11 @@ def split(table: FlowTable, keys: Settings) -> None:
         raise InputError(
             f"`validation` and `test` are {validation_fraction:g} and {test_fraction:g}: expected shares such as 0.2, with a sum between 0 and 1"
         )
-    if method in ("time", "group") and "column" not in keys:
+    if method in ("time", "group") and "column" not in settings:
         raise InputError("`column` is missing")
 
     if method == "time":
-        name = keys["column"]
+        name = settings["column"]
         column = table.column(name, (*NUMERIC_TYPES, "date", "timestamp"))
         time = column.sql if column.type in NUMERIC_TYPES else f"epoch_us({column.sql})"
         count, pairs = quantile_brackets(
@@ -231,9 +231,9 @@ def split(table: FlowTable, keys: Settings) -> None:
         class_sql = "0"
         count = 1
         if method == "stratified":
-            class_sql, count = class_index_sql(table, keys, rows)
+            class_sql, count = class_index_sql(table, settings, rows)
         elif method == "group":
-            group_column = table.column(keys["column"]).sql
+            group_column = table.column(settings["column"]).sql
             rows = f"(SELECT DISTINCT {group_column} FROM {rows})"
             row_hash = row_hash_sql(table, "split", f"hash({group_column}::VARCHAR)")
 

@@ -92,12 +92,12 @@ class FlowTable:
             )
         return found
 
-    def selected_columns(self, keys: Settings, types: Sequence[str] = ()) -> dict[str, Column]:
+    def selected_columns(self, settings: Settings, types: Sequence[str] = ()) -> dict[str, Column]:
         """Returns a step's `columns`, which default to all columns of `types` except the target."""
         matching_names = (
             name for name, it in self.columns.items() if not types or it.type in types
         )
-        names = keys.get("columns") or [it for it in matching_names if it != self.target]
+        names = settings.get("columns") or [it for it in matching_names if it != self.target]
         return {name: self.column(name, types) for name in names}
 
     def check_text_use(self, name: str) -> None:

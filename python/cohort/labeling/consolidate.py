@@ -139,10 +139,10 @@ def most_common(values: Iterable[int]) -> int:
 
 
 def confidence(
-    result: Mark, group: Sequence[Mark], people: int, overlap: Callable[[Mark, Mark], float]
+    result: Mark, group: Sequence[Mark], labeler_count: int, overlap: Callable[[Mark, Mark], float]
 ) -> float:
     """Returns the labelers' agreement with `result`: 1 if all made exactly this mark."""
-    return sum(overlap(result, it) for it in group if it.label == result.label) / people
+    return sum(overlap(result, it) for it in group if it.label == result.label) / labeler_count
 
 
 def span_overlap(a: Span, b: Span) -> float:

@@ -23,9 +23,9 @@ SUFFIXES = {
 }
 
 
-def read(kind: str, path: Path, uri: str) -> list[Item]:
+def read(task_kind: str, path: Path, uri: str) -> list[Item]:
     """Reads and numbers all items. `path` is the local copy of the channel at `uri`."""
-    media_type = kind.partition("-")[0]
+    media_type = task_kind.partition("-")[0]
     manifest_channel = ManifestChannel.find(path)
     if manifest_channel:
         item_stream = items_from_manifest(media_type, manifest_channel.manifest, manifest_channel)

@@ -135,13 +135,13 @@ def parse_label_value(task: Task, attribute_value: Any, metadata: dict[str, Any]
     return parse_class_index(task, attribute_value, metadata.get("class-name"))
 
 
-def class_index_by_name(task: Task, name: Any) -> int:
+def class_index_by_name(task: Task, name: object) -> int:
     if name not in task.classes:
         raise ValueError(f"the classes are {format_list(task.classes)}")
     return task.classes.index(name)
 
 
-def parse_class_index(task: Task, attribute_value: Any, name: Any) -> int:
+def parse_class_index(task: Task, attribute_value: Any, name: object) -> int:
     is_number = type(attribute_value) in (int, float) or (
         isinstance(attribute_value, str) and attribute_value.isdecimal()
     )

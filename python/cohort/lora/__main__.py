@@ -53,11 +53,11 @@ def convert_row(
         raise InputError(f"{location}: the row does not fit {TEMPLATE_FILE}: {error!r}") from None
 
 
-def copy(channel: Channel, template: dict[str, str] | None, to: Path) -> None:
+def copy(channel: Channel, template: dict[str, str] | None, destination: Path) -> None:
     """Converts a channel's files, preserving file names and line numbers for training error messages."""
-    to.mkdir()
+    destination.mkdir()
     for path in (it for it in channel.files() if it.name != TEMPLATE_FILE):
-        target = to / path.relative_to(channel.folder)
+        target = destination / path.relative_to(channel.folder)
         target.parent.mkdir(parents=True, exist_ok=True)
         if path.suffix != ".jsonl":
             if template:
@@ -119,7 +119,7 @@ def event_notes(event: dict[str, Any]) -> Iterator[str]:
             yield f"left out: {group['count']} ({group['reason']}): {', '.join(group['names'])}"
 
 
-def run(job: Job, work: Path) -> None:
+def run(job: Job, work_dir: Path) -> None:
     executable = os.environ.get("COHORT_PROGRAM", "cluster")
     # Drop the variables that describe the outer job and its cluster.
     environment = {
@@ -129,7 +129,9 @@ def run(job: Job, work: Path) -> None:
     }
 
     command = [executable, "--json", "submit", "job.toml", "--local"]
-    with subprocess.Popen(command, cwd=work, env=environment, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(
+        command, cwd=work_dir, env=environment, stdout=subprocess.PIPE
+    ) as process:
         event: dict[str, Any] = {}
         printed_notes: set[str] = set()
         for line in process.stdout or ():
@@ -137,7 +139,7 @@ def run(job: Job, work: Path) -> None:
             for text in event_notes(event):
                 if text not in printed_notes:
                     printed_notes.add(text)
-                    job.say(text)
+                    job.log(text)
 
             if event.get("event") == "step" and event["loss"] is not None:
                 job.report(event["step"], {"train:loss": event["loss"]})
@@ -146,10 +148,10 @@ def run(job: Job, work: Path) -> None:
 
     if process.returncode or not event.get("model"):
         raise InputError(event.get("reason") or event.get("error") or "the training has failed")
-    shutil.copytree((work / event["model"]).parent, job.model, dirs_exist_ok=True)
+    shutil.copytree((work_dir / event["model"]).parent, job.model, dirs_exist_ok=True)
 
 
-def train(job: Job, work: Path) -> None:
+def train(job: Job, work_dir: Path) -> None:
     if job.count > 1:
         raise InputError(f"found {job.count} instances, expected one; a job file can use several")
 
@@ -163,13 +165,13 @@ def train(job: Job, work: Path) -> None:
     data_channels = [name for name in channels if name != "model"]
     template = load_template(job, channels["train"])
     for name in data_channels:
-        copy(channels[name], load_template(job, channels[name]) or template, work / name)
+        copy(channels[name], load_template(job, channels[name]) or template, work_dir / name)
 
     with earlier.open_initial_model(job, "model.json") as folder:
         base_model = str(folder or f"hf://{job.settings['pretrained_model']}")
         settings = job_file_settings(job, base_model, data_channels).items()
-        (work / "job.toml").write_text("".join(f"{k} = {json.dumps(v)}\n" for k, v in settings))
-        run(job, work)
+        (work_dir / "job.toml").write_text("".join(f"{k} = {json.dumps(v)}\n" for k, v in settings))
+        run(job, work_dir)
 
 
 try:

@@ -82,8 +82,10 @@ def load_config(job: Job) -> Json:
 
     for key, value in [*config.items(), *methods.items()]:
         expected_type = dict if key in METHODS else CONFIG_TYPES.get(key, object)
-        has_valid_facets = key != "facet" or all(isinstance(it, dict) for it in value or ())
-        if not (isinstance(value, expected_type) and has_valid_facets):
+        is_valid = isinstance(value, expected_type)
+        if is_valid and key == "facet":
+            is_valid = all(isinstance(it, dict) for it in value)
+        if not is_valid:
             expected = {dict: "an object", list: "a list"}.get(expected_type, "a number")
             raise InputError(
                 f"`{key}` in the configuration is {format_value(value)}: expected {expected}"
@@ -101,7 +103,7 @@ def load_config(job: Job) -> Json:
 
 
 def read(
-    job: Job, config: Json, baseline: Json, model: Json | None, meaning: ResponseParser
+    job: Job, config: Json, baseline: Json, model: Json | None, response_parser: ResponseParser
 ) -> Data:
     """Reads the dataset to analyze.
 
@@ -115,7 +117,7 @@ def read(
 
     # Check for captured data first, since a monitor's configuration keeps its baseline's dataset_type.
     if data_format.kind == "capture":
-        return read_captured_data(job, config, baseline, files, meaning)
+        return read_captured_data(job, config, baseline, files, response_parser)
     if "dataset_type" in config and not job.get("dataset_format"):
         data_format = DatasetFormat(DATASET_KINDS[config["dataset_type"].lower()])
 

@@ -55,14 +55,15 @@ def normalize_class(value: object) -> str:
     return text.lower() if text.lower() in ("true", "false") else text
 
 
-def response_cells(answer: object) -> list[Any]:
+def response_cells(response: object) -> list[Any]:
     return [
-        payloads.parse_list_cell(it) for it in (answer if isinstance(answer, list) else [answer])
+        payloads.parse_list_cell(it)
+        for it in (response if isinstance(response, list) else [response])
     ]
 
 
-def response_shape(answer: object) -> Hashable:
-    return tuple(answer) if isinstance(answer, dict) else len(response_cells(answer))
+def response_shape(response: object) -> Hashable:
+    return tuple(response) if isinstance(response, dict) else len(response_cells(response))
 
 
 def could_be_classes(values: Iterable[Any]) -> bool:
@@ -89,7 +90,7 @@ class ResponseParser:
     # The classes, in the order of their scores.
     classes: Sequence[str] = ()
     # The model's own description of its responses: the `answers` entry of its layout.
-    stated: Json = field(default_factory=dict)
+    declared_outputs: Json = field(default_factory=dict)
     # Whether to ignore the score in a response like `1,0.9`. Attribution baselines from earlier releases explain
     # only the class.
     drops_scores: bool = False
@@ -124,7 +125,7 @@ class ResponseParser:
         """The response description to store in a baseline. Later monitor runs need it because they do not query the
         model.
         """
-        return self.stated | ({"classes": self.classes} if self.classes else {})
+        return self.declared_outputs | ({"classes": self.classes} if self.classes else {})
 
     def learn(self, responses: Iterable[Any]) -> None:
         """Chooses an extractor for each new response shape. Uses many samples, since a single response can be
@@ -145,14 +146,14 @@ class ResponseParser:
             else:
                 self.readers[shape] = self.infer_from_cells([response_cells(it) for it in sample])
 
-    def read(self, answer: Any) -> Prediction:
+    def read(self, response: Any) -> Prediction:
         """Parses a response, raising ValueError if it has no usable prediction."""
-        if (shape := response_shape(answer)) not in self.readers:
-            self.learn([answer])
+        if (shape := response_shape(response)) not in self.readers:
+            self.learn([response])
 
-        needs_whole_response = isinstance(answer, dict) or self.has_explicit_paths
+        needs_whole_response = isinstance(response, dict) or self.has_explicit_paths
         label, raw_scores = self.readers[shape](
-            answer if needs_whole_response else response_cells(answer)
+            response if needs_whole_response else response_cells(response)
         )
         label = payloads.parse_list_cell(label)
         scores = parse_numbers(raw_scores)
@@ -180,12 +181,12 @@ class ResponseParser:
             payloads.to_cell(scores[0] if label is None else label), scores, label is not None
         )
 
-    def extract_by_paths(self, answer: Any) -> tuple[Any, Any]:
-        label = None if self.label is None else payloads.select_attribute(answer, self.label)
+    def extract_by_paths(self, response: Any) -> tuple[Any, Any]:
+        label = None if self.label is None else payloads.select_attribute(response, self.label)
         scores = (
             None
             if self.probability is None
-            else payloads.select_attribute(answer, self.probability)
+            else payloads.select_attribute(response, self.probability)
         )
         if self.label is not None and label is None:
             raise ValueError(f"the answer has no {format_value(self.label)}")
@@ -201,7 +202,7 @@ class ResponseParser:
 
     def infer_from_fields(self, sample: Sequence[Json]) -> FieldExtractor:
         fields = sample[0]
-        label, score = (self.stated.get(it) for it in ("class", "score"))
+        label, score = (self.declared_outputs.get(it) for it in ("class", "score"))
         if label not in fields and score not in fields:
             label = next((key for key in LABEL_KEYS if key in fields), None)
             score = next((key for key in SCORE_KEYS if key in fields), None)
@@ -223,7 +224,7 @@ class ResponseParser:
         return lambda it: (it.get(label), it.get(score))
 
     def infer_from_cells(self, rows: Sequence[list[Any]]) -> FieldExtractor:
-        kind = self.stated.get("kind")
+        kind = self.declared_outputs.get("kind")
         width = len(rows[0])
         first_cells, last_cells = ([row[index] for row in rows] for index in (0, -1))
         if width == 1:
@@ -261,8 +262,10 @@ class ResponseParser:
         if isinstance(values[0], list | dict):
             return lambda it: (it[0], None)
 
-        kind = self.stated.get("kind")
-        is_score = kind == "regression" or ("score" in self.stated and "class" not in self.stated)
+        kind = self.declared_outputs.get("kind")
+        is_score = kind == "regression" or (
+            "score" in self.declared_outputs and "class" not in self.declared_outputs
+        )
         if is_score or not could_be_classes(values):
             return lambda it: (None, it[0]) if parse_numbers(it[0]) else (it[0], None)
 

@@ -29,10 +29,10 @@ def error_message(content: bytes) -> str:
 
 
 class SageMakerClient:
-    def __init__(self, settings: Mapping[str, str], is_patient: bool = True) -> None:
+    def __init__(self, settings: Mapping[str, str], is_required: bool = True) -> None:
         """Creates a client. A client for optional calls makes fewer attempts and has a shorter timeout."""
         self.settings = settings
-        self.attempts, self.timeout = (ATTEMPTS, TIMEOUT_SECONDS) if is_patient else (2, 90)
+        self.attempts, self.timeout = (ATTEMPTS, TIMEOUT_SECONDS) if is_required else (2, 90)
         self.connections: dict[str, http.client.HTTPConnection] = {}
 
     def close(self) -> None:
@@ -71,7 +71,7 @@ class SageMakerClient:
         return self.send(description, "s3", "/" + quote(uri.removeprefix("s3://")), {}, None)[0]
 
     def send(
-        self, what: str, service: str, path: str, headers: dict[str, str], body: bytes | None
+        self, description: str, service: str, path: str, headers: dict[str, str], body: bytes | None
     ) -> tuple[bytes, str]:
         """Sends a request with retries, and returns the response body and content type."""
         service_url = self.settings.get(f"AWS_ENDPOINT_URL_{service.upper()}")
@@ -109,8 +109,8 @@ class SageMakerClient:
                 return content, response.getheader("content-type", "")
             reason = f"status {response.status}: {error_message(content)[:500]}"
             if response.status not in (429, 502, 503):
-                raise ApiError(f"{what} failed with {reason}")
-        raise InputError(f"{what} failed: {reason}")
+                raise ApiError(f"{description} failed with {reason}")
+        raise InputError(f"{description} failed: {reason}")
 
     def sign(
         self, service: str, method: str, path: str, headers: dict[str, str], body: bytes

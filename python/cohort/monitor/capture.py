@@ -49,9 +49,9 @@ class Request:
             raise ValueError(f"the request cannot be used: {mask_numbers(error)}") from None
         return rows
 
-    def outputs(self, rows: int) -> list[Any]:
+    def outputs(self, row_count: int) -> list[Any]:
         try:
-            return payloads.split_responses(payloads.decode(self.part("endpointOutput")), rows)
+            return payloads.split_responses(payloads.decode(self.part("endpointOutput")), row_count)
         except ValueError as error:
             raise ValueError(f"the answer cannot be used: {error}") from None
 

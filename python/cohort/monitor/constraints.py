@@ -103,7 +103,7 @@ def check_feature(
     settings: Json,
     baseline: ColumnProfile | None,
     current: ColumnProfile,
-    found: Drift | None,
+    column_drift: Drift | None,
 ) -> Iterator[CheckResult]:
     name = current.name
     level = settings["significance_level"]
@@ -151,8 +151,8 @@ def check_feature(
         test.violation.description += f" New: {format_list(new_values, 5)}."
         yield test
 
-    if found and settings["perform_comparison"] == "Enabled":
-        yield drift_test(name, settings, baseline, current, found)
+    if column_drift and settings["perform_comparison"] == "Enabled":
+        yield drift_test(name, settings, baseline, current, column_drift)
 
 
 def drift_test(
@@ -160,13 +160,13 @@ def drift_test(
     settings: Json,
     baseline: ColumnProfile | None,
     current: ColumnProfile,
-    found: Drift,
+    column_drift: Drift,
     change: str = "",
 ) -> CheckResult:
     limit = drift_threshold(settings, current)
     text = (
-        f"Baseline drift distance: {found.distance:.4g} exceeds threshold: {limit:g} "
-        f"({format_p_value(found.p_value)})."
+        f"Baseline drift distance: {column_drift.distance:.4g} exceeds threshold: {limit:g} "
+        f"({format_p_value(column_drift.p_value)})."
     )
     if change:
         text += f" {change}"
@@ -177,9 +177,9 @@ def drift_test(
 
     is_simple = "simple" in str(settings["comparison_method"]).lower()
     return CheckResult(
-        violation(name, "baseline_drift_check", text, found.distance),
-        found.distance > limit,
-        None if is_simple else found.p_value,
+        violation(name, "baseline_drift_check", text, column_drift.distance),
+        column_drift.distance > limit,
+        None if is_simple else column_drift.p_value,
         settings["significance_level"],
     )
 

@@ -187,7 +187,7 @@ def backfill_legacy_baseline(
     baseline_job = Job({**job.settings, "label": dataset.get("label") or ""}, job.database)
     try:
         statistics, _, profiles = create_baseline(
-            baseline_job, datasets.local_path(job, uri, is_patient=False)
+            baseline_job, datasets.local_path(job, uri, is_required=False)
         )
     except (InputError, NoData, OSError):
         return {}
@@ -266,7 +266,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
     mapping.like = baseline_extras.get("like") or features.legacy_request_layout(
         mapping.names, types
     )
-    mapping.is_earlier = not baseline_extras
+    mapping.is_legacy_baseline = not baseline_extras
     mapping.watches_answers = bool(job.get("watched_endpoint") or baseline_extras.get("answers"))
 
     response_parser = ResponseParser.of(job, model)
@@ -440,33 +440,37 @@ def deduplicate_drift(violations: Sequence[Violation]) -> list[Violation]:
 def column_violations(
     job: Job,
     table: Table,
-    layout: ColumnMapping,
+    mapping: ColumnMapping,
     required_columns: set[str],
     constrained_features: Sequence[str],
 ) -> Iterator[Violation]:
-    width = len(layout.names) - len(layout.answered | layout.unanswered)
-    for value_count, rows in layout.misfits.most_common(5):
+    width = len(mapping.names) - len(mapping.answered | mapping.unanswered)
+    for value_count, rows in mapping.misfits.most_common(5):
         name, check = (
             ("Missing columns", "missing") if value_count < width else ("Extra columns", "extra")
         )
         text = f"{format_count(rows, 'row')} with {format_count(value_count, 'value')}; expected {width}."
         yield violation(name, f"{check}_column_check", text, 2 * rows / job.rows)
 
-    if layout.misfits:
-        job.counts["rows with other columns"] = layout.misfits.total()
-    if layout.unanswered - table.columns.keys():
-        label = format_list(sorted(layout.unanswered))
+    if mapping.misfits:
+        job.counts["rows with other columns"] = mapping.misfits.total()
+    if mapping.unanswered - table.columns.keys():
+        label = format_list(sorted(mapping.unanswered))
         job.note(f"The rows have one value fewer than the baseline. {label} is taken as the label.")
     if not table.rows:
         return
 
     for name in constrained_features:
-        if name in required_columns and name not in table.columns and name not in layout.unanswered:
+        if (
+            name in required_columns
+            and name not in table.columns
+            and name not in mapping.unanswered
+        ):
             text = "The baseline has this column, and the data do not."
             # The last argument is a sort weight: larger weights are listed first.
             yield violation(name, "missing_column_check", text, 2)
     for name in table.columns:
-        if name not in layout.names and name not in constrained_features:
+        if name not in mapping.names and name not in constrained_features:
             text = "The data have this column, and the baseline does not."
             yield violation(name, "extra_column_check", text, 0)
 

@@ -73,13 +73,13 @@ def detect_capture(files: Sequence[Path]) -> str:
         )
 
 
-def local_path(job: Job, uri: str, is_patient: bool = True) -> Path:
+def local_path(job: Job, uri: str, is_required: bool = True) -> Path:
     """Returns a local path for a URI, downloading the file if necessary."""
     if not uri.startswith(("s3://", "gs://", "az://")):
         return Path(uri.removeprefix("file://"))
 
     file = job.database.new_file("data")
-    with closing(SageMakerClient(job.settings, is_patient)) as api:
+    with closing(SageMakerClient(job.settings, is_required)) as api:
         file.write_bytes(api.download(uri))
     return file
 
@@ -108,7 +108,7 @@ def model_columns(model: Json | None, columns: Iterable[str]) -> list[str]:
     return names if set(names) <= set(columns) else []
 
 
-def read(job: Job, source: Path, form: DatasetFormat, **options: Any) -> Table:
+def read(job: Job, source: Path, data_format: DatasetFormat, **options: Any) -> Table:
     """Reads a dataset, passing `options` to the table reader.
 
     An unnamed index column is dropped, unless the `names` option lists it.
@@ -118,7 +118,7 @@ def read(job: Job, source: Path, form: DatasetFormat, **options: Any) -> Table:
     if not files:
         return db.build([])
 
-    header_option = {"header": form.header} if form.header is not None else {}
+    header_option = {"header": data_format.header} if data_format.header is not None else {}
     options = {"is_lenient": True, "ragged": "skip", **header_option, **options}
     clean_file = db.new_file("csv")
     if is_plain_parquet(files, source, options.get("like")):
@@ -319,7 +319,7 @@ def column_info(table: Table, name: str) -> Json:
     )
 
 
-def find_typed_text_columns(job: Job, table: Table, is_earlier: bool) -> dict[str, Json]:
+def find_typed_text_columns(job: Job, table: Table, is_legacy_baseline: bool) -> dict[str, Json]:
     """Finds text columns that really hold dates or amounts, and returns how to parse each.
 
     Such a column is text either because a model or an earlier release declared it as text, or because a few of its
@@ -343,7 +343,7 @@ def find_typed_text_columns(job: Job, table: Table, is_earlier: bool) -> dict[st
             # Plain integers stored as text are usually IDs.
             is_amount = column_type == "number" or (
                 column_type == "integer"
-                and (is_earlier or column.get("unit") or column.get("usual"))
+                and (is_legacy_baseline or column.get("unit") or column.get("usual"))
             )
             if column["name"] not in typed_columns and (column_type in TIME_TYPES or is_amount):
                 column_type = column_type if column_type in TIME_TYPES else "number"

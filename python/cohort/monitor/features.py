@@ -32,7 +32,7 @@ class ColumnMapping:
     guesses: bool = True
     # The saved layout for the table reader, and whether an earlier release created the baseline.
     like: Json | None = None
-    is_earlier: bool = False
+    is_legacy_baseline: bool = False
     # Whether rare spellings of a category are merged into the most common one.
     merges: bool = False
     # Whether to add each response's class and score to the captured rows.
@@ -126,43 +126,43 @@ def legacy_request_layout(names: Sequence[str], types: Mapping[str, str]) -> Jso
     )
 
 
-def read(job: Job, source: Path, layout: ColumnMapping, meaning: ResponseParser) -> Table:
+def read(job: Job, source: Path, mapping: ColumnMapping, response_parser: ResponseParser) -> Table:
     files = list_data_files(source)
     data_format = datasets.format_of(job, files)
-    layout.outputs_first = layout.outputs_first and data_format.outputs_first
+    mapping.outputs_first = mapping.outputs_first and data_format.outputs_first
     handler = job.run_script("record_preprocessor_script", "preprocess_handler")
 
     needs_types = True
     if data_format.kind == "capture" and handler is None:
-        table = datasets.table_from_rows(job, captured_rows(job, files, layout, meaning))
+        table = datasets.table_from_rows(job, captured_rows(job, files, mapping, response_parser))
     elif handler and (data_format.kind == "capture" or job.get("baseline_dataset") != str(source)):
         table = datasets.table_from_rows(job, preprocessed_rows(job, files, data_format, handler))
         # SageMaker sorts a preprocessor's columns by name, and matches them by position.
-        if layout.names and not table.columns.keys() & set(layout.names):
+        if mapping.names and not table.columns.keys() & set(mapping.names):
             table = Table(table.source, dict(sorted(table.columns.items())), table.rows, False)
     else:
-        known_names = [*layout.names, *filter(None, [layout.label])]
-        options = {"like": layout.like} if layout.like else {}
-        if layout.like and "with_label" in layout.like:
+        known_names = [*mapping.names, *filter(None, [mapping.label])]
+        options = {"like": mapping.like} if mapping.like else {}
+        if mapping.like and "with_label" in mapping.like:
             # Unlike a request, a file may include the label column.
-            orders = [*layout.like["orders"], layout.like["with_label"]]
-            options["like"] = layout.like | {"orders": orders}
+            orders = [*mapping.like["orders"], mapping.like["with_label"]]
+            options["like"] = mapping.like | {"orders": orders}
         table = datasets.read(
             job,
             source,
             data_format,
             names=known_names,
-            is_earlier=layout.is_earlier,
-            merges=layout.merges,
+            is_earlier=mapping.is_legacy_baseline,
+            merges=mapping.merges,
             **options,
         )
         needs_types = False
 
-    has_positional_names = list(layout.names) == datasets.positional_names(len(layout.names))
-    has_all_columns = has_positional_names and set(layout.names) <= table.columns.keys()
+    has_positional_names = list(mapping.names) == datasets.positional_names(len(mapping.names))
+    has_all_columns = has_positional_names and set(mapping.names) <= table.columns.keys()
     width = sum(it not in PREDICTION_COLUMNS.values() for it in table.columns)
     if (
-        layout.names
+        mapping.names
         and table.rows
         and (has_positional_names or not table.is_named)
         and not has_all_columns
@@ -170,49 +170,49 @@ def read(job: Job, source: Path, layout: ColumnMapping, meaning: ResponseParser)
         if has_positional_names and data_format.kind == "capture" and handler is None:
             # Captured rows were already named one by one.
             pass
-        elif names := layout.arrange(width, 0):
+        elif names := mapping.arrange(width, 0):
             table = table.rename_columns(names)
             needs_types = True
         else:
-            layout.misfits[width] += table.rows
+            mapping.misfits[width] += table.rows
             return Table(table.source, {}, 0)
 
-    return datasets.assign_types(job, table, layout.like) if needs_types else table
+    return datasets.assign_types(job, table, mapping.like) if needs_types else table
 
 
 def captured_rows(
-    job: Job, files: Sequence[Path], layout: ColumnMapping, response_parser: ResponseParser
+    job: Job, files: Sequence[Path], mapping: ColumnMapping, response_parser: ResponseParser
 ) -> Iterator[tuple[Row, str]]:
-    known_names = set(layout.names)
+    known_names = set(mapping.names)
     names_by_shape: dict[tuple[int, int], list[str | None] | None] = {}
     requests = (
-        capture.requests_after_sampling(job, files, response_parser, layout.like)
-        if layout.watches_answers
+        capture.requests_after_sampling(job, files, response_parser, mapping.like)
+        if mapping.watches_answers
         else capture.read_requests(job, files)
     )
 
     for request in requests:
         try:
-            inputs = [payloads.flatten(it) for it in request.inputs(job, layout.like)]
+            inputs = [payloads.flatten(it) for it in request.inputs(job, mapping.like)]
         except ValueError as error:
             job.skip(str(error), request.where)
             continue
 
         if (time := request.time()) is not None:
-            first, last = layout.period or (time, time)
-            layout.period = min(first, time), max(last, time)
+            first, last = mapping.period or (time, time)
+            mapping.period = min(first, time), max(last, time)
 
         outputs: list[Row] = [[] for _ in inputs]
         prediction_cells: list[dict[str, Cell]] = [{} for _ in inputs]
         try:
             responses = request.outputs(len(inputs))
-            if layout.label is None:
+            if mapping.label is None:
                 outputs = [payloads.flatten(it) for it in responses]
-            if layout.watches_answers:
+            if mapping.watches_answers:
                 prediction_cells = [cells(response_parser.read(it)) for it in responses]
         except ValueError as error:
             # The inputs are still worth checking without their responses.
-            layout.lacks_answers[str(error)] += len(inputs)
+            mapping.lacks_answers[str(error)] += len(inputs)
 
         for row, response, extra_cells in zip(inputs, outputs, prediction_cells, strict=True):
             if isinstance(row, dict):
@@ -222,19 +222,19 @@ def captured_rows(
                     for name, it in response_fields
                     if name in known_names and name not in row
                 }
-                layout.answered.update(response_values)
+                mapping.answered.update(response_values)
                 yield row | response_values | extra_cells, request.where
                 continue
 
             values = response if isinstance(response, list) else []
             if not known_names:
-                yield [*values, *row] if layout.outputs_first else [*row, *values], request.where
+                yield [*values, *row] if mapping.outputs_first else [*row, *values], request.where
                 continue
 
             if (shape := (len(row), len(values))) not in names_by_shape:
-                names_by_shape[shape] = layout.arrange(*shape)
+                names_by_shape[shape] = mapping.arrange(*shape)
             if (names := names_by_shape[shape]) is None:
-                layout.misfits[len(row)] += 1
+                mapping.misfits[len(row)] += 1
             else:
                 pairs = zip(names, [*row, *values], strict=True)
                 yield (

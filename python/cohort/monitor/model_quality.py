@@ -83,7 +83,7 @@ def analyze(job: Job) -> None:
     job.sections.insert(0, report.section("Metrics", report.table(headers, rows)))
 
 
-def check(job: Job, limits: Json, options: Json, found: dict[str, Estimate]) -> list[Violation]:
+def check(job: Job, limits: Json, options: Json, estimates: dict[str, Estimate]) -> list[Violation]:
     tests = []
     for name, limit in limits.items() if options["evaluate_constraints"] == "Enabled" else ():
         operator = limit["comparison_operator"]
@@ -92,12 +92,12 @@ def check(job: Job, limits: Json, options: Json, found: dict[str, Estimate]) -> 
             raise InputError(
                 f"the operator of {name} is {format_value(operator)}: use {format_list([*OPERATOR_SIGNS])}"
             )
-        if name not in found or math.isnan(found[name].value):
+        if name not in estimates or math.isnan(estimates[name].value):
             job.note(f"{format_value(name)} was not checked, because these rows do not define it.")
             continue
 
         sign = OPERATOR_SIGNS[operator]
-        estimate = found[name]
+        estimate = estimates[name]
         text = f"Metric {name} with {estimate.value:.4g} +/- {estimate.error:.2g} was {operator} '{threshold:.4g}'"
         p_value = estimate.p_value(threshold, sign, job.rows)
         violation = Violation(name, operator, text, {"metric_name": name}, -p_value)
@@ -138,7 +138,9 @@ def extract_true_label(record: object, attribute: str | None) -> Cell:
     return payloads.to_cell(label)
 
 
-def read(job: Job, source: Path, rules: Json) -> tuple[Table, ResponseParser, Json | None]:
+def read(
+    job: Job, source: Path, baseline_constraints: Json
+) -> tuple[Table, ResponseParser, Json | None]:
     """Reads the labels and predictions.
 
     Returns a table with the columns `truth`, `guess` (the prediction) and `score`, the format of the model's
@@ -151,11 +153,11 @@ def read(job: Job, source: Path, rules: Json) -> tuple[Table, ResponseParser, Js
     prediction_column = job.get("inference_attribute")
     score_column = job.get("probability_attribute")
     if dataset_format.kind == "capture" or job.get("dataset_has_ids"):
-        response_parser = ResponseParser.of(job, rules)
+        response_parser = ResponseParser.of(job, baseline_constraints)
 
         def iter_captured_outcomes() -> Iterator[dict[str, Cell]]:
             for _, response, label, location in capture.labelled_rows(
-                job, files, response_parser, rules.get("requests")
+                job, files, response_parser, baseline_constraints.get("requests")
             ):
                 try:
                     yield build_outcome_row(
@@ -164,7 +166,11 @@ def read(job: Job, source: Path, rules: Json) -> tuple[Table, ResponseParser, Js
                 except ValueError as error:
                     job.skip(str(error), location)
 
-        return db.build(iter_captured_outcomes()), response_parser, rules.get("requests")
+        return (
+            db.build(iter_captured_outcomes()),
+            response_parser,
+            baseline_constraints.get("requests"),
+        )
 
     model_layout = predictor.layout(job)
     label_column = label_column or job.get("label")
@@ -247,22 +253,24 @@ def map_indices_to_labels(
     return job.database.store(query, list(select_columns), table.is_named)
 
 
-def check_baseline(job: Job, found: dict[str, Estimate], matrix: Json) -> None:
+def check_baseline(job: Job, estimates: dict[str, Estimate], matrix: Json) -> None:
     """Rejects a baseline on which the model is far worse than a constant prediction.
 
     The responses were probably misread, and the resulting constraints would let every window pass.
     """
 
     def upper_bound(name: str) -> float:
-        return found[name].value + 3 * found[name].error if name in found else math.nan
+        return estimates[name].value + 3 * estimates[name].error if name in estimates else math.nan
 
     reason = ""
     if upper_bound("r2") < -1:
-        reason = f"its squared error is {1 - found['r2'].value:.3g} times that of the labels' mean"
+        reason = (
+            f"its squared error is {1 - estimates['r2'].value:.3g} times that of the labels' mean"
+        )
     elif matrix:
         accuracy, constant_model_score = (
-            found["accuracy"].value,
-            found["accuracy" + metrics.CONSTANT_CLASSIFIER_SUFFIX].value,
+            estimates["accuracy"].value,
+            estimates["accuracy" + metrics.CONSTANT_CLASSIFIER_SUFFIX].value,
         )
         recalls = [
             row.get(k, 0) / total for k, row in matrix.items() if (total := sum(row.values()))
@@ -278,7 +286,7 @@ def check_baseline(job: Job, found: dict[str, Estimate], matrix: Json) -> None:
         ):
             reason = f"its accuracy is {accuracy:.3g}, and that of a constant is {constant_model_score:.3g}"
         elif upper_bound("auc") < 0.45:
-            reason = f"its AUC is {found['auc'].value:.3g}, and that of a constant is 0.5"
+            reason = f"its AUC is {estimates['auc'].value:.3g}, and that of a constant is 0.5"
 
     if reason:
         raise InputError(
@@ -287,7 +295,7 @@ def check_baseline(job: Job, found: dict[str, Estimate], matrix: Json) -> None:
             "--score, --positive and --problem"
         )
 
-    constant_accuracy = found.get("accuracy" + metrics.CONSTANT_CLASSIFIER_SUFFIX)
+    constant_accuracy = estimates.get("accuracy" + metrics.CONSTANT_CLASSIFIER_SUFFIX)
     if upper_bound("r2") < 0 or (
         constant_accuracy and upper_bound("accuracy") < constant_accuracy.value
     ):
@@ -374,7 +382,7 @@ def infer_problem_type(
     for problem in PROBLEM_TYPES.values():
         if f"{problem}_constraints" in baseline_constraints:
             return problem
-    if (kind := response_parser.stated.get("kind")) == "regression":
+    if (kind := response_parser.declared_outputs.get("kind")) == "regression":
         return "regression"
 
     class_count, is_numeric, has_fractions, has_fractional_predictions = job.database.one(

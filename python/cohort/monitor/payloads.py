@@ -159,7 +159,7 @@ def split_records(document: Any) -> list[Any]:
     return [document]
 
 
-def split_responses(document: Any, rows: int) -> list[Any]:
+def split_responses(document: Any, row_count: int) -> list[Any]:
     """Splits a response into one item for each row of the request."""
     responses = split_records(document)
     field_lists = (
@@ -167,22 +167,22 @@ def split_responses(document: Any, rows: int) -> list[Any]:
     )
     if (
         responses == [document]
-        and rows > 1
+        and row_count > 1
         and field_lists
-        and all(isinstance(it, list) and len(it) == rows for it in field_lists.values())
+        and all(isinstance(it, list) and len(it) == row_count for it in field_lists.values())
     ):
         # SageMaker's LightGBM and CatBoost images respond with one list per field.
         responses = [
             dict(zip(field_lists, it, strict=True))
             for it in zip(*field_lists.values(), strict=True)
         ]
-    elif len(responses) == 1 and rows > 1:
+    elif len(responses) == 1 and row_count > 1:
         # All predictions are on one line or in one list.
         responses = responses[0] if isinstance(responses[0], list) else split_records(responses[0])
-    elif rows == 1 and len(responses) > 1:
+    elif row_count == 1 and len(responses) > 1:
         responses = [responses]
 
-    if len(responses) != rows:
+    if len(responses) != row_count:
         raise ValueError("it does not have one value for each row of the request")
     return responses
 

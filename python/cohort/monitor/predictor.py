@@ -97,19 +97,19 @@ class Predictor:
     def record(self, template: str, row: Sequence[Cell]) -> str:
         values = [it if it and JSON_NUMBER.fullmatch(it) else json.dumps(it) for it in row]
 
-        def expand_placeholder(found: re.Match[str]) -> str:
-            if found[1] == "features":
+        def expand_placeholder(placeholder: re.Match[str]) -> str:
+            if placeholder[1] == "features":
                 return f"[{','.join(values)}]"
-            if found[1] == "feature_names":
+            if placeholder[1] == "feature_names":
                 return json.dumps(self.names)
-            if found[1] == "features_kvp":
+            if placeholder[1] == "features_kvp":
                 pairs = zip(map(json.dumps, self.names), values, strict=True)
                 return f"{{{','.join(map(':'.join, pairs))}}}"
-            if found[2] not in self.names:
+            if placeholder[2] not in self.names:
                 raise InputError(
-                    f"the template has {format_value(found[0])}, which is not a feature"
+                    f"the template has {format_value(placeholder[0])}, which is not a feature"
                 )
-            return values[self.names.index(found[2])]
+            return values[self.names.index(placeholder[2])]
 
         return re.sub(
             r"\$(features_kvp|feature_names|features|\{([^}]*)\})", expand_placeholder, template

@@ -34,7 +34,7 @@ def layout(job: Job) -> Json | None:
     """
     if (endpoint := job.get("watched_endpoint")) is None:
         return None
-    with closing(SageMakerClient(job.settings, is_patient=False)) as api:
+    with closing(SageMakerClient(job.settings, is_required=False)) as api:
         try:
             model_layout = api.layout(endpoint) or {}
         except InputError as error:
@@ -59,7 +59,7 @@ def query_endpoint(
     endpoint = str(job.get("watched_endpoint"))
     deadline = time.monotonic() + TIME_LIMIT_SECONDS
     config = {"accept_type": "application/json"} if what == "features" else {}
-    with closing(SageMakerClient(job.settings, is_patient=False)) as api:
+    with closing(SageMakerClient(job.settings, is_required=False)) as api:
         predictor = Predictor(api, endpoint, config, names, is_clean)
         predictor.headers["x-cohort-probe"] = what
 

@@ -161,17 +161,23 @@ def profile(
     return column_profile
 
 
-def describe_numbers(db: Database, found: ColumnProfile) -> None:
-    total, minimum, maximum, found.distinct = db.one(
+def describe_numbers(db: Database, column_profile: ColumnProfile) -> None:
+    total, minimum, maximum, column_profile.distinct = db.one(
         "SELECT fsum(x * n), min(x), max(x), count(x) FROM counts"
     )
-    mean = total / found.numbers
+    mean = total / column_profile.numbers
     (squared_deviations,) = db.one("SELECT fsum((x - $1) * (x - $1) * n) FROM counts", mean)
-    std_dev = math.sqrt(squared_deviations / found.numbers)
-    found.moments = {"mean": mean, "sum": total, "std_dev": std_dev, "min": minimum, "max": maximum}
+    std_dev = math.sqrt(squared_deviations / column_profile.numbers)
+    column_profile.moments = {
+        "mean": mean,
+        "sum": total,
+        "std_dev": std_dev,
+        "min": minimum,
+        "max": maximum,
+    }
 
     step = 1
-    while found.distinct > SKETCH_POINTS and found.numbers > step * SKETCH_POINTS:
+    while column_profile.distinct > SKETCH_POINTS and column_profile.numbers > step * SKETCH_POINTS:
         step *= 2
 
     # Select the numbers at which the rank crosses a multiple of the step.
@@ -181,21 +187,21 @@ def describe_numbers(db: Database, found: ColumnProfile) -> None:
         "FROM counts WHERE x IS NOT NULL) WHERE rank // $1 > (rank - n) // $1 OR rank = $2 "
         "ORDER BY reached",
         step,
-        found.numbers,
+        column_profile.numbers,
     )
 
     points, ranks = np.array(pairs, float).T
-    found.points, point_indices = np.unique(points, return_inverse=True)
-    found.weights = np.bincount(point_indices, np.diff(ranks, prepend=0)).astype(float)
+    column_profile.points, point_indices = np.unique(points, return_inverse=True)
+    column_profile.weights = np.bincount(point_indices, np.diff(ranks, prepend=0)).astype(float)
 
 
-def describe_categories(db: Database, found: ColumnProfile) -> None:
+def describe_categories(db: Database, column_profile: ColumnProfile) -> None:
     db.all(
         "CREATE OR REPLACE TEMP TABLE categories AS "
         "SELECT t, sum(n) AS n FROM counts WHERE t IS NOT NULL GROUP BY t"
     )
 
-    found.distinct, present_count = db.one("SELECT count(*), sum(n) FROM categories")
-    found.present = present_count or 0
+    column_profile.distinct, present_count = db.one("SELECT count(*), sum(n) FROM categories")
+    column_profile.present = present_count or 0
     top_categories: list[Any] = db.all(f"FROM categories ORDER BY n DESC, t LIMIT {MAX_CATEGORIES}")
-    found.categories = dict(top_categories)
+    column_profile.categories = dict(top_categories)

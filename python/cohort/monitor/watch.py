@@ -26,9 +26,9 @@ DATE_SHIFT_SECONDS = 500 * dates.DAY + 7 * 3600 + 13 * 60 + 17
 Profiles = dict[str, ColumnProfile]
 
 
-def cells(answer: Prediction) -> dict[str, Cell]:
-    score = answer.scores[-1] if 0 < len(answer.scores) <= 2 else None
-    label = answer.label if answer.is_class else None
+def cells(prediction: Prediction) -> dict[str, Cell]:
+    score = prediction.scores[-1] if 0 < len(prediction.scores) <= 2 else None
+    label = prediction.label if prediction.is_class else None
     return {
         PREDICTION_COLUMNS["class"]: label,
         PREDICTION_COLUMNS["score"]: payloads.to_cell(score),
@@ -48,7 +48,7 @@ class MonitoredRows:
     table: Table
     # The model's layout; empty if it has none.
     model: Json
-    meaning: ResponseParser
+    response_parser: ResponseParser
     # The cells exactly as they appear in the file, for a model without a layout.
     as_typed: Table | None = None
     # The date columns, by name.
@@ -57,12 +57,12 @@ class MonitoredRows:
     hidden: dict[str, Json] = field(default_factory=dict)
 
     def detect_dates_and_amounts(
-        self, known_columns: Mapping[str, Json] | None, is_earlier: bool = False
+        self, known_columns: Mapping[str, Json] | None, is_legacy_baseline: bool = False
     ) -> None:
         """Finds the date and amount columns. `known_columns` lists the text columns that held them previously."""
         table = self.table
         if known_columns is None:
-            known_columns = datasets.find_typed_text_columns(self.job, table, is_earlier)
+            known_columns = datasets.find_typed_text_columns(self.job, table, is_legacy_baseline)
         self.hidden = {
             name: column for name, column in known_columns.items() if name in table.columns
         }
@@ -143,9 +143,11 @@ class MonitoredRows:
         """Profiles the model's predictions for `rows`, or the captured predictions if `rows` is None."""
         table = self.table
         if rows is not None:
-            self.meaning.learn(responses := self.ask(rows, "answers"))
+            self.response_parser.learn(responses := self.ask(rows, "answers"))
             try:
-                table = self.job.database.build([cells(self.meaning.read(it)) for it in responses])
+                table = self.job.database.build(
+                    [cells(self.response_parser.read(it)) for it in responses]
+                )
             except ValueError as error:
                 raise InputError(str(error)) from None
 

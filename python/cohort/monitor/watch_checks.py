@@ -31,7 +31,7 @@ def load_reference_statistics(job: Job) -> Json:
     if (uri := job.get("reference_uri")) is None:
         return {}
     try:
-        file = datasets.local_path(job, f"{uri}/statistics.json", is_patient=False)
+        file = datasets.local_path(job, f"{uri}/statistics.json", is_required=False)
         return dict(json.loads(file.read_text())["watched"])
     except (InputError, ValueError, KeyError) as error:
         job.note(f"The files of the first run cannot be read, so this one takes its place: {error}")
@@ -58,7 +58,7 @@ class WindowCheck:
 
     rows: MonitoredRows
     # The baseline's `watched` statistics, which are empty if an earlier release created it.
-    own: Json
+    baseline_watched: Json
     # The first window's `watched` statistics.
     first: Json
     rules: Json
@@ -71,14 +71,14 @@ class WindowCheck:
     # This window's `watched` statistics.
     found: Json = field(default_factory=dict)
     # The baseline profiles of date columns that have moved forward with the current time.
-    advanced: Profiles = field(default_factory=dict)
+    shifted_dates: Profiles = field(default_factory=dict)
 
     @property
     def job(self) -> Job:
         return self.rows.job
 
     def baseline_profiles(self, section: str) -> Profiles:
-        return profiles_from_json(self.own.get(section) or self.first.get(section))
+        return profiles_from_json(self.baseline_watched.get(section) or self.first.get(section))
 
     def keep(self, section: str, profiles: Profiles, names: Sequence[str]) -> bool:
         """Stores one section's profiles for later windows, and returns whether they can be compared.
@@ -99,7 +99,7 @@ class WindowCheck:
         return False
 
     def add(
-        self, part: str, name: str, compared: ProfileComparison, feature: Json, text: str = ""
+        self, section: str, name: str, compared: ProfileComparison, feature: Json, text: str = ""
     ) -> CheckResult | None:
         (old, new, measured_drift), options = (
             compared,
@@ -109,13 +109,13 @@ class WindowCheck:
         if measured_drift is None:
             return None
 
-        if part in ("dates", "amounts"):
+        if section in ("dates", "amounts"):
             self.job.untested.pop(name, None)
         if options["emit_metrics"] == "Enabled":
             # A feature must not overwrite the metric of a column with the same name.
             metrics = self.job.metrics
             key = f"feature_baseline_drift_{name}"
-            if part == "answers" or key not in metrics:
+            if section == "answers" or key not in metrics:
                 metrics[key] = max(measured_drift.distance, metrics.get(key, 0))
         if "Disabled" in (options["evaluate_constraints"], options["perform_comparison"]):
             return None
@@ -124,45 +124,57 @@ class WindowCheck:
         test.violation.check = {
             "answers": "answer_drift_check",
             "features": "feature_drift_check",
-        }.get(part, test.violation.check)
+        }.get(section, test.violation.check)
         # Rank features lower, because many can derive from one column, and the monitor's record lists only the top
         # violations.
-        test.violation.weight -= part == "features"
-        if not self.own.get(part) and part not in self.first.get("of_baseline", ()):
+        test.violation.weight -= section == "features"
+        if not self.baseline_watched.get(section) and section not in self.first.get(
+            "of_baseline", ()
+        ):
             test.violation.description += " It is compared with the first window."
-        if not self.own:
+        if not self.baseline_watched:
             test.violation.description += " For an alarm, make the baseline again."
 
         # Files have no request times, so their dates cannot be compared with the current time.
-        can_alarm = self.own and (part != "dates" or self.period)
+        can_alarm = self.baseline_watched and (section != "dates" or self.period)
         (self.tests if can_alarm else self.advice).append(test)
         return test
 
     def method(self, feature: Json) -> str:
         return str(constraints.feature_options(self.rules, feature)["categorical_drift_method"])
 
-    def run(self, ruled: dict[str, Json], blind: Sequence[str], lacks_answers: str) -> None:
+    def run(
+        self,
+        column_constraints: dict[str, Json],
+        unprofiled_columns: Sequence[str],
+        prediction_error: str,
+    ) -> None:
         """Checks dates and amounts, then predictions and features.
 
         Takes the constraints by column name, the columns that the ordinary drift tests could not compare, and the
         reason, if any, why predictions could not be read.
         """
         self.found = {"made_at": time.time(), **self.first, "hidden": self.rows.hidden}
-        self.dates({it: ruled[it] for it in blind})
+        self.dates({it: column_constraints[it] for it in unprofiled_columns})
 
-        amounts = self.rows.amounts(blind)
+        amounts = self.rows.amounts(unprofiled_columns)
         if self.keep("amounts", amounts, list(amounts)):
             for name, old, new in matching_profiles(self.baseline_profiles("amounts"), amounts):
                 self.add(
-                    "amounts", name, (old, new, drift.measure_drift(old, new, "")), ruled[name]
+                    "amounts",
+                    name,
+                    (old, new, drift.measure_drift(old, new, "")),
+                    column_constraints[name],
                 )
 
         # A plain table checked against a monitor's baseline has no predictions and no flow.
         watched_endpoint = self.job.get("watched_endpoint")
         if watched_endpoint or PREDICTION_COLUMNS["class"] in self.rows.table.columns:
-            self.answers("(answers)" if "answers" in ruled else "answers", lacks_answers)
+            self.answers(
+                "(answers)" if "answers" in column_constraints else "answers", prediction_error
+            )
         if watched_endpoint and self.rows.model.get("has_features"):
-            self.features(ruled)
+            self.features(column_constraints)
 
     def dates(self, column_constraints: dict[str, Json]) -> None:
         new_profiles = {
@@ -173,7 +185,7 @@ class WindowCheck:
 
         now = time.time()
         window_times = dates.WindowTimes(
-            (self.own or self.first).get("made_at", now), *(self.period or (now, now))
+            (self.baseline_watched or self.first).get("made_at", now), *(self.period or (now, now))
         )
         for name, old, new in matching_profiles(self.baseline_profiles("dates"), new_profiles):
             options = constraints.feature_options(self.rules, column_constraints[name])
@@ -186,7 +198,7 @@ class WindowCheck:
                 parse_problem
                 and is_strict
                 and name not in self.rows.hidden
-                and self.own
+                and self.baseline_watched
                 and len(old.points)
             ):
                 text = f"Not all values are dates: {parse_problem}."
@@ -203,11 +215,11 @@ class WindowCheck:
                 if has_advanced and measured_drift.distance <= constraints.drift_threshold(
                     options, new
                 ):
-                    self.advanced[name] = old
+                    self.shifted_dates[name] = old
 
-        if self.advanced:
+        if self.shifted_dates:
             self.job.note(
-                f"The dates of {format_list(list(self.advanced))} have advanced with the clock."
+                f"The dates of {format_list(list(self.shifted_dates))} have advanced with the clock."
             )
 
     def answers(self, name: str, prediction_error: str) -> None:
@@ -225,7 +237,9 @@ class WindowCheck:
             # Match the two profiles regardless of name. If all scores on one side happen to be integers, they are
             # profiled as classes instead.
             new_profiles = dict(zip(old_profiles, new_profiles.values(), strict=True))
-        synthetic_profiles = profiles_from_json((self.own or self.first).get("mixed_answers"))
+        synthetic_profiles = profiles_from_json(
+            (self.baseline_watched or self.first).get("mixed_answers")
+        )
 
         def compare_profiles(profiles: Profiles) -> Iterator[tuple[str, ProfileComparison]]:
             for section, old, new in matching_profiles(old_profiles, profiles):
@@ -278,11 +292,11 @@ class WindowCheck:
 
         Returns an empty dict if the dates have not advanced.
         """
-        date_columns = [it for it in self.rows.inputs()[0] if it in self.advanced]
+        date_columns = [it for it in self.rows.inputs()[0] if it in self.shifted_dates]
         if not date_columns or not self.job.get("watched_endpoint"):
             return {}
 
-        old = self.advanced[date_columns[0]]
+        old = self.shifted_dates[date_columns[0]]
         sample = self.rows.sample()
         baseline_times = np.random.default_rng(0).choice(
             old.points, len(sample), p=old.weights / old.weights.sum()
@@ -308,7 +322,7 @@ class WindowCheck:
         group_label = "the flow's features"
         try:
             new_profiles, time_dependent = self.rows.features(
-                old_profiles, bool(self.advanced) or not self.baseline_profiles("dates")
+                old_profiles, bool(self.shifted_dates) or not self.baseline_profiles("dates")
             )
         except InputError as error:
             self.job.untested[group_label] = str(error)

@@ -125,7 +125,7 @@ def create_kernel(folder: Path) -> dict[str, str]:
     return variables
 
 
-def execute(notebook: NotebookNode, folder: Path, result: Path) -> str | None:
+def execute(notebook: NotebookNode, folder: Path, result_path: Path) -> str | None:
     """Runs the cells in `folder` until one fails. Returns the failure message, or None."""
     location = "its kernel"
 
@@ -144,7 +144,7 @@ def execute(notebook: NotebookNode, folder: Path, result: Path) -> str | None:
         )
         first_line = cell.source.strip().partition("\n")[0]
         location = f"cell {number} ({format_value(first_line)})"
-        save(notebook, result)
+        save(notebook, result_path)
 
     with tempfile.TemporaryDirectory() as scratch:
         client = Client(
@@ -203,9 +203,9 @@ def render_html(notebook: NotebookNode, path: Path, failure: str | None) -> str:
     )
 
 
-def run(path: Path, words: list[str], output: Path) -> str | None:
+def run(path: Path, args: list[str], output: Path) -> str | None:
     notebook = read(path)
-    inject_parameters(notebook, words)
+    inject_parameters(notebook, args)
     output.mkdir(parents=True, exist_ok=True)
     result_path = output / path.name
     failure = execute(notebook, path.parent.resolve(), result_path)

@@ -12,7 +12,9 @@ from ..files import InputError
 TIMEOUT_MINUTES = 30
 
 
-def run(what: str, text: str, file: Path, folder: Path, variables: Mapping[str, str]) -> None:
+def run(
+    description: str, text: str, file: Path, folder: Path, variables: Mapping[str, str]
+) -> None:
     """Writes a script to `file` and runs it in `folder`. Without a shebang, it runs with `bash -e`."""
     # Remove the BOM and CRLF line endings that Windows editors add.
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
@@ -22,7 +24,7 @@ def run(what: str, text: str, file: Path, folder: Path, variables: Mapping[str, 
     interpreter = (
         first_line[2:].split(maxsplit=1) if first_line.startswith("#!") else ["bash", "-e"]
     )
-    print(f"cluster: running {what}", file=sys.stderr)
+    print(f"cluster: running {description}", file=sys.stderr)
     try:
         exit_code = subprocess.call(
             [*interpreter, file], cwd=folder, env=variables, timeout=TIMEOUT_MINUTES * 60
@@ -30,13 +32,13 @@ def run(what: str, text: str, file: Path, folder: Path, variables: Mapping[str, 
     except subprocess.TimeoutExpired:
         advice = "start long work in the background, with `nohup … &`"
         raise InputError(
-            f"{what} has not ended within {TIMEOUT_MINUTES} minutes: {advice}"
+            f"{description} has not ended within {TIMEOUT_MINUTES} minutes: {advice}"
         ) from None
     except OSError as error:
         raise InputError(
-            f"{what} cannot run with `{shlex.join(interpreter)}`: {error.strerror}"
+            f"{description} cannot run with `{shlex.join(interpreter)}`: {error.strerror}"
         ) from None
 
     if exit_code:
         exit_reason = f"exit code {exit_code}" if exit_code > 0 else f"signal {-exit_code}"
-        raise InputError(f"{what} has failed with {exit_reason}")
+        raise InputError(f"{description} has failed with {exit_reason}")

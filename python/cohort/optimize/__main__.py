@@ -70,7 +70,7 @@ def collect_original_responses(
 ) -> list[Response]:
     responses = []
     # False selects the original model, and True the optimised one.
-    with target.asking(False) as invoke:
+    with target.open_invoker(False) as invoke:
         for request in requests:
             responses += invoke([request])
             if responses[-1][0] != 200:
@@ -88,7 +88,7 @@ def verify_responses(
     args: argparse.Namespace,
 ) -> str | None:
     """Returns a message if the optimised model disagrees with the original or is less accurate."""
-    with target.asking(True) as invoke:
+    with target.open_invoker(True) as invoke:
         responses = [invoke([request])[0] for request in requests]
     target.check_use()
 
@@ -144,7 +144,7 @@ def verify_speedup(
 ) -> str | None:
     """Benchmarks both models, and returns a message if the optimised model is not fast enough."""
     invokers: Any = [
-        functools.partial(target.asking, is_optimized) for is_optimized in (False, True)
+        functools.partial(target.open_invoker, is_optimized) for is_optimized in (False, True)
     ]
     timings = measure(invokers, [[request] for request in requests])
     old, new = (1e3 * seconds for seconds in timings.medians)

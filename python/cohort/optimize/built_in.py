@@ -41,7 +41,7 @@ class BuiltInClassifier(OptimizationTarget):
         # The server addresses: first the original model's, then the optimised model's.
         self.servers = [self.serve([], subprocess.DEVNULL)]
         # The inputs recorded for calibration, or None while not recording.
-        self.seen: list[Any] | None = None
+        self.calibration_inputs: list[Any] | None = None
 
     def serve(self, options: list[str], stdin: Any) -> str:
         """Starts a server, and returns its address."""
@@ -60,7 +60,7 @@ class BuiltInClassifier(OptimizationTarget):
         return str(startup_event["address"])
 
     @contextlib.contextmanager
-    def asking(self, is_optimized: bool) -> Iterator[InvokeFn]:
+    def open_invoker(self, is_optimized: bool) -> Iterator[InvokeFn]:
         with contextlib.closing(
             http.client.HTTPConnection(self.servers[is_optimized])
         ) as connection:
@@ -74,13 +74,15 @@ class BuiltInClassifier(OptimizationTarget):
 
             yield invoke
 
-    def see(self, pixels: numpy.ndarray) -> None:
-        if self.seen is not None:
-            self.seen.append({"pixels": pixels})
+    def record_input(self, pixels: numpy.ndarray) -> None:
+        if self.calibration_inputs is not None:
+            self.calibration_inputs.append({"pixels": pixels})
 
-    def convert(self, requests: list[Request], calibration: list[Request], to: Path) -> None:
+    def convert(
+        self, requests: list[Request], calibration: list[Request], output_dir: Path
+    ) -> None:
         print("converting the image classifier", flush=True)
-        path = to / GRAPH_FILE
+        path = output_dir / GRAPH_FILE
         argv = [self.program, "export", str(self.root), "--format", "onnx", "--output", str(path)]
         export_result = subprocess.run(
             argv, cwd=self.folder, capture_output=True, text=True, check=False
@@ -92,19 +94,21 @@ class BuiltInClassifier(OptimizationTarget):
 
         network = OnnxClassifier(path)
         (local_socket, server_socket) = socket.socketpair()
-        threading.Thread(target=network.answer, args=(local_socket, self.see), daemon=True).start()
+        threading.Thread(
+            target=network.answer, args=(local_socket, self.record_input), daemon=True
+        ).start()
         with server_socket:
             self.servers.append(self.serve(["--network-on-stdin"], server_socket))
         if not calibration:
             return
 
         print(f"quantising it with {len(calibration)} requests", flush=True)
-        self.seen = feeds = list[Any]()
-        with self.asking(True) as invoke:
+        self.calibration_inputs = feeds = list[Any]()
+        with self.open_invoker(True) as invoke:
             for request in calibration:
                 invoke([request])
 
-        self.seen, graph = None, onnx.load(str(path))
+        self.calibration_inputs, graph = None, onnx.load(str(path))
         quantized_graph = quantize(graph, feeds)
         onnx.helper.set_model_props(
             quantized_graph, {it.key: it.value for it in graph.metadata_props}

@@ -142,7 +142,7 @@ def count_mismatches(
     expected = []
     actual = []
     for input_arrays, result in zip(samples[:MAX_TRIAL_CALLS], results, strict=False):
-        with contextlib.suppress(calls.Unusual):
+        with contextlib.suppress(calls.UnsupportedCallError):
             actual.append(as_lists(runner.compute(input_arrays)))
             expected.append(as_lists(result))
     if not actual:

@@ -83,25 +83,25 @@ def sample_requests(data: Path, options: ReadOptions, count: int) -> list[Reques
     return requests
 
 
-def read(path: Path, reading: ReadOptions) -> Iterator[LazyRequest]:
+def read(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
     suffix = Path(path.name.lower().removesuffix(".gz")).suffix
     if suffix in (".npy", ".npz"):
-        return read_arrays(path, reading)
+        return read_arrays(path, options)
     if suffix in (".zip", ".tar", ".tgz"):
         raise ValueError("expected a table, JSON Lines, libsvm, NPY, or a file for each request")
 
     types_by_suffix = {".jsonl": JSON, ".ndjson": JSON, ".libsvm": LIBSVM}
     types_by_suffix |= dict.fromkeys((".csv", ".tsv", ".parquet", ".xlsx"), CSV)
-    declared_type = media_type(reading.content_type or "")
+    declared_type = media_type(options.content_type or "")
     content_type = types_by_suffix.get(suffix) or (
         declared_type if declared_type in (CSV, LIBSVM) else None
     )
     if content_type is None:
-        return read_whole_file(path, reading)
+        return read_whole_file(path, options)
     return (
-        read_table(path, reading)
+        read_table(path, options)
         if content_type == CSV
-        else read_lines(path, content_type, reading)
+        else read_lines(path, content_type, options)
     )
 
 
@@ -166,13 +166,13 @@ def find_label_column(label: str | None, names: list[str], width: int) -> int | 
     raise ValueError(f"--label is `{label}`, expected {names_hint}a number from 0 to {width - 1}")
 
 
-def read_lines(path: Path, kind: str, options: ReadOptions) -> Iterator[LazyRequest]:
+def read_lines(path: Path, content_type: str, options: ReadOptions) -> Iterator[LazyRequest]:
     with open_text(path) as file:
         for number, line in enumerate(map(str.strip, file), 1):
             if not line:
                 continue
             label = None
-            if options.label is not None and kind == LIBSVM:
+            if options.label is not None and content_type == LIBSVM:
                 label = line.split()[0]
             elif options.label is not None:
                 row = json.loads(line)
@@ -181,7 +181,9 @@ def read_lines(path: Path, kind: str, options: ReadOptions) -> Iterator[LazyRequ
                 label = row.pop(options.label)
                 line = json.dumps(row)
             location = f"{path.name}, line {number}"
-            yield as_lazy(Request(location, line.encode(), options.content_type or kind, label))
+            yield as_lazy(
+                Request(location, line.encode(), options.content_type or content_type, label)
+            )
 
 
 def read_arrays(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:

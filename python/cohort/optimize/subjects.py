@@ -32,10 +32,12 @@ class OptimizationTarget:
     # The maximum number of requests in a batch.
     batch = 1
 
-    def asking(self, is_optimized: bool) -> contextlib.AbstractContextManager[InvokeFn]:
+    def open_invoker(self, is_optimized: bool) -> contextlib.AbstractContextManager[InvokeFn]:
         raise NotImplementedError
 
-    def convert(self, requests: list[Request], calibration: list[Request], to: Path) -> None:
+    def convert(
+        self, requests: list[Request], calibration: list[Request], output_dir: Path
+    ) -> None:
         """Writes the ONNX graphs to a folder and loads them. Quantises to int8 if given `calibration`."""
         raise NotImplementedError
 
@@ -77,7 +79,7 @@ class HandlerModel(OptimizationTarget):
         return responses
 
     @contextlib.contextmanager
-    def asking(self, is_optimized: bool) -> Iterator[InvokeFn]:
+    def open_invoker(self, is_optimized: bool) -> Iterator[InvokeFn]:
         with contextlib.ExitStack() as stack:
             for runner in self.runners if is_optimized else ():
                 stack.callback(runner.attach())
@@ -96,7 +98,9 @@ class HandlerModel(OptimizationTarget):
                 self.ask([request])
         return [method for method in methods if method.calls]
 
-    def convert(self, requests: list[Request], calibration: list[Request], to: Path) -> None:
+    def convert(
+        self, requests: list[Request], calibration: list[Request], output_dir: Path
+    ) -> None:
         model = self.handler.model
         conversions = list[ConvertedMethod]()
         problems = list[str]()
@@ -129,26 +133,26 @@ class HandlerModel(OptimizationTarget):
             conversion.part.file = (
                 "model.onnx" if len(conversions) == 1 else f"model-{number + 1}.onnx"
             )
-            onnx.save(conversion.graph, str(to / conversion.part.file))
+            onnx.save(conversion.graph, str(output_dir / conversion.part.file))
             if self.slack and all(it.dtype.startswith("float") for it in conversion.part.inputs):
-                self.enable_replica_check(conversion, to)
+                self.enable_replica_check(conversion, output_dir)
 
         parts = [dataclasses.asdict(conversion.part) for conversion in conversions]
         document = {
             "format": optimized.FORMAT_VERSION,
             "parts": parts,
-            "files": self.digests(to.parent),
+            "files": self.digests(output_dir.parent),
         }
-        (to / optimized.PARTS_FILE).write_text(json.dumps(document))
-        self.runners = optimized.load_runners(model, to)
+        (output_dir / optimized.PARTS_FILE).write_text(json.dumps(document))
+        self.runners = optimized.load_runners(model, output_dir)
 
-    def enable_replica_check(self, conversion: ConvertedMethod, to: Path) -> None:
+    def enable_replica_check(self, conversion: ConvertedMethod, output_dir: Path) -> None:
         """Enables the random-input check on replicas, but only if the correct model passes it."""
         conversion.part.slack = self.slack
         try:
             optimized.check(
                 optimized.GraphRunner(
-                    conversion.part, conversion.method.model, to / conversion.part.file
+                    conversion.part, conversion.method.model, output_dir / conversion.part.file
                 )
             )
         except Exception as error:  # noqa: BLE001
@@ -180,7 +184,7 @@ class HandlerModel(OptimizationTarget):
             feeds = []
             for method in self.watch([conversion.method], calibration):
                 for call in method.calls:
-                    with contextlib.suppress(calls.Unusual):
+                    with contextlib.suppress(calls.UnsupportedCallError):
                         _, arrays = runner.read(method.model, call.arguments, call.options)
                         feeds.append(runner.feed(arrays))
             conversion.graph = quantize(conversion.graph, feeds)
@@ -248,4 +252,4 @@ class RandomInputModel(HandlerModel):
         if library == "sklearn":
             names = [name for name in ("predict", "predict_proba") if hasattr(model, name)]
             return [getattr(model, name)(arrays[0]) for name in names or ["transform"]]
-        return self.handler.given.predict(arrays[0], loaded_model)
+        return self.handler.default_handlers.predict(arrays[0], loaded_model)

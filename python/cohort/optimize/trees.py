@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import numpy
@@ -91,7 +92,7 @@ def ensemble(booster: xgboost.Booster) -> tuple[dict[str, Any], str]:
 class NodeBuilder:
     """Appends ONNX operators to a graph. `add` has the signature of skl2onnx's `add_node`."""
 
-    def __init__(self, add: Any, prefix: str) -> None:
+    def __init__(self, add: Callable[..., object], prefix: str) -> None:
         self.add = add
         self.prefix = prefix
         self.count = 0

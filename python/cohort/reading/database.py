@@ -112,9 +112,9 @@ class Database(tables.Database):
         (rows,) = self.one(f"CREATE TABLE {name} AS {query}")
         return f"(SELECT *, rowid AS place FROM {name})", rows
 
-    def drop(self, kept: str) -> None:
+    def drop(self, table_sql: str) -> None:
         # Extract the table name from the SQL that `keep` returned.
-        self.all(f"DROP TABLE {kept.split()[-1].rstrip(')')}")
+        self.all(f"DROP TABLE {table_sql.split()[-1].rstrip(')')}")
 
     def describe_columns(self, query: str) -> list[tuple[str, str]]:
         return [(name, duckdb_type) for name, duckdb_type, *_ in self.all(f"DESCRIBE {query}")]

@@ -73,11 +73,11 @@ def _strip_volatile_parts(paths: object) -> str:
     )
 
 
-def _is_dataset(part: Any) -> bool:
+def _is_dataset(part: object) -> bool:
     return isinstance(part, (Dataset, list)) or hasattr(part, "indices") or _is_arrow(part)
 
 
-def _is_arrow(part: Any) -> bool:
+def _is_arrow(part: object) -> bool:
     return type(part).__module__.startswith("datasets.")
 
 
@@ -152,15 +152,15 @@ def claim_folder(root_dir: Path, call: int) -> None:
         claimed_calls.add(call)
 
 
-def choose(top: Path, own: Recipe, size: int) -> tuple[int, int]:
+def choose(root_dir: Path, current_recipe: Recipe, world_size: int) -> tuple[int, int]:
     """Claims a folder. Returns its number, and the number of earlier calls in this attempt."""
-    with _claimed_folders(top) as claimed_calls:
-        positions = {call: it.position for call, it in _newest_checkpoints(top).items()}
+    with _claimed_folders(root_dir) as claimed_calls:
+        positions = {call: it.position for call, it in _newest_checkpoints(root_dir).items()}
         claimed_calls |= {call for call, it in positions.items() if it["start"] == start()}
         unclaimed = {call: it for call, it in positions.items() if call not in claimed_calls}
         call_order = len(claimed_calls)
         call = (
-            _find_matching_call(top, unclaimed, own, call_order, size)
+            _find_matching_call(root_dir, unclaimed, current_recipe, call_order, world_size)
             or max([0, *positions, *claimed_calls]) + 1
         )
         claimed_calls.add(call)

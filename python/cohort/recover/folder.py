@@ -2,8 +2,8 @@
 
 CALL identifies one call to `train` or `fit` (see `calls.py`). Each writer has its own folder, so files from
 different hosts never mix. `cohort.json` is written last and lists the other files with their sizes. A checkpoint is
-valid only if all of them are present, because the worker copies them one by one and relies on this check
-(`worker/src/tasks/saved_files.rs`).
+valid only if all of them are present, because the host's worker copies them to the store one by one and relies on
+this check (`worker/src/tasks/saved_files.rs`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from typing import Any, NamedTuple
 NAME = "cohort-recover"
 MANIFEST = "cohort.json"
 
-# JSON state that the library's checkpoint lacks: the data position, global batch and RNG state.
+# JSON state that a Lightning or Hugging Face checkpoint lacks: the data position, global batch, RNG state,
+# metrics and losses.
 TrainingPosition = dict[str, Any]
 
 
@@ -37,9 +38,9 @@ def root() -> Path | None:
     return Path(parent, NAME) if parent else None
 
 
-def age(position: TrainingPosition) -> tuple[int, int]:
-    """Returns a sort key. The serial number orders checkpoints of the same step, such as those before and after an
-    evaluation.
+def sort_key(position: TrainingPosition) -> tuple[int, int]:
+    """Orders checkpoints from oldest to newest. The serial number orders those of the same step, such as before
+    and after an evaluation.
     """
     return position["step"], position["serial"]
 
@@ -82,16 +83,16 @@ class CheckpointFolder:
                 continue
         return None
 
-    def place(self, position: TrainingPosition, writer: str) -> Path:
+    def create(self, position: TrainingPosition, writer: str) -> Path:
         """Creates the folder of a new checkpoint."""
-        directory = self.path / "step-{}.{}-{}".format(*age(position), writer)
+        directory = self.path / "step-{}.{}-{}".format(*sort_key(position), writer)
         directory.mkdir(parents=True, exist_ok=True)
         return directory
 
     @contextmanager
     def create_with_cleanup(self, position: TrainingPosition, writer: str) -> Iterator[Path]:
         """Creates a checkpoint folder, and removes it on failure because the disk may be full."""
-        directory = self.place(position, writer)
+        directory = self.create(position, writer)
         try:
             yield directory
         except Exception:
@@ -99,11 +100,11 @@ class CheckpointFolder:
             raise
 
     def commit(
-        self, place: Path, entry: str, files: dict[str, int], position: TrainingPosition
+        self, directory: Path, load_path: str, files: dict[str, int], position: TrainingPosition
     ) -> None:
-        temp_path = place / f"{MANIFEST}.partial"
-        temp_path.write_text(encode({"entry": entry, "files": files, "position": position}))
-        temp_path.replace(place / MANIFEST)
+        temp_path = directory / f"{MANIFEST}.partial"
+        temp_path.write_text(encode({"entry": load_path, "files": files, "position": position}))
+        temp_path.replace(directory / MANIFEST)
 
     def prune_before(self, oldest_to_keep: tuple[int, int]) -> None:
         for order, directory in self._list_directories():

@@ -111,13 +111,13 @@ class _HuggingFaceSession(Training):
         super().__init__()
         self.trainer = trainer
         self.args = trainer.args
-        self.given = train_arguments
+        self.train_arguments = train_arguments
         self.loader: Any = None
         self.epoch = self.steps_in_epoch = self.first_step = 0
         #: The sum of the losses since the last log.
         self.loss: Any = 0.0
         # The restored loss sum that still has to be added to the loop's own sum.
-        self.carried: Any = None
+        self.pending_loss: Any = None
         self.has_duties = self.has_epoch_ended = self.is_epoch_new = False
         # Whether the loop still has to fast-forward to the checkpoint's position.
         self.is_behind = False
@@ -175,7 +175,7 @@ class _HuggingFaceSession(Training):
         return checkpoint.path
 
     def requested_checkpoint_path(self) -> Path | None:
-        path = self.given.get("resume_from_checkpoint")
+        path = self.train_arguments.get("resume_from_checkpoint")
         if path is True:
             folder = self.args.output_dir
             utilities = sys.modules["transformers.trainer_utils"]
@@ -306,7 +306,7 @@ class _HuggingFaceSession(Training):
         trainer._total_loss_scalar, trainer._globalstep_last_logged = position["logged"]
         self.loss = getattr(trainer, "_tr_loss", torch.zeros((), device=self.args.device))
         self.loss += position["loss"]
-        self.carried = None if hasattr(trainer, "_tr_loss") else self.loss
+        self.pending_loss = None if hasattr(trainer, "_tr_loss") else self.loss
         for callback, (name, values) in zip(
             self._stateful_callbacks(), position["callbacks"], strict=False
         ):
@@ -337,7 +337,7 @@ class _HuggingFaceSession(Training):
             "tr_loss": self.loss,
             "model": self.trainer.model_wrapped,
             "epoch": self.epoch,
-            "ignore_keys_for_eval": self.given.get("ignore_keys_for_eval"),
+            "ignore_keys_for_eval": self.train_arguments.get("ignore_keys_for_eval"),
             "start_time": time.time(),
         }
 
@@ -357,15 +357,15 @@ class _HuggingFaceSession(Training):
         log_save_evaluate(*map(known_arguments.get, names))
 
     def _log_save_evaluate(
-        self, log_save_evaluate: OriginalFn, tr_loss: Any, *args: Any, **options: Any
+        self, log_save_evaluate: OriginalFn, tr_loss: torch.Tensor, *args: Any, **options: Any
     ) -> None:
         """Wraps `_maybe_log_save_evaluate`, which the loop calls after each step and each epoch."""
         if self.is_over:
             return
-        if self.carried is not None and self.carried is not tr_loss:
+        if self.pending_loss is not None and self.pending_loss is not tr_loss:
             # Before transformers 5, the loss sum is a local variable of the loop.
-            tr_loss += self.carried
-            self.carried = None
+            tr_loss += self.pending_loss
+            self.pending_loss = None
 
         self.loss, control = tr_loss, self.trainer.control
         has_work = any(getattr(control, flag) for flag in ACTION_FLAGS)
@@ -383,12 +383,12 @@ class _HuggingFaceSession(Training):
             self.mark()
 
     def _get_batches(
-        self, get: OriginalFn, batches: Iterator[Any], *args: Any, **options: Any
+        self, get_batches: OriginalFn, batches: Iterator[Any], *args: Any, **options: Any
     ) -> Any:
         if self.is_over:
             return [], None
         if not self.is_epoch_new:
-            return get(self.stream or batches, *args, **options)
+            return get_batches(self.stream or batches, *args, **options)
 
         self.is_epoch_new, is_resuming, self.is_behind = False, self.is_behind, False
         batches_to_skip = (
@@ -413,7 +413,7 @@ class _HuggingFaceSession(Training):
                 self.loader.set_epoch(self.epoch)
             self.stream = itertools.islice(self.loader, batches_to_skip, None)
 
-        batch_samples = get(self.stream or batches, *args, **options)
+        batch_samples = get_batches(self.stream or batches, *args, **options)
         if batches_to_skip:
             self.order.put(self.random)
             if self.stream and not batch_samples[0]:
@@ -421,14 +421,14 @@ class _HuggingFaceSession(Training):
                 self.is_over = self.trainer.control.should_training_stop
                 self.has_epoch_ended = False
                 self.is_epoch_new = True
-                return self._get_batches(get, batches, *args, **options)
+                return self._get_batches(get_batches, batches, *args, **options)
         return batch_samples
 
     def _log(self, log: OriginalFn, logs: dict[str, Any], *args: Any, **options: Any) -> Any:
         if "train_loss" in logs:
             # The Trainer's mean covers only the steps since the restart.
             steps = self.trainer.state.global_step - self.first_step
-            carried_loss = 0.0 if self.carried is None else float(self.carried)
+            carried_loss = 0.0 if self.pending_loss is None else float(self.pending_loss)
             logs["train_loss"] = (self.trainer._total_loss_scalar + carried_loss) / max(steps, 1)
         return log(logs, *args, **options)
 
@@ -487,8 +487,8 @@ class _HuggingFaceSession(Training):
         schedule = state.copy_structure(trainer.lr_scheduler.state_dict())
         scaler = getattr(trainer.accelerator, "scaler", None)
 
-        def write(place: Path | None) -> str:
-            if place is None:
+        def write(directory: Path | None) -> str:
+            if directory is None:
                 return ""
             tensors = weights.with_buffers(trainer.model.state_dict())
             if hasattr(trainer.model, "peft_config"):
@@ -496,17 +496,17 @@ class _HuggingFaceSession(Training):
                 named_parameters = trainer.model.named_parameters(remove_duplicate=False)
                 for name in (name for name, it in named_parameters if not it.requires_grad):
                     tensors.pop(name, None)
-            state.write(tensors, place / WEIGHTS_FILE)
+            state.write(tensors, directory / WEIGHTS_FILE)
 
             optimizer = trainer.optimizer.state_dict()
             state.set_optimizer_settings(optimizer["param_groups"], settings)
-            state.write(optimizer, place / "optimizer.pt")
-            state.write(schedule, place / "scheduler.pt")
+            state.write(optimizer, directory / "optimizer.pt")
+            state.write(schedule, directory / "scheduler.pt")
             if scaler is not None:
-                state.write(scaler.state_dict(), place / "scaler.pt")
+                state.write(scaler.state_dict(), directory / "scaler.pt")
 
             trainer_state.log_history = trainer_state.log_history[:log_count]
-            trainer_state.save_to_json(str(place / "trainer_state.json"))
+            trainer_state.save_to_json(str(directory / "trainer_state.json"))
             return "."
 
         return {**self._place(), "is_plain": True}, write

@@ -13,7 +13,7 @@ from . import peers
 from .hooks import rank
 
 
-def batch_size(loader: Any) -> int | None:
+def batch_size(loader: object) -> int | None:
     size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
     return size if isinstance(size, int) else None
 

@@ -98,14 +98,14 @@ class RngTracker:
         """Tracks the generators and seeds of these loaders, in addition to the global RNGs."""
         numpy: Any = importlib.import_module("numpy")
 
-        def set_python(state: Any) -> None:
+        def set_python(state: list[Any]) -> None:
             random.setstate((state[0], tuple(state[1]), state[2]))
 
         def get_numpy() -> Any:
             name, keys, *rest = numpy.random.get_state()
             return [name, keys.tobytes().hex(), *rest]
 
-        def set_numpy(state: Any) -> None:
+        def set_numpy(state: list[Any]) -> None:
             keys = numpy.frombuffer(bytes.fromhex(state[1]), numpy.uint32)
             numpy.random.set_state((state[0], keys, *state[2:]))
 
@@ -163,13 +163,13 @@ class RngTracker:
             if name in self._sources:
                 self._sources[name][1](state)
 
-    def restore(self, states: RngStates, writer: int) -> None:
+    def restore(self, states: RngStates, saving_rank: int) -> None:
         """Restores the states of the rank that saved, reseeding those that differed between ranks."""
         for name, state in states.items():
             if name in self._sources:
                 _, set_state, seed = self._sources[name]
                 epoch_start_states = [record[-1].get(name) for record in self.records]
-                if rank() == writer or all(
+                if rank() == saving_rank or all(
                     it == epoch_start_states[0] for it in epoch_start_states
                 ):
                     set_state(state)
@@ -181,7 +181,7 @@ class RngTracker:
 _RngAccessors = tuple[Callable[[], Any], Callable[[Any], Any], Callable[[int], Any] | None]
 
 
-def _generator_accessors(generator: Any) -> _RngAccessors:
+def _generator_accessors(generator: torch.Generator) -> _RngAccessors:
     return (
         lambda: generator.get_state().numpy().tobytes().hex(),
         lambda state: generator.set_state(

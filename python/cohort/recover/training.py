@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from . import calls, peers
 from .batch import BatchLayout
-from .folder import Checkpoint, CheckpointFolder, TrainingPosition, age, list_file_sizes, root
+from .folder import Checkpoint, CheckpointFolder, TrainingPosition, list_file_sizes, root, sort_key
 from .hooks import exit_with_error, flush, log_line, rank, tell
 from .order import RngTracker
 from .state import WeightTracker
@@ -155,7 +155,7 @@ class Training:
         recovery_checkpoint = self._folder.newest()
         user_checkpoint = self.own_checkpoint() if recovery_checkpoint else None
         versions_by_rank = peers.all_gather(
-            [it and age(it.position) for it in (recovery_checkpoint, user_checkpoint)]
+            [it and sort_key(it.position) for it in (recovery_checkpoint, user_checkpoint)]
         )
         if any(it[0] != versions_by_rank[0][0] for it in versions_by_rank):
             exit_with_error(
@@ -185,7 +185,7 @@ class Training:
         )
         self._serial, self._previous_collective_save = (
             self.resume_position["serial"],
-            age(recovery_checkpoint.position),
+            sort_key(recovery_checkpoint.position),
         )
 
         step = self.resume_position["step"]
@@ -239,9 +239,11 @@ class Training:
         with self._lock:
             self.phase = StepPhase.BETWEEN
 
-    def position(self, of_library: TrainingPosition, is_finished: bool = False) -> TrainingPosition:
+    def position(
+        self, library_position: TrainingPosition, is_finished: bool = False
+    ) -> TrainingPosition:
         return {
-            **of_library,
+            **library_position,
             **self._identity,
             "serial": self._serial,
             "is_finished": is_finished,
@@ -327,7 +329,7 @@ class Training:
 
     def _save_collectively(self, is_finished: bool) -> None:
         position, write = self._take_snapshot(is_finished)
-        directory = self._folder.place(position, calls.attempt_id())
+        directory = self._folder.create(position, calls.attempt_id())
         entry = write(directory)
 
         # Wait until all ranks have written their files.
@@ -342,7 +344,7 @@ class Training:
 
         # Keep the previous checkpoint, because a lost host may not have uploaded its shard of the newest.
         self._folder.prune_before(self._previous_collective_save)
-        self._previous_collective_save = age(position)
+        self._previous_collective_save = sort_key(position)
 
     def _save_locally(self) -> bool:
         """Saves the snapshot without other ranks. Returns False if this host already has that step."""
@@ -350,7 +352,7 @@ class Training:
         position, write = self._snapshot
         with self._folder.locked(), self.weights.readable():
             newest_checkpoint = self._folder.newest()
-            if newest_checkpoint and age(newest_checkpoint.position) >= age(position):
+            if newest_checkpoint and sort_key(newest_checkpoint.position) >= sort_key(position):
                 return False
             if self.weights.have_diverged():
                 raise RuntimeError("its weights have NaN, so the checkpoint before stays")
@@ -362,7 +364,7 @@ class Training:
                 if entry is None or self.weights.have_changed():
                     raise RuntimeError("the program has changed the weights since that step")
                 self._folder.commit(directory, entry, list_file_sizes(directory), position)
-            self._folder.prune_before(age(position))
+            self._folder.prune_before(sort_key(position))
         return True
 
     def _save_last_step(self, reason: str) -> None:

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy
+
+if TYPE_CHECKING:
+    import xgboost
 
 Form = Any
 Arguments = tuple[Any, ...]
@@ -18,7 +21,7 @@ Options = dict[str, Any]
 Reader = Callable[[Any, Arguments, Options], tuple[Form, list[Any]]]
 
 
-class Unusual(Exception):
+class UnsupportedCallError(Exception):
     """Raised for a call that the ONNX graph cannot handle, which falls back to the original model."""
 
 
@@ -37,7 +40,7 @@ def take_apart(value: Any, arrays: list[Any]) -> Form:
         return ["list", name, [take_apart(part, arrays) for part in value]]
     if isinstance(value, dict) and all(isinstance(key, str) for key in value):
         return ["dict", name, [[key, take_apart(part, arrays)] for key, part in value.items()]]
-    raise Unusual(f"found a {value_type.__name__}, expected arrays or tensors")
+    raise UnsupportedCallError(f"found a {value_type.__name__}, expected arrays or tensors")
 
 
 def put_together(form: Form, arrays: Iterator[Any], wrap: Callable[[str, Any], Any]) -> Any:
@@ -64,28 +67,30 @@ def plain(array: Any) -> Any:
 
 def single_argument(arguments: Arguments, options: Options) -> Any:
     if len(arguments) != 1 or options:
-        raise Unusual("expected the data as the only argument")
+        raise UnsupportedCallError("expected the data as the only argument")
     return arguments[0]
 
 
-def rows(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
+def rows(model: object, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
     """Reads a scikit-learn call as a single array."""
     data = single_argument(arguments, options)
     if hasattr(data, "toarray"):
-        raise Unusual("found a sparse matrix, expected an array or a table")
+        raise UnsupportedCallError("found a sparse matrix, expected an array or a table")
     names = list(map(str, data.columns)) if hasattr(data, "columns") else None
     return names, [numpy.asarray(data)]
 
 
-def columns(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
+def columns(model: object, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
     """Reads a scikit-learn call as one array per DataFrame column, each with its own type."""
     data = single_argument(arguments, options)
     if not hasattr(data, "columns"):
-        raise Unusual(f"found a {type(data).__name__}, expected a table")
+        raise UnsupportedCallError(f"found a {type(data).__name__}, expected a table")
     return list(map(str, data.columns)), [numpy.asarray(it)[:, None] for _, it in data.items()]
 
 
-def matrix(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
+def matrix(
+    model: xgboost.Booster, arguments: Arguments, options: Options
+) -> tuple[Form, list[Any]]:
     """Reads a call to an XGBoost Booster as a dense array."""
     # Drop unset options, but keep `validate_features`, whose default is true.
     options = {name: value for name, value in options.items() if value or name[0] == "v"}
@@ -98,7 +103,7 @@ def matrix(model: Any, arguments: Arguments, options: Options) -> tuple[Form, li
     if data.get_base_margin().size or (
         validates_features and data.feature_names != model.feature_names
     ):
-        raise Unusual("found a DMatrix with margins or with other names")
+        raise UnsupportedCallError("found a DMatrix with margins or with other names")
 
     sparse = data.get_data()
     dense = numpy.full(sparse.shape, numpy.nan, numpy.float32)
@@ -106,7 +111,7 @@ def matrix(model: Any, arguments: Arguments, options: Options) -> tuple[Form, li
     return form, [dense]
 
 
-def tensors(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
+def tensors(model: object, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
     """Reads the tensors of a PyTorch or TensorFlow call."""
     # These options do not affect a Keras model's result.
     if options and hasattr(model, "predict_on_batch"):
@@ -140,7 +145,7 @@ def make(reader: str, form: Form, model: Any, arrays: list[Any]) -> tuple[Argume
         parts = arrays[0].T if reader == "rows" else [array[:, 0] for array in arrays]
         return (pandas.DataFrame(dict(zip(form, parts, strict=True))),), {}
 
-    def wrap(library: str, array: Any) -> Any:
+    def wrap(library: str, array: numpy.ndarray) -> Any:
         if library == "torch":
             device = next((weight.device for weight in model.parameters()), "cpu")
             return sys.modules[library].from_numpy(array).to(device)

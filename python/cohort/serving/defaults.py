@@ -58,7 +58,7 @@ class DefaultHandlers:
             models.set_eval_mode(model)
         self.find_columns(model, is_predicting)
 
-    def find_columns(self, model: Any, is_predicting: bool) -> None:
+    def find_columns(self, model: object, is_predicting: bool) -> None:
         if is_predicting:
             self.columns = estimators.ModelColumns.of(model)
         else:
@@ -165,7 +165,7 @@ class PyTorchHandlers(Image):
 
 
 class TensorFlow(Image):
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(self, prediction: Any, accept: str, model: object) -> EncodedResponse:
         """Formats the response like TensorFlow Serving."""
         if (
             not isinstance(model, graphs.Graph)
@@ -200,7 +200,7 @@ class HuggingFaceHandlers(Image):
     def predict(self, data: Any, model: Any) -> Any:
         return pipelines.predict(data, model)
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(self, prediction: Any, accept: str, model: object) -> EncodedResponse:
         return pipelines.encode(prediction, accept)
 
 
@@ -262,7 +262,7 @@ class XGBoostHandlers(XGBoostScriptHandlers):
             raise Unusable(f"SAGEMAKER_INFERENCE_OUTPUT needs a Booster, found {type_name}")
         self.find_columns(model, is_predicting)
 
-    def layout(self, model: Any) -> dict[str, Any] | None:
+    def layout(self, model: object) -> dict[str, Any] | None:
         if not self.columns or not self.ensemble:
             return super().layout(model)
         return self.columns.like | {"answers": self.answers(self.ensemble)}
@@ -282,7 +282,7 @@ class XGBoostHandlers(XGBoostScriptHandlers):
                 description[key] = selected_names[0]
         return description
 
-    def accept(self, model: Any) -> str:
+    def accept(self, model: object) -> str:
         return CSV
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
@@ -306,7 +306,7 @@ class XGBoostHandlers(XGBoostScriptHandlers):
     def predict(self, data: Any, model: Any) -> Any:
         return (self.ensemble or model).predict(data)
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(self, prediction: Any, accept: str, model: object) -> EncodedResponse:
         scores = formats.plain(prediction)
         if self.is_one_line:
             return ",".join(map(str, scores)), CSV
@@ -322,10 +322,10 @@ class XGBoostMultiModelHandlers(XGBoostHandlers):
     def answers(self, ensemble: boosters.Ensemble) -> dict[str, Any]:
         return boosters.describe_outputs(ensemble, 0)
 
-    def accept(self, model: Any) -> str:
+    def accept(self, model: object) -> str:
         return JSON
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(self, prediction: Any, accept: str, model: object) -> EncodedResponse:
         scores = formats.plain(prediction)
         if formats.negotiate(accept, (JSON, CSV)) == JSON:
             return formats.write_json(scores), JSON
@@ -351,7 +351,7 @@ class MlflowHandlers(DefaultHandlers):
         schema = model.metadata.get_input_schema() if self.columns else None
         self.is_optional = bool(schema and schema.optional_input_names())
 
-    def layout(self, model: Any) -> dict[str, Any] | None:
+    def layout(self, model: object) -> dict[str, Any] | None:
         # A layout cannot express optional columns.
         if not self.columns or self.is_optional:
             return None
@@ -407,7 +407,7 @@ class MlflowHandlers(DefaultHandlers):
             raise RequestError(result.status, result.response)
         return result.response
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(self, prediction: Any, accept: str, model: object) -> EncodedResponse:
         if formats.negotiate(accept, (JSON, CSV)) == JSON:
             return prediction, JSON
         return formats.write_csv(json.loads(prediction)["predictions"]), CSV

@@ -8,11 +8,14 @@ import math
 import numbers
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import boosters, formats, tables
 from .formats import CSV, JSON, JSON_LINES, LIBSVM, NPY
 from .tables import MAX_UNNAMED_COLUMNS
+
+if TYPE_CHECKING:
+    from mlflow.pyfunc import PyFuncModel
 
 Column = dict[str, Any]
 # The attribute in which each library's models store their column names.
@@ -41,7 +44,7 @@ def detect_libraries(model: object) -> list[str]:
     return [library for library in FEATURE_NAME_ATTRIBUTES if library in modules]
 
 
-def get_feature_names(model: Any) -> list[str]:
+def get_feature_names(model: object) -> list[str]:
     for library in detect_libraries(model):
         value = safe_getattr(model, FEATURE_NAME_ATTRIBUTES[library])
         names = value() if callable(value) else value
@@ -61,7 +64,7 @@ def get_feature_count(model: Any) -> int | None:
     return count if detect_libraries(model) and isinstance(count, int) else None
 
 
-def annotate_columns(step: Any, columns: Sequence[Column]) -> bool:
+def annotate_columns(step: object, columns: Sequence[Column]) -> bool:
     """Marks the columns that a step treats as text or drops. Returns whether it selects columns."""
     for key in ("best_estimator_", "regressor_", "_preprocessor"):
         if (inner := safe_getattr(step, key)) is not None:
@@ -117,7 +120,7 @@ def pop_numeric_categories(columns: Sequence[Column]) -> dict[str, set[float]]:
     return {column["name"]: column.pop("codes") for column in columns if "codes" in column}
 
 
-def is_vectorizer(step: Any) -> bool:
+def is_vectorizer(step: object) -> bool:
     steps = safe_getattr(step, "steps")
     return is_vectorizer(steps[0][1]) if steps else hasattr(step, "build_analyzer")
 
@@ -140,14 +143,14 @@ def describe_outputs(model: Any) -> dict[str, Any]:
     return {"kind": "other"}
 
 
-def final_estimator(model: Any) -> Any:
+def final_estimator(model: object) -> Any:
     steps = safe_getattr(model, "steps")
     best_estimator = safe_getattr(model, "best_estimator_")
     inner = steps[-1][1] if isinstance(steps, list) else best_estimator
     return model if inner is None else final_estimator(inner)
 
 
-def unwrap_mlflow_model(mlflow_model: Any) -> Any:
+def unwrap_mlflow_model(mlflow_model: PyFuncModel) -> Any:
     """Returns the scikit-learn estimator inside an MLflow model, if the model serves its `predict`."""
     flavor = mlflow_model.metadata.flavors.get("python_function", {})
     is_sklearn_flavor = flavor.get("loader_module") == "mlflow.sklearn"
@@ -169,7 +172,7 @@ class ModelColumns:
     codes: Mapping[str, set[float]] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, model: Any) -> ModelColumns | None:
+    def of(cls, model: object) -> ModelColumns | None:
         """Infers a model's columns. Returns None if that is not possible, as when their count is unknown."""
         estimator = model.boosters[0] if isinstance(model, boosters.Ensemble) else model
         names = get_feature_names(estimator)
@@ -196,7 +199,7 @@ class ModelColumns:
         return cls(tables.inputs(columns, True) | {"needed": needed_indices}, needs_frame, codes)
 
     @classmethod
-    def from_mlflow_model(cls, model: Any) -> ModelColumns | None:
+    def from_mlflow_model(cls, model: PyFuncModel) -> ModelColumns | None:
         """Infers an MLflow model's columns from its signature, or else from its estimator."""
         estimator_columns = cls.of(unwrap_mlflow_model(model))
         if (schema := model.metadata.get_input_schema()) is None:

@@ -13,7 +13,7 @@ REGRESSORS = ("RandomForestRegressor", "ExtraTreesRegressor")
 MAX_FAST_PATH_ROWS = 256
 
 
-def is_standard_forest(model: Any) -> bool:
+def is_standard_forest(model: object) -> bool:
     """Returns whether the model is a fitted single-output forest with unpatched methods."""
     model_class = type(model)
     return (

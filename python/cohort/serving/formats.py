@@ -214,7 +214,7 @@ write_json = json.JSONEncoder(default=plain).encode
 def write_csv(value: Any) -> str:
     """Formats a prediction as CSV, with one line per row."""
 
-    def is_sequence(value: Any) -> bool:
+    def is_sequence(value: object) -> bool:
         return isinstance(value, (list, tuple)) or getattr(value, "ndim", 0) > 0
 
     def flatten_cells(value: Any) -> list[str]:
@@ -234,7 +234,7 @@ def write_csv(value: Any) -> str:
     return text.getvalue()
 
 
-def write_npy(value: Any) -> bytes:
+def write_npy(value: object) -> bytes:
     import numpy
 
     try:

@@ -55,9 +55,9 @@ class Handler:
         self.context = script.TorchServeContext(folder)
         context = self.context if default_handlers.is_torchserve else None
 
-        def script_function(name: str, count: int) -> Any:
+        def script_function(name: str, argument_count: int) -> Any:
             function = getattr(module, name, None)
-            return function and script.bind_context(function, count, context)
+            return function and script.bind_context(function, argument_count, context)
 
         self.decode = script_function("input_fn", 2)
         self.encode = script_function("output_fn", 2)
@@ -101,7 +101,7 @@ class Handler:
         )
         self.remaining_checks = BATCH_CHECK_COUNT if declared_batch_size is None else 0
 
-        self.given = default_handlers
+        self.default_handlers = default_handlers
         self.layout = None
         # A script's own functions receive the columns exactly as the client sent them.
         uses_default_decoder = not (self.decode or self.transform)
@@ -135,7 +135,7 @@ class Handler:
             if metadata["accept"] in ("", "*/*"):
                 metadata["accept"] = self.accept
             if not metadata["content_type"]:
-                metadata["content_type"] = self.given.content_type
+                metadata["content_type"] = self.default_handlers.content_type
 
         call_guarded = self.guard
         if self.transform:
@@ -145,7 +145,7 @@ class Handler:
         valid_indices = [index for index, (status, _) in enumerate(responses) if status == 200]
         inputs = [responses[index][1] for index in valid_indices]
         batch_predictions = (
-            self.together(inputs) if len(valid_indices) > 1 and self.is_joining else None
+            self.predict_batch(inputs) if len(valid_indices) > 1 and self.is_joining else None
         )
         function = self.finish if batch_predictions is None else self.write
         for index, data in zip(valid_indices, batch_predictions or inputs):  # noqa: B905
@@ -182,7 +182,7 @@ class Handler:
         except RequestError as rejection:
             status, text = rejection.args
         except Exception as error:  # noqa: BLE001
-            status, text = self.given.failure, log(error)
+            status, text = self.default_handlers.failure, log(error)
             modules = [base_class.__module__ for base_class in type(error).__mro__]
             if any(name.startswith(("sagemaker_", "werkzeug.")) for name in modules):
                 # Errors from AWS's toolkits carry their own HTTP status.
@@ -202,24 +202,24 @@ class Handler:
         result = self.transform(self.model, content, metadata["content_type"], metadata["accept"])
         return self.normalize_response(result, metadata)
 
-    def read(self, head: RequestMetadata, body: bytes) -> Any:
+    def read(self, metadata: RequestMetadata, body: bytes) -> Any:
         if self.decode:
-            return self.decode(self.content(head, body), head["content_type"])
+            return self.decode(self.content(metadata, body), metadata["content_type"])
         try:
-            return self.given.decode(body, head["content_type"], self.model)
+            return self.default_handlers.decode(body, metadata["content_type"], self.model)
         finally:
             if headers := tables.take_headers():
-                head.setdefault("reply", {}).update(headers)
+                metadata.setdefault("reply", {}).update(headers)
 
     def finish(self, metadata: RequestMetadata, data: Any) -> EncodedResponse:
         return self.write(metadata, self.predict(data, self.model))
 
-    def write(self, metadata: RequestMetadata, prediction: Any) -> EncodedResponse:
+    def write(self, metadata: RequestMetadata, prediction: object) -> EncodedResponse:
         if self.encode:
             return self.normalize_response(self.encode(prediction, metadata["accept"]), metadata)
         if self.has_custom_functions and isinstance(prediction, Iterator):
             return self.normalize_response(prediction, metadata)
-        return self.given.encode(prediction, metadata["accept"], self.model)
+        return self.default_handlers.encode(prediction, metadata["accept"], self.model)
 
     def content(self, metadata: RequestMetadata, body: bytes) -> Any:
         """Converts a request body to the type that the user's functions receive."""
@@ -258,13 +258,13 @@ class Handler:
             # Restore the headers, because other requests in the batch share the context.
             self.context.headers = headers
 
-    def together(self, inputs: list[Any]) -> list[Any] | None:
+    def predict_batch(self, inputs: list[Any]) -> list[Any] | None:
         """Predicts several requests in one call. Returns None if they must be predicted separately."""
         try:
             import numpy
 
-            if isinstance(self.given, HubHandlers):
-                return self.given.together(inputs)
+            if isinstance(self.default_handlers, HubHandlers):
+                return self.default_handlers.predict_batch(inputs)
             if len({(part.shape[1:], part.dtype) for part in inputs}) != 1 or inputs[0].ndim < 2:
                 return None
 
@@ -286,17 +286,20 @@ class Handler:
             # Retrying each request separately reveals which one caused the error.
             return None
 
-    def check(self, parts: list[Any], answers: list[Any]) -> None:
+    def check(self, inputs: list[Any], predictions: list[Any]) -> None:
         """Disables batching if the first or last request gets a different prediction on its own."""
         # Identical requests, as in a load test, would hide most interference between rows.
-        if self.remaining_checks < BATCH_CHECK_COUNT and parts[0].tobytes() == parts[-1].tobytes():
+        if (
+            self.remaining_checks < BATCH_CHECK_COUNT
+            and inputs[0].tobytes() == inputs[-1].tobytes()
+        ):
             return
 
         # Copy the results, because the model may reuse its output array.
-        answers[:] = [it.clone() if hasattr(it, "detach") else it.copy() for it in answers]
+        predictions[:] = [it.clone() if hasattr(it, "detach") else it.copy() for it in predictions]
         for index in (0, -1):
-            single_prediction = self.predict(parts[index].copy(), self.model)
-            self.is_joining &= is_close(plain(answers[index]), plain(single_prediction))
+            single_prediction = self.predict(inputs[index].copy(), self.model)
+            self.is_joining &= is_close(plain(predictions[index]), plain(single_prediction))
 
         self.remaining_checks -= 1
         if not self.is_joining:
@@ -338,7 +341,7 @@ def choose_batch_size(
     return 1
 
 
-def as_bytes(value: Any, end: str = "") -> bytes:
+def as_bytes(value: object, end: str = "") -> bytes:
     """Encodes a body or a chunk. `end` is appended to a value that is encoded as JSON."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)

@@ -131,30 +131,30 @@ def unload_shadowed_modules(folder: Path, preloaded_modules: set[str]) -> None:
 
 class ForkServer:
     def __init__(self, request_socket: socket.socket) -> None:
-        self.orders = request_socket
+        self.request_socket = request_socket
         self.code = Path.cwd() / "code"
-        self.own = set(sys.modules)
-        self.tried: set[str] = set()
-        self.leashes: dict[int, socket.socket] = {}
+        self.initial_modules = set(sys.modules)
+        self.attempted_imports: set[str] = set()
+        self.child_sockets: dict[int, socket.socket] = {}
 
         # Children report their imports through the first pipe. The second wakes the server when a child exits.
-        self.wishes, self.wish = os.pipe()
-        self.ends, self.end = os.pipe()
-        for pipe in (self.wish, self.end):
+        self.import_reader, self.import_writer = os.pipe()
+        self.exit_reader, self.exit_writer = os.pipe()
+        for pipe in (self.import_writer, self.exit_writer):
             os.set_blocking(pipe, False)
 
         # Without a handler, the signal would not be written to the wakeup pipe.
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        signal.set_wakeup_fd(self.end, warn_on_full_buffer=False)
+        signal.set_wakeup_fd(self.exit_writer, warn_on_full_buffer=False)
 
         self.selector = selectors.PollSelector()
-        for source in (request_socket, self.wishes, self.ends):
+        for source in (request_socket, self.import_reader, self.exit_reader):
             self.selector.register(source, selectors.EVENT_READ)
 
-    def share(self, names: list[str]) -> None:
+    def preload_modules(self, names: list[str]) -> None:
         for name in names:
-            if name not in self.tried and name.partition(".")[0] in FORK_SAFE_LIBRARIES:
-                self.tried.add(name)
+            if name not in self.attempted_imports and name.partition(".")[0] in FORK_SAFE_LIBRARIES:
+                self.attempted_imports.add(name)
                 # Ignore errors: the model that needs the module gets the same error and reports it.
                 with contextlib.suppress(Exception), warnings.catch_warnings():
                     warnings.simplefilter("ignore")
@@ -169,15 +169,15 @@ class ForkServer:
         """Runs the event loop. Returns only in a forked child, with its request socket."""
         while True:
             for key, _ in self.selector.select():
-                if key.fileobj is self.orders:
+                if key.fileobj is self.request_socket:
                     if connection := self.fork():
                         return connection
-                elif key.fd == self.wishes:
-                    self.share(os.read(self.wishes, 1 << 20).decode().split())
-                elif key.fd == self.ends:
-                    os.read(self.ends, 1 << 16)
+                elif key.fd == self.import_reader:
+                    self.preload_modules(os.read(self.import_reader, 1 << 20).decode().split())
+                elif key.fd == self.exit_reader:
+                    os.read(self.exit_reader, 1 << 16)
                     self.reap()
-                elif key.data in self.leashes:
+                elif key.data in self.child_sockets:
                     self.selector.unregister(key.fileobj)
                     self.kill(key.data)
 
@@ -187,11 +187,11 @@ class ForkServer:
                 os.kill(member_pid, signal.SIGKILL)
 
     def reap(self) -> None:
-        while self.leashes:
+        while self.child_sockets:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if not pid:
                 return
-            if control_socket := self.leashes.pop(pid, None):
+            if control_socket := self.child_sockets.pop(pid, None):
                 exit_code = (
                     -os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
                 )
@@ -201,9 +201,11 @@ class ForkServer:
                     control_socket.sendall(b"%d\n" % exit_code)
 
     def fork(self) -> socket.socket | None:
-        request, ancillary_data, _, _ = self.orders.recvmsg(REQUEST_BYTES, socket.CMSG_SPACE(8))
+        request, ancillary_data, _, _ = self.request_socket.recvmsg(
+            REQUEST_BYTES, socket.CMSG_SPACE(8)
+        )
         if not request:
-            for pid in self.leashes:
+            for pid in self.child_sockets:
                 self.kill(pid)
             sys.exit()
 
@@ -228,7 +230,7 @@ class ForkServer:
             return connection
 
         connection.close()
-        self.leashes[pid] = control_socket
+        self.child_sockets[pid] = control_socket
         self.selector.register(control_socket, selectors.EVENT_READ, pid)
         with contextlib.suppress(OSError):
             control_socket.sendall(b"%d\n" % pid)
@@ -238,9 +240,9 @@ class ForkServer:
         """Sets up a newly forked child to serve the model in `folder`."""
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        for inherited_socket in (self.orders, *self.leashes.values()):
+        for inherited_socket in (self.request_socket, *self.child_sockets.values()):
             os.close(inherited_socket.detach())
-        for pipe in (self.wishes, self.ends, self.end):
+        for pipe in (self.import_reader, self.exit_reader, self.exit_writer):
             os.close(pipe)
 
         folder = ensure_writable_folder(folder, self.code.name)
@@ -248,17 +250,17 @@ class ForkServer:
         os.environ.update(SM_MODEL_DIR=str(folder), CLUSTER_DATA_MODEL=str(folder))
         add_endpoint_code(self.code, folder)
 
-        unload_shadowed_modules(folder, sys.modules.keys() - self.own)
+        unload_shadowed_modules(folder, sys.modules.keys() - self.initial_modules)
         if random := sys.modules.get("numpy.random"):
             random.seed()
-        sys.meta_path.insert(0, ImportReporter(self.wish))
+        sys.meta_path.insert(0, ImportReporter(self.import_writer))
 
 
 def serve(request_socket: socket.socket) -> socket.socket:
     """Runs the fork server. Returns in each child, inside its model's folder, with its request socket."""
     server = ForkServer(request_socket)
     image = os.environ.get("COHORT_IMAGE", "")
-    server.share(
+    server.preload_modules(
         ["numpy", *(name for prefix, name in PRELOAD_BY_IMAGE.items() if image.startswith(prefix))]
     )
     request_socket.sendall(struct.pack("<I", os.getpid()))

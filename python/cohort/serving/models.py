@@ -94,7 +94,7 @@ def set_eval_mode(model: Any) -> None:
     model.eval()
 
 
-def is_torch(model: Any) -> bool:
+def is_torch(model: object) -> bool:
     return type(model).__module__.split(".")[0] == "torch" or hasattr(model, "forward")
 
 

@@ -138,13 +138,13 @@ class GraphRunner:
         pairs = zip(self.part.inputs, map(self.calls.plain, arrays), strict=True)
         return {spec.name: self.fit(spec, array) for spec, array in pairs if spec.name in self.used}
 
-    def fit(self, one: GraphInput, array: numpy.ndarray) -> Any:
-        unsupported_call = self.calls.Unusual
-        if not array.size or not graphs.shape_matches(array.shape, one.shape):
+    def fit(self, input_spec: GraphInput, array: numpy.ndarray) -> Any:
+        unsupported_call = self.calls.UnsupportedCallError
+        if not array.size or not graphs.shape_matches(array.shape, input_spec.shape):
             raise unsupported_call(f"found the shape {array.shape}")
 
-        if one.dtype == "object":
-            categories = self.texts.get(one.name)
+        if input_spec.dtype == "object":
+            categories = self.texts.get(input_spec.name)
             for text in array.flat:
                 if not isinstance(text, str) or not (
                     text in categories if categories else text.isascii()
@@ -152,13 +152,13 @@ class GraphRunner:
                     raise unsupported_call("found a text unlike those that were verified")
             return array.astype(object)
 
-        if array.dtype != one.dtype:
-            if not one.casts or array.dtype.kind not in "biuf":
+        if array.dtype != input_spec.dtype:
+            if not input_spec.casts or array.dtype.kind not in "biuf":
                 raise unsupported_call(f"found the type {array.dtype}")
-            array = array.astype(one.dtype)
+            array = array.astype(input_spec.dtype)
 
         is_finite = array.dtype.kind != "f" or self.numpy.isfinite(array).all()
-        if not is_finite and (not one.takes_nan or self.numpy.isinf(array).any()):
+        if not is_finite and (not input_spec.takes_nan or self.numpy.isinf(array).any()):
             raise unsupported_call("found a number that is not finite")
         return array
 
@@ -173,7 +173,7 @@ class GraphRunner:
     def run(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         call_structure, arrays = self.read(self.model, arguments, options)
         if call_structure != self.part.call:
-            raise self.calls.Unusual("found other arguments")
+            raise self.calls.UnsupportedCallError("found other arguments")
 
         def wrap(library: str, array: numpy.ndarray) -> Any:
             if library == "torch":
@@ -209,7 +209,7 @@ class GraphRunner:
         return replace(self.model, self.part.method, self.wrap_method)
 
 
-def load_runners(model: Any, folder: Path) -> list[GraphRunner]:
+def load_runners(model: object, folder: Path) -> list[GraphRunner]:
     """Creates a runner for each graph in `folder`. `model` is the result of model_fn."""
     document = json.loads((folder / PARTS_FILE).read_text())
     if document["format"] != FORMAT_VERSION:
@@ -271,7 +271,7 @@ def file_sha256(path: Path) -> str | None:
     return hasher.hexdigest()
 
 
-def attach(model: Any, root: Path) -> list[GraphRunner]:
+def attach(model: object, root: Path) -> list[GraphRunner]:
     """Patches the model to use its ONNX graphs. Does nothing unless the model in `root` is optimised."""
     if not (root / OPTIMIZED_FOLDER / PARTS_FILE).is_file():
         return []

@@ -458,9 +458,9 @@ def call_pipeline(data: Any, model: Any) -> Any:
     return model(data.get("inputs", data), **parameters)
 
 
-def encode_image(image: Image.Image, kind: str) -> bytes:
+def encode_image(image: Image.Image, media_type: str) -> bytes:
     buffer = io.BytesIO()
-    image.save(buffer, format=kind.split("/")[1].upper())
+    image.save(buffer, format=media_type.split("/")[1].upper())
     return buffer.getvalue()
 
 

@@ -162,7 +162,9 @@ def run(script: Path, folder: Path) -> ModuleType:
     return module
 
 
-def bind_context(function: Callable[..., Any], count: int, context: Any) -> Callable[..., Any]:
+def bind_context(
+    function: Callable[..., Any], count: int, context: TorchServeContext | None
+) -> Callable[..., Any]:
     """Wraps a user's function to take `count` arguments, passing `context` too if the function expects it."""
     positional_kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     parameters = inspect.signature(function).parameters.values()

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import string
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from ..files import InputError
+
+if TYPE_CHECKING:
+    from ..table import Table
 
 # The layout of a model's training table, passed to the table reader as `like`. Mirrors the model input description
 # in the `sniff` crate.
@@ -80,13 +83,13 @@ def needed_columns(like: InputSchema) -> list[dict[str, Any]]:
     return [like["layout"]["columns"][index] for index in like["needed"]]
 
 
-def rows(parsed_table: Any, like: InputSchema) -> list[list[Any]]:
+def rows(parsed_table: Table, like: InputSchema) -> list[list[Any]]:
     """Returns the cells that the model needs from each row of a table parsed with its schema."""
     positions = {name: index for index, name in enumerate(parsed_table.names)}
     indices = [positions[column["name"]] for column in needed_columns(like)]
     return [[row[index] for index in indices] for row in parsed_table.cells]
 
 
-def columns(parsed_table: Any, like: InputSchema) -> list[list[Any]]:
+def columns(parsed_table: Table, like: InputSchema) -> list[list[Any]]:
     """Returns the cells that the model needs, grouped by column."""
     return list(map(list, zip(*rows(parsed_table, like))))  # noqa: B905

@@ -15,14 +15,14 @@ class BufferGroup:
 
     def __init__(self) -> None:
         # Store (module, name) rather than the tensor, because a module may assign a new tensor.
-        self.places: list[tuple[torch.nn.Module, str]] = []
+        self.locations: list[tuple[torch.nn.Module, str]] = []
         # The values at the start of the step.
-        self.start = torch.empty(0)
+        self.initial = torch.empty(0)
         # The values after the first microbatch, or None if that microbatch did not change them.
-        self.first: torch.Tensor | None = None
+        self.after_first_microbatch: torch.Tensor | None = None
 
     def tensors(self) -> list[torch.Tensor]:
-        return [getattr(module, name).detach() for module, name in self.places]
+        return [getattr(module, name).detach() for module, name in self.locations]
 
     def read(self) -> torch.Tensor:
         return torch.cat([tensor.reshape(-1) for tensor in self.tensors()])
@@ -37,14 +37,14 @@ class BufferGroup:
     def restore_initial(self) -> torch.Tensor | None:
         """Restores the values from the start of the step. Returns the overwritten values if they differed."""
         current = self.read()
-        if current.shape != self.start.shape:
+        if current.shape != self.initial.shape:
             raise_usage_error(
                 "a buffer of the model changed its size in the forward pass; register caches with persistent=False"
             )
 
-        if torch.equal(current, self.start):
+        if torch.equal(current, self.initial):
             return None
-        self.write(self.start)
+        self.write(self.initial)
         return current
 
 
@@ -64,47 +64,48 @@ class BufferSynchronizer:
                     # Group statistics separately, so that large constants such as masks are not broadcast with
                     # them.
                     key = (buffer.dtype, buffer.device, hasattr(module, "running_mean"))
-                    buffer_groups.setdefault(key, BufferGroup()).places.append((module, name))
+                    buffer_groups.setdefault(key, BufferGroup()).locations.append((module, name))
         self._buffer_groups = list(buffer_groups.values())
 
     def begin(self) -> None:
         self._training_modes = [module.training for module in self._modules]
         for buffer_group in self._buffer_groups:
-            buffer_group.start = buffer_group.read()
-            buffer_group.first = None
+            buffer_group.initial = buffer_group.read()
+            buffer_group.after_first_microbatch = None
 
     def after_microbatch(self, is_first: bool) -> None:
         for buffer_group in self._buffer_groups:
             updated_values = buffer_group.restore_initial()
             if is_first:
-                buffer_group.first = updated_values
+                buffer_group.after_first_microbatch = updated_values
 
-    def changed(self) -> list[int]:
+    def changed_indices(self) -> list[int]:
         return [
             index
             for index, buffer_group in enumerate(self._buffer_groups)
-            if buffer_group.first is not None
+            if buffer_group.after_first_microbatch is not None
         ]
 
-    def finish(self, group: Group, changed_indices: list[int]) -> None:
+    def finish(self, process_group: Group, changed_indices: list[int]) -> None:
         """Broadcasts and applies the buffer groups in `changed_indices`, which must be rank 0's list."""
         buffer_groups = [self._buffer_groups[index] for index in changed_indices]
         values = [
-            torch.empty_like(buffer_group.start)
-            if buffer_group.first is None
-            else buffer_group.first
+            torch.empty_like(buffer_group.initial)
+            if buffer_group.after_first_microbatch is None
+            else buffer_group.after_first_microbatch
             for buffer_group in buffer_groups
         ]
 
         for value in values:
-            group.start_broadcast(value)
-        group.wait()
+            process_group.start_broadcast(value)
+        process_group.wait()
 
         for buffer_group, value in zip(buffer_groups, values, strict=True):
             buffer_group.write(value)
         self._training_modes = None
 
-    def abandon(self) -> None:
+    def roll_back(self) -> None:
+        """Restores the buffers and training modes from the start of an interrupted step."""
         if self._training_modes is not None:
             self.after_microbatch(is_first=False)
             for module, is_training in zip(self._modules, self._training_modes, strict=True):

@@ -125,7 +125,7 @@ def _complete_checkpoints(folder: Path) -> list[tuple[int, Path]]:
     ]
 
 
-def _completed_future(value: Any) -> "torch.futures.Future[Any]":
+def _completed_future(value: object) -> "torch.futures.Future[Any]":
     future: torch.futures.Future[Any] = torch.futures.Future()
     future.set_result(value)
     return future

@@ -207,12 +207,12 @@ class Gradients:
             ],
         }
 
-    def finish(self, group: Group, ranks: list[dict[str, Any]]) -> bool:
+    def finish(self, group: Group, rank_summaries: list[dict[str, Any]]) -> bool:
         """Waits for the all-reduces and assigns the gradients. Returns False if no rank produced any gradient."""
-        unused = set.intersection(*(set(rank["unused"]) for rank in ranks))
+        unused = set.intersection(*(set(rank["unused"]) for rank in rank_summaries))
         # The number of sparse dimensions of each unbucketed gradient, or 0 if it is dense on any rank.
         sparse_dims: dict[int, int] = {}
-        for index, dimensions in (pair for rank in ranks for pair in rank["loose"]):
+        for index, dimensions in (pair for rank in rank_summaries for pair in rank["loose"]):
             sparse_dims[index] = min(dimensions, sparse_dims.get(index, dimensions))
 
         sums = {

@@ -114,7 +114,7 @@ class Group:
         if self.size > 1:
             self._call(connect)
 
-    def _create_backends(self, store: Any, host: str | None, timeout: timedelta) -> None:
+    def _create_backends(self, store: dist.Store, host: str | None, timeout: timedelta) -> None:
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
         interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
@@ -164,13 +164,13 @@ class Group:
         # Drop the backends on this thread, because their destructors wait for pending calls.
         self._pending_work, self._gloo, self._nccl, self._store = [], None, None, None
 
-    def _call(self, call: Callable[[], object], seconds: float | None = None) -> None:
+    def _call(self, call: Callable[[], object], timeout_seconds: float | None = None) -> None:
         self.check()
         self._calls.put(call)
         try:
-            error = self._results.get(timeout=seconds)
+            error = self._results.get(timeout=timeout_seconds)
         except queue.Empty:
-            error = f"the ranks did not connect within {seconds} s"
+            error = f"the ranks did not connect within {timeout_seconds} s"
 
         if error is not None:
             self.abort(error)
@@ -193,10 +193,10 @@ class Group:
         if self._nccl is not None:
             threading.Thread(target=self._nccl.abort, name="cohort-abort", daemon=True).start()
 
-    def close(self, seconds: float = 0) -> None:
-        """Frees the group in the background, waiting up to `seconds` for that."""
+    def close(self, timeout_seconds: float = 0) -> None:
+        """Frees the group in the background, waiting up to `timeout_seconds` for that."""
         self._calls.put(None)
-        self._thread.join(seconds)
+        self._thread.join(timeout_seconds)
 
     def _start(self, operation: str, tensor: torch.Tensor, launch: Callable[[Any], Any]) -> None:
         self.check()

@@ -96,9 +96,9 @@ class MicrobatchLoader:
             self._schedule.microbatches = microbatches
             self._ahead = iter(self._loader)
 
-    def read(self, wanted: Microbatch) -> tuple[Microbatch, Any]:
+    def read(self, requested: Microbatch) -> tuple[Microbatch, Any]:
         """Returns the microbatch that was actually read, and its data on the device."""
-        loaded, batch = self._reader[wanted] if self._loader is None else next(self._ahead)
+        loaded, batch = self._reader[requested] if self._loader is None else next(self._ahead)
         return loaded, batch if self._device.type == "cpu" else moved(batch, self._device)
 
     def close(self) -> None:

@@ -152,7 +152,7 @@ class TrainingLoop:
         """Warns about settings where the checkpoint overrides the script."""
         progress = self._state.progress
         last_step = self._parts.last
-        for name, checkpoint_value, script_value in self._saver.overruled:
+        for name, checkpoint_value, script_value in self._saver.overridden_settings:
             self._warn_on_rank_zero(
                 group,
                 f"{name} is {script_value} in the script, but the checkpoint began with {checkpoint_value} and is followed; "

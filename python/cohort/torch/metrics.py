@@ -59,8 +59,8 @@ def add_sums(parts: Iterable[WeightedSums]) -> WeightedSums:
     return sums
 
 
-def mean_over_ranks(ranks: Iterable[WeightedSums]) -> dict[str, float]:
-    return {name: total / weight for name, (total, weight) in add_sums(ranks).items()}
+def mean_over_ranks(sums_by_rank: Iterable[WeightedSums]) -> dict[str, float]:
+    return {name: total / weight for name, (total, weight) in add_sums(sums_by_rank).items()}
 
 
 def with_train_prefix(metrics: Mapping[str, float]) -> dict[str, float]:

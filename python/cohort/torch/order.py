@@ -58,8 +58,8 @@ def sample_checksum(samples: Sequence[int]) -> list[int]:
     return [sum(sample**power for sample in samples) for power in range(4)]
 
 
-def added(tallies: Iterable[Sequence[int]]) -> list[int]:
-    return [sum(column) for column in zip(*tallies, strict=True)]
+def added(checksums: Iterable[Sequence[int]]) -> list[int]:
+    return [sum(column) for column in zip(*checksums, strict=True)]
 
 
 @dataclass(frozen=True)

@@ -43,9 +43,9 @@ class TensorPool:
     def __init__(self) -> None:
         self._preallocated: dict[tuple[str, TensorSpec], list[torch.Tensor]] = {}
 
-    def prepare(self, part: str, kinds: Sequence[TensorSpec]) -> None:
+    def prepare(self, part: str, specs: Sequence[TensorSpec]) -> None:
         """Allocates and touches tensors in advance, while a standby process waits to replace a rank."""
-        for spec, tensor in zip(kinds, allocate_tensors(kinds), strict=True):
+        for spec, tensor in zip(specs, allocate_tensors(specs), strict=True):
             self._preallocated.setdefault((part, spec), []).append(tensor.zero_())
 
     def take(self, layout: dict[str, TensorSpec]) -> dict[str, torch.Tensor]:

@@ -53,7 +53,7 @@ class CheckpointSaver:
         self._was_save_skipped = self._is_reserved = False
         self._open_checkpoints: Checkpoints | None = None
         # The settings that the loaded checkpoint overrode, as (name, checkpoint value, script value).
-        self.overruled: list[tuple[str, str, str]] = []
+        self.overridden_settings: list[tuple[str, str, str]] = []
 
     @property
     def _checkpoints(self) -> Checkpoints:
@@ -136,7 +136,7 @@ class CheckpointSaver:
             )
 
         script_settings = self._state.settings
-        self.overruled = [
+        self.overridden_settings = [
             (name, saved_value, script_settings[name])
             for name, saved_value in metadata.get("began with", {}).items()
             if script_settings.get(name, saved_value) != saved_value

@@ -54,11 +54,11 @@ def check_ranks_agree(group: Group, offers: list[StateOffer]) -> None:
 
 
 def settle(
-    group: Group, state: TrainingState, saver: CheckpointSaver, own: StateOffer
+    group: Group, state: TrainingState, saver: CheckpointSaver, local_offer: StateOffer
 ) -> tuple[str, list[StateOffer]]:
     """Gives all ranks the same state. Returns its origin ("memory", "checkpoint" or "beginning") and all offers."""
     group.flight.tag = "agreeing on the state"
-    offers = group.exchange("offer", own)
+    offers = group.exchange("offer", local_offer)
     check_ranks_agree(group, offers)
 
     newest_step = max(
@@ -72,7 +72,9 @@ def settle(
             origin = "checkpoint" if saver.load(group.device) else "beginning"
             state.is_held = True
         updated_offer = (
-            build_offer(state, saver, group.device) if group.rank == 0 and group.size > 1 else own
+            build_offer(state, saver, group.device)
+            if group.rank == 0 and group.size > 1
+            else local_offer
         )
         offers = group.exchange("offer", updated_offer)
         source = 0
@@ -93,7 +95,7 @@ def settle(
             group.flight.tag = "copying the state"
             distribute_state(group, state, up_to_date_ranks, offers[source]["digests"])
 
-    state.room.clear()
+    state.tensor_pool.clear()
     return origin, offers
 
 
@@ -126,7 +128,7 @@ def distribute_state(
         name: (dtype_from_name(dtype), torch.Size(shape)) for name, (dtype, shape) in layout.items()
     }
     # Never receive into the rank's own tensors: if the sender dies, the run may have to continue from them.
-    tensors = state.room.take(specs) if needs_state else local_state.tensors
+    tensors = state.tensor_pool.take(specs) if needs_state else local_state.tensors
 
     while receivers:
         pairs = list(zip(senders, receivers, strict=False))

@@ -47,7 +47,7 @@ class PackedState:
         return {name: digest(tree, self.tensors) for name, tree in self.trees.items()}
 
 
-def listed(value: Any) -> list[Any]:
+def listed(value: object) -> list[Any]:
     return [] if value is None else list(value) if isinstance(value, list | tuple) else [value]
 
 
@@ -70,7 +70,7 @@ class TrainingState:
         self.optimizers = listed(optimizer)
         self.schedulers = listed(scheduler)
         self.scaler = scaler
-        self.further = {
+        self.extra_state = {
             f"{EXTRA_STATE_PREFIX}{name}": value for name, value in extra_objects.items()
         }
         self._check_objects()
@@ -94,13 +94,13 @@ class TrainingState:
             **with_numbered_names("optimizer", self.optimizers),
             **with_numbered_names("scheduler", self.schedulers),
             **with_numbered_names("scaler", listed(scaler)),
-            **self.further,
+            **self.extra_state,
         }
 
         # Pack once to reject unserializable state now, rather than at the first failure.
         self.pack()
         self.settings = self._settings()
-        self.room = TensorPool()
+        self.tensor_pool = TensorPool()
 
     def _settings(self) -> dict[str, str]:
         """Returns the optimizer and scheduler hyperparameters, which loading a checkpoint overwrites."""
@@ -128,9 +128,9 @@ class TrainingState:
             if "betas" in group
         ]
         adam_parameters = [p for group in groups for p in group["params"] if p.requires_grad]
-        self.room.prepare("model", [(p.dtype, p.shape) for p in self.parameters])
+        self.tensor_pool.prepare("model", [(p.dtype, p.shape) for p in self.parameters])
         # Adam keeps two moments for each parameter.
-        self.room.prepare("optimizer", [(p.dtype, p.shape) for p in adam_parameters] * 2)
+        self.tensor_pool.prepare("optimizer", [(p.dtype, p.shape) for p in adam_parameters] * 2)
 
     def _check_objects(self) -> None:
         if not self.optimizers or not all(
@@ -138,7 +138,7 @@ class TrainingState:
         ):
             raise_usage_error("`optimizer` must be a torch.optim.Optimizer or a list of them")
 
-        for name, value in self.further.items():
+        for name, value in self.extra_state.items():
             if not hasattr(value, "load_state_dict") and not isinstance(
                 value, dict | list | torch.Tensor
             ):
@@ -162,7 +162,7 @@ class TrainingState:
         )
         possible_schedulers = [
             value
-            for value in self.further.values()
+            for value in self.extra_state.values()
             if not isinstance(value, dict | list | torch.Tensor | torch.nn.Module)
         ]
         if is_scheduled and not self.schedulers and not possible_schedulers:
@@ -251,7 +251,7 @@ class StepRollback:
     """
 
     def __init__(self, state: TrainingState) -> None:
-        self._further = state.further
+        self._further = state.extra_state
         self._model = state.model
         self._weights = {"model": ""}
         self._groups = [group for optimizer in state.optimizers for group in optimizer.param_groups]
@@ -297,7 +297,7 @@ class StepRollback:
             fill(target, values[name])
 
 
-def check_model(model: Any) -> None:
+def check_model(model: object) -> None:
     if not isinstance(model, torch.nn.Module):
         raise_usage_error(
             f"`model` is a {type(model).__name__}; expected a torch.nn.Module (use nn.ModuleDict for several)"
@@ -332,7 +332,7 @@ def packed(values: Mapping[str, Any], shares: bool = True) -> PackedState:
     )
 
 
-def content(value: Any) -> Any:
+def content(value: object) -> Any:
     if hasattr(value, "state_dict"):
         return value.state_dict()
     return dict(value) if isinstance(value, dict) else value
@@ -365,7 +365,7 @@ def fill(target: Any, value: Any) -> None:
         target.update(value)
 
 
-def load_optimizer(optimizer: Any, saved: dict[str, Any]) -> None:
+def load_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
     optimizer.load_state_dict(saved)
 
     parameters = [p for group in optimizer.param_groups for p in group["params"]]

@@ -131,7 +131,7 @@ class Step:
         self._interruption = error or Interrupted(str(self._group.broken))
         self.ends_epoch, self.metrics = False, Unknown()
         self._context.gradients.abandon()
-        self._context.buffers.abandon()
+        self._context.buffers.roll_back()
         self._rollback.interrupted()
         return True
 
@@ -184,7 +184,7 @@ class Step:
         group.flight.tag = f"step {self.number}, summing gradients"
         summary = {
             **context.gradients.send_remaining(group),
-            "buffers": context.buffers.changed(),
+            "buffers": context.buffers.changed_indices(),
             "used": sample_checksum(used_samples),
             "metrics": self._batch_metrics.sums(),
             # Seconds per sample.

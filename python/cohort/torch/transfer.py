@@ -127,9 +127,9 @@ def _format_bytes(size: int) -> str:
     return f"{size / (1 << 30):.2f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.1f} MiB"
 
 
-def _shared_memory_error(needed: int, found: str, advice: str) -> CheckpointError:
+def _shared_memory_error(needed: int, problem: str, advice: str) -> CheckpointError:
     return CheckpointError(
-        f"a checkpoint needs {_format_bytes(needed)} of shared memory, but {found}; {advice}"
+        f"a checkpoint needs {_format_bytes(needed)} of shared memory, but {problem}; {advice}"
     )
 
 

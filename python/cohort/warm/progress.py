@@ -31,11 +31,11 @@ def watch(module: ModuleType) -> None:
             setattr(owner, name, with_progress_report(getattr(owner, name), class_name))
 
 
-def with_progress_report(save: Callable[..., Any], kind: str) -> Callable[..., Any]:
+def with_progress_report(save: Callable[..., Any], class_name: str) -> Callable[..., Any]:
     @functools.wraps(save)
     def wrapper(*arguments: Any, **options: Any) -> Any:
         result = save(*arguments, **options)
-        if kind.startswith("_open_zipfile"):
+        if class_name.startswith("_open_zipfile"):
             # Ignore a `torch.save` that failed or only wrote to memory.
             writer, error = arguments[:2]
             if error or isinstance(getattr(writer, "buffer", None), io.BytesIO):

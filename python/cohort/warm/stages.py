@@ -11,6 +11,7 @@ import signal
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
+from types import ModuleType
 from typing import Any
 
 from . import process
@@ -30,11 +31,11 @@ HARMLESS_THREADS = ("jemalloc_bg_thd",)
 HARMLESS_FILES = ("/dev/null", "/dev/urandom")
 
 
-def set_lightning_rank(module: Any) -> None:
+def set_lightning_rank(module: ModuleType) -> None:
     module.rank_zero_only.rank = module._get_rank() or 0
 
 
-def set_metrics_rank(module: Any) -> None:
+def set_metrics_rank(module: ModuleType) -> None:
     module.rank_zero_only.rank = int(os.environ.get("LOCAL_RANK", "0"))
 
 
@@ -102,11 +103,13 @@ def variables_at(
     return {name: value for name, value in variables.items() if value is not None}
 
 
-def run(record: dict[str, Any], start: dict[str, str], earlier: list[ImportStage]) -> ImportStage:
+def run(
+    record: dict[str, Any], initial_variables: dict[str, str], earlier_stages: list[ImportStage]
+) -> ImportStage:
     """Imports under the recorded conditions. After `NotPreloadable`, this process is unusable."""
-    stage = ImportStage(record, variables_at(start, earlier, record["own"]))
+    stage = ImportStage(record, variables_at(initial_variables, earlier_stages, record["own"]))
     process.replace_environment(stage.variables)
-    path = [*record["path"], *(entry for previous in earlier for entry in previous.path)]
+    path = [*record["path"], *(entry for previous in earlier_stages for entry in previous.path)]
     sys.path[:] = path
     logging.root.handlers[:] = [logging.NullHandler()] * record["has_logging"]
 

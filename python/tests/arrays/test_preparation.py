@@ -41,7 +41,7 @@ def train(tmp_path):
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
 
-        mock_job = SimpleNamespace(say=log.append, is_requested=is_requested)
+        mock_job = SimpleNamespace(log=log.append, is_requested=is_requested)
         reader = tables.TableReader(options, target, lambda it: [it], mock_job)
         rows = reader.read("train", [path], tmp_path)
         reader.preparation.save(tmp_path)
@@ -144,7 +144,7 @@ def test_instances_with_different_files_agree_on_column_types(tmp_path):
             return gathered
 
         (path := tmp_path / f"{rank}.csv").write_text(texts[rank])
-        mock_job = SimpleNamespace(say=print, is_requested=False)
+        mock_job = SimpleNamespace(log=print, is_requested=False)
         reader = tables.TableReader({}, tables.AUTO, gather, mock_job)
         rows = reader.read("train", [path], tmp_path)
         return reader.preparation.categories, json.dumps(rows.features.tolist())

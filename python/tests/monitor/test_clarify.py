@@ -235,6 +235,8 @@ def test_attributions_of_a_linear_model_and_their_drift(work, server):
         ({"facet": [{"name_or_index": "sex", "value_or_threshold": [7]}]}, "no row has `7`"),
         ({"facet": [{}]}, "found no 'name_or_index'"),
         ({"facet": "sex"}, "`facet` in the configuration"),
+        ({"facet": 3}, "`facet` in the configuration is `3`: expected a list"),
+        ({"facet": [3]}, "`facet` in the configuration"),
         ({"label_values_or_threshold": ["yes"]}, "give the positive label"),
         ({"headers": ["a", "b"]}, "but the data have 4 columns"),
         ({"predicted_label": None}, "needs a model"),

@@ -13,9 +13,9 @@ CRASH_EXIT_CODE = 70
 
 
 def exit_on_uncaught_exception(
-    kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    error_type: type[BaseException], error: BaseException, trace: TracebackType | None
 ) -> None:
-    sys.__excepthook__(kind, error, trace)
+    sys.__excepthook__(error_type, error, trace)
     sys.exit(CRASH_EXIT_CODE)
 
 
@@ -51,15 +51,15 @@ def log_dataset_summary(job: Job, data: PreparedData) -> None:
     target_kind = (
         f"{len(data.classes)} classes: {format_list(data.classes)}" if data.classes else "numbers"
     )
-    job.say(f"the target is {format_value(report['target'])}, with {target_kind}")
-    job.say(
+    job.log(f"the target is {format_value(report['target'])}, with {target_kind}")
+    job.log(
         f"{format_count(report['rows']['train'], 'row')} for training, {report['rows']['test']:,} for the test"
     )
 
     for line in report["notes"]:
-        job.say(f"note: {line}")
+        job.log(f"note: {line}")
     for warning in report["warnings"]:
-        job.say(f"warning: {warning['message']}")
+        job.log(f"warning: {warning['message']}")
 
 
 def compare_with_baseline(
@@ -131,7 +131,7 @@ def record_scores(job: Job, report: dict[str, Any]) -> None:
     if model_score is None or baseline_score is None:
         warning = f"the rows of the test all have the same target, so they have no {metric}"
     else:
-        job.say(f"test {metric}: {model_score:.4g}; {baseline['name']}: {baseline_score:.4g}")
+        job.log(f"test {metric}: {model_score:.4g}; {baseline['name']}: {baseline_score:.4g}")
         if metrics["gain"] < 0.01:
             margin = (metrics["score"] - metrics["baseline"]) * (
                 -1 if metric in MINIMIZED_METRICS else 1
@@ -146,7 +146,7 @@ def record_scores(job: Job, report: dict[str, Any]) -> None:
             warning = f"the model is almost perfect: check that {format_list([it for it, _ in report['importances'][:3]])} are known beforehand, or else use --ignore"
 
     if warning:
-        job.say(f"warning: {warning}")
+        job.log(f"warning: {warning}")
         report["warnings"].append({"column": "", "kind": "score", "message": warning})
 
 

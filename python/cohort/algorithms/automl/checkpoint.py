@@ -7,11 +7,15 @@ from .ensemble import pack_arrays, unpack_arrays
 from .search import Candidate, FitResult, Search
 
 CHECKPOINT_FILE = "automl-checkpoint.npz"
+# The attributes of `Search` (described there) that are saved under the key "plan". The names are part of the format.
 SEARCH_STATE_ATTRIBUTES = ("compared", "rate", "cost", "most", "reserve")
 
 
 def save(folder: Path, search: Search, identity: str, seconds: float) -> None:
-    """Saves the search atomically, up to its first unfinished trial."""
+    """Saves the search atomically, up to its first unfinished trial.
+
+    `identity` is the hash of the data and the settings, from `Job.identity`.
+    """
     arrays = dict[str, object]()
     saved_candidates = []
     for candidate in search.candidates:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 import json
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -33,12 +33,12 @@ class Batch:
         self.threads = threads
         # A column's size is its number of categories, or 0 for a numeric column.
         self.categorical = [index for index, size in enumerate(dense.sizes) if size]
-        self.made: dict[Any, Any] = {}
+        self.cache: dict[Any, Any] = {}
 
-    def once(self, key: Any, compute: Callable[[], Any]) -> Any:
-        if key not in self.made:
-            self.made[key] = compute()
-        return self.made[key]
+    def once(self, key: Hashable, compute: Callable[[], Any]) -> Any:
+        if key not in self.cache:
+            self.cache[key] = compute()
+        return self.cache[key]
 
     def dense(self, pieces: int) -> Any:
         return self.once(pieces, lambda: self.scaling(self.features, pieces))

@@ -1,7 +1,5 @@
 """Evaluation metrics for AutoML models."""
 
-from typing import Any
-
 import numpy
 
 from ..results import Evaluation
@@ -50,7 +48,10 @@ def classification_metrics(
 
 
 def measure(
-    model: Ensemble, labels: numpy.ndarray, predictions: numpy.ndarray, class_priors: Any
+    model: Ensemble,
+    labels: numpy.ndarray,
+    predictions: numpy.ndarray,
+    class_priors: numpy.ndarray | None,
 ) -> dict[str, float]:
     metrics = Evaluation("", labels, predictions).metrics()
     if not model.classes:

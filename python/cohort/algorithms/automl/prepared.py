@@ -3,7 +3,7 @@
 import copy
 import json
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -292,7 +292,7 @@ def example_request(table: FlowTable, required_columns: list[str]) -> dict[str, 
     return dict(zip(required_columns, min(rows, key=lambda row: row.count(None)), strict=True))
 
 
-def encode_labels(values: Any, classes: list[Any] | None) -> Any:
+def encode_labels(values: Sequence[Any], classes: list[Any] | None) -> Any:
     if classes is None:
         return numpy.array(values, dtype=float)
     indices = {it: index for index, it in enumerate(classes)}

@@ -139,9 +139,11 @@ class Search:
             -1, family, settings | {"learning_rate": PILOT_LEARNING_RATE}, 0, seconds_left / 10
         )
 
-    def plan(self, seconds: float, validation_rows: int, seconds_left: float, workers: int) -> None:
+    def plan(
+        self, pilot_seconds: float, validation_rows: int, seconds_left: float, workers: int
+    ) -> None:
         """Derives the learning rate, the fold count and the time limits from the pilot fit."""
-        fits_per_candidate = seconds_left * workers / (PLANNED_CANDIDATES * seconds)
+        fits_per_candidate = seconds_left * workers / (PLANNED_CANDIDATES * pilot_seconds)
         self.rate = round(
             float(
                 numpy.clip(
@@ -154,7 +156,7 @@ class Search:
         self.rate = max(
             self.rate, round(min(0.05, PILOT_LEARNING_RATE * self.folds / fits_per_candidate), 3)
         )
-        self.cost = seconds * PILOT_LEARNING_RATE / self.rate
+        self.cost = pilot_seconds * PILOT_LEARNING_RATE / self.rate
 
         affordable_folds = fits_per_candidate * self.rate / PILOT_LEARNING_RATE
         # If the validation rows are too few, use up to twice the affordable folds, even though fewer candidates can

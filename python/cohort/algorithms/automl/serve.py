@@ -1,9 +1,11 @@
 """Serves an AutoML model: its flow prepares the raw rows, and the ensemble predicts."""
 
+from __future__ import annotations
+
 import json
 import os
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy
 
@@ -15,6 +17,9 @@ from ..flow import serve as flow
 from . import LABELS_FILE
 from .ensemble import Ensemble
 
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyConnection
+
 OUTPUT_KEYS = ("predicted_label", "probability", "probabilities", "labels")
 # Larger requests are split into batches, because a forest's memory use grows with the row count.
 BATCH_ROWS = 4096
@@ -23,7 +28,7 @@ BATCH_ROWS = 4096
 class Served(flow.Served):
     answers_each_row = True
 
-    def load(self, folder: Path) -> Any:
+    def load(self, folder: Path) -> DuckDBPyConnection:
         self.ensemble, self.features = Ensemble.read(folder)
         if name := os.environ.get("COHORT_CANDIDATE"):
             names = [it.name for it in self.ensemble.members]
@@ -53,10 +58,10 @@ class Served(flow.Served):
         self.predictor = self.ensemble.predictor(folder)
         return super().load(folder)
 
-    def accept(self, model: Any) -> str:
+    def accept(self, model: DuckDBPyConnection) -> str:
         return CSV if self.keys else JSON
 
-    def layout(self, model: Any) -> dict[str, Any]:
+    def layout(self, model: DuckDBPyConnection) -> dict[str, Any]:
         output_layout: dict[str, Any] = {
             "kind": "regression",
             "score": self.keys[0] if self.keys else "score",
@@ -66,7 +71,7 @@ class Served(flow.Served):
             output_layout = {"kind": "classification", **fields, "classes": classes}
         return {**self.inputs, "answers": output_layout}
 
-    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+    def decode(self, body: bytes, content_type: str, model: DuckDBPyConnection) -> Any:
         rows = super().decode(body, content_type, model)
         matrix = self.features.encode_rows(rows)
         for index, name in enumerate(self.flow["outputs"]):
@@ -79,7 +84,7 @@ class Served(flow.Served):
                 )
         return matrix
 
-    def predict(self, data: Any, model: Any) -> Any:
+    def predict(self, data: numpy.ndarray, model: DuckDBPyConnection) -> Any:
         return numpy.concatenate(
             [
                 self.predictor(data[start : start + BATCH_ROWS])
@@ -87,7 +92,9 @@ class Served(flow.Served):
             ]
         )
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(
+        self, prediction: numpy.ndarray, accept: str, model: DuckDBPyConnection
+    ) -> EncodedResponse:
         response_type = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
         classes = self.labels
         values = formats.plain(prediction)

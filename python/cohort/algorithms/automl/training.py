@@ -97,7 +97,7 @@ class Training:
         # Number of fits whose worker process died.
         self.lost_fits = 0
 
-    def left(self) -> float:
+    def seconds_left(self) -> float:
         """Returns the seconds left for fitting, after reserving time for the report and for saving the model."""
         elapsed = time.monotonic() - self.started
         return 0.96 * self.limit - 1 - elapsed if self.limit else math.inf
@@ -121,7 +121,7 @@ class Training:
         metric = self.metric
         if isinstance(fit, str):
             self.failure, self.lost_fits = fit, self.lost_fits + (fit == WORKER_DIED_MESSAGE)
-            self.job.say(f"trial {task.trial + 1} ({task.family}) has failed: {fit}")
+            self.job.log(f"trial {task.trial + 1} ({task.family}) has failed: {fit}")
         if not (candidate := search.record(task, None if isinstance(fit, str) else fit)):
             return
 
@@ -140,14 +140,14 @@ class Training:
             best = (min if metric in measures.MINIMIZED_METRICS else max)(scores)
             line += f" {metric} {candidate.metrics[metric]:.4g}, best {best:.4g}"
             self.job.report(len(scores), {f"validation:{metric}": best}, "")
-        self.job.say(f"{line} ({candidate.seconds:.1f} s)")
+        self.job.log(f"{line} ({candidate.seconds:.1f} s)")
 
-    def drive(self, pool: WorkerPool, next_task: Callable[[], Task | None]) -> None:
+    def run_tasks(self, pool: WorkerPool, next_task: Callable[[], Task | None]) -> None:
         """Feeds tasks to the workers until none remain, or until time is up and at least one model exists."""
         while True:
             while pool.idle and (task := next_task()):
                 pool.submit_task(task)
-            if not pool.busy or (self.left() < 0 and self.search.ranked_candidates()):
+            if not pool.busy or (self.seconds_left() < 0 and self.search.ranked_candidates()):
                 return
 
             results = pool.finished(0.1)
@@ -161,7 +161,7 @@ class Training:
                     self.job.checkpoints, self.search, self.identity, self.saved - self.started
                 )
             if is_stopping:
-                self.job.say(
+                self.job.log(
                     f"stopped after {format_count(len(self.search.ranked_candidates()), 'trial')}, checkpoint saved"
                 )
                 sys.exit(STOPPED_EXIT_CODE)
@@ -171,35 +171,38 @@ class Training:
         search = self.search
         if elapsed := checkpoint.restore(self.job.checkpoints, search, self.identity):
             self.started -= elapsed
-            self.job.say(
+            self.job.log(
                 f"continuing from the checkpoint after {format_count(len(search.ranked_candidates()), 'trial')}"
             )
         elif self.limit:
             # The pilot is a quick first fit that measures the training cost.
-            pool.submit_task(search.pilot_task(max(1, self.left())))
+            pool.submit_task(search.pilot_task(max(1, self.seconds_left())))
             ((task, fit),) = pool.finished(1e6)
             if isinstance(fit, str):
                 raise InputError(f"no model can be fitted: {fit}")
             search.plan(
-                max(0.02, float(fit.seconds)), len(fit.held), max(1, self.left()), pool.count
+                max(0.02, float(fit.seconds)),
+                len(fit.held),
+                max(1, self.seconds_left()),
+                pool.count,
             )
             # If there is no time for a lower learning rate, reuse the pilot as the first trial's first fit.
             if search.rate >= PILOT_LEARNING_RATE and (
-                first_task := search.next(max(1, self.left()), pool.count)
+                first_task := search.next(max(1, self.seconds_left()), pool.count)
             ):
                 search.candidates[0].settings = first_task.settings | task.settings
                 self.record(first_task, fit)
 
-        self.job.say(
+        self.job.log(
             f"comparing models on {search.compared} of {format_count(search.folds, 'fold')}, {pool.count} at a time"
         )
-        self.drive(pool, lambda: search.next(self.left(), pool.count))
+        self.run_tasks(pool, lambda: search.next(self.seconds_left(), pool.count))
         if not (candidates := search.kept()):
             raise InputError(f"no model can be fitted: {self.failure}")
 
         members = self.choose(candidates, search.compared)
         search.complete(members)
-        self.drive(pool, lambda: search.next_final_task(self.left()))
+        self.run_tasks(pool, lambda: search.next_final_task(self.seconds_left()))
 
         folds = search.compared
         while all(folds in it.fits for it, _ in members):
@@ -283,11 +286,11 @@ class Training:
         trials = len(self.search.ranked_candidates())
         if self.lost_fits:
             message = f"the search has lost {format_count(self.lost_fits, 'fit')}, perhaps for lack of memory: with more, the model may be better"
-            self.job.say(f"warning: {message}")
+            self.job.log(f"warning: {message}")
             report["warnings"].append({"column": "", "kind": "trials", "message": message})
         elif self.limit and trials < min(3, self.search.trials):
             message = f"the time was enough for only {format_count(trials, 'trial')}: with more, the model may be much better"
-            self.job.say(f"note: {message}")
+            self.job.log(f"note: {message}")
             report["notes"].append(message)
 
     def run(self) -> TrainingResult | None:

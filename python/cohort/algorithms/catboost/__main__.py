@@ -50,8 +50,8 @@ def build_params(job: Job, problem: trees.TabularProblem) -> dict[str, Any]:
     }
     for name in (name for name, is_unused in is_unused_by_name.items() if is_unused):
         params.pop(name, None)
-        if name in job.given:
-            job.say(f"hyperparameter `{name}` has no effect with these labels and settings")
+        if name in job.user_set_names:
+            job.log(f"hyperparameter `{name}` has no effect with these labels and settings")
 
     if params.get("early_stopping_rounds", 1) < 1:
         del params["early_stopping_rounds"]
@@ -120,7 +120,7 @@ def train(job: Job, scratch: str) -> None:
 
     snapshot = job.checkpoints / f"catboost-{job.identity(more=problem.changes)[:16]}"
     if snapshot.exists():
-        job.say("continuing from the checkpoint")
+        job.log("continuing from the checkpoint")
 
     model = catboost.CatBoost(build_params(job, problem) | {"train_dir": scratch})
     progress = ProgressCallback(job)
@@ -158,7 +158,7 @@ def train(job: Job, scratch: str) -> None:
 
     if progress.is_stopped:
         # CatBoost has already written a snapshot after its last round.
-        job.say(f"stopped at round {rounds}, checkpoint saved")
+        job.log(f"stopped at round {rounds}, checkpoint saved")
         sys.exit(STOPPED_EXIT_CODE)
     snapshot.unlink(missing_ok=True)
 

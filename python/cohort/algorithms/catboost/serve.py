@@ -15,7 +15,9 @@ MODEL_FILE = "model"
 LARGE_BATCH_ROWS = 256
 
 
-def build_pool(features: Any, preparation: Preparation, labels: numpy.ndarray | None = None) -> Any:
+def build_pool(
+    features: numpy.ndarray, preparation: Preparation, labels: numpy.ndarray | None = None
+) -> Any:
     """Builds CatBoost's input, in which categories must be integers or strings, with no missing values."""
     categorical = preparation.categorical()
     if categorical:

@@ -57,10 +57,10 @@ def reconstruct_inputs(flow: dict[str, Any]) -> dict[str, Any]:
     return table.inputs(layout, [*map(names.index, required_columns)], label)
 
 
-def adapt_cells(cells: list[str | None], kind: str) -> list[str | None]:
+def adapt_cells(cells: list[str | None], column_type: str) -> list[str | None]:
     """Adds an exponent to numbers, so that a decimal-comma query does not read the point in 1.234 as a thousands
     separator.
     """
-    if kind != "number":
+    if column_type != "number":
         return cells
     return [it if it is None or "e" in it.lower() else f"{it}e0" for it in cells]

@@ -32,10 +32,10 @@ class Served(DefaultHandlers):
         self.flow = flow = json.loads((folder / FLOW_FILE).read_text())
         inputs_path = folder / table.INPUTS_FILE
         # Models in the legacy format have no inputs file.
-        self.is_earlier = not inputs_path.exists()
+        self.is_legacy = not inputs_path.exists()
         self.inputs = (
             earlier.reconstruct_inputs(flow)
-            if self.is_earlier
+            if self.is_legacy
             else json.loads(inputs_path.read_text())
         )
 
@@ -89,7 +89,7 @@ class Served(DefaultHandlers):
     def layout(self, model: duckdb.DuckDBPyConnection) -> dict[str, Any]:
         # When models are chained, these output columns are checked against the next model's input columns.
         outputs = [{"name": name, "type": kind} for name, kind in self.flow["outputs"].items()]
-        details = {"outputs": outputs, "is_earlier": self.is_earlier}
+        details = {"outputs": outputs, "is_earlier": self.is_legacy}
         return {**self.inputs, **details, "answers": {"kind": "other"}}
 
     def decode(self, body: bytes, content_type: str, model: duckdb.DuckDBPyConnection) -> Any:
@@ -104,7 +104,7 @@ class Served(DefaultHandlers):
             raise RequestError(status, text + INTEGER_COLUMN_HINT * bool(is_fraction)) from None
 
         columns = tables.columns(cells, self.inputs)
-        if self.is_earlier:
+        if self.is_legacy:
             columns = list(map(earlier.adapt_cells, columns, self.flow["needed"].values()))
         return self.prepared(list(zip(*columns, strict=True)), model)
 

@@ -61,10 +61,10 @@ class ClassificationTask(training.Task):
             [(it.source, [classes.number(key, it.source) for key in it.keys]) for it in examples]
             for examples in (train, validation)
         )
-        self.count = len(classes.names)
-        job.say(
+        self.class_count = len(classes.names)
+        job.log(
             f"{len(train)} images for training and {len(validation)} for validation, "
-            f"of {self.count} classes: {classes.listed()}"
+            f"of {self.class_count} classes: {classes.listed()}"
         )
 
         name = settings["pretrained_model"] or RESNETS.get(str(settings["num_layers"]))
@@ -73,9 +73,9 @@ class ClassificationTask(training.Task):
                 f"num_layers is {settings['num_layers']}, expected {', '.join(RESNETS)}"
             )
         with weights.open_initial_model(job) as folder:
-            self.network = weights.create_network(folder or name, True, self.count, size)
+            self.network = weights.create_network(folder or name, True, self.class_count, size)
         size = size or weights.input_size(self.network)
-        job.say(f"starting from {'the channel model' if folder else name}, at {size[0]}x{size[1]}")
+        job.log(f"starting from {'the channel model' if folder else name}, at {size[0]}x{size[1]}")
         if settings["resize"] and settings["resize"] < min(size):
             raise DataError(
                 f"resize is {settings['resize']}, expected at least {min(size)}, the input"
@@ -86,9 +86,9 @@ class ClassificationTask(training.Task):
         )
 
         class_counts = Counter(number for _, class_ids in self.train for number in class_ids)
-        counts = torch.tensor([max(1, class_counts[index]) for index in range(self.count)])
+        counts = torch.tensor([max(1, class_counts[index]) for index in range(self.class_count)])
         ratios = len(train) / counts
-        ratios = (ratios - 1).clamp(min=1e-3) if self.is_multiple else ratios / self.count
+        ratios = (ratios - 1).clamp(min=1e-3) if self.is_multiple else ratios / self.class_count
         self.weights = ratios.to(weights.device()) if settings["use_weighted_loss"] else None
 
     def load(
@@ -96,7 +96,7 @@ class ClassificationTask(training.Task):
     ) -> tuple[Any, Any]:
         source, class_ids = example
         image = pixels.decode(source.read(), source.name)
-        target = torch.zeros(self.count)
+        target = torch.zeros(self.class_count)
         target[class_ids] = 1
         return self.model.input(image, rng, self.job.settings["augmentation_type"]), target
 
@@ -127,7 +127,7 @@ class ClassificationTask(training.Task):
             predicted_ids = [row.nonzero().flatten().tolist() for row in logits > 0]
         else:
             predicted_ids = logits.topk(
-                min(self.job.settings["top_k"] or 1, self.count)
+                min(self.job.settings["top_k"] or 1, self.class_count)
             ).indices.tolist()
         return list(zip(loss.tolist(), accuracy.tolist(), predicted_ids, strict=True))
 

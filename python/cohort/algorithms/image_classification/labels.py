@@ -24,7 +24,7 @@ class Example:
     keys: list[ClassKey]
 
 
-def read(files: ChannelFiles, is_multiple: bool, names: dict[int, str]) -> list[Example]:
+def read(files: ChannelFiles, is_multi_label: bool, names: dict[int, str]) -> list[Example]:
     """Returns the channel's examples, and records the names of numbered classes in `names`."""
     uses_class_ids = (
         content_type_parameter(files.channel.content_type, "label-format") == "class-id"
@@ -34,11 +34,11 @@ def read(files: ChannelFiles, is_multiple: bool, names: dict[int, str]) -> list[
         location: str, source: ImageSource, labels: list[Any], are_class_ids: bool
     ) -> Example:
         numbers = [parse_class_id(label, location) for label in labels]
-        if not is_multiple and len(numbers) != 1:
+        if not is_multi_label and len(numbers) != 1:
             raise DataError(
                 f"{location}: found {len(numbers)} labels, expected one; set multi_label = 1"
             )
-        if not is_multiple or are_class_ids:
+        if not is_multi_label or are_class_ids:
             return Example(source, list(numbers))
 
         if len(numbers) < 2 or max(numbers) > 1:

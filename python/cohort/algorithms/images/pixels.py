@@ -19,7 +19,7 @@ BILINEAR = Image.Resampling.BILINEAR
 PREVIEW_SIZE = 640
 
 
-def decode(content: bytes, name: str, stated: tuple[float, float] | None = None) -> Any:
+def decode(content: bytes, name: str, annotated_size: tuple[float, float] | None = None) -> Any:
     """Decodes an upright RGB image, and checks its aspect ratio against the annotated (width, height)."""
     try:
         raw_image = Image.open(io.BytesIO(content), formats=FORMATS)
@@ -31,17 +31,17 @@ def decode(content: bytes, name: str, stated: tuple[float, float] | None = None)
         # Each format's decoder raises different exception types.
         raise DataError(f"{name} cannot be decoded: {error}") from None
 
-    if stated:
+    if annotated_size:
         # Some annotation tools ignore EXIF rotation, so try both orientations. A scaled copy is fine.
         matches = [
             candidate
             for candidate in (image, raw_image)
-            if has_aspect_ratio(candidate.size, stated)
+            if has_aspect_ratio(candidate.size, annotated_size)
         ]
         if not matches:
             raise DataError(
                 f"{name} has {image.width}x{image.height} pixels, but its annotations are for "
-                f"{stated[0]:g}x{stated[1]:g}"
+                f"{annotated_size[0]:g}x{annotated_size[1]:g}"
             )
         image = matches[0]
 

@@ -59,7 +59,9 @@ class Task(ABC):
         return torch.stack(inputs).to(device, memory_format=torch.channels_last)
 
     @abstractmethod
-    def losses(self, network: torch.nn.Module, inputs: Any, targets: list[Any]) -> dict[str, Any]:
+    def losses(
+        self, network: torch.nn.Module, inputs: torch.Tensor, targets: list[Any]
+    ) -> dict[str, Any]:
         """Returns metrics averaged over the batch. `train:loss` is the one that is minimized."""
 
     @abstractmethod
@@ -123,7 +125,7 @@ def build_optimizer(job: Job, network: torch.nn.Module) -> Any:
     }[optimizer_name]
 
     rate = rate or DEFAULT_LEARNING_RATES[optimizer_name]
-    job.say(f"optimizer {optimizer_name} with the learning rate {rate:g}")
+    job.log(f"optimizer {optimizer_name} with the learning rate {rate:g}")
     trainable = [it for it in parameters.values() if it.requires_grad]
     return optimizer_class(trainable, lr=rate, weight_decay=settings["weight_decay"], **options)
 
@@ -184,9 +186,11 @@ class Trainer:
         `epoch` seeds the augmentation. None disables augmentation.
         """
 
-        def load(at: int) -> tuple[Any, Any]:
-            rng = None if epoch is None else random.Random(f"{self.job.seed} {epoch} {at}")
-            return self.task.load(examples[at], rng)
+        def load(example_index: int) -> tuple[Any, Any]:
+            rng = (
+                None if epoch is None else random.Random(f"{self.job.seed} {epoch} {example_index}")
+            )
+            return self.task.load(examples[example_index], rng)
 
         # `pairwise` reads one item ahead, which starts the prefetch. The empty item pairs with the last batch.
         prefetched = itertools.chain((self.pool.map(load, group) for group in groups), [iter(())])
@@ -221,7 +225,9 @@ class Trainer:
             results_by_rank[index % job.count][index // job.count] for index in range(len(examples))
         ]
 
-    def step(self, network: torch.nn.Module, inputs: Any, targets: list[Any], total: int) -> bool:
+    def step(
+        self, network: torch.nn.Module, inputs: Any, targets: list[Any], global_batch_size: int
+    ) -> bool:
         """Runs one optimizer step. Returns whether any instance has been asked to stop."""
         job = self.job
         state = self.state
@@ -235,7 +241,7 @@ class Trainer:
 
         self.optimizer.zero_grad()
         # DDP averages over instances, so reweight for local batches that differ by one image.
-        (losses["train:loss"] * (len(inputs) * job.count / total)).backward()
+        (losses["train:loss"] * (len(inputs) * job.count / global_batch_size)).backward()
         norm = torch.nn.utils.clip_grad_norm_(self.network.parameters(), MAX_GRADIENT_NORM)
         if not norm.isfinite():
             raise DataError(f"training diverged at step {state['step'] + 1}; lower learning_rate")
@@ -311,11 +317,11 @@ class Trainer:
         epochs = state["step"] // self.steps_per_epoch
         best = state["best"]
         if not state["is_over"]:
-            job.say(f"stopped at step {state['step']}, checkpoint saved")
+            job.log(f"stopped at step {state['step']}, checkpoint saved")
             # Skip validation, because the process may soon be killed.
             results = []
         elif best and best["epoch"] != epochs:
-            job.say(f"the model is that of the best epoch, {best['epoch']}; its metrics follow")
+            job.log(f"the model is that of the best epoch, {best['epoch']}; its metrics follow")
             self.network.load_state_dict(best["network"])
             job.report(epochs + 1, best["metrics"])
             results = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -78,7 +78,7 @@ def create_network(
     return network
 
 
-def input_size(network: Any) -> tuple[int, int]:
+def input_size(network: torch.nn.Module) -> tuple[int, int]:
     """Returns the (width, height) that the network was trained with."""
     _, height, width = network.pretrained_cfg["input_size"]
     return width, height
@@ -87,9 +87,9 @@ def input_size(network: Any) -> tuple[int, int]:
 def save(
     folder: Path,
     network: torch.nn.Module,
-    backbone: Any,
+    backbone: torch.nn.Module,
     extra_config: Mapping[str, Any],
-    size: Any,
+    size: Sequence[int],
 ) -> None:
     """Saves all weights of `network`, and the config of its timm `backbone` merged with `extra_config`."""
     data_config = {"input_size": (3, size[1], size[0])}

@@ -52,7 +52,7 @@ def read(job: Job, name: str) -> Any:
         for path in job.channels[name].files():
             parsed_table = table.read([path], None, **pairs.READER_OPTIONS)
             for note in parsed_table.notes:
-                job.say(f"channel {name}: {note}")
+                job.log(f"channel {name}: {note}")
             parts.append(pairs.encode(parsed_table.cells, parsed_table.place, True))
         if not sum(map(len, parts)):
             raise InputError("there are no rows, expected an entity and an address in each")
@@ -107,7 +107,7 @@ def train(job: Job) -> None:
     # Drop prefixes that occur only once, so that the model learns to handle unknown ones.
     prefixes = prefixes[prefix_counts >= min(2, int(prefix_counts.max()))]
     vector_count = min(len(entities), settings["num_entity_vectors"] or len(entities))
-    job.say(
+    job.log(
         f"{format_count(len(rows), 'row')}; entities: {len(entities):,}, with {vector_count:,} vectors"
     )
 
@@ -122,7 +122,7 @@ def train(job: Job) -> None:
     if validation is not None and (
         unknown_count := int((network.rows_of(validation[:, 0]) == 0).sum())
     ):
-        job.say(
+        job.log(
             f"channel validation: {format_count(unknown_count, 'row')} with an entity that train lacks"
         )
 

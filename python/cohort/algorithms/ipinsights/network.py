@@ -4,10 +4,14 @@ layers.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
+
+if TYPE_CHECKING:
+    import numpy
 
 PREFIX_LENGTHS = (8, 12, 16, 20, 24, 32)
 
@@ -63,7 +67,7 @@ class IpInsightsNetwork(nn.Module):  # type: ignore[misc, unused-ignore]
         addresses = self.encode(self.parts_of(pairs[:, 1]), self.parts.weight)
         return self.owners(self.rows_of(pairs[:, 0])), addresses
 
-    def scores(self, pairs: Any) -> Any:
+    def scores(self, pairs: numpy.ndarray | Sequence[Sequence[int]]) -> Any:
         with torch.no_grad():
             batches = torch.as_tensor(pairs, device=self.entities.device).split(4096)
             return (

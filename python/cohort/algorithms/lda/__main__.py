@@ -54,11 +54,11 @@ def run_restart(restart: int) -> tuple[float, Any]:
 
 state: dict[str, Any] = dict(numpy.load(file)) if file.exists() else {}
 if state and (state["identity"] != identity or state["step"] > settings["max_iterations"]):
-    job.say("the checkpoint is of other data or settings, so training starts anew")
+    job.log("the checkpoint is of other data or settings, so training starts anew")
     state = {}
 
 if state:
-    job.say(f"continuing from the checkpoint of step {state['step']}")
+    job.log(f"continuing from the checkpoint of step {state['step']}")
 else:
     best = max(parallel_map(run_restart, range(settings["max_restarts"])), key=lambda it: it[0])
     state = {"identity": identity, "step": 0, "expected": best[1], "bound": -math.inf, "gain": 1}
@@ -72,7 +72,7 @@ while state["step"] < settings["max_iterations"] and not state["gain"] < setting
         (job.checkpoints / "new.npz").replace(file)
         saved = time.monotonic()
     if is_stopped:
-        job.say(f"stopped at step {state['step']}, checkpoint saved")
+        job.log(f"stopped at step {state['step']}, checkpoint saved")
         break
 
     _, bound, expected_counts = model_from_counts(state["expected"]).infer(

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 class Served(TopicModelHandler):
     field = "topic_mixture"
 
-    def load(self, folder: Path) -> Any:
+    def load(self, folder: Path) -> Model:
         return Model.load(folder)
 
     def predict(self, data: sparse.csr_matrix, model: Model) -> Any:

@@ -70,8 +70,8 @@ def build_params(job: Job, class_count: int, metrics: list[str]) -> dict[str, An
     is_unused_by_name |= {"early_stopping_rounds": params["boosting"] == "dart"}
     for name in (name for name, is_unused in is_unused_by_name.items() if is_unused):
         params.pop(name, None)
-        if name in job.given:
-            job.say(f"hyperparameter `{name}` has no effect with these labels and settings")
+        if name in job.user_set_names:
+            job.log(f"hyperparameter `{name}` has no effect with these labels and settings")
 
     # Without this, LightGBM picks row-wise or column-wise histograms by timing both.
     params |= {"deterministic": True, "force_col_wise": True}
@@ -86,7 +86,7 @@ class ProgressCallback:
     ) -> None:
         job = problem.job
         self.job = job
-        self.watched = stopping_metric
+        self.stopping_metric = stopping_metric
         self.patience = patience
         self.saved = time.monotonic()
         self.peers = peers
@@ -106,9 +106,9 @@ class ProgressCallback:
         checkpoint = json.loads(self.path.read_text())
         is_same_run = checkpoint["identity"] == self.identity
         if is_same_run and checkpoint["rounds"] < self.job.settings["num_boost_round"]:
-            self.job.say(f"continuing from the checkpoint after round {checkpoint['rounds']}")
+            self.job.log(f"continuing from the checkpoint after round {checkpoint['rounds']}")
             return checkpoint
-        self.job.say(
+        self.job.log(
             "the checkpoint has other data or settings: training starts from the beginning"
         )
         return None
@@ -131,7 +131,7 @@ class ProgressCallback:
         name, sign = next(
             (f"{dataset}:{metric}", 1 if is_higher_better else -1)
             for dataset, metric, _, is_higher_better, *_ in results
-            if metric == self.watched
+            if metric == self.stopping_metric
         )
         skips_comparison = not (self.patience and state["metrics"])
         if skips_comparison or sign * metrics[name] > sign * state["metrics"][name]:
@@ -150,7 +150,7 @@ class ProgressCallback:
             self.saved = time.monotonic()
 
         if self.is_stopped:
-            self.job.say(
+            self.job.log(
                 f"stopped at round {state['rounds']}" + ", checkpoint saved" * self.is_saving
             )
             raise lightgbm.callback.EarlyStopException(state["best"] - 1, results)
@@ -204,7 +204,7 @@ def train(job: Job) -> None:
     )
 
     if job.rank == 0:
-        job.say(f"keeping the model of round [{progress.state['best']}]")
+        job.log(f"keeping the model of round [{progress.state['best']}]")
         model_text = booster.model_to_string(num_iteration=progress.state["best"])
         (job.model / MODEL_FILE).write_text(model_text)
         best_booster = lightgbm.Booster(model_str=model_text)

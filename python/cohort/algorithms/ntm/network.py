@@ -50,10 +50,10 @@ class NeuralTopicModel(nn.Module):  # type: ignore[misc, unused-ignore]
         """Returns the posterior's mean and log variance."""
         return self.encoder(counts.log1p()).chunk(2, dim=1)
 
-    def loss(self, counts: torch.Tensor, dice: Any = None) -> Any:
+    def loss(self, counts: torch.Tensor, rng: torch.Generator | None = None) -> Any:
         """Returns the negative ELBO, summed over the documents."""
         mean, log_variance = self.encode(counts)
-        noise = torch.randn(mean.shape, generator=dice).to(mean.device)
+        noise = torch.randn(mean.shape, generator=rng).to(mean.device)
         log_probs = self.decoder(mean + noise * (log_variance / 2).exp()).log_softmax(1)
         kl_divergence = (mean**2 + log_variance.exp() - log_variance - 1).sum() / 2
         return kl_divergence - (counts * log_probs).sum()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.nn import functional
@@ -14,6 +14,9 @@ from ..job import Job
 from ..results import Evaluation
 from .data import PairDataset, load_pretrained_embeddings
 from .network import Object2VecNetwork
+
+if TYPE_CHECKING:
+    import numpy
 
 
 def inherit_encoder_settings(job: Job) -> None:
@@ -27,12 +30,12 @@ def inherit_encoder_settings(job: Job) -> None:
     for key in ("network", "layers", "cnn_filter_width", "token_embedding_dim"):
         enc1_key = f"enc1_{key}"
         enc0_value = settings[f"enc0_{key}"]
-        if enc1_key in job.given and settings[enc1_key] not in (enc0_value, "enc0"):
-            job.say(f"hyperparameter `{enc1_key}` has no effect, because enc1_network is enc0")
+        if enc1_key in job.user_set_names and settings[enc1_key] not in (enc0_value, "enc0"):
+            job.log(f"hyperparameter `{enc1_key}` has no effect, because enc1_network is enc0")
         settings[enc1_key] = enc0_value
 
 
-def create_network(job: Job, labels: Any) -> Any:
+def create_network(job: Job, labels: numpy.ndarray) -> Any:
     settings = job.settings
     if labels.min() == labels.max() and not (labels[0] and settings["negative_sampling_rate"]):
         advice = "add pairs with another label, or use the label 1 and negative_sampling_rate"
@@ -61,7 +64,7 @@ def measure(
     network: Object2VecNetwork, name: str, pairs: PairDataset
 ) -> tuple[dict[str, float], Evaluation]:
     # Without negative pairs, a model that always predicts 1 would score best.
-    rows = pairs.rows(network.given["negative_sampling_rate"] * int(pairs.labels.all()), 0)
+    rows = pairs.rows(network.settings["negative_sampling_rate"] * int(pairs.labels.all()), 0)
     outputs = network.eval().apply_to(pairs.sides, rows)
     labels = torch.from_numpy(rows[2])
     metrics = {

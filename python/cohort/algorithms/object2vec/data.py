@@ -52,7 +52,7 @@ class PairDataset:
         if not labels:
             raise InputError(f"channel {name} has no pairs, expected JSON Lines")
         note = f"; {truncated_count} sequences are cut to their max_seq_len" * bool(truncated_count)
-        job.say(f"channel {name}: {len(labels)} pairs{note}")
+        job.log(f"channel {name}: {len(labels)} pairs{note}")
 
         self.sides = dict(enumerate(map(TokenSequences, sides)))
         self.labels = numpy.array(labels, numpy.int64 if is_classification else numpy.float32)
@@ -111,5 +111,5 @@ def load_pretrained_embeddings(job: Job, name: str, weight: torch.Tensor) -> Non
     summary = f"{paths[-1].name} has vectors of {embedding_dim} numbers for {len(matched_words)} of {len(vocabulary)} words"
     if not matched_words:
         raise InputError(f"{summary}; check {name}_token_embedding_dim and {name}_vocab_file")
-    job.say(f"{name}: {summary}")
+    job.log(f"{name}: {summary}")
     weight.requires_grad_(not job.settings[f"{name}_freeze_pretrained_embedding"])

@@ -70,7 +70,7 @@ class Encoder(nn.Module):  # type: ignore[misc]
 class Object2VecNetwork(nn.Module):  # type: ignore[misc]
     def __init__(self, settings: dict[str, Any]) -> None:
         super().__init__()
-        self.given = settings
+        self.settings = settings
         self.is_regression = settings["output_layer"] != "softmax"
         self.comparators = settings["comparator_list"].replace(",", " ").split()
         if not self.comparators or {*self.comparators} - COMPARATORS.keys():
@@ -105,7 +105,9 @@ class Object2VecNetwork(nn.Module):  # type: ignore[misc]
             return vectors[0]
         return self.head(torch.cat([COMPARATORS[it](*vectors) for it in self.comparators], 1))
 
-    def apply_to(self, sides: dict[int, TokenSequences], rows: Any = None) -> Any:
+    def apply_to(
+        self, sides: dict[int, TokenSequences], rows: dict[int, numpy.ndarray] | None = None
+    ) -> Any:
         """Runs `forward` in batches without gradients. `rows` selects the sequences of each side."""
         rows = rows or dict.fromkeys(sides, numpy.arange(len(sides[min(sides)].lengths)))
         with torch.no_grad():

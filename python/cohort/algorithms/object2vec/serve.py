@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...files import InputError
 from ...serving.defaults import DefaultHandlers
@@ -11,6 +11,9 @@ from ...serving.formats import EncodedResponse, RequestError
 from .. import instances, loop
 from ..sequences import TokenSequences, validate_tokens
 from .network import Object2VecNetwork
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Served(DefaultHandlers):
@@ -23,7 +26,7 @@ class Served(DefaultHandlers):
         for side in (0, 1):
             token_lists = [row.get(f"in{side}") if isinstance(row, dict) else None for row in rows]
             vocab_size, max_length = (
-                model.given[f"enc{side}_{it}"] for it in ("vocab_size", "max_seq_len")
+                model.settings[f"enc{side}_{it}"] for it in ("vocab_size", "max_seq_len")
             )
             try:
                 if any(it is not None for it in token_lists):
@@ -44,11 +47,15 @@ class Served(DefaultHandlers):
             )
         return sides
 
-    def predict(self, data: Any, model: Object2VecNetwork) -> Any:
+    def predict(
+        self, data: dict[int, TokenSequences], model: Object2VecNetwork
+    ) -> dict[str, torch.Tensor]:
         outputs = model.apply_to(data)
         if len(data) == 1:
             return {"embeddings": outputs}
         return {"scores": outputs if model.is_regression else outputs.softmax(1)}
 
-    def encode(self, prediction: Any, accept: str, model: Object2VecNetwork) -> EncodedResponse:
+    def encode(
+        self, prediction: dict[str, torch.Tensor], accept: str, model: Object2VecNetwork
+    ) -> EncodedResponse:
         return instances.answer(prediction, accept)

@@ -48,7 +48,7 @@ class DetectionTask(training.Task):
             pairs = zip(example.boxes, class_ids, strict=True)
             example.boxes = [box._replace(key=number) for box, number in pairs]
 
-        job.say(
+        job.log(
             f"{len(self.train)} images for training and {len(self.validation)} for validation, "
             f"with the classes {classes.listed()}"
         )
@@ -73,7 +73,7 @@ class DetectionTask(training.Task):
             for description, count in skipped_counts.items()
             if count
         )
-        self.job.say(f"channel {name}: {box_count} boxes in {len(examples)} images{notes}")
+        self.job.log(f"channel {name}: {box_count} boxes in {len(examples)} images{notes}")
         return examples
 
     def create(self, names: list[str]) -> Detector:
@@ -100,7 +100,7 @@ class DetectionTask(training.Task):
             # Round to a multiple of 32, the detector's largest stride.
             side = min(512, max(128, 32 * round(median_side / 32)))
         initial_weights = name if is_pretrained else f"random weights of {name}"
-        self.job.say(
+        self.job.log(
             f"starting from {'the channel model' if folder else initial_weights}, at {side}x{side}"
         )
 
@@ -108,7 +108,7 @@ class DetectionTask(training.Task):
         if previous_model:
             state = previous_model.network.state_dict()
             if previous_model.names != names:
-                self.job.say("the model has other classes, so its last layer starts anew")
+                self.job.log("the model has other classes, so its last layer starts anew")
                 state = {key: it for key, it in state.items() if "cls_logits" not in key}
             model.network.load_state_dict(state, strict=False)
         return model

@@ -27,7 +27,7 @@ SMALL_BACKBONE_CHANNELS = 512
 
 
 class FeaturePyramidBackbone(torch.nn.Module):  # type: ignore[misc]
-    def __init__(self, base: Any) -> None:
+    def __init__(self, base: torch.nn.Module) -> None:
         super().__init__()
         self.base = base
         side = 128
@@ -54,7 +54,7 @@ class FeaturePyramidBackbone(torch.nn.Module):  # type: ignore[misc]
         self.levels = FeaturePyramidNetwork(channels, self.out_channels)
 
     @staticmethod
-    def maps(images: torch.Tensor, base: Any) -> Any:
+    def maps(images: torch.Tensor, base: torch.nn.Module) -> Any:
         return base.forward_intermediates(images, intermediates_only=True)
 
     def forward(self, images: torch.Tensor) -> Any:

@@ -43,15 +43,17 @@ class Example:
     # Number of boxes skipped because they have no area inside the image.
     empty: int = 0
 
-    def add(self, place: str, key: ClassKey, written: list[Any], is_ignored: bool = False) -> None:
+    def add(
+        self, location: str, key: ClassKey, corners: list[Any], is_ignored: bool = False
+    ) -> None:
         """Adds a box. Its corners are in pixels if `size` is set, and otherwise fractions of the image."""
         width, height = self.size or (1, 1)
         sides = (width, height, width, height)
-        fractions = [float(value) / side for value, side in zip(written, sides, strict=True)]
+        fractions = [float(value) / side for value, side in zip(corners, sides, strict=True)]
         is_inside = all(-MAX_OVERHANG <= fraction <= 1 + MAX_OVERHANG for fraction in fractions)
         if not is_inside or fractions[2] < fractions[0] or fractions[3] < fractions[1]:
             raise DataError(
-                f"{place}: found a box with the corners {written!r:.80}, expected left, top, right "
+                f"{location}: found a box with the corners {corners!r:.80}, expected left, top, right "
                 f"and bottom within {width:g}x{height:g}"
             )
 
@@ -62,7 +64,9 @@ class Example:
             self.empty += 1
 
 
-def example_with_size(source: ImageSource, width: Any, height: Any) -> Example:
+def example_with_size(
+    source: ImageSource, width: float | str | None, height: float | str | None
+) -> Example:
     size = float(width or 0), float(height or 0)
     if all(0 < side < math.inf for side in size):
         return Example(source, size)
@@ -79,11 +83,11 @@ def xywh_to_corners(*box: Any) -> list[float]:
 
 
 @contextmanager
-def expect_format(location: str, kind: str) -> Iterator[None]:
+def expect_format(location: str, format_name: str) -> Iterator[None]:
     try:
         yield
     except KeyError as error:
-        raise DataError(f"{location}: expected {kind}, but {error} is missing") from None
+        raise DataError(f"{location}: expected {format_name}, but {error} is missing") from None
     except (
         ValueError,
         TypeError,
@@ -92,7 +96,7 @@ def expect_format(location: str, kind: str) -> Iterator[None]:
         OverflowError,
         SyntaxError,
     ) as error:
-        raise DataError(f"{location}: expected {kind}: {error!s:.200}") from None
+        raise DataError(f"{location}: expected {format_name}: {error!s:.200}") from None
 
 
 def parse_mxnet_labels(location: str, source: ImageSource, labels: list[float]) -> Example:
@@ -128,7 +132,7 @@ def parse_mxnet_labels(location: str, source: ImageSource, labels: list[float]) 
     return example
 
 
-def parse_sagemaker_json(location: str, source: ImageSource, entry: Any) -> Example:
+def parse_sagemaker_json(location: str, source: ImageSource, entry: dict[str, Any]) -> Example:
     size = entry["image_size"][0]
     example = example_with_size(source, size["width"], size["height"])
     for annotation in entry["annotations"]:
@@ -139,7 +143,7 @@ def parse_sagemaker_json(location: str, source: ImageSource, entry: Any) -> Exam
     return example
 
 
-def parse_coco(location: str, files: ChannelFiles, document: Any) -> list[Example]:
+def parse_coco(location: str, files: ChannelFiles, document: dict[str, Any]) -> list[Example]:
     names = {item["id"]: str(item["name"]) for item in document["categories"]}
     examples = {
         item["id"]: example_with_size(

@@ -15,9 +15,11 @@ from .network import Detector
 if TYPE_CHECKING:
     from PIL import Image
 
+    from .precision import Detection
+
 
 class Served(DefaultHandlers):
-    def load(self, folder: Path) -> Any:
+    def load(self, folder: Path) -> Detector:
         return Detector.load(folder)
 
     def decode(self, body: bytes, content_type: str, model: Detector) -> Any:
@@ -26,7 +28,9 @@ class Served(DefaultHandlers):
     def predict(self, data: Image.Image, model: Detector) -> Any:
         return data.size, model.detect(model.input(data)[None].to(weights.device()))[0]
 
-    def encode(self, prediction: Any, accept: str, model: Detector) -> EncodedResponse:
+    def encode(
+        self, prediction: tuple[tuple[int, int], list[Detection]], accept: str, model: Detector
+    ) -> EncodedResponse:
         response_type = negotiate(accept, (JSON, JSON_LINES))
         ((width, height), detections) = prediction
         response: dict[str, Any] = {

@@ -29,7 +29,7 @@ def read_text_examples(job: Job, channel: str) -> list[Example]:
 
     parsed_table = table.read(files, None, rest="text", names=["label"])
     for note in parsed_table.notes:
-        job.say(f"channel {channel}: {note}")
+        job.log(f"channel {channel}: {note}")
     if len(parsed_table.names) not in (2, 3):
         raise InputError(
             f"channel {channel}: found {len(parsed_table.names)} columns, expected a class and one or two texts"
@@ -51,9 +51,9 @@ def read_image_examples(job: Job, channel: str) -> list[Example]:
     return [(str(it.keys[0]), it.source) for it in examples]
 
 
-def load(kind: Any, source: str, **options: Any) -> Any:
+def load(auto_class: Any, source: str, **options: Any) -> Any:
     try:
-        return kind.from_pretrained(source, **options)
+        return auto_class.from_pretrained(source, **options)
     except (OSError, ValueError) as error:
         reason = " ".join(str(error).split())[:300]
         if "gated repo" in reason:
@@ -82,7 +82,7 @@ class FineTuner:
             raise InputError(
                 f"channel validation: the class {unknown_classes[0]!r:.40} is not in train"
             )
-        job.say(
+        job.log(
             f"{len(self.train)} examples for training and {len(self.validation)} for validation, "
             f"of {len(self.names)} classes: {', '.join(self.names):.200}"
         )
@@ -107,7 +107,7 @@ class FineTuner:
         if not self.is_image:
             sizes = (len(self.processor(*it, verbose=False).input_ids) for _, it in self.train)
             if truncated_count := sum(token_count > self.max_length for token_count in sizes):
-                job.say(f"{truncated_count} examples are cut after {self.max_length} tokens")
+                job.log(f"{truncated_count} examples are cut after {self.max_length} tokens")
 
     def split(self) -> list[Example]:
         """Removes a stratified validation split from the training data, and returns it."""
@@ -137,14 +137,14 @@ class FineTuner:
         inputs["labels"] = torch.tensor([self.class_ids[label] for label, _ in batch])
         return self.network(**inputs.to(loop.device()))
 
-    def validate(self, size: int) -> tuple[float, list[int], list[int]]:
+    def validate(self, batch_size: int) -> tuple[float, list[int], list[int]]:
         """Returns the mean loss, the true classes and the predicted classes."""
         self.network.eval()
         loss = 0.0
         predictions = []
         with torch.no_grad():
-            for start in range(0, len(self.validation), size):
-                outputs = self.compute(self.validation[start : start + size])
+            for start in range(0, len(self.validation), batch_size):
+                outputs = self.compute(self.validation[start : start + batch_size])
                 loss += outputs.loss.item() * len(outputs.logits) / len(self.validation)
                 predictions += outputs.logits.argmax(1).tolist()
         return loss, [self.class_ids[label] for label, _ in self.validation], predictions
@@ -197,17 +197,17 @@ class FineTuner:
 
         training.finish(self.save, build_charts)
 
-    def report(self, training: loop.TrainingLoop, size: int) -> None:
+    def report(self, training: loop.TrainingLoop, batch_size: int) -> None:
         epoch = training.state["epochs"]
         metrics = dict(training.state["sums"])
-        loss, truth, predictions = self.validate(size)
+        loss, truth, predictions = self.validate(batch_size)
         if truth:
             accuracy = sum(a == b for a, b in zip(truth, predictions, strict=True)) / len(truth)
             metrics |= {"validation:loss": loss, "validation:accuracy": accuracy}
             if self.job.is_requested:
                 # Code written for SageMaker JumpStart parses these log lines.
                 text_metrics = {"eval_loss": round(loss, 4), "eval_accuracy": round(accuracy, 4)}
-                self.job.say(f"val Acc: {accuracy:.4f}" if self.is_image else str(text_metrics))
+                self.job.log(f"val Acc: {accuracy:.4f}" if self.is_image else str(text_metrics))
         training.report(epoch, metrics, loss if truth else None, 0)
 
     def save(self) -> None:

@@ -31,7 +31,7 @@ class SegmentationTask(training.Task):
         settings = job.settings
         names = dict[int, str]()
         if settings["lr_scheduler"] != "step" and settings["lr_scheduler_step"]:
-            job.say("hyperparameter `lr_scheduler_step` has no effect unless lr_scheduler is step")
+            job.log("hyperparameter `lr_scheduler_step` has no effect unless lr_scheduler is step")
             settings["lr_scheduler_step"] = ""
         elif settings["lr_scheduler"] == "step" and not settings["lr_scheduler_step"]:
             raise DataError("lr_scheduler is step, which needs lr_scheduler_step, such as 10,20")
@@ -61,11 +61,11 @@ class SegmentationTask(training.Task):
                 f"the masks have {len(seen_classes)} class, expected at least 2; {advice}"
             )
 
-        self.count = settings["num_classes"] or max(seen_classes | names.keys()) + 1
-        self.names = [names.get(index, str(index)) for index in range(self.count)]
-        job.say(
+        self.class_count = settings["num_classes"] or max(seen_classes | names.keys()) + 1
+        self.names = [names.get(index, str(index)) for index in range(self.class_count)]
+        job.log(
             f"{len(self.train)} images for training and {len(self.validation)} for validation, "
-            f"with {self.count} classes"
+            f"with {self.class_count} classes"
         )
 
         backbone_name = settings["backbone"].replace("-", "") + ".a1_in1k"
@@ -82,7 +82,7 @@ class SegmentationTask(training.Task):
                     folder or backbone_name, is_pretrained, 0, None, output_stride=OUTPUT_STRIDE
                 )
         initial_weights = backbone_name if is_pretrained else f"random weights of {backbone_name}"
-        job.say(f"starting from {'the channel model' if folder else initial_weights}")
+        job.log(f"starting from {'the channel model' if folder else initial_weights}")
 
         self.network = Segmenter(backbone, self.names, settings["algorithm"], settings["base_size"])
         if (
@@ -91,7 +91,7 @@ class SegmentationTask(training.Task):
         ):
             self.network.head = previous_model.head
         elif previous_model:
-            job.say("the model has other classes or another algorithm, so its head starts anew")
+            job.log("the model has other classes or another algorithm, so its head starts anew")
 
     def load(self, example: Example, rng: random.Random | None) -> tuple[Any, Any]:
         mask = Image.fromarray(example.classes())
@@ -136,7 +136,7 @@ class SegmentationTask(training.Task):
             actual = target[is_known]
             parts = actual[predicted == actual], actual, predicted
             pixel_counts.append(
-                numpy.stack([it.bincount(minlength=self.count).numpy() for it in parts])
+                numpy.stack([it.bincount(minlength=self.class_count).numpy() for it in parts])
             )
         return pixel_counts
 

@@ -44,7 +44,7 @@ class PyramidPoolingHead(nn.Module):  # type: ignore[misc]
 
 
 class Segmenter(nn.Module):  # type: ignore[misc]
-    def __init__(self, base: Any, names: list[str], algorithm: str, side: int) -> None:
+    def __init__(self, base: torch.nn.Module, names: list[str], algorithm: str, side: int) -> None:
         """Creates the network. Images are scaled so that their longer side is `side`."""
         super().__init__()
         self.base = base

@@ -24,7 +24,7 @@ PROTOBUF = "application/x-protobuf"
 
 
 class Served(DefaultHandlers):
-    def load(self, folder: Path) -> Any:
+    def load(self, folder: Path) -> Segmenter:
         return Segmenter.load(folder)
 
     def accept(self, model: Segmenter) -> str:
@@ -39,7 +39,7 @@ class Served(DefaultHandlers):
             )
         return image
 
-    def predict(self, data: Image.Image, model: Segmenter) -> Any:
+    def predict(self, data: Image.Image, model: Segmenter) -> torch.Tensor:
         return model.logits(data)
 
     def encode(self, prediction: torch.Tensor, accept: str, model: Segmenter) -> EncodedResponse:

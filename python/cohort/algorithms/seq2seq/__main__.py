@@ -35,7 +35,7 @@ def metrics_of(name: str, loss: float, right: float, count: float) -> dict[str, 
 def evaluate(network: Seq2SeqNetwork, pairs: PairDataset) -> tuple[dict[str, float], Any, Any]:
     network.eval()
     with torch.no_grad():
-        groups = sequences.groups(pairs.lengths, network.given["batch_size"])
+        groups = sequences.groups(pairs.lengths, network.settings["batch_size"])
         losses, *parts = zip(
             *(teacher_forced_loss(network, pairs, it) for it in groups), strict=True
         )
@@ -56,7 +56,7 @@ def corpus_bleu(network: Seq2SeqNetwork, pairs: PairDataset, count: int) -> floa
     # One row per n-gram order. The columns count matching, hypothesis and reference n-grams.
     counts = numpy.zeros((4, 3))
 
-    for group in sequences.groups(pairs.lengths[rows], network.given["batch_size"]):
+    for group in sequences.groups(pairs.lengths[rows], network.settings["batch_size"]):
         source, (targets, mask) = pairs.take(rows[group])
         for (hypothesis, _), target, token_mask in zip(
             network.search(*source), targets, mask, strict=True

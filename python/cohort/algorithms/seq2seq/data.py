@@ -22,8 +22,8 @@ MAX_VOCABULARY_SIZE = 50_000
 RawPair = tuple[str, list[Any]]
 
 
-def read(job: Job, name: str) -> Iterator[RawPair]:
-    for path in job.channels[name].files():
+def read(job: Job, channel_name: str) -> Iterator[RawPair]:
+    for path in job.channels[channel_name].files():
         if not is_recordio(path):
             for location, line in read_lines([path]):
                 row = parse_json(line, location)
@@ -98,7 +98,7 @@ class PairDataset:
         summary = f"channel {name}: {len(sources)} pairs{note * (total_count > len(sources))}"
         if not sources:
             raise InputError(summary)
-        job.say(summary)
+        job.log(summary)
 
         self.sources = TokenSequences(sources)
         self.targets = TokenSequences(targets)

@@ -21,7 +21,7 @@ PAD, UNKNOWN, START, END = range(4)
 class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
     def __init__(self, settings: dict[str, Any]) -> None:
         super().__init__()
-        self.given = settings
+        self.settings = settings
         hidden_size = settings["rnn_num_hidden"]
         decoder_layers = settings["num_layers_decoder"]
         cell = {"lstm": nn.LSTM, "gru": nn.GRU}[settings["rnn_cell_type"]]
@@ -45,10 +45,10 @@ class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
 
     def encode(self, tokens: torch.Tensor, mask: torch.Tensor) -> tuple[list[Any], Any]:
         """Returns the attention memory (values, keys, mask), and the decoder's initial state."""
-        hidden = dropout(self.source(tokens), self.given["embed_dropout_source"], self.training)
+        hidden = dropout(self.source(tokens), self.settings["embed_dropout_source"], self.training)
         hidden = self.encoder(hidden, mask)
         for layer in self.upper:
-            hidden = layer(hidden)[0] + hidden * self.given["rnn_residual_connections"]
+            hidden = layer(hidden)[0] + hidden * self.settings["rnn_residual_connections"]
 
         mean = (hidden * mask[..., None]).sum(1) / mask.sum(1, keepdim=True)
         state = self.first(mean).tanh().view(len(mean), -1, self.shape[3]).transpose(0, 1)
@@ -58,7 +58,7 @@ class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
         self, tokens: torch.Tensor, memory: list[Any], state: torch.Tensor
     ) -> tuple[Any, Any, Any]:
         """Returns the inputs for the output layer, the attention weights, and the next decoder state."""
-        (values, keys, mask), settings, states = memory, self.given, list[Any]()
+        (values, keys, mask), settings, states = memory, self.settings, list[Any]()
         hidden = dropout(self.target(tokens), settings["embed_dropout_target"], self.training)
         for layer, layer_state in zip(self.decoder, state.split(1, 1), strict=True):
             output, new_state = layer(
@@ -72,7 +72,9 @@ class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
         with_context = dropout(with_context, settings["rnn_decoder_hidden_dropout"], self.training)
         return self.mix(with_context).tanh(), weights, torch.cat(states, 1)
 
-    def forward(self, source: Any, target: Any) -> tuple[Any, Any]:
+    def forward(
+        self, source: tuple[torch.Tensor, torch.Tensor], target: tuple[torch.Tensor, torch.Tensor]
+    ) -> tuple[Any, Any]:
         """Returns the logits for the target tokens after START, and those tokens."""
         tokens, mask = target
         hidden = self.decode(tokens[:, :-1], *self.encode(*source))[0]
@@ -81,7 +83,7 @@ class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
     @torch.no_grad()  # type: ignore[untyped-decorator, misc, unused-ignore]
     def search(self, tokens: torch.Tensor, mask: torch.Tensor) -> list[tuple[list[int], Any]]:
         """Runs beam search. Returns each source's best length-normalized hypothesis and its attention matrix."""
-        beam_size = self.given["beam_size"]
+        beam_size = self.settings["beam_size"]
         batch_size = len(tokens)
         lengths = mask.sum(1)
         memory, state = self.encode(tokens, mask)
@@ -89,7 +91,9 @@ class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
         state = state.repeat_interleave(beam_size, 2)
 
         max_lengths = (
-            (2 * lengths).clamp(min=self.given["max_seq_len_target"]).repeat_interleave(beam_size)
+            (2 * lengths)
+            .clamp(min=self.settings["max_seq_len_target"])
+            .repeat_interleave(beam_size)
         )
         beam_offsets = torch.arange(batch_size, device=tokens.device)[:, None] * beam_size
         hypotheses = tokens.new_full((batch_size * beam_size, 1), START)

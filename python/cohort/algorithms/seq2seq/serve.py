@@ -27,7 +27,7 @@ MAX_SOURCE_TOKENS = 1000
 class Served(DefaultHandlers):
     def load(self, folder: Path) -> Any:
         network = loop.load(folder, Seq2SeqNetwork)
-        self.numbers = word_to_id(network.given["source_words"])
+        self.numbers = word_to_id(network.settings["source_words"])
         return network
 
     def accept(self, model: Seq2SeqNetwork) -> str:
@@ -65,7 +65,7 @@ class Served(DefaultHandlers):
 
         return RECORDIO if is_recordio else JSON, requests
 
-    def predict(self, data: Any, model: Seq2SeqNetwork) -> Any:
+    def predict(self, data: tuple[str, list[Any]], model: Seq2SeqNetwork) -> Any:
         default_type, rows = data
         inputs = sequences.TokenSequences([tokens for tokens, _ in rows])
         results = dict[int, Any]()
@@ -75,7 +75,9 @@ class Served(DefaultHandlers):
             (*results[index], wants_attention) for index, (_, wants_attention) in enumerate(rows)
         ]
 
-    def encode(self, prediction: Any, accept: str, model: Seq2SeqNetwork) -> EncodedResponse:
+    def encode(
+        self, prediction: tuple[str, list[Any]], accept: str, model: Seq2SeqNetwork
+    ) -> EncodedResponse:
         default_type, rows = prediction
         response_type = negotiate(
             accept, (default_type, JSON_LINES, JSON if default_type == RECORDIO else RECORDIO)
@@ -88,7 +90,7 @@ class Served(DefaultHandlers):
                 features = {"target": Tensor(target, kind=INTEGERS), "attention_matrix": attention}
                 responses.append(recordio.write(Record(features, {})))
             else:
-                text = " ".join(model.given["target_words"][it] for it in target)
+                text = " ".join(model.settings["target_words"][it] for it in target)
                 responses.append({"target": text} | ({"matrix": matrix} if wants_attention else {}))
 
         return (

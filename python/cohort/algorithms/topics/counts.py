@@ -8,7 +8,7 @@ import re
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy
 from scipy import sparse
@@ -21,6 +21,9 @@ from ...serving.formats import CSV, JSON, JSON_LINES, EncodedResponse, RequestEr
 from .. import instances, recordio
 from ..job import Channel, Job
 from ..recordio import RECORDIO, Tensor
+
+if TYPE_CHECKING:
+    import torch
 
 COLUMNS_FILE = "columns.json"
 MAX_WORD_COUNT = 1e9
@@ -148,7 +151,7 @@ class Corpus:
         has_words = counts.getnnz(axis=1) > 0
         note = f"; {(~has_words).sum():,} without words are left out" * (not has_words.all())
         sizes = f"{has_words.sum():,} documents with a vocabulary of {self.width:,}"
-        self.job.say(f"channel {channel.name}: {sizes}{note}")
+        self.job.log(f"channel {channel.name}: {sizes}{note}")
         return counts[has_words]
 
     def read_tables(self, channel: Channel, files: Sequence[Path]) -> list[Any]:
@@ -156,7 +159,7 @@ class Corpus:
         with tempfile.NamedTemporaryFile("r") as rows_file:
             parsed_table = table.read(files, Path(rows_file.name), rest="number", names=self.names)
             for note in parsed_table.notes:
-                self.job.say(f"channel {channel.name}: {note}")
+                self.job.log(f"channel {channel.name}: {note}")
 
             column_indices = [
                 index for index, it in enumerate(parsed_table.columns) if not it.get("is_index")
@@ -197,7 +200,7 @@ class Corpus:
     def vocabulary(self, channel: Channel) -> list[str]:
         words: list[str] = []
         for path in channel.files():
-            with table.open_as_utf8(path, self.job.say) as file:
+            with table.open_as_utf8(path, self.job.log) as file:
                 words += re.split(r"\r\n?|\n", file.read().decode("utf-8-sig", "replace").rstrip())
         if len(words) != self.width:
             raise InputError(
@@ -224,7 +227,7 @@ class TopicModelHandler(DefaultHandlers):
         self.words = metadata["names"]
         self.reads_header = bool(self.words)
 
-    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+    def decode(self, body: bytes, content_type: str, model: object) -> Any:
         request_type = formats.media_type(content_type)
         locate_row = lambda index: f"row {index + 1}"
         try:
@@ -243,5 +246,7 @@ class TopicModelHandler(DefaultHandlers):
         expected = f"{CSV}, {JSON}, {JSON_LINES} or {RECORDIO}"
         raise RequestError(415, f"content type {request_type}: expected {expected}")
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(
+        self, prediction: numpy.ndarray | torch.Tensor, accept: str, model: object
+    ) -> EncodedResponse:
         return instances.answer({self.field: prediction}, accept)

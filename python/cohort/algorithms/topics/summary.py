@@ -36,11 +36,11 @@ def summarize_topics(
         f"topic {topic}: {' '.join(words[word_id] for word_id in top)}"
         for topic, top in enumerate(top_words)
     ]
-    corpus.job.say("\n".join(lines))
+    corpus.job.log("\n".join(lines))
     (corpus.job.model / "topics.txt").write_text("".join(it + "\n" for it in lines), "utf-8")
 
     if len(shares) > 1 and (mixtures.std(axis=0) < 0.1 * shares).all():
-        corpus.job.say("warning: all documents have nearly the same topics; add data or epochs")
+        corpus.job.log("warning: all documents have nearly the same topics; add data or epochs")
 
     order = (-shares).argsort()
     labeled_shares = [

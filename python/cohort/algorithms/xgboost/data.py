@@ -32,14 +32,14 @@ def written_of(job: Job) -> dict[str, str]:
     count.
     """
     if job.is_requested:
-        return job.written
+        return job.raw_hyperparameters
 
     defaults = {"num_round": str(job.settings["num_round"])}
-    if job.seed and "random_state" not in job.written:
+    if job.seed and "random_state" not in job.raw_hyperparameters:
         defaults["seed"] = str(job.seed % (2**31 - 1))
-    if "n_jobs" not in job.written:
+    if "n_jobs" not in job.raw_hyperparameters:
         defaults["nthread"] = str(job.threads)
-    return defaults | job.written
+    return defaults | job.raw_hyperparameters
 
 
 def format_of(job: Job, content_type: str, files: Sequence[Path]) -> str:
@@ -81,7 +81,7 @@ class Data:
             and hyperparameters.get("tree_method") != "gpu_hist"
             and hyperparameters.get("device") != "cuda"
         ):
-            job.say("training on the processor; set tree_method to gpu_hist to use a GPU")
+            job.log("training on the processor; set tree_method to gpu_hist to use a GPU")
 
         objective = hyperparameters.get("objective")
         label_kind = tables.AS_WRITTEN
@@ -96,16 +96,16 @@ class Data:
         self.reader.preparation = previous_preparation(job)
         self.is_libsvm = self.has_names = False
 
-    def table(self, channel: str, files: Sequence[Path], kind: str) -> dict[str, Any]:
+    def table(self, channel: str, files: Sequence[Path], data_format: str) -> dict[str, Any]:
         """Reads a channel and returns keyword arguments for `DMatrix`."""
         # SageMaker ignores the column names in Parquet files.
-        self.reader.uses_names = kind != "parquet" or not self.reader.is_positional
+        self.reader.uses_names = data_format != "parquet" or not self.reader.is_positional
         rows = self.reader.read(channel, files, self.job.channels[channel].folder)
         self.has_names |= self.reader.uses_names and channel == "train"
         weights = {} if rows.weights is None else {"weight": rows.weights}
         return {"data": rows.features, "label": rows.labels} | weights
 
-    def labels(self, channel: str, labels: Any, width: int) -> Any:
+    def labels(self, channel: str, labels: numpy.ndarray, width: int) -> Any:
         """Encodes libsvm labels in the form that XGBoost needs."""
         reader = self.reader
         self.is_libsvm = True
@@ -150,7 +150,7 @@ class Data:
             hyperparameters |= (
                 multiclass_params if class_count > 2 else {"objective": "binary:logistic"}
             )
-            job.say(f"the objective is {hyperparameters['objective']}; set `objective` for another")
+            job.log(f"the objective is {hyperparameters['objective']}; set `objective` for another")
         elif class_count and class_count != int(hyperparameters.get("num_class", 2)):
             expected = hyperparameters.get("num_class", 2)
             raise SystemExit(f"the labels have {class_count} classes, but the objective {expected}")

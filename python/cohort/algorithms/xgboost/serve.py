@@ -1,14 +1,19 @@
 """Serves XGBoost models that have column names, categories or class labels, in SageMaker's response formats."""
 
+from __future__ import annotations
+
 import os
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...serving import boosters, formats
 from ...serving.defaults import XGBoostHandlers
 from ...serving.formats import CSV, JSON, LIBSVM, EncodedResponse, RequestError
 from ...serving.tables import MAX_UNNAMED_COLUMNS
 from ..preparation import Preparation
+
+if TYPE_CHECKING:
+    import numpy
 
 
 class Served(XGBoostHandlers):
@@ -18,10 +23,10 @@ class Served(XGBoostHandlers):
         super().__init__("")
         self.preparation = Preparation.load(Path())
 
-    def find_columns(self, model: Any, is_predicting: bool) -> None:
+    def find_columns(self, model: object, is_predicting: bool) -> None:
         pass
 
-    def layout(self, model: Any) -> dict[str, Any] | None:
+    def layout(self, model: object) -> dict[str, Any] | None:
         preparation = self.preparation
         if not self.ensemble or not (
             preparation.inputs or preparation.names or preparation.width <= MAX_UNNAMED_COLUMNS
@@ -34,17 +39,17 @@ class Served(XGBoostHandlers):
             output_layout |= {} if self.keys else {"class": "predicted_label"}
         return preparation.like | {"answers": output_layout}
 
-    def accept(self, model: Any) -> str:
+    def accept(self, model: object) -> str:
         return CSV if os.environ.get("COHORT_IMAGE") else JSON
 
-    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+    def decode(self, body: bytes, content_type: str, model: object) -> Any:
         if formats.media_type(content_type) != LIBSVM:
             return self.preparation.request(body, content_type)
         if self.preparation.categorical():
             raise RequestError(415, f"the model has categories, which {LIBSVM} lacks: send {CSV}")
         return super().decode(body, content_type, model)
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(self, prediction: numpy.ndarray, accept: str, model: object) -> EncodedResponse:
         objective_and_classes = (
             (self.ensemble.objective, self.ensemble.classes) if self.ensemble else ("", 0)
         )

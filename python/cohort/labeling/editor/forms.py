@@ -50,7 +50,9 @@ def labeling_config(task: Task) -> str:
     return f"<View>{''.join(headers)}{question}{item}</View>"
 
 
-def parse_results(task: Task, item: Item, results: Any, size: tuple[int, int]) -> LabelValue:
+def parse_results(
+    task: Task, item: Item, results: list[dict[str, Any]] | None, size: tuple[int, int]
+) -> LabelValue:
     """Parses a submission. `size` is the image size. Raises ValueError with a message for the labeler."""
     key = TAGS[task.kind][1].lower()
     aliases = {f"class-{index}": index for index in range(len(task.classes))}

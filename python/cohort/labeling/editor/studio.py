@@ -258,7 +258,9 @@ class EmbeddedStudio:
     def withdraw(self, instance: Any, **_: Any) -> None:
         self.answers.withdraw(self.item_index_for(instance), self.person)
 
-    def respond(self, person: str, request: dict[str, Any], start_response: Any) -> Any:
+    def respond(
+        self, person: str, request: dict[str, Any], start_response: Callable[..., object]
+    ) -> Any:
         from django.conf import settings
 
         with self.lock:

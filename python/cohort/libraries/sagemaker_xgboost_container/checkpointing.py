@@ -42,7 +42,9 @@ class SaveCheckpointCallBack(xgboost.callback.TrainingCallback):  # type: ignore
         self.rank = rank
         os.makedirs(checkpoint_dir, exist_ok=True)
 
-    def after_iteration(self, model: Any, epoch: int, evals_log: Any) -> bool:
+    def after_iteration(
+        self, model: xgboost.Booster, epoch: int, evals_log: dict[str, dict[str, list[Any]]]
+    ) -> bool:
         # `rank` defaults to 0, so by default every instance saves. That lets all instances resume from the same
         # round.
         if self.rank == 0:
@@ -72,7 +74,9 @@ class PrintCheckpoint(xgboost.callback.EvaluationMonitor):  # type: ignore[misc]
         super().__init__(rank, period, show_stdv)
         self.start = start_iteration
 
-    def after_iteration(self, model: Any, epoch: int, evals_log: Any) -> bool:
+    def after_iteration(
+        self, model: xgboost.Booster, epoch: int, evals_log: dict[str, dict[str, list[Any]]]
+    ) -> bool:
         return bool(super().after_iteration(model, epoch + self.start, evals_log))
 
 

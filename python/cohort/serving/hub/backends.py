@@ -79,7 +79,7 @@ class VllmBackend(Backend):
             logit_bias=dict(text.request["logit_bias"]) or None,
             seed=text.seed % 2**63,
             max_tokens=text.limit,
-            stop_token_ids=list(text.ends),
+            stop_token_ids=list(text.stop_token_ids),
             ignore_eos=True,
             detokenize=False,
             output_kind=self.vllm.sampling_params.RequestOutputKind.DELTA,
@@ -143,30 +143,30 @@ class TransformersBackend(Backend):
         token_settings |= {"eos_token_id": None, "forced_eos_token_id": None}
         self.model.generation_config = transformers.GenerationConfig(**token_settings)
 
-        self.turns: dict[GeneratedSequence, queue.SimpleQueue[bool] | None] = {}
-        self.chosen: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self.resume_queues: dict[GeneratedSequence, queue.SimpleQueue[bool] | None] = {}
+        self.token_queue: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
     def add(self, text: GeneratedSequence) -> None:
         if text.request.get("watermark", False) not in (True, False):
             raise ValueError("`watermark` must be true or false")
         if text.request.get("typical_p", 1) < 1 and not text.request["temperature"]:
             raise ValueError("`typical_p` needs sampling: set `do_sample` or `temperature`")
-        self.turns[text] = None
+        self.resume_queues[text] = None
 
     def remove(self, text: GeneratedSequence) -> None:
-        if resume_queue := self.turns.pop(text):
+        if resume_queue := self.resume_queues.pop(text):
             resume_queue.put(False)
 
     def step(self) -> StepOutput:
-        for sequence, resume_queue in list(self.turns.items())[:MAX_RUNNING_SEQUENCES]:
+        for sequence, resume_queue in list(self.resume_queues.items())[:MAX_RUNNING_SEQUENCES]:
             if resume_queue:
                 resume_queue.put(True)
             else:
-                resume_queue = self.turns[sequence] = queue.SimpleQueue()
+                resume_queue = self.resume_queues[sequence] = queue.SimpleQueue()
                 threading.Thread(
                     target=self.write, args=(sequence, resume_queue), daemon=True
                 ).start()
-            yield sequence.key, self.chosen.get()
+            yield sequence.key, self.token_queue.get()
 
     def write(self, text: GeneratedSequence, turn: queue.SimpleQueue[bool]) -> None:
         request = text.request
@@ -186,7 +186,7 @@ class TransformersBackend(Backend):
             for token, count in counts.items() if presence_penalty or frequency_penalty else ():
                 logits[0, token] -= presence_penalty + count * frequency_penalty
             if counts.total() < request["min_tokens"]:
-                logits[0, list(text.ends)] = -torch.inf
+                logits[0, list(text.stop_token_ids)] = -torch.inf
             for processor in processors:
                 logits = processor(tokens, logits)
 
@@ -197,7 +197,7 @@ class TransformersBackend(Backend):
 
             top = logprobs.topk(request["logprobs"] or 0)
             top_logprobs = [(index, float(logprobs[index])) for index in top.indices.tolist()]
-            self.chosen.put((token, float(logprobs[token]), top_logprobs))
+            self.token_queue.put((token, float(logprobs[token]), top_logprobs))
 
             if not turn.get():
                 raise GeneratorExit
@@ -212,7 +212,7 @@ class TransformersBackend(Backend):
                 self.model.generate(prompt, logits_processor=[sample_token], **options)
                 raise RuntimeError("it has ended the text early")
             except Exception as error:  # noqa: BLE001
-                self.chosen.put(error)
+                self.token_queue.put(error)
 
     def build_logits_processors(self, request: dict[str, Any]) -> list[Any]:
         """Returns the logits processors for a request, in the order that `generate` uses."""

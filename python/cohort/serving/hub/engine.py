@@ -15,6 +15,7 @@ import socket
 import sys
 import threading
 import traceback
+from collections.abc import Iterable
 from typing import Any
 
 # The value at which each sampling setting has no effect.
@@ -80,9 +81,10 @@ class GeneratedSequence:
             *(eos_ids if isinstance(eos_ids, list) else [eos_ids]),
             self.tokenizer.eos_token_id,
         ]
-        self.ends = {*(() if request["ignore_eos"] else eos_ids), *request["stop_token_ids"]} - {
-            None
-        }
+        self.stop_token_ids = {
+            *(() if request["ignore_eos"] else eos_ids),
+            *request["stop_token_ids"],
+        } - {None}
         self.seed = secrets.randbits(63) if request["seed"] is None else request["seed"]
 
         # Decode with some preceding tokens, because they affect a token's text, such as its leading space.
@@ -115,7 +117,9 @@ class GeneratedSequence:
         options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
         return str(self.tokenizer.decode(tokens, **options))
 
-    def describe_token(self, token: int, logprob: float, top: Any = ()) -> list[Any]:
+    def describe_token(
+        self, token: int, logprob: float, top: Iterable[tuple[int, float]] = ()
+    ) -> list[Any]:
         prefix = self.decode_window[: self.prefix_length]
         is_special = token in self.special_ids
         text = self.decode([*prefix, token])[len(self.decode(prefix)) :]
@@ -130,7 +134,7 @@ class GeneratedSequence:
 
     def add(self, token: int, logprob: float, top: list[tuple[int, float]]) -> dict[str, Any]:
         """Appends a token and returns the event for it."""
-        event: dict[str, Any] = {"is_end": token in self.ends}
+        event: dict[str, Any] = {"is_end": token in self.stop_token_ids}
         if self.request["logprobs"] is not None:
             event["token"] = self.describe_token(token, logprob, top)
 

@@ -13,12 +13,15 @@ import os
 import re
 import shutil
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .. import formats, pipelines, tables
 from ..defaults import HuggingFaceHandlers
 from ..formats import JSON, JSON_LINES, EncodedResponse, RequestError
 from .sentences import SentenceModel
+
+if TYPE_CHECKING:
+    import numpy
 
 TEXT_TYPE = "application/x-text"
 TEXT_LIST_TYPE = "application/list-text"
@@ -160,7 +163,7 @@ class HubHandlers(HuggingFaceHandlers):
     def predict(self, data: Any, model: Any) -> Any:
         if isinstance(data, JsonLines):
             single_predictions = (self.predict(it, model) for it in data.parts)
-            return JsonLines(self.together(data.parts) or list(single_predictions))
+            return JsonLines(self.predict_batch(data.parts) or list(single_predictions))
         if not isinstance(data, ParsedRequest):
             return super().predict(data, model)
         try:
@@ -168,7 +171,7 @@ class HubHandlers(HuggingFaceHandlers):
         except ValueError as error:
             raise RequestError(400, str(error)) from None
 
-    def together(self, parts: list[Any]) -> list[Any] | None:
+    def predict_batch(self, parts: list[Any]) -> list[Any] | None:
         if not parts or not all(isinstance(it, ParsedRequest) and it.texts for it in parts):
             return None
         rows = self.sentences.embed([text for it in parts for text in it.texts])
@@ -178,7 +181,7 @@ class HubHandlers(HuggingFaceHandlers):
             rows = rows[len(part.texts) :]
         return responses
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(self, prediction: Any, accept: str, model: object) -> EncodedResponse:
         if isinstance(prediction, JsonLines):
             # JumpStart's batch transforms ask for CSV, but expect JSON Lines.
             lines = (self.encode(it, JSON, model)[0] for it in prediction.parts)
@@ -197,9 +200,11 @@ class HubHandlers(HuggingFaceHandlers):
                 }
         return super().encode(prediction, accept, model)
 
-    def expect(self, what: str, *tasks: str) -> None:
+    def expect(self, input_description: str, *tasks: str) -> None:
         if not self.task.startswith(tasks):
-            raise RequestError(415, f"a model for {self.task or 'numbers'} does not take {what}")
+            raise RequestError(
+                415, f"a model for {self.task or 'numbers'} does not take {input_description}"
+            )
 
     def embeddings(self, data: dict[str, Any]) -> ParsedRequest:
         if data.get("mode", "embedding") != "embedding":
@@ -228,7 +233,7 @@ class HubHandlers(HuggingFaceHandlers):
         texts = validate_texts("input", inputs)
         name = data.get("model") or "default"
 
-        def build_response(rows: Any) -> Any:
+        def build_response(rows: numpy.ndarray) -> Any:
             if data.get("dimensions") not in (None, width := rows.shape[1]):
                 raise RequestError(
                     400, f"`dimensions` must be {width} for this model: leave it out"
@@ -346,16 +351,16 @@ class HubHandlers(HuggingFaceHandlers):
         response = {"normalized_boxes": boxes, "classes": classes, "scores": scores}
         return VerboseResponse(response | {"labels": labels})
 
-    def listen(self, sound: Any, parameters: dict[str, Any]) -> Any:
+    def listen(self, audio: bytes | str, parameters: dict[str, Any]) -> Any:
         self.expect("sound", "automatic-speech-recognition", "audio-classification")
-        pipelines.check_request_limits(sound, parameters, self.model)
+        pipelines.check_request_limits(audio, parameters, self.model)
         try:
-            sound = sound if isinstance(sound, bytes) else bytes.fromhex(sound)
+            audio = audio if isinstance(audio, bytes) else bytes.fromhex(audio)
         except (TypeError, ValueError):
             raise RequestError(400, "`audio_input` must be a file as hexadecimal digits") from None
 
         extractor = self.model.feature_extractor
-        samples = decode_audio(sound, extractor.sampling_rate)
+        samples = decode_audio(audio, extractor.sampling_rate)
         options: dict[str, Any] = {"generate_kwargs": parameters} if parameters else {}
         # Whisper needs timestamps for audio longer than 30 seconds.
         if len(samples) > getattr(extractor, "n_samples", len(samples)):

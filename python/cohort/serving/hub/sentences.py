@@ -12,6 +12,7 @@ from ..formats import RequestError
 
 if TYPE_CHECKING:
     import torch
+    import transformers
 
 
 class SentenceModel:
@@ -22,7 +23,7 @@ class SentenceModel:
         self.name = name
         self.options = options
 
-    def load(self, kind: str) -> Any:
+    def load(self, class_name: str) -> Any:
         try:
             import sentence_transformers
         except ImportError:
@@ -30,7 +31,7 @@ class SentenceModel:
                 400, "add sentence-transformers to the model's requirements"
             ) from None
 
-        model = getattr(sentence_transformers, kind)(self.name, **self.options).eval()
+        model = getattr(sentence_transformers, class_name)(self.name, **self.options).eval()
         upcast_on_cpu(model)
         for module in model.modules():
             if type(module).__name__ in ("BertModel", "RobertaModel", "XLMRobertaModel"):
@@ -68,20 +69,20 @@ class SentenceModel:
         return [{"index": it["corpus_id"], "score": it["score"]} for it in ranking]
 
 
-def localize_media(model: Any, texts: list[str]) -> contextlib.AbstractContextManager[Any]:
+def localize_media(model: object, texts: list[str]) -> contextlib.AbstractContextManager[Any]:
     """Replaces media URLs with local copies, because a multimodal model would fetch them unchecked."""
     if set(getattr(model, "modalities", ())) <= {"text", "message"}:
         return contextlib.nullcontext(texts)
     return media.local_copies(texts, needs_suffix=True)
 
 
-def upcast_on_cpu(model: Any) -> None:
+def upcast_on_cpu(model: torch.nn.Module) -> None:
     """Converts a CPU model to float32. Most CPUs lack 16-bit instructions and would be many times slower."""
     if model.device.type == "cpu" and not getattr(model, "is_quantized", False):
         model.float()
 
 
-def fuse_bert(model: Any) -> None:
+def fuse_bert(model: transformers.PreTrainedModel) -> None:
     """Speeds up BERT on the CPU by skipping padding tokens and prepacking the weight matrices."""
     import torch
     from torch.nn.functional import scaled_dot_product_attention

@@ -108,13 +108,17 @@ class OnnxBackend:
         shape = {"dims": dims} if dims else {"dims": [1], "reshape": {"shape": []}}
         return {"name": node.name, "data_type": f"TYPE_{data_type}", **shape}
 
-    def run(self, arrays: NamedArrays, wanted: list[str], about: dict[str, Any]) -> NamedArrays:
+    def run(
+        self, arrays: NamedArrays, output_names: list[str], request_info: dict[str, Any]
+    ) -> NamedArrays:
         string_inputs = {
             name: tensors.decode_strings(array)
             for name, array in arrays.items()
             if array.dtype == object
         }
-        return dict(zip(wanted, self.session.run(wanted, arrays | string_inputs), strict=True))
+        return dict(
+            zip(output_names, self.session.run(output_names, arrays | string_inputs), strict=True)
+        )
 
 
 def tensor_positions(tensor_configs: list[config.Config]) -> dict[str, int]:
@@ -152,14 +156,16 @@ class TorchScriptBackend:
             return tensors.decode_strings(array).ravel().tolist()
         return self.torch.tensor(array, device=self.device)
 
-    def run(self, arrays: NamedArrays, wanted: list[str], about: dict[str, Any]) -> NamedArrays:
+    def run(
+        self, arrays: NamedArrays, output_names: list[str], request_info: dict[str, Any]
+    ) -> NamedArrays:
         inputs = {self.arguments[name]: self.convert(array) for name, array in arrays.items()}
         with self.torch.inference_mode():
             result = self.module(inputs) if self.takes_dict else self.module(**inputs)
 
         results = result if isinstance(result, tuple) else (result,)
         outputs = {}
-        for name in wanted:
+        for name in output_names:
             output = results[self.outputs[name]] if self.outputs[name] < len(results) else None
             is_string_list = isinstance(output, list) and all(
                 isinstance(item, str) for item in output
@@ -213,10 +219,14 @@ class PythonBackend:
             if hasattr(self.instance, "initialize"):
                 self.instance.initialize(arguments)
 
-    def run(self, arrays: NamedArrays, wanted: list[str], about: dict[str, Any]) -> NamedArrays:
+    def run(
+        self, arrays: NamedArrays, output_names: list[str], request_info: dict[str, Any]
+    ) -> NamedArrays:
         inputs = [utils.Tensor(name, array) for name, array in arrays.items()]
         with utils.model_import_scope(self):
-            result = self.instance.execute([utils.InferenceRequest(inputs, wanted, **about)])
+            result = self.instance.execute(
+                [utils.InferenceRequest(inputs, output_names, **request_info)]
+            )
 
         if not isinstance(result, list) or [*map(type, result)] != [utils.InferenceResponse]:
             message = f"`execute` of model `{self.model.name}` has returned {result!r:.80}"
@@ -257,11 +267,13 @@ class EnsembleBackend:
         if missing := (needed | {tensor["name"] for tensor in model.config["output"]}) - available:
             raise Unusable(f"no step can compute these tensors: {', '.join(sorted(missing))}")
 
-    def run(self, arrays: NamedArrays, wanted: list[str], about: dict[str, Any]) -> NamedArrays:
+    def run(
+        self, arrays: NamedArrays, output_names: list[str], request_info: dict[str, Any]
+    ) -> NamedArrays:
         for member, inputs, outputs in self.steps:
             step_inputs = {
                 name: arrays[source] for name, source in inputs.items() if source in arrays
             }
-            step_outputs = member.infer(step_inputs, list(outputs), about)
+            step_outputs = member.infer(step_inputs, list(outputs), request_info)
             arrays = arrays | {outputs[name]: array for name, array in step_outputs.items()}
         return arrays

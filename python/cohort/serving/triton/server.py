@@ -102,10 +102,10 @@ class Server:
         return json.dumps({"": metadata, "/config": model.config}.get(route_match[3], {})), JSON
 
 
-def is_well_formed(value: Any, key: str = "name", kind: type = str) -> bool:
+def is_well_formed(value: Any, key: str = "name", expected_type: type = str) -> bool:
     """Returns whether a request or tensor is an object with `key` of the right type and valid `parameters`."""
     is_object = isinstance(value, dict) and isinstance(value.get("parameters", {}), dict)
-    return is_object and isinstance(value.get(key), kind)
+    return is_object and isinstance(value.get(key), expected_type)
 
 
 def read(content_type: str, body: bytes) -> tuple[dict[str, Any], tensors.NamedArrays]:

@@ -70,24 +70,28 @@ def unpack_bytes(data: bytes) -> Any:
     return numpy.array(values, object)
 
 
-def from_json(data: Any, kind: str) -> Any:
+def from_json(data: object, datatype: str) -> Any:
     values = numpy.array(data, object).ravel()
-    dtype = NUMPY_DTYPES[kind]
+    dtype = NUMPY_DTYPES[datatype]
     if invalid_types := set(map(type, values)) - JSON_TYPES_BY_KIND[dtype.kind]:
         invalid_value = next(value for value in values if type(value) in invalid_types)
-        raise ValueError(f"has the value {invalid_value!r:.40}, expected values of the type {kind}")
+        raise ValueError(
+            f"has the value {invalid_value!r:.40}, expected values of the type {datatype}"
+        )
 
     if dtype.kind in "iu" and values.size:
         limits = numpy.iinfo(dtype)
         if values.min() < limits.min or values.max() > limits.max:
-            raise ValueError(f"has values outside of {kind}'s range, {limits.min} to {limits.max}")
-    return normalized_copy(values) if kind == "BYTES" else values.astype(dtype)
+            raise ValueError(
+                f"has values outside of {datatype}'s range, {limits.min} to {limits.max}"
+            )
+    return normalized_copy(values) if datatype == "BYTES" else values.astype(dtype)
 
 
-def read(given: dict[str, Any], binary: bytes | None) -> Any:
+def read(tensor_json: dict[str, Any], binary: bytes | None) -> Any:
     """Parses one input of a request. `binary` holds its data, or is None if the data is in the JSON."""
-    datatype = given.get("datatype")
-    shape = given.get("shape")
+    datatype = tensor_json.get("datatype")
+    shape = tensor_json.get("shape")
     try:
         if datatype not in DATATYPES:
             raise ValueError(
@@ -98,9 +102,9 @@ def read(given: dict[str, Any], binary: bytes | None) -> Any:
 
         count = math.prod(shape)
         if binary is None:
-            if "data" not in given:
+            if "data" not in tensor_json:
                 raise ValueError("has no `data` or `binary_data_size`; shared memory is not used")
-            array = from_json(given["data"], datatype)
+            array = from_json(tensor_json["data"], datatype)
         elif datatype == "BYTES":
             array = unpack_bytes(binary)
         elif len(binary) == (size := count * NUMPY_DTYPES[datatype].itemsize):
@@ -112,4 +116,4 @@ def read(given: dict[str, Any], binary: bytes | None) -> Any:
             raise ValueError(f"has {array.size} values, expected {count} for the shape {shape}")
         return array.reshape(shape)
     except (ValueError, OverflowError) as error:
-        raise RequestError(400, f"input `{given['name']}` {error}") from None
+        raise RequestError(400, f"input `{tensor_json['name']}` {error}") from None

@@ -81,7 +81,9 @@ class Tensor:
 
 
 class InferenceResponse:
-    def __init__(self, output_tensors: Iterable[Tensor] = (), error: Any = None) -> None:
+    def __init__(
+        self, output_tensors: Iterable[Tensor] = (), error: TritonError | None = None
+    ) -> None:
         self.output_tensors = lambda: list(output_tensors)
         self.error = lambda: error
         self.has_error = lambda: error is not None

@@ -125,7 +125,7 @@ class Frequency:
             phases = phases + DAY * (day_within(times, "M") + 31 * months)
         return int(times[phases == most_frequent(phases)][-1])
 
-    def times(self, anchors: Any, steps: Any) -> Any:
+    def times(self, anchors: numpy.ndarray | int, steps: numpy.ndarray | int) -> Any:
         """Returns the times that lie `steps` steps after `anchors`."""
         if self.unit == SECONDS:
             return anchors + steps * self.count
@@ -170,14 +170,14 @@ class Frequency:
         return off_grid / max(1, pairs), adjacent / max(1, pairs)
 
 
-def infer_frequency(series: Sequence[Any], requested_frequency: str, name: str) -> Frequency:
+def infer_frequency(series: Sequence[Any], requested_frequency: str, column_name: str) -> Frequency:
     """Infers the frequency, or validates the requested one. `series` holds each series' sorted unique times."""
     series = [it[-SAMPLED_TIMES:] for it in sorted(series, key=len)[-SAMPLED_SERIES:]]
     distances = numpy.hstack([numpy.diff(it) for it in series])
     times = numpy.hstack(series)
     if not len(distances):
         raise InputError(
-            f"no series has two values at different times of {format_value(name)}: "
+            f"no series has two values at different times of {format_value(column_name)}: "
             "check --series and --time-column"
         )
 
@@ -195,7 +195,7 @@ def infer_frequency(series: Sequence[Any], requested_frequency: str, name: str) 
             frequency = replace(frequency, is_at_end=False, is_rounded=True)
         if frequency.fit(series)[1] < MIN_ADJACENT_FRACTION_EXPLICIT:
             raise InputError(
-                f"hardly any times of {format_value(name)} are {frequency} apart, as the frequency says "
+                f"hardly any times of {format_value(column_name)} are {frequency} apart, as the frequency says "
                 f"(the usual distance is {Frequency(SECONDS, modal_distance)}): choose another --frequency"
             )
         return frequency
@@ -229,6 +229,6 @@ def infer_frequency(series: Sequence[Any], requested_frequency: str, name: str) 
 
     examples = ", ".join(format_time(it) for it in series[-1][:3])
     raise InputError(
-        f"the times of {format_value(name)} are irregular ({examples}, …), expected equal steps: "
+        f"the times of {format_value(column_name)} are irregular ({examples}, …), expected equal steps: "
         "give a --frequency such as 1h or 1D, and the values in each step are averaged"
     )

@@ -133,30 +133,32 @@ class LagFeaturizer:
         return max([self.window, *(it * self.repeats(it) + self.short for it in self.seasons)])
 
     def __call__(
-        self, frequency: Frequency, series: Sequence[Series], asked: ForecastQueries
+        self, frequency: Frequency, series: Sequence[Series], queries: ForecastQueries
     ) -> LagFeatures:
         all_values = numpy.hstack([it.values for it in series])
-        starts = numpy.cumsum([0] + [len(it.values) for it in series])[asked.owners]
+        starts = numpy.cumsum([0] + [len(it.values) for it in series])[queries.owners]
 
         batch_size = max(1, MAX_BATCH_CELLS // self.lookback)
         lag_offsets = numpy.arange(self.lookback)
         batches = []
-        for offset in range(0, len(asked.origins), batch_size):
-            positions = asked.origins[offset : offset + batch_size, None] - lag_offsets
+        for offset in range(0, len(queries.origins), batch_size):
+            positions = queries.origins[offset : offset + batch_size, None] - lag_offsets
             past = all_values[starts[offset : offset + batch_size, None] + positions.clip(0)]
             past[positions < 0] = numpy.nan
-            rows = slice(*asked.which.searchsorted([offset, offset + batch_size]))
+            rows = slice(*queries.which.searchsorted([offset, offset + batch_size]))
             batches.append(
-                self.featurize_history(past, asked.which[rows] - offset, asked.steps[rows])
+                self.featurize_history(past, queries.which[rows] - offset, queries.steps[rows])
             )
 
-        series_indices = asked.owners[asked.which]
+        series_indices = queries.owners[queries.which]
         anchors, anchor_indices = numpy.array([(it.anchor, it.anchored) for it in series])[
             series_indices
         ].T
-        times = frequency.times(anchors, asked.origins[asked.which] + asked.steps - anchor_indices)
+        times = frequency.times(
+            anchors, queries.origins[queries.which] + queries.steps - anchor_indices
+        )
         future = numpy.column_stack(
-            [asked.steps, *(CALENDAR_FEATURES[it][2](times) for it in self.parts)]
+            [queries.steps, *(CALENDAR_FEATURES[it][2](times) for it in self.parts)]
         )
 
         level, spread, naive, has_negative, simple_forecasts, past = map(
@@ -165,7 +167,7 @@ class LagFeaturizer:
         return LagFeatures(level, spread, naive, has_negative, simple_forecasts, past, future)
 
     def featurize_history(
-        self, past: numpy.ndarray, which: numpy.ndarray, steps: numpy.ndarray
+        self, past: numpy.ndarray, origin_indices: numpy.ndarray, steps: numpy.ndarray
     ) -> tuple[Any, ...]:
         """Computes the features from `past`, which holds each origin's values, newest first."""
         level_window = self.short
@@ -182,7 +184,7 @@ class LagFeaturizer:
         recent = scaled[:, : self.window]
         last = first(scaled)
         changes = recent[:, :-level_window] - recent[:, level_window:]
-        slope = fill_nan(mean(changes), 0)[which] / level_window
+        slope = fill_nan(mean(changes), 0)[origin_indices] / level_window
 
         levels = [
             last,
@@ -191,8 +193,14 @@ class LagFeaturizer:
             mean(recent),
             median(recent),
         ]
-        simple_forecasts = [numpy.zeros(len(which)), *(it[which] for it in levels)]
-        simple_forecasts += [last[which] + slope * steps, slope * (steps + (level_window - 1) / 2)]
+        simple_forecasts = [
+            numpy.zeros(len(origin_indices)),
+            *(it[origin_indices] for it in levels),
+        ]
+        simple_forecasts += [
+            last[origin_indices] + slope * steps,
+            slope * (steps + (level_window - 1) / 2),
+        ]
 
         roughness = mean(abs(numpy.diff(recent[:, : max(level_window, RECENT_LAGS)])))
         origin_features = [
@@ -202,26 +210,26 @@ class LagFeaturizer:
             roughness,
         ]
         origin_features += [mean(abs(changes)), level / unit]
-        history_features = [it[which] for it in origin_features]
-        naive = latest[which]
+        history_features = [it[origin_indices] for it in origin_features]
+        naive = latest[origin_indices]
 
         for season in self.seasons:
             cycles = season * numpy.arange(self.repeats(season))
-            positions = (which[:, None], (-steps % season)[:, None] + cycles)
+            positions = (origin_indices[:, None], (-steps % season)[:, None] + cycles)
             same_phase = scaled[positions]
             if season == level_window:
                 naive = fill_nan(first(past[positions]), naive)
             growth = fill_nan(
                 mean(scaled[:, :level_window] - scaled[:, season : season + level_window]), 0
-            )[which]
+            )[origin_indices]
 
             # For each earlier season, measure how the series moved over the same steps: once from that season's
             # level, and once from its value at the origin.
             past_levels = numpy.column_stack(
                 [mean(scaled[:, it : it + level_window]) for it in cycles + season]
             )
-            change_from_level = same_phase - past_levels[which]
-            change_from_last = same_phase - scaled[:, cycles + season][which]
+            change_from_level = same_phase - past_levels[origin_indices]
+            change_from_last = same_phase - scaled[:, cycles + season][origin_indices]
             seasons_ahead = -(-steps // season)
             simple_forecasts += [
                 first(same_phase),
@@ -231,21 +239,21 @@ class LagFeaturizer:
             simple_forecasts += [
                 mean(change_from_level),
                 median(change_from_level[:, :3]),
-                last[which] + mean(change_from_last),
+                last[origin_indices] + mean(change_from_last),
             ]
 
             neighbors = (positions[1][:, :1] + [-1, 1]).clip(0)
             history_features += [same_phase[:, 1], *scaled[positions[0], neighbors].T]
             # A deviation from the seasonal pattern decays over the horizon.
-            surprise = (mean(change_from_last) - mean(change_from_level)) + last[which]
+            surprise = (mean(change_from_last) - mean(change_from_level)) + last[origin_indices]
             history_features += [surprise * 0.8**steps, surprise * 0.97**steps]
 
         forecast_matrix = fill_nan(numpy.column_stack(simple_forecasts), 0).astype("float32")
         return (
-            level[which],
-            spread[which],
+            level[origin_indices],
+            spread[origin_indices],
             naive,
-            (past < 0).any(axis=1)[which],
+            (past < 0).any(axis=1)[origin_indices],
             forecast_matrix,
             numpy.column_stack(history_features).astype("float32"),
         )

@@ -45,7 +45,7 @@ MONTH_PATTERN = r"[12]\d{3}-(0[1-9]|1[0-2])"
 
 @dataclass
 class ForecastSplit:
-    asked: ForecastQueries
+    queries: ForecastQueries
     lagged: LagFeatures
     # In the target's units.
     truth: Any
@@ -55,7 +55,9 @@ class ForecastSplit:
         return (self.truth - self.lagged.level) / self.lagged.spread
 
     def where(self, mask: numpy.ndarray) -> ForecastSplit:
-        queries = replace(self.asked, which=self.asked.which[mask], steps=self.asked.steps[mask])
+        queries = replace(
+            self.queries, which=self.queries.which[mask], steps=self.queries.steps[mask]
+        )
         lagged = LagFeatures(**{name: it[mask] for name, it in vars(self.lagged).items()})
         return ForecastSplit(queries, lagged, self.truth[mask])
 
@@ -162,21 +164,25 @@ def serving_table(
 
 
 def read(
-    table: FlowTable, used: ForecastColumns, given: str
+    table: FlowTable, forecast_columns: ForecastColumns, requested_frequency: str
 ) -> tuple[Frequency, list[Series], list[str]]:
     """Returns the frequency, the series, and warnings about rows that were merged, moved or dropped."""
 
     def read_with_frequency(is_local: bool) -> tuple[Frequency, Any]:
-        observations = columns.read(table, used, is_local)
+        observations = columns.read(table, forecast_columns, is_local)
         if conflict := observations.describe_conflict():
-            raise InputError(f"{conflict}: {columns.suggest_series_columns(table, used)}")
+            raise InputError(
+                f"{conflict}: {columns.suggest_series_columns(table, forecast_columns)}"
+            )
         times = [numpy.unique(it) for it in observations.split(observations.times)]
-        return frequency.infer_frequency(times, given, used.time), observations
+        return frequency.infer_frequency(
+            times, requested_frequency, forecast_columns.time
+        ), observations
 
     # Start with local clock times.
     step, observations = read_with_frequency(True)
     # Sub-daily steps are regular in UTC, whereas days follow the local clock.
-    if table.column(used.time).offset and step.length < DAY:
+    if table.column(forecast_columns.time).offset and step.length < DAY:
         step, observations = read_with_frequency(False)
 
     series, messages = observations.series(step)
@@ -193,11 +199,11 @@ def read(
 
 
 def build_search_data(
-    forecaster: Forecaster, series: list[Series], target: Target, rows: int, seed: int
+    forecaster: Forecaster, series: list[Series], target: Target, row_budget: int, seed: int
 ) -> PreparedSeries:
     lags = forecaster.lags
     (*names, time, _) = forecaster.columns
-    splits = split_series(series, lags, rows, seed)
+    splits = split_series(series, lags, row_budget, seed)
 
     if not len(splits.test.owners):
         longest_series = max(series, key=lambda it: len(it.values))
@@ -248,7 +254,7 @@ def build_search_data(
     codes = numpy.full(len(series), numpy.nan)
     codes[longest] = range(len(longest))
     matrices = [
-        forecaster.features(it.lagged, codes[it.asked.owners[it.asked.which]])
+        forecaster.features(it.lagged, codes[it.queries.owners[it.queries.which]])
         for it in (train, validation, test_split)
     ]
 

@@ -26,7 +26,7 @@ class Series:
     anchor: int
     anchored: int
 
-    def times(self, frequency: Frequency, indices: Any) -> Any:
+    def times(self, frequency: Frequency, indices: numpy.ndarray | int) -> Any:
         return frequency.times(self.anchor, indices - self.anchored)
 
 

@@ -1,9 +1,11 @@
 """Serves forecasts. A request holds history rows, and the response has one row per series and future step."""
 
+from __future__ import annotations
+
 import json
 import math
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy
 
@@ -17,6 +19,9 @@ from .forecaster import Forecaster
 from .frequency import DAY, to_datetime64, to_epoch_seconds
 from .lags import MIN_RECENT_VALUES, ForecastQueries
 from .series import Observations, Series, SeriesKey, describe_series
+
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyConnection
 
 MAX_RESPONSE_ROWS = 2_000_000
 
@@ -43,10 +48,10 @@ class Served(table.Served):
         self.forecaster, self.training_history = Forecaster.read(folder)
         return super().load(folder)
 
-    def accept(self, model: Any) -> str:
+    def accept(self, model: DuckDBPyConnection) -> str:
         return JSON
 
-    def layout(self, model: Any) -> dict[str, Any]:
+    def layout(self, model: DuckDBPyConnection) -> dict[str, Any]:
         """Describes the model. The `forecast` kind signals to batch transforms and monitors that outputs do not map
         to input rows.
         """
@@ -132,7 +137,7 @@ class Served(table.Served):
         )
         return extended_series
 
-    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+    def decode(self, body: bytes, content_type: str, model: DuckDBPyConnection) -> Any:
         """Decodes the request and also runs the forecast, because only notes added during decoding reach the
         caller.
         """
@@ -188,10 +193,10 @@ class Served(table.Served):
         time_strings = numpy.datetime_as_string(to_datetime64(times, unit)).tolist()
         return [int(it) if unit == "Y" else it + zone for it in time_strings]
 
-    def predict(self, data: Any, model: Any) -> Any:
+    def predict(self, data: Any, model: DuckDBPyConnection) -> Any:
         return data
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+    def encode(self, prediction: Any, accept: str, model: DuckDBPyConnection) -> EncodedResponse:
         response_type = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
         columns = self.forecaster.columns[:-1]
         value_columns = ["score", *self.forecaster.names]

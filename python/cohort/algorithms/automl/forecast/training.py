@@ -27,7 +27,7 @@ class ForecastTraining(Training):
         self.prepared: PreparedSeries = data
         self.forecaster = self.prepared.forecaster
 
-    def judged(self, truth: numpy.ndarray, scores: numpy.ndarray) -> dict[str, float]:
+    def compute_metrics(self, truth: numpy.ndarray, scores: numpy.ndarray) -> dict[str, float]:
         metrics = Evaluation("", truth, scores).metrics()
         metrics["mse"] = metrics["rmse"] ** 2
         if truth.any():
@@ -39,7 +39,7 @@ class ForecastTraining(Training):
     def measure(self, labels: numpy.ndarray, outputs: numpy.ndarray) -> dict[str, float]:
         """Scores the validation split, which is the only fold."""
         validation = self.prepared.validation
-        return self.judged(
+        return self.compute_metrics(
             validation.truth,
             self.forecaster.scores(validation.lagged, self.model.finished(outputs)),
         )
@@ -47,7 +47,10 @@ class ForecastTraining(Training):
     def baseline(self) -> dict[str, Any]:
         test_split = self.prepared.tested
         name = "the seasonal naive forecast" if self.forecaster.lags.seasons else "the last value"
-        return {"name": name, "test": self.judged(test_split.truth, test_split.lagged.naive)}
+        return {
+            "name": name,
+            "test": self.compute_metrics(test_split.truth, test_split.lagged.naive),
+        }
 
     def importances(self) -> list[tuple[str, float]]:
         """Returns permutation importances for the whole forecast, not just the ensemble's correction."""
@@ -79,7 +82,7 @@ class ForecastTraining(Training):
         levels = forecaster.levels
         errors = (validation.truth - scores) / validation.lagged.spread
         forecaster.margins = compute_quantile_margins(
-            errors, validation.asked.steps, forecaster.lags.horizon, levels, self.metric == "mae"
+            errors, validation.queries.steps, forecaster.lags.horizon, levels, self.metric == "mae"
         )
         forecaster.save(self.job.model, self.prepared.series)
 
@@ -88,7 +91,7 @@ class ForecastTraining(Training):
             ("validation", validation, scores),
             ("test", test_split, result.test),
         ):
-            result.report[name] = metrics = self.judged(split.truth, forecasts)
+            result.report[name] = metrics = self.compute_metrics(split.truth, forecasts)
             residuals = split.truth[:, None] - forecaster.quantiles(split.lagged, forecasts)
             if split.truth.any():
                 losses = numpy.maximum(residuals * levels, residuals * (numpy.array(levels) - 1))
@@ -107,7 +110,7 @@ class ForecastTraining(Training):
         names = self.forecaster.names
         report = self.rows.report
         message = f"{coverage:.0%} of the test's values lie between {names[0]} and {names[-1]}, expected {expected:.0%}"
-        self.job.say(message)
+        self.job.log(message)
         if coverage < expected - 0.2 and len(self.prepared.tested.truth) >= MIN_COVERAGE_SAMPLES:
             message += ": the quantiles may be too narrow"
             report["warnings"].append({"column": "", "kind": "quantiles", "message": message})
@@ -117,7 +120,7 @@ class ForecastTraining(Training):
         test_split = self.prepared.tested
         forecaster = self.forecaster
         charts = []
-        queries = test_split.asked
+        queries = test_split.queries
         lags = forecaster.lags
         quantiles = forecaster.quantiles(test_split.lagged, result.test)
 
