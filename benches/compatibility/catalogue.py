@@ -12,7 +12,6 @@ import argparse
 import json
 import math
 import os
-import subprocess
 import sys
 import tempfile
 import time
@@ -27,6 +26,10 @@ import torch
 import transformers
 from PIL import Image
 from scipy.io import wavfile
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from harness.cluster import Cluster
 
 FINE_TUNING_ROWS = "good,I loved it.\nbad,I hated it.\ngood,A fine film.\nbad,A dull film.\n" * 4
 
@@ -94,11 +97,8 @@ def responses_match(actual: Any, expected: Any) -> bool:
     return bool(actual == expected)
 
 
-def check_entry(entry: dict[str, Any], args: argparse.Namespace, folder: Path) -> bool:
-    def run_cli(*cli_args: str) -> Any:
-        stdout = subprocess.check_output([args.cluster, "--json", *cli_args], cwd=folder, text=True)
-        return json.loads(stdout.splitlines()[-1])
-
+def check_entry(entry: dict[str, Any], args: argparse.Namespace, cluster: Cluster) -> bool:
+    folder = cluster.folder
     task = entry["task"]
     model = entry["model"]
     model_ref = f"catalogue://{entry['id']}"
@@ -108,9 +108,9 @@ def check_entry(entry: dict[str, Any], args: argparse.Namespace, folder: Path) -
         model_ref = entry["id"].lower()
         model = str(folder / entry["id"])
         (folder / "data.csv").write_text(FINE_TUNING_ROWS)
-        (folder / "job.toml").write_text(run_cli("catalogue", entry["id"], "--job")["job"])
-        run_cli("submit", "job.toml", "--follow", "--set", f"name={model_ref}")
-        run_cli("export", model_ref, "--format", "files", "--output", model)
+        (folder / "job.toml").write_text(cluster.run_json("catalogue", entry["id"], "--job")["job"])
+        cluster.run_json("submit", "job.toml", "--follow", "--set", f"name={model_ref}")
+        cluster.run_json("export", model_ref, "--format", "files", "--output", model)
 
     content_type = entry["example"]["content_type"]
     body = entry["example"]["body"]
@@ -122,18 +122,15 @@ def check_entry(entry: dict[str, Any], args: argparse.Namespace, folder: Path) -
     elif content_type != "application/x-text":
         body = json.loads(body)
 
-    try:
-        run_cli("deploy", model_ref, "--name", name)
-    except subprocess.CalledProcessError:
+    if cluster.try_run("--json", "deploy", model_ref, "--name", name, stderr=None).returncode:
         # `deploy` times out after two minutes, but a large model can take longer to load.
-        command = [args.cluster, "--json", "endpoints"]
-        while b'"is_changing":true' in subprocess.check_output(command, cwd=folder):
+        while '"is_changing":true' in cluster.run("--json", "endpoints"):
             time.sleep(2)
 
-    url = f"{run_cli('env')['AWS_ENDPOINT_URL']}/endpoints/{name}/invocations"
+    url = f"{cluster.run_json('env')['AWS_ENDPOINT_URL']}/endpoints/{name}/invocations"
     request = urllib.request.Request(url, payload, {"Content-Type": content_type})
     actual = json.load(urllib.request.urlopen(request))
-    run_cli("stop", name)
+    cluster.run_json("stop", name)
 
     with torch.no_grad():
         expected = reference_prediction(task, model, body)
@@ -153,25 +150,20 @@ def main() -> None:
     outcomes = []
 
     with tempfile.TemporaryDirectory() as folder:
-        up_command = [args.cluster, "--json", "up", "--port", "0"]
-        with subprocess.Popen(up_command, cwd=folder, stdout=subprocess.PIPE) as process:
-            try:
-                assert process.stdout and process.stdout.readline()
-                listing = subprocess.check_output([args.cluster, "--json", "catalogue"], cwd=folder)
-                entries = {it["id"]: it for it in map(json.loads, listing.splitlines())}
-                for name in args.ids or entries:
-                    try:
-                        huggingface_hub.hf_hub_download(entries[name]["model"], "config.json")
-                    except OSError as error:
-                        print(f"skipped {name}: {type(error).__name__}", flush=True)
-                        continue
-                    outcomes.append(False)
-                    try:
-                        outcomes[-1] = check_entry(entries[name], args, Path(folder))
-                    except (OSError, subprocess.CalledProcessError) as error:
-                        print(f"FAILS   {name}: {error}", flush=True)
-            finally:
-                process.terminate()
+        cluster = Cluster(args.cluster, Path(folder))
+        with cluster.up():
+            entries = {it["id"]: it for it in cluster.run_json_lines("catalogue")}
+            for name in args.ids or entries:
+                try:
+                    huggingface_hub.hf_hub_download(entries[name]["model"], "config.json")
+                except OSError as error:
+                    print(f"skipped {name}: {type(error).__name__}", flush=True)
+                    continue
+                outcomes.append(False)
+                try:
+                    outcomes[-1] = check_entry(entries[name], args, cluster)
+                except (OSError, AssertionError) as error:
+                    print(f"FAILS   {name}: {error}", flush=True)
 
     print(f"{sum(outcomes)} of {len(outcomes)} entries answer as their library does")
     sys.exit(not outcomes or not all(outcomes))

@@ -1,10 +1,11 @@
 """Runs Lightning, accelerate and Hugging Face Trainer scripts on one and two workers, and checks the results.
 
 Usage: python benches/compatibility/frameworks.py CLUSTER [CASE...]
+CLUSTER is the path of the `cluster` binary.
 
-Requires torch, pytorch-lightning, accelerate and transformers. This environment is active for `cluster run`, but
-not for the workers. Together, the processes must see each of the 12 rows exactly once, and they must finish with
-the same weights.
+Run it from a virtual environment with torch, pytorch-lightning, accelerate and transformers. The script activates
+that environment for `cluster run`, but not for the workers. Together, the training processes must see each of the
+12 rows exactly once, and they must finish with the same weights.
 """
 
 import json
@@ -13,7 +14,10 @@ import pathlib
 import subprocess
 import sys
 import tempfile
-import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
+
+from harness.cluster import Cluster
 
 SCRIPT_PRELUDE = """
 import json, os, sys, torch
@@ -22,7 +26,7 @@ def report(model):
     weights = [part.item() for part in model.parameters()]
     with open(os.path.join(sys.argv[1], f"{os.getpid()}.json"), "w") as file:
         json.dump({"rows": seen, "weights": weights, "threads": torch.get_num_threads()}, file)
-class Line(torch.nn.Linear):
+class RecordingLinear(torch.nn.Linear):
     def forward(self, x, labels=None):
         seen.extend(x.flatten().tolist())
         return {"loss": super().forward(x).sum()}
@@ -33,9 +37,9 @@ import pytorch_lightning as lightning
 class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__()
-        self.line = Line(1, 1)
-    def training_step(self, batch, number):
-        return self.line(batch)
+        self.linear = RecordingLinear(1, 1)
+    def training_step(self, batch, batch_index):
+        return self.linear(batch)
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 devices = int(sys.argv[2] if sys.argv[2:] else os.environ["LOCAL_WORLD_SIZE"])
@@ -46,7 +50,7 @@ report(model)
 """,
     "accelerated": """
 import accelerate
-accelerator, model = accelerate.Accelerator(), Line(1, 1)
+accelerator, model = accelerate.Accelerator(), RecordingLinear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer, loader = accelerator.prepare(model, optimizer, torch.utils.data.DataLoader(rows))
 for batch in loader:
@@ -57,13 +61,14 @@ accelerator.end_training()
 """,
     "trainer": """
 import transformers
-model = Line(1, 1)
+model = RecordingLinear(1, 1)
 arguments = transformers.TrainingArguments(sys.argv[1], num_train_epochs=1, per_device_train_batch_size=1, save_strategy="no")
 transformers.Trainer(model, arguments, train_dataset=[{"x": row} for row in rows]).train()
 report(model)
 """,
 }
-# Each case is (ranks, expected training processes, command).
+# Each case is (`--ranks`, expected training processes, command). The two counts differ when the
+# framework starts more processes itself.
 CASES = {
     "lightning-own-processes": (1, 2, "python lit.py OUT 2"),
     "lightning-two-workers": (2, 2, "python lit.py OUT"),
@@ -76,27 +81,17 @@ CASES = {
 }
 
 
-def check_case(cluster: list[str], folder: pathlib.Path, name: str) -> bool:
+def check_case(cluster: Cluster, name: str) -> bool:
     ranks, processes, command = CASES[name]
     venv_vars = {"VIRTUAL_ENV": sys.prefix, "PATH": f"{sys.prefix}/bin:{os.environ['PATH']}"}
     args = command.replace("OUT", "$CLUSTER_OUTPUT_DIR").split()
-    run_command = [*cluster, "run", "--name", name, "--ranks", str(ranks), "--", *args]
-    result = subprocess.run(
-        run_command,
-        cwd=folder,
-        env=os.environ | venv_vars,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    run_args = ["run", "--name", name, "--ranks", str(ranks), "--", *args]
+    result = cluster.try_run(*run_args, env=cluster.env | venv_vars)
 
-    subprocess.run(
-        [*cluster, "download", name, "--output", str(folder / name)],
-        capture_output=True,
-        check=False,
-    )
+    output_dir = cluster.folder / name
+    cluster.try_run("download", name, "--output", str(output_dir))
 
-    reports = [json.loads(path.read_text()) for path in (folder / name).rglob("[0-9]*.json")]
+    reports = [json.loads(path.read_text()) for path in output_dir.rglob("[0-9]*.json")]
     rows = sorted(row for report in reports for row in report["rows"])
     weights = {tuple(report["weights"]) for report in reports}
     # Expect exit code 0, a report from each process, each row once, and a single set of weights.
@@ -123,21 +118,9 @@ def main(binary: str, *names: str) -> None:
         for name, script in SCRIPTS.items():
             (folder / f"{name}.py").write_text(SCRIPT_PRELUDE + script)
 
-        base_command = [os.path.abspath(binary), "--dir", str(folder / "cluster")]
-        up_command = [*base_command, "up", "--workers", "2", "--slots", "1", "--port", "0"]
-        with subprocess.Popen(
-            up_command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-        ) as process:
-            try:
-                while subprocess.run(
-                    [*base_command, "status"], capture_output=True, check=False
-                ).returncode:
-                    if process.poll() is not None:
-                        sys.exit("the cluster does not start")
-                    time.sleep(0.5)
-                results = [check_case(base_command, folder, name) for name in names or CASES]
-            finally:
-                process.terminate()
+        cluster = Cluster(binary, folder, "--dir", str(folder / "cluster"))
+        with cluster.up("--workers=2", "--slots=1", stderr=subprocess.DEVNULL):
+            results = [check_case(cluster, name) for name in names or CASES]
     sys.exit(not all(results))
 
 

@@ -7,13 +7,16 @@ Needs mlflow-skinny (2 or 3). In addition, `autolog` needs scikit-learn, pandas 
 lightning, and `trainer` needs transformers and accelerate.
 """
 
-import json
 import os
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from harness.cluster import Cluster
 
 AUTOLOG_SCRIPT = """
 import mlflow
@@ -107,13 +110,9 @@ def main() -> None:
     binary, *selected_programs = sys.argv[1:]
     with tempfile.TemporaryDirectory() as temp_dir:
         folder = Path(temp_dir)
-        cli = [str(Path(binary).resolve()), "--dir", str(folder / "cluster")]
-        cluster_process = subprocess.Popen(
-            [*cli, "--json", "up", "--port", "0"], stdout=subprocess.PIPE
-        )
-        try:
-            assert cluster_process.stdout and cluster_process.stdout.readline()
-            variables = json.loads(subprocess.check_output([*cli, "--json", "env"]))
+        cluster = Cluster(binary, folder, "--dir", str(folder / "cluster"))
+        with cluster.up():
+            variables = cluster.run_json("env")
             os.environ.update(variables, HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
             os.environ["MLFLOW_ENABLE_ARTIFACTS_PROGRESS_BAR"] = "false"
 
@@ -131,7 +130,7 @@ def main() -> None:
                         "HF_HUB_OFFLINE=1",
                     ]
                     command = [
-                        *([*cli, *run_arguments, "--"] if job else []),
+                        *([*cluster.base_command, *run_arguments, "--"] if job else []),
                         sys.executable,
                         "train.py",
                     ]
@@ -150,9 +149,6 @@ def main() -> None:
                         f"{name}, {location}: {seconds:.0f} s, {check_logged_run(name, job, folder)}",
                         flush=True,
                     )
-        finally:
-            cluster_process.terminate()
-            cluster_process.wait()
 
 
 if __name__ == "__main__":

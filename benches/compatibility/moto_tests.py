@@ -28,6 +28,10 @@ import moto.core
 import moto.settings
 import pytest
 
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
+
+from harness.cluster import Cluster
+
 RESOURCES = [
     "hyper_parameter_tuning_job",
     "transform",
@@ -199,17 +203,9 @@ class ClusterPlugin:
     def cluster(self, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         self.has_called_sagemaker, self.repairs = False, set()
         with tempfile.TemporaryDirectory() as folder:
-            cluster_process = subprocess.Popen(
-                [self.program, "--json", "up", "--port", "0"],
-                cwd=folder,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL,
-            )
-            try:
-                assert cluster_process.stdout and cluster_process.stdout.readline()
-                variables = json.loads(
-                    subprocess.check_output([self.program, "--json", "env"], cwd=folder)
-                )
+            cluster = Cluster(self.program, pathlib.Path(folder))
+            with cluster.up(stderr=subprocess.DEVNULL):
+                variables = cluster.run_json("env")
                 assert variables["AWS_ENDPOINT_URL"]
                 for name, value in variables.items():
                     monkeypatch.setenv(name, value)
@@ -219,9 +215,6 @@ class ClusterPlugin:
                     "provide-client-params.sagemaker", self.on_request
                 )
                 yield
-            finally:
-                cluster_process.terminate()
-                cluster_process.communicate()
 
     def on_request(self, params: dict[str, Any], model: Any, **_: Any) -> None:
         self.has_called_sagemaker = True

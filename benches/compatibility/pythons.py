@@ -19,6 +19,10 @@ import tempfile
 import time
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from harness.cluster import Cluster
+
 # The only tools on the simulated host besides Python.
 SYSTEM_TOOLS = ("sh", "bash", "env", "cat", "uname", "dirname", "realpath")
 DEFAULT_CASES = ["churn", "monitor", "flow", "scikit-learn", "xgboost"]
@@ -196,25 +200,18 @@ class MinimalHost:
             getattr(self, name)()
 
     def check(self, version: str, cases: list[str]) -> bool:
-        up_command = [self.program, "up", "--port", "0", "--slots", "6"]
         has_passed = True
-        with subprocess.Popen(
-            up_command, cwd=self.folder, env=self.variables, stdout=subprocess.PIPE
-        ) as cluster_process:
-            try:
-                assert cluster_process.stdout and cluster_process.stdout.readline()
-                for name in cases:
-                    started_at = time.monotonic()
-                    result = "passed"
-                    try:
-                        self.case(name)
-                    except (RuntimeError, AssertionError, LookupError, ValueError) as error:
-                        has_passed = False
-                        result = f"FAILED: {error}"
-                    seconds = time.monotonic() - started_at
-                    print(f"Python {version}, {name}, {seconds:.0f} s: {result}", flush=True)
-            finally:
-                cluster_process.terminate()
+        with Cluster(self.program, self.folder).up("--slots=6", env=self.variables):
+            for name in cases:
+                started_at = time.monotonic()
+                result = "passed"
+                try:
+                    self.case(name)
+                except (RuntimeError, AssertionError, LookupError, ValueError) as error:
+                    has_passed = False
+                    result = f"FAILED: {error}"
+                seconds = time.monotonic() - started_at
+                print(f"Python {version}, {name}, {seconds:.0f} s: {result}", flush=True)
         return has_passed
 
 

@@ -9,24 +9,23 @@ CLUSTER is the path to the binary. The store holds 1,000 MB by default: 90 % in 
 files.
 """
 
-import contextlib
 import filecmp
-import json
 import os
 import re
 import secrets
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from harness.cluster import Cluster
+
 os.environ.setdefault("COHORT_OFFLINE", "1")
 
-BINARY = str(Path(sys.argv[1]).resolve())
 DIGITS_JOB = Path(__file__).resolve().parents[2] / "examples/digits/job.toml"
 SETUP_COMMANDS = [
     f"submit {DIGITS_JOB} --follow --set stop.max_steps=2 --set resources.ranks=1",
@@ -45,50 +44,30 @@ SETUP_COMMANDS = [
 ]
 
 
-def run_cli(command_line: str) -> list[Any]:
-    command = [BINARY, "--json", "--dir", "../cluster", *command_line.split()]
-    stdout = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-    return [json.loads(line) for line in stdout.splitlines()]
-
-
-@contextlib.contextmanager
-def running_cluster() -> Iterator[None]:
-    command = [BINARY, "--json", "--dir", "../cluster", "up", "--port", "0", "--slots", "2"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
-        assert process.stdout
-        process.stdout.readline()
-        try:
-            yield
-        finally:
-            process.terminate()
-
-
 def file_stats(folder: Path) -> dict[Path, tuple[int, int]]:
     """Returns each file's size and modification time, keyed by relative path."""
     stats = {path.relative_to(folder): path.stat() for path in folder.rglob("*") if path.is_file()}
     return {path: (stat.st_size, stat.st_mtime_ns) for path, stat in stats.items()}
 
 
-def list_all_records() -> dict[str, list[Any]]:
-    help_text = subprocess.run(
-        [BINARY, "get", "--help"], stdout=subprocess.PIPE, text=True, check=True
-    ).stdout
+def list_all_records(cluster: Cluster) -> dict[str, list[Any]]:
+    help_text = cluster.run("get", "--help")
     # The help text lists every record type (kind).
     kinds_match = re.search(r"possible values: ([^\]]+)", help_text)
     assert kinds_match, help_text
 
     # Skip the backup schedule, because a restore stops it.
     return {
-        kind: run_cli(f"get {kind}")
+        kind: cluster.run_json_lines("get", kind)
         for kind in re.split(r",\s+", kinds_match[1])
         if kind != "backup-schedule"
     }
 
 
-def back_up(command_line: str, backup_dir: Path) -> int:
+def back_up(cluster: Cluster, command_line: str, backup_dir: Path) -> int:
     stats_before = file_stats(backup_dir)
     started_at = time.monotonic()
-    run_cli(command_line)
+    cluster.run_json_lines(*command_line.split())
     seconds = time.monotonic() - started_at
     bytes_written = sum(
         size
@@ -102,16 +81,20 @@ def back_up(command_line: str, backup_dir: Path) -> int:
     return bytes_written
 
 
-def measure(folder: Path, megabytes: int) -> None:
+def measure(binary: str, folder: Path, megabytes: int) -> None:
+    cluster = Cluster(binary, folder / "code", "--dir", "../cluster")
+    cluster.folder.mkdir()
     store = folder / "cluster/store"
     backup_dir = folder / "nightly"
     key_file = folder / "backup.key"
     key_file.write_text(secrets.token_hex(32))
-    Path("pipeline.toml").write_text("name = 'steps'\n[steps.a.run]\ncommand = 'true'\n")
+    (cluster.folder / "pipeline.toml").write_text(
+        "name = 'steps'\n[steps.a.run]\ncommand = 'true'\n"
+    )
 
-    with running_cluster():
+    with cluster.up("--slots=2"):
         for command_line in SETUP_COMMANDS:
-            run_cli(command_line)
+            cluster.run_json_lines(*command_line.split())
         (store / "buckets/data").mkdir(parents=True, exist_ok=True)
         for size, count in [(megabytes * 100_000, 9), (20_000, megabytes * 5)]:
             for number in range(count):
@@ -120,14 +103,14 @@ def measure(folder: Path, megabytes: int) -> None:
         original_stats = file_stats(store)
         store_bytes = sum(size for size, _ in original_stats.values())
         print(f"the store has {store_bytes:,} bytes in {len(original_stats):,} files")
-        back_up(f"backup-schedule set {backup_dir} --key-file {key_file}", backup_dir)
-        bytes_written = back_up("backup-schedule run", backup_dir)
+        back_up(cluster, f"backup-schedule set {backup_dir} --key-file {key_file}", backup_dir)
+        bytes_written = back_up(cluster, "backup-schedule run", backup_dir)
         print(f"that is {bytes_written / store_bytes:.4%} of the store")
-        expected = list_all_records()
+        expected = list_all_records(cluster)
 
     (folder / "cluster").rename(folder / "former")
     started_at = time.monotonic()
-    run_cli(f"restore {backup_dir} --key-file {key_file}")
+    cluster.run_json_lines("restore", str(backup_dir), "--key-file", str(key_file))
     print(f"the restore took {time.monotonic() - started_at:.1f} s")
     shutil.copy(folder / "former/token", folder / "cluster/token")
 
@@ -138,8 +121,8 @@ def measure(folder: Path, megabytes: int) -> None:
     equal_files, *mismatches = filecmp.cmpfiles(
         folder / "former/store", store, files, shallow=False
     )
-    with running_cluster():
-        restored = list_all_records()
+    with cluster.up("--slots=2"):
+        restored = list_all_records(cluster)
 
     differing_kinds = [kind for kind in expected if expected[kind] != restored[kind]]
     nonempty_kinds = sum(bool(kind_records) for kind_records in expected.values())
@@ -155,6 +138,5 @@ def measure(folder: Path, megabytes: int) -> None:
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory(prefix="cohort-backup.") as scratch:
-        Path(scratch, "code").mkdir()
-        os.chdir(Path(scratch, "code"))
-        measure(Path(scratch).resolve(), int(sys.argv[2]) if len(sys.argv) > 2 else 1_000)
+        megabytes = int(sys.argv[2]) if len(sys.argv) > 2 else 1_000
+        measure(sys.argv[1], Path(scratch).resolve(), megabytes)

@@ -101,9 +101,9 @@ class Cluster:
         options |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **run_options}
         return subprocess.run([*self.base_command, *args], text=True, check=False, **options)
 
-    def run(self, *args: str, check: bool = True) -> str:
+    def run(self, *args: str, check: bool = True, **run_options: Any) -> str:
         """Runs a CLI command and returns its standard output."""
-        result = self.try_run(*args)
+        result = self.try_run(*args, **run_options)
         assert result.returncode == 0 or not check, f"{args}: {result.stdout}{result.stderr}"
         return result.stdout
 

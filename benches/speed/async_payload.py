@@ -22,13 +22,13 @@ import tarfile
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
 
 import boto3
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from endpoint_kills import children_of
+from harness.cluster import Cluster
 
 ECHO_SERVER_SOURCE = r"""
 #include <netinet/in.h>
@@ -96,14 +96,9 @@ def anonymous_rss_mb(pid: int) -> float:
     return sum(int(it.split()[1]) for it in lines if it.startswith("RssAnon")) * 1024 / 1e6
 
 
-def measure(
-    binary: str, folder: Path, cluster_process: subprocess.Popen[bytes], mebibytes: int
-) -> None:
-    def run_cli(*args: str) -> Any:
-        stdout = subprocess.check_output([binary, "--json", *args], cwd=folder)
-        return json.loads((stdout.splitlines() or [b"{}"])[-1])
-
-    env = run_cli("env")
+def measure(cluster: Cluster, cluster_pid: int, mebibytes: int) -> None:
+    folder = cluster.folder
+    env = cluster.run_json("env")
     sagemaker = boto3.client(
         "sagemaker",
         "us-east-1",
@@ -116,22 +111,22 @@ def measure(
     sagemaker.create_model(ModelName="http", PrimaryContainer={"Image": str(folder / "image.tar")})
     (folder / "inference.py").write_text(INFERENCE_SCRIPT)
     copy_command = ["sh", "-c", "cp inference.py $CLUSTER_MODEL_DIR"]
-    run_cli("run", "--name", "python", "--shared-folder", "--", *copy_command)
+    cluster.run_json("run", "--name", "python", "--shared-folder", "--", *copy_command)
     with open(folder / "input", "wb") as payload:
         payload.writelines(os.urandom(1 << 20) for _ in range(mebibytes))
 
     print("anonymous memory in MB: before the request → the most, read every 10 ms")
     for model in ("http", "python"):
-        run_cli("deploy", model, "--async")
-        [replica] = children_of(cluster_process.pid, b"replica")
+        cluster.run_json("deploy", model, "--async")
+        [replica] = children_of(cluster_pid, b"replica")
 
-        baseline_mb = [anonymous_rss_mb(cluster_process.pid), anonymous_rss_mb(replica), 0]
+        baseline_mb = [anonymous_rss_mb(cluster_pid), anonymous_rss_mb(replica), 0]
         started_at = time.monotonic()
         args = ["--json", "predict", model, "--async", "--input", "input", "--output", "output"]
-        client = subprocess.Popen([binary, *args], cwd=folder, stdout=subprocess.DEVNULL)
+        client = subprocess.Popen([cluster.program, *args], cwd=folder, stdout=subprocess.DEVNULL)
         peak_mb = baseline_mb
         while client.poll() is None:
-            current_mb = map(anonymous_rss_mb, (cluster_process.pid, replica, client.pid))
+            current_mb = map(anonymous_rss_mb, (cluster_pid, replica, client.pid))
             peak_mb = [max(pair) for pair in zip(peak_mb, current_mb, strict=True)]
             time.sleep(0.01)
         seconds = time.monotonic() - started_at
@@ -143,24 +138,19 @@ def measure(
             f"`cluster predict` {peak_mb[2]:.0f}"
         )
 
-        run_cli("stop", model, "--endpoint")
+        cluster.run_json("stop", model, "--endpoint")
         for path in [folder / "output", *folder.glob("**/buckets/cohort/async/*/*")]:
             path.unlink()
-        while children_of(cluster_process.pid, b"replica"):
+        while children_of(cluster_pid, b"replica"):
             time.sleep(0.1)
 
 
 def main() -> None:
-    binary = os.path.abspath(sys.argv[1])
     mebibytes = int((sys.argv[2:] or ["1024"])[0])
     with tempfile.TemporaryDirectory(prefix="cohort-async-payload.") as folder:
-        args = [binary, "--json", "up", "--port", "0", "--slots", "2"]
-        with subprocess.Popen(args, cwd=folder, stdout=subprocess.PIPE) as cluster_process:
-            try:
-                assert cluster_process.stdout and cluster_process.stdout.readline()
-                measure(binary, Path(folder), cluster_process, mebibytes)
-            finally:
-                cluster_process.terminate()
+        cluster = Cluster(sys.argv[1], Path(folder))
+        with cluster.up("--slots=2") as cluster_pid:
+            measure(cluster, cluster_pid, mebibytes)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,6 @@ The builds run alternately. Requires wrk.
 """
 
 import contextlib
-import json
 import os
 import re
 import statistics
@@ -19,6 +18,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from harness.cluster import Cluster
 from train import ROOT, gpt_job, ours, text_file
 
 DIGITS = Path(ROOT, "examples/digits")
@@ -32,17 +32,11 @@ def run_command(*command: str) -> str:
 def digits_endpoint(binary: str) -> Iterator[str]:
     """Deploys the digits model on a fresh cluster and yields its URL at the coordinator."""
     with tempfile.TemporaryDirectory() as folder:
-        cluster = [binary, "--dir", folder]
-        with subprocess.Popen([*cluster, "up", "--port", "0"], stdout=subprocess.PIPE) as process:
-            try:
-                assert process.stdout and process.stdout.readline()
-                short_run_args = ["--set", "stop.max_steps=10", "--set", "resources.ranks=1"]
-                run_command(
-                    *cluster, "submit", str(DIGITS / "job.toml"), "--follow", *short_run_args
-                )
-                yield json.loads(run_command(*cluster, "--json", "deploy", "digits"))["url"]
-            finally:
-                process.terminate()
+        cluster = Cluster(binary, Path(folder), "--dir", folder)
+        with cluster.up():
+            short_run_args = ["--set", "stop.max_steps=10", "--set", "resources.ranks=1"]
+            cluster.run("submit", str(DIGITS / "job.toml"), "--follow", *short_run_args)
+            yield cluster.run_json("deploy", "digits")["url"]
 
 
 def requests_per_second(url: str, script: Path) -> float:

@@ -6,7 +6,6 @@ if a median misses its target. Each round takes about 7 seconds once scikit-lear
 """
 
 import argparse
-import json
 import os
 import subprocess
 import sys
@@ -19,6 +18,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import results
+from harness.cluster import Cluster
 from serving import BODY, TRAIN
 
 MAX_DIGITS_SECONDS = 0.3
@@ -33,30 +33,24 @@ def time_call(action: Callable[[], object]) -> float:
     return time.perf_counter() - started_at
 
 
-def measure(base_command: list[str], rounds: int) -> None:
-    def run_cli(*cli_args: str) -> str:
-        return subprocess.run(
-            [*base_command, *cli_args], stdout=subprocess.PIPE, text=True, check=True
-        ).stdout
-
+def measure(cluster: Cluster, rounds: int) -> None:
     def deploy(name: str, body: bytes, content_type: str) -> Callable[[], float]:
         """Returns a function that waits until the endpoint has no replica, and then times one request."""
-        url = json.loads(run_cli("--json", "deploy", name, "--serverless", "--idle", "1s"))["url"]
+        url = cluster.run_json("deploy", name, "--serverless", "--idle", "1s")["url"]
         request = urllib.request.Request(url, body, {"content-type": content_type})
 
         def time_cold_request() -> float:
             # `gang` is set while the endpoint has replica processes.
             while any(
-                json.loads(line)["status"]["gang"]
-                for line in run_cli("--json", "endpoints").splitlines()
+                endpoint["status"]["gang"] for endpoint in cluster.run_json_lines("endpoints")
             ):
                 time.sleep(0.3)
             return time_call(lambda: urllib.request.urlopen(request, timeout=60).read())
 
         return time_cold_request
 
-    run_cli("example", "digits")
-    run_cli("submit", "digits/job.toml", "--follow", "--set", "stop.max_steps=20")
+    cluster.run("example", "digits")
+    cluster.run("submit", "digits/job.toml", "--follow", "--set", "stop.max_steps=20")
     time_digits = deploy("digits", Path("digits/sample.json").read_bytes(), "application/json")
     seconds = [time_digits() for _ in range(rounds)]
     results.figure("serverless digits, first answer", seconds, "s", at_most=MAX_DIGITS_SECONDS)
@@ -65,20 +59,9 @@ def measure(base_command: list[str], rounds: int) -> None:
     os.chdir("forest")
     Path("requirements.txt").write_text("scikit-learn\n")
     Path("train.py").write_text(f"{TRAIN}\nimport sys\nprint('python:', sys.executable)\n")
-    python = (
-        run_cli(
-            "run",
-            "--name",
-            "forest",
-            "--requirements",
-            "requirements.txt",
-            "--",
-            "python",
-            "train.py",
-        )
-        .rsplit("python: ", 1)[1]
-        .splitlines()[0]
-    )
+    run_args = ["run", "--name", "forest", "--requirements", "requirements.txt"]
+    output = cluster.run(*run_args, "--", "python", "train.py", cwd=Path.cwd())
+    python = output.rsplit("python: ", 1)[1].splitlines()[0]
 
     time_forest = deploy("forest", BODY.encode(), "text/csv")
     timings = [
@@ -105,15 +88,9 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory(prefix="cohort-cold-start.") as folder:
         os.chdir(folder)
-        base_command = [args.cluster, "--dir", f"{folder}/cluster"]
-        with subprocess.Popen(
-            [*base_command, "up", "--port", "0", "--slots", "2"], stdout=subprocess.PIPE
-        ) as cluster:
-            try:
-                assert cluster.stdout and cluster.stdout.readline()
-                measure(base_command, args.rounds)
-            finally:
-                cluster.terminate()
+        cluster = Cluster(args.cluster, Path(folder), "--dir", f"{folder}/cluster")
+        with cluster.up("--slots=2"):
+            measure(cluster, args.rounds)
     results.finish()
 
 

@@ -7,9 +7,7 @@ CLUSTER is the path to the `cluster` binary. The endpoint uses `--replicas 1..4`
 receives 10 requests per second until it has 4 replicas, then one every two seconds. Takes about four minutes.
 """
 
-import json
 import os
-import subprocess
 import sys
 import tempfile
 import threading
@@ -20,26 +18,15 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from endpoint_kills import INFERENCE
+from harness.cluster import Cluster
 
 TIMEOUT_SECONDS = 600
 
 
-def measure(base_command: list[str]) -> None:
-    def run_cli(*args: str) -> str:
-        return subprocess.run(
-            [*base_command, *args], capture_output=True, text=True, check=True
-        ).stdout
-
-    run_cli(
-        "run",
-        "--name",
-        "web",
-        "--",
-        "sh",
-        "-c",
-        f"cat > $CLUSTER_MODEL_DIR/inference.py <<'END'\n{INFERENCE}\nEND",
-    )
-    url = json.loads(run_cli("--json", "deploy", "web", "--replicas", "1..4"))["url"]
+def measure(cluster: Cluster) -> None:
+    write_handler = f"cat > $CLUSTER_MODEL_DIR/inference.py <<'END'\n{INFERENCE}\nEND"
+    cluster.run("run", "--name", "web", "--", "sh", "-c", write_handler)
+    url = cluster.run_json("deploy", "web", "--replicas", "1..4")["url"]
     outcomes: list[bool] = []
     interval_seconds = 0.1
 
@@ -62,9 +49,7 @@ def measure(base_command: list[str]) -> None:
         while previous_count != target_count:
             seconds = time.monotonic() - started_at
             assert seconds < TIMEOUT_SECONDS, f"it still has {previous_count} replicas"
-            ready_count = len(
-                json.loads(run_cli("--json", "endpoints"))["status"].get("replicas", {})
-            )
+            ready_count = len(cluster.run_json("endpoints")["status"].get("replicas", {}))
             if ready_count != previous_count:
                 print(f"{phase} for {seconds:.0f} s: {ready_count} ready", flush=True)
             previous_count = ready_count
@@ -79,15 +64,9 @@ def measure(base_command: list[str]) -> None:
 
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="cohort-endpoint-scaling.") as folder:
-        base_command = [str(Path(sys.argv[1]).resolve()), "--dir", folder]
-        with subprocess.Popen(
-            [*base_command, "up", "--port", "0", "--slots", "4"], stdout=subprocess.PIPE
-        ) as cluster:
-            try:
-                assert cluster.stdout and cluster.stdout.readline()
-                measure(base_command)
-            finally:
-                cluster.terminate()
+        cluster = Cluster(sys.argv[1], Path(folder), "--dir", "cluster")
+        with cluster.up("--slots=4"):
+            measure(cluster)
 
 
 if __name__ == "__main__":

@@ -9,9 +9,7 @@ excluding imports. Requires feast, unless run with `--feast ''`.
 
 import argparse
 import importlib
-import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
@@ -27,6 +25,7 @@ import pandas
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import results
+from harness.cluster import Cluster
 
 FEATURES = ["a", "b", "c", "d"]
 DAYS = 7
@@ -83,16 +82,15 @@ def features_match(actual: Any, expected: Any) -> bool:
     return bool(numpy.array_equal(*values, equal_nan=True))
 
 
-def compare(args: argparse.Namespace, folder: Path) -> None:
+def compare(args: argparse.Namespace, cluster: Cluster) -> None:
+    folder = cluster.folder
     events = generate_table(1, args.events, args.ids, 0)
     events[FEATURES] = numpy.random.default_rng(2).normal(size=(args.events, len(FEATURES)))
     events.to_parquet(folder / "events.parquet")
     generate_table(3, args.rows, args.ids, 1).to_parquet(folder / "rows.parquet")
 
     def run_features(command_line: str, *extra_args: str) -> Any:
-        command = [args.cluster, "--json", "features", *command_line.split(), *extra_args]
-        process = subprocess.run(command, cwd=folder, check=True, stdout=subprocess.PIPE)
-        return json.loads(process.stdout.splitlines()[-1])
+        return cluster.run_json("features", *command_line.split(), *extra_args)
 
     def read_table(name: str) -> Any:
         return pandas.read_parquet(folder / f"{name}.parquet")
@@ -163,13 +161,9 @@ def main() -> None:
     args = parser.parse_args()
 
     with tempfile.TemporaryDirectory() as folder:
-        command = [args.cluster, "--json", "up", "--port", "0"]
-        with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as cluster_process:
-            try:
-                assert cluster_process.stdout and cluster_process.stdout.readline()
-                compare(args, Path(folder))
-            finally:
-                cluster_process.terminate()
+        cluster = Cluster(args.cluster, Path(folder))
+        with cluster.up():
+            compare(args, cluster)
     results.finish()
 
 

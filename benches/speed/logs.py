@@ -8,13 +8,11 @@ CLUSTER is the path of the `cluster` binary. The default size is 1,000 MB, in 10
 """
 
 import datetime
-import json
 import os
 import pathlib
 import re
 import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -22,47 +20,23 @@ from typing import Any
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
+from harness.cluster import Cluster
 from harness.log_writer import LOGGING_SCRIPT
 
 
 def main() -> None:
-    binary = str(pathlib.Path(sys.argv[1]).resolve())
     line_count = 10_000 * (int(sys.argv[2]) if len(sys.argv) > 2 else 1_000)
     folder = tempfile.TemporaryDirectory(prefix="cohort-logs.")
     # Use a long lease. If a busy machine made the worker miss its heartbeats, the command would restart and print
     # everything again.
     pathlib.Path(folder.name, "cluster.toml").write_text('[coordinator]\nworker_lease = "60s"\n')
 
-    def run_cli(command: str, *arguments: str) -> list[dict[str, Any]]:
-        arguments = (binary, command, "--json", "--dir", "cluster", *arguments)
-        output = subprocess.run(
-            arguments, cwd=folder.name, stdout=subprocess.PIPE, check=True
-        ).stdout
-        return [json.loads(line) for line in output.splitlines()]
-
-    def start_cluster() -> subprocess.Popen[bytes]:
-        arguments = [
-            binary,
-            "up",
-            "--json",
-            "--dir",
-            "cluster",
-            "--port",
-            "0",
-            "--config",
-            "cluster.toml",
-        ]
-        process = subprocess.Popen(arguments, cwd=folder.name, stdout=subprocess.PIPE)
-        assert process.stdout and process.stdout.readline()
-        return process
-
-    def stop_cluster() -> None:
-        cluster_process.send_signal(signal.SIGINT)
-        cluster_process.wait()
+    cluster = Cluster(sys.argv[1], pathlib.Path(folder.name), "--dir", "cluster")
+    cluster.stop_signal = signal.SIGINT
 
     def peak_memory_mib() -> int:
         """Returns the cluster's peak memory in MiB, excluding the binary's pages."""
-        status = pathlib.Path(f"/proc/{cluster_process.pid}/status").read_text()
+        status = pathlib.Path(f"/proc/{cluster.processes['up'].pid}/status").read_text()
         peak_kib, file_backed_kib = map(int, re.findall(r"(?:VmHWM|RssFile):\s*(\d+)", status))
         return (peak_kib - file_backed_kib) >> 10
 
@@ -70,12 +44,11 @@ def main() -> None:
         seconds = []
         for _ in range(times):
             started_at = time.monotonic()
-            lines = run_cli("logs", "loud", *options)
+            lines = cluster.run_json_lines("logs", "loud", *options)
             seconds.append(time.monotonic() - started_at)
 
-        assert [line["text"][:15] for line in lines] == [f"step {n:010}" for n in expected], lines[
-            :3
-        ]
+        prefixes = [line["text"][:15] for line in lines]
+        assert prefixes == [f"step {n:010}" for n in expected], lines[:3]
         timing = f"median {statistics.median(seconds):.2f} s, longest {max(seconds):.2f} s"
         print(
             f"{' '.join(options)}: {timing}; peak memory of the cluster {peak_memory_mib()} MiB",
@@ -83,29 +56,17 @@ def main() -> None:
         )
         return lines
 
-    cluster_process = start_cluster()
-    try:
-        run_cli(
-            "run",
-            "--detach",
-            "--name",
-            "loud",
-            "--",
-            sys.executable,
-            "-c",
-            LOGGING_SCRIPT,
-            str(line_count),
-        )
-        run_cli("follow", "loud")
+    with cluster.up("--config", "cluster.toml"):
+        command = [sys.executable, "-c", LOGGING_SCRIPT, str(line_count)]
+        cluster.run_json_lines("run", "--detach", "--name", "loud", "--", *command)
+        cluster.run_json_lines("follow", "loud")
 
-        stop_cluster()
-        cluster_process = start_cluster()
-
+    with cluster.up("--config", "cluster.toml"):
         file_sizes = [
             file.stat().st_size
-            for file in pathlib.Path(folder.name).glob("cluster/store/jobs/loud/logs/*/*/*")
+            for file in cluster.folder.glob("cluster/store/jobs/loud/logs/*/*/*")
         ]
-        run_cli("job", "loud")
+        cluster.run_json_lines("job", "loud")
         print(
             f"{line_count:,} lines in {len(file_sizes):,} files of {sum(file_sizes) / 1e6:.0f} MB; the cluster has {peak_memory_mib()} MiB"
         )
@@ -121,8 +82,6 @@ def main() -> None:
         since, until = (moment.isoformat(timespec="milliseconds") for moment in time_bounds)
         measure_query(middle[:1], "--since", since, "--until", until, "--grep", line["text"][:15])
         measure_query(range(7, 8), "--grep", "step 0+7 ", times=1)
-    finally:
-        stop_cluster()
 
 
 if __name__ == "__main__":

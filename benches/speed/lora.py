@@ -8,11 +8,9 @@ the curves differ by more than rounding error.
 """
 
 import argparse
-import json
 import os
 import resource
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -29,6 +27,7 @@ import peft
 import results
 import torch
 import transformers
+from harness.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[2]
 SEED = 1
@@ -50,14 +49,6 @@ class TrainingResult:
         return BATCH_SIZE * SEQUENCE_LENGTH / statistics.median(self.seconds[1:])
 
 
-def cluster(args: argparse.Namespace, *cli_args: str) -> list[dict[str, Any]]:
-    command = [args.binary, "--dir", "cluster", "--json", *cli_args]
-    result = subprocess.run(command, check=False, capture_output=True, text=True)
-    if result.returncode:
-        sys.exit(f"{command}: {result.stderr}")
-    return [json.loads(line) for line in result.stdout.splitlines()]
-
-
 def sample_order(samples: int) -> list[int]:
     """Returns the first epoch's sample order, matching training/trainer/src/train/order.rs."""
     key = SEED.to_bytes(8, "little") + bytes(8)
@@ -70,7 +61,7 @@ def sample_order(samples: int) -> list[int]:
     return indices
 
 
-def prepare_inputs(args: argparse.Namespace) -> torch.Tensor:
+def prepare_inputs(cluster: Cluster, args: argparse.Namespace) -> torch.Tensor:
     """Writes the training text, the job file and the initial adapter. Returns the batches."""
     text = (ROOT / "CHANGELOG.md").read_text()
     Path("text.txt").write_text(text)
@@ -96,16 +87,9 @@ warmup_steps = 0
     )
     peft.get_peft_model(load_base_model(args), config).save_pretrained("adapter")
 
-    up_command = [args.binary, "--dir", "cluster", "up", "--port", "0"]
-    with subprocess.Popen(up_command, stdout=subprocess.PIPE) as cluster_process:
-        try:
-            assert cluster_process.stdout and cluster_process.stdout.readline(), (
-                "the cluster starts"
-            )
-            cluster(args, "import", args.model, "--name", "smollm2")
-            cluster(args, "adapt", "smollm2", "--add", "lora=adapter", "--default", "lora")
-        finally:
-            cluster_process.terminate()
+    with cluster.up():
+        cluster.run_json_lines("import", args.model, "--name", "smollm2")
+        cluster.run_json_lines("adapt", "smollm2", "--add", "lora=adapter", "--default", "lora")
 
     # AutoTokenizer would ignore how the model's tokenizer.json splits digits.
     tokenizer = transformers.PreTrainedTokenizerFast.from_pretrained(args.model)
@@ -122,8 +106,8 @@ def load_base_model(args: argparse.Namespace) -> Any:
     return transformers.AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
 
 
-def train_with_cohort(args: argparse.Namespace, name: str) -> TrainingResult:
-    events = cluster(args, "submit", "job.toml", "--local", "--set", f"name={name}")
+def train_with_cohort(cluster: Cluster, name: str) -> TrainingResult:
+    events = cluster.run_json_lines("submit", "job.toml", "--local", "--set", f"name={name}")
     steps = [event for event in events if event.get("event") == "step"]
     return TrainingResult(
         [it["loss"] for it in steps],
@@ -161,9 +145,10 @@ def train_with_peft(args: argparse.Namespace, batches: torch.Tensor) -> Training
 
 
 def compare(args: argparse.Namespace) -> None:
-    batches = prepare_inputs(args)
+    cluster = Cluster(args.binary, Path.cwd(), "--dir", "cluster")
+    batches = prepare_inputs(cluster, args)
     rounds = [
-        (train_with_cohort(args, f"round-{number}"), train_with_peft(args, batches))
+        (train_with_cohort(cluster, f"round-{number}"), train_with_peft(args, batches))
         for number in range(args.rounds)
     ]
 

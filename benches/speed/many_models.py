@@ -16,7 +16,6 @@ import json
 import os
 import random
 import statistics
-import subprocess
 import sys
 import tarfile
 import tempfile
@@ -30,6 +29,10 @@ from pathlib import Path
 import joblib
 import numpy
 from sklearn.linear_model import LinearRegression
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from harness.cluster import Cluster
 
 # 1 MB of weights.
 FEATURES = 1250
@@ -116,15 +119,12 @@ def format_latencies(times: list[float]) -> str:
     return f"median {median:.1f} ms, 99 % {p99:.1f} ms, at most {max(times):.1f} ms"
 
 
-def run_benchmark(args: argparse.Namespace, folder: str, cluster_pid: int) -> bool:
-    def run_cli(*arguments: str) -> dict[str, str]:
-        # Make the replicas use this script's Python.
-        path = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
-        environment = os.environ | {"PATH": path, "VIRTUAL_ENV": sys.prefix}
-        command = [args.cluster, "--json", *arguments]
-        return dict(json.loads(subprocess.check_output(command, cwd=folder, env=environment)))
+def run_benchmark(args: argparse.Namespace, cluster: Cluster, cluster_pid: int) -> bool:
+    # Make the replicas use this script's Python.
+    path = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
+    cluster.env |= {"PATH": path, "VIRTUAL_ENV": sys.prefix}
 
-    models = Path(folder, "shops")
+    models = cluster.folder / "shops"
     models.mkdir()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         paths = [models / f"{model_index}.tar.gz" for model_index in range(args.models)]
@@ -135,7 +135,9 @@ def run_benchmark(args: argparse.Namespace, folder: str, cluster_pid: int) -> bo
         )
 
     # Derive the limit from the memory that the libraries and one model use on this machine.
-    probe_client = EndpointClient(run_cli("deploy", "shops", "--many", "--name", "probe")["url"])
+    probe_client = EndpointClient(
+        cluster.run_json("deploy", "shops", "--many", "--name", "probe")["url"]
+    )
     sizes = []
     for model_index in range(9):
         probe_client.ask(model_index)
@@ -154,12 +156,12 @@ def run_benchmark(args: argparse.Namespace, folder: str, cluster_pid: int) -> bo
         f"libraries: {library_bytes / MIB:.0f} MiB; a model: {bytes_per_model / MIB:.1f} MiB; limit: {limit / MIB:.0f} MiB"
     )
 
-    run_cli("stop", "probe")
+    cluster.run_json("stop", "probe")
     while measure_python_memory(cluster_pid)[0]:
         time.sleep(0.1)
 
     limit_flags = ["--model-memory", str(limit), "--model-disk", f"{4 * args.room}MB"]
-    url = run_cli("deploy", "shops", "--many", *limit_flags)["url"]
+    url = cluster.run_json("deploy", "shops", "--many", *limit_flags)["url"]
     clients = [EndpointClient(url) for _ in range(args.callers)]
     print(f"the first model, with the imports: {clients[0].ask(0):.0f} ms")
     time.sleep(2)
@@ -222,15 +224,9 @@ def main() -> None:
     args = parser.parse_args()
 
     with tempfile.TemporaryDirectory() as folder:
-        command = [args.cluster, "--json", "up", "--port", "0"]
-        with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as cluster_process:
-            try:
-                assert cluster_process.stdout and cluster_process.stdout.readline(), (
-                    "the cluster has not started"
-                )
-                passed = run_benchmark(args, folder, cluster_process.pid)
-            finally:
-                cluster_process.terminate()
+        cluster = Cluster(args.cluster, Path(folder))
+        with cluster.up() as cluster_pid:
+            passed = run_benchmark(args, cluster, cluster_pid)
     sys.exit(not passed)
 
 

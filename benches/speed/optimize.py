@@ -13,7 +13,6 @@ import argparse
 import http.client
 import importlib.util
 import io
-import json
 import os
 import statistics
 import subprocess
@@ -25,6 +24,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from harness.cluster import Cluster
 
 FOREST_SCRIPT = """
 import joblib, os
@@ -98,23 +101,14 @@ def random_crops(count: int) -> Any:
 
 
 class OptimizeBenchmark:
-    def __init__(self, program: Path) -> None:
-        self.program = program.resolve()
-
-    def cluster(self, *arguments: str) -> Any:
-        command = [str(self.program), "--json", *arguments]
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-        if result.returncode:
-            raise RuntimeError(
-                f"cluster {arguments[0]}: {result.stdout[-600:]}{result.stderr[-600:]}"
-            )
-        return json.loads((result.stdout.splitlines() or ["null"])[-1])
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
 
     def forest(self, _: int) -> tuple[list[str], bytes, str]:
         from sklearn.datasets import load_iris
 
         numpy.savetxt("iris.csv", numpy.column_stack(load_iris(return_X_y=True)), "%g", ",")
-        self.cluster("run", "--name", "forest", "--", sys.executable, "-c", FOREST_SCRIPT)
+        self.cluster.run_json("run", "--name", "forest", "--", sys.executable, "-c", FOREST_SCRIPT)
         return ["--data", "iris.csv", "--label", "4"], b"5.1,3.5,1.4,0.2", "text/csv"
 
     def resnet(self, rows: int) -> tuple[list[str], bytes, str]:
@@ -124,7 +118,9 @@ class OptimizeBenchmark:
         Path("inference.py").write_text(RESNET_HANDLER)
         copy_script = "import shutil, sys; [shutil.copy(it, sys.argv[1]) for it in sys.argv[2:]]"
         files = ["$CLUSTER_MODEL_DIR", weights, "inference.py"]
-        self.cluster("run", "--name", "resnet", "--", sys.executable, "-c", copy_script, *files)
+        self.cluster.run_json(
+            "run", "--name", "resnet", "--", sys.executable, "-c", copy_script, *files
+        )
 
         numpy.save("photos.npy", images := random_crops(rows))
         numpy.save(body := io.BytesIO(), images[:1])
@@ -134,8 +130,8 @@ class OptimizeBenchmark:
     def digits(self, _: int) -> tuple[list[str], bytes, str]:
         from sklearn.datasets import load_digits
 
-        self.cluster("example", "digits")
-        self.cluster("submit", "digits/job.toml", "--follow")
+        self.cluster.run_json("example", "digits")
+        self.cluster.run_json("submit", "digits/job.toml", "--follow")
         numpy.savetxt("digits.csv", numpy.column_stack(load_digits(return_X_y=True)), "%g", ",")
         body = Path("digits/sample.json").read_bytes()
         return ["--data", "digits.csv", "--label", "64"], body, "application/json"
@@ -143,10 +139,12 @@ class OptimizeBenchmark:
     def compare(self, name: str, rows: int) -> None:
         # The method named after the model creates it, and returns its `optimize` options and a sample request.
         options, body, content_type = getattr(self, name)(rows)
-        status = self.cluster("optimize", name, *options, "--speedup", "0")["status"]
+        status = self.cluster.run_json("optimize", name, *options, "--speedup", "0")["status"]
         # Version 1 is the original model, and version 2 the optimized model.
         urls = [
-            self.cluster("deploy", f"{name}:{version}", "--name", f"{name}-{version}")["url"]
+            self.cluster.run_json("deploy", f"{name}:{version}", "--name", f"{name}-{version}")[
+                "url"
+            ]
             for version in (1, 2)
         ]
 
@@ -156,7 +154,7 @@ class OptimizeBenchmark:
             for _ in range(ROUNDS + 1)
         ][1:]
         for version in (1, 2):
-            self.cluster("stop", f"{name}-{version}")
+            self.cluster.run_json("stop", f"{name}-{version}")
 
         original_ms, optimized_ms = (
             1e3 * statistics.median(side) for side in zip(*rounds, strict=True)
@@ -197,23 +195,15 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=136, help="photographs for ResNet-18")
     args = parser.parse_args()
 
-    bench = OptimizeBenchmark(args.cluster)
     with tempfile.TemporaryDirectory() as folder:
+        cluster = Cluster(args.cluster, Path(folder))
         os.chdir(folder)
         # Otherwise the built-in server would wait 2 ms for further requests.
         Path("cluster.toml").write_text('[serve]\nbatch_wait = "0ms"\n')
-        command = [str(bench.program), "--json", "up", "--port", "0", "--slots", "4"]
-        with subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-        ) as cluster_process:
-            try:
-                assert cluster_process.stdout and cluster_process.stdout.readline(), (
-                    "the cluster has not started"
-                )
-                for name in args.models.split(","):
-                    bench.compare(name, args.rows)
-            finally:
-                cluster_process.terminate()
+        bench = OptimizeBenchmark(cluster)
+        with cluster.up("--slots=4", stderr=subprocess.DEVNULL):
+            for name in args.models.split(","):
+                bench.compare(name, args.rows)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,6 @@ CLUSTER is the path of the `cluster` binary. The default is 500 steps.
 
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
@@ -19,6 +18,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import results
+from harness.cluster import Cluster
 
 STEP_SCRIPT = 'echo "$1" >> "$2"; echo "$1" > "$CLUSTER_OUTPUT_DIR/number"\n'
 
@@ -35,13 +35,12 @@ def write_pipeline(folder: Path, steps: int, is_chain: bool) -> None:
     (folder / "pipeline.toml").write_text("\n".join(lines))
 
 
-def time_pipeline_run(cluster: list[str], folder: Path, steps: int, state: str) -> float:
+def time_pipeline_run(cluster: Cluster, folder: Path, steps: int, state: str) -> float:
     started_at = time.monotonic()
-    command = [*cluster, "pipeline", "run", str(folder / "pipeline.toml")]
-    result = subprocess.run(command, stdout=subprocess.PIPE, check=True)
+    output = cluster.run("--json", "pipeline", "run", str(folder / "pipeline.toml"))
     seconds = time.monotonic() - started_at
 
-    step_statuses = json.loads(result.stdout.splitlines()[-1])["steps"]
+    step_statuses = json.loads(output.splitlines()[-1])["steps"]
     assert [step["state"] for step in step_statuses] == [state] * steps
     executed_steps = folder.with_suffix(".log").read_text().split()
     assert sorted(map(int, executed_steps)) == list(range(steps))
@@ -51,28 +50,22 @@ def time_pipeline_run(cluster: list[str], folder: Path, steps: int, state: str) 
 def main(binary: str, count: str = "500") -> None:
     steps = int(count)
     with tempfile.TemporaryDirectory() as root:
-        cli = [str(Path(binary).resolve()), "--json", "--dir", f"{root}/cluster"]
-        up_command = [*cli, "up", "--port", "0", "--slots", "4"]
-        with subprocess.Popen(up_command, stdout=subprocess.PIPE) as cluster_process:
-            try:
-                assert cluster_process.stdout is not None and cluster_process.stdout.readline()
-                for shape in ("chain", "wide"):
-                    folder = Path(root, shape)
-                    write_pipeline(folder, steps, shape == "chain")
-                    cold_seconds = time_pipeline_run(cli, folder, steps, "succeeded")
-                    cached_seconds = time_pipeline_run(cli, folder, steps, "cached")
+        cluster = Cluster(binary, Path(root), "--dir", f"{root}/cluster")
+        with cluster.up("--slots=4"):
+            for shape in ("chain", "wide"):
+                folder = Path(root, shape)
+                write_pipeline(folder, steps, shape == "chain")
+                cold_seconds = time_pipeline_run(cluster, folder, steps, "succeeded")
+                cached_seconds = time_pipeline_run(cluster, folder, steps, "cached")
 
-                    name = f"a step of {steps}, " + (
-                        "in a chain" if shape == "chain" else "on 4 slots"
-                    )
-                    results.figure(
-                        name,
-                        1e3 * cold_seconds / steps,
-                        "ms",
-                        note=f"all cached: {cached_seconds:.1f} s",
-                    )
-            finally:
-                cluster_process.terminate()
+                # Report the mean time per step.
+                name = f"a step of {steps}, " + ("in a chain" if shape == "chain" else "on 4 slots")
+                results.figure(
+                    name,
+                    1e3 * cold_seconds / steps,
+                    "ms",
+                    note=f"all cached: {cached_seconds:.1f} s",
+                )
     results.finish()
 
 

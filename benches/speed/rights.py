@@ -9,55 +9,35 @@ Needs wrk.
 
 import argparse
 import contextlib
-import json
 import os
 import pathlib
 import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
+from harness.cluster import Cluster
 from harness.endpoint_load import JOB_TOML, WRK_SCRIPT, measure_throughput
 
 
 @contextlib.contextmanager
 def serve_endpoint(binary: str, folder: pathlib.Path, has_roles: bool) -> Iterator[list[str]]:
     """Starts a cluster with the endpoint, and yields the wrk arguments for calling it."""
-    cli = [binary, "--dir", str(folder / f"roles-{has_roles}")]
-
-    def run_cli(line: str) -> str:
-        command = [*cli, "--json", *line.split()]
-        result = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-        if result.returncode:
-            sys.exit(f"{line}: {result.stdout}{result.stderr}")
-        return result.stdout.splitlines()[-1]
-
-    devnull = subprocess.DEVNULL
-    cluster_process = subprocess.Popen([*cli, "up", "--port", "0"], stdout=devnull, stderr=devnull)
-    try:
-        while (
-            subprocess.call([*cli, "workers"], stdout=devnull, stderr=devnull)
-            and cluster_process.poll() is None
-        ):
-            time.sleep(0.2)
-
-        run_cli("submit job.toml --follow")
-        wrk_arguments = [json.loads(run_cli("deploy line"))["url"]]
+    cluster = Cluster(binary, folder, "--dir", str(folder / f"roles-{has_roles}"))
+    with cluster.up(stderr=subprocess.DEVNULL):
+        cluster.run_json("submit", "job.toml", "--follow")
+        wrk_arguments = [cluster.run_json("deploy", "line")["url"]]
         if has_roles:
-            run_cli("user add ada --administrator")
-            run_cli("user add ann --role default=member")
+            cluster.run_json("user", "add", "ada", "--administrator")
+            cluster.run_json("user", "add", "ann", "--role", "default=member")
             # With this rate limit, every request is counted but none is rejected.
-            key = json.loads(run_cli("key create --user ann --rate 1000000"))["key"]
-            run_cli("roles on")
+            key = cluster.run_json("key", "create", "--user", "ann", "--rate", "1000000")["key"]
+            cluster.run_json("roles", "on")
             wrk_arguments += ["-H", f"Authorization: Bearer {key}"]
         yield wrk_arguments
-    finally:
-        cluster_process.terminate()
-        cluster_process.wait()
 
 
 def main() -> None:
