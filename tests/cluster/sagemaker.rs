@@ -1,5 +1,9 @@
 //! Tests the SageMaker-compatible API with the official clients: boto3 and the SageMaker SDK.
 
+mod algorithms;
+mod serving;
+mod suites;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +11,6 @@ use std::process::Command;
 use crate::common::{
     self, cluster_up_with_slots, invoke_cli_json, moto, new_scratch_dir, repo_path, run,
 };
-use crate::containers;
 
 /// Sends requests that must be rejected, and prints each error.
 const INVALID_REQUESTS_SCRIPT: &str = r#"
@@ -80,51 +83,6 @@ print(s3.get_object(Bucket="mine", Key="checkpoints/new")["Body"].read(), output
 print(boto3.client("logs").filter_log_events(logGroupName="/aws/sagemaker/TrainingJobs", logStreamNamePrefix="Wri"))
 "#;
 
-/// Updates an endpoint to models that fail to load or fail to predict.
-const FAILED_UPDATE_SCRIPT: &str = r#"
-import boto3, io, tarfile
-s3, sagemaker, runtime = boto3.client("s3"), boto3.client("sagemaker"), boto3.client("sagemaker-runtime")
-s3.create_bucket(Bucket="mine")
-image = "x/sagemaker-scikit-learn:1.2-1-cpu-py3"
-def deploy(name, inference, call):
-    model = io.BytesIO()
-    with tarfile.open(fileobj=model, mode="w:gz") as archive:
-        entry = tarfile.TarInfo("code/inference.py")
-        entry.size = len(inference)
-        archive.addfile(entry, io.BytesIO(inference.encode()))
-    s3.put_object(Bucket="mine", Key=name, Body=model.getvalue())
-    container = {"Image": image, "ModelDataUrl": f"s3://mine/{name}"}
-    sagemaker.create_model(ModelName=name, PrimaryContainer=container, ExecutionRoleArn="arn:aws:iam::000000000000:role/cohort")
-    variant = {"VariantName": name, "ModelName": name, "InitialInstanceCount": 1, "InstanceType": "ml.m5.large"}
-    sagemaker.create_endpoint_config(EndpointConfigName=name, ProductionVariants=[variant])
-    call(EndpointName="Mine", EndpointConfigName=name)
-    sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="Mine")
-    found = sagemaker.describe_endpoint(EndpointName="Mine")
-    print(found["EndpointConfigName"], repr(found.get("FailureReason")))
-good = "def model_fn(folder): return 7\ndef predict_fn(data, model): return model / data\n"
-def ask(body):
-    try: print(runtime.invoke_endpoint(EndpointName="Mine", ContentType="application/json", Body=body)["Body"].read())
-    except runtime.exceptions.ModelError as error: print(error.response["OriginalStatusCode"], error.response["OriginalMessage"][-200:])
-deploy("good", good, sagemaker.create_endpoint)
-deploy("bad", "def model_fn(folder): raise OSError('no weights')\n", sagemaker.update_endpoint)
-ask("2")
-# It loads, but fails with the last request.
-deploy("worse", good + "def predict_fn(data, model): raise OSError(f'no {data}')\n", sagemaker.update_endpoint)
-ask("2"); ask("[1"); ask('"x"')
-# The name is free again at once.
-sagemaker.delete_endpoint(EndpointName="Mine")
-sagemaker.create_endpoint(EndpointName="Mine", EndpointConfigName="good")
-sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="Mine")
-ask("4")
-weight = {"VariantName": "good", "DesiredWeight": 3}
-sagemaker.update_endpoint_weights_and_capacities(EndpointName="Mine", DesiredWeightsAndCapacities=[weight])
-for stays in (True, False):
-    sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="Mine")
-    sagemaker.update_endpoint(EndpointName="Mine", EndpointConfigName="good", RetainAllVariantProperties=stays)
-    sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="Mine")
-    print(sagemaker.describe_endpoint(EndpointName="Mine")["ProductionVariants"][0]["CurrentWeight"])
-"#;
-
 /// Returns the Python interpreter in the same folder as the binary that `env_var` points to. If the
 /// variable is unset, logs that the test is skipped. `tests/run` creates the virtual environments
 /// and sets these variables.
@@ -147,20 +105,25 @@ sys.path.append(sys.argv[0].rpartition('/')[0])
 runpy.run_path(sys.argv[0], run_name='__main__')
 ";
 
-/// Runs a Python script with the variables from `cluster env`. Returns its output without the SDK's
-/// log lines.
+/// Builds a command that runs a Python script with the variables from `cluster env`.
+fn build_client_command(python: &Path, cluster_dir: &Path, arguments: &[&str]) -> Command {
+    let env_vars =
+        invoke_cli_json(cluster_dir, &["env", "--user", "ann"]).expect_code(0).last_json();
+    let env_vars = env_vars.as_object().expect("variables").iter();
+    let env_vars = env_vars.map(|(name, value)| (name, value.as_str().expect("a string")));
+
+    let mut command = Command::new(python);
+    command.args(["-c", FAST_POLLING_WRAPPER]).args(arguments).envs(env_vars);
+    command
+}
+
+/// Runs a Python script against a cluster. Returns its output without the SDK's log lines.
 pub fn run_client_script(
     python: &Path,
     cluster_dir: &Path,
     arguments: &[&str],
 ) -> common::CommandOutput {
-    let env_vars =
-        invoke_cli_json(cluster_dir, &["env", "--user", "ann"]).expect_code(0).last_json();
-    let env_vars = env_vars.as_object().expect("variables").iter();
-    let env_vars = env_vars.map(|(name, value)| (name, value.as_str().expect("a text")));
-
-    let mut output =
-        run(Command::new(python).args(["-c", FAST_POLLING_WRAPPER]).args(arguments).envs(env_vars));
+    let mut output = run(&mut build_client_command(python, cluster_dir, arguments));
     let lines = output.stdout.lines().filter(|line| !line.starts_with("sagemaker.config INFO"));
     output.stdout = lines.collect::<Vec<_>>().join("\n");
     output
@@ -234,11 +197,6 @@ fn projects_are_isolated_with_an_s3_store() {
 }
 
 #[test]
-fn model_packages_map_to_registry_versions() {
-    run_boto3_scripts("registry");
-}
-
-#[test]
 fn model_cards_are_versioned_searchable_and_exportable() {
     run_scripts_in_env("COHORT_TEST_SAGEMAKER", "cards");
 }
@@ -251,17 +209,6 @@ fn lambda_functions_run_directly_and_as_cached_pipeline_steps() {
 #[test]
 fn inference_components_share_an_endpoint_and_stop_with_it() {
     run_scripts_in_env("COHORT_TEST_SAGEMAKER", "components");
-}
-
-#[test]
-fn buckets_support_listing_ranges_multipart_checksums_and_presigned_urls() {
-    run_boto3_scripts("buckets");
-}
-
-/// The scripts share a cluster so that Python packages are installed only once.
-#[test]
-fn endpoints_match_across_boto3_and_cli_and_support_multiple_containers() {
-    run_boto3_scripts("endpoints containers");
 }
 
 #[test]
@@ -299,32 +246,9 @@ fn cloudwatch_has_the_metrics_of_jobs_and_endpoints() {
     run_scripts_in_env("COHORT_TEST_SAGEMAKER", "cloudwatch guardrails");
 }
 
-/// The scripts share a cluster so that Python packages are installed only once.
 #[test]
 fn runs_appear_in_experiments_and_search_and_trigger_debugger_rules() {
     run_scripts_in_env("COHORT_TEST_SAGEMAKER", "experiments rules");
-}
-
-/// The scripts share a cluster so that Python packages are installed only once.
-#[test]
-fn jobs_receive_data_report_interruptions_and_match_across_frontends() {
-    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
-    let temp_dir = new_scratch_dir();
-    let cluster_dir = temp_dir.join("c");
-    let cluster_command = common::cluster_binary();
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
-
-    for script in ["fronts", "channels", "jobs", "tuning", "lineage"] {
-        let script = repo_path(&format!("tests/cluster/sagemaker/{script}.py"));
-        let args = [
-            script.as_os_str(),
-            cluster_command.get_program(),
-            "--dir".as_ref(),
-            cluster_dir.as_os_str(),
-        ];
-        run_client_script(&python, &cluster_dir, &args.map(|arg| arg.to_str().expect("UTF-8")))
-            .expect_code(0);
-    }
 }
 
 #[test]
@@ -345,11 +269,6 @@ fn mpi_distribution_sums_values_across_two_instances() {
 }
 
 #[test]
-fn labeling_job_validates_its_data_and_preserves_existing_labels() {
-    run_boto3_scripts("labeling");
-}
-
-#[test]
 fn optimised_and_compiled_models_match_the_original_predictions() {
     run_boto3_scripts("optimize");
 }
@@ -357,11 +276,6 @@ fn optimised_and_compiled_models_match_the_original_predictions() {
 #[test]
 fn a_built_in_algorithm_trains_serves_transforms_and_is_tuned_with_its_estimator() {
     run_scripts_in_env("COHORT_TEST_SAGEMAKER", "built_in");
-}
-
-#[test]
-fn training_reads_augmented_manifests_and_reports_invalid_lines() {
-    run_boto3_scripts("manifests");
 }
 
 #[test]
@@ -527,69 +441,6 @@ fn jobs_cannot_modify_data_they_do_not_own() {
     run_client_script(&python, &cluster_dir, &[script]).expect_code(0);
 }
 
-/// Deploys two endpoints from a container image that runs its own HTTP server.
-const CUSTOM_IMAGE_SCRIPT: &str = r#"
-import boto3, sys
-sagemaker, runtime = boto3.client("sagemaker"), boto3.client("sagemaker-runtime")
-container = {"Image": sys.argv[1]}
-sagemaker.create_model(ModelName="m", PrimaryContainer=container, ExecutionRoleArn="arn:aws:iam::000000000000:role/cohort")
-variant = {"VariantName": "v", "ModelName": "m", "InitialInstanceCount": 1, "InstanceType": "ml.m5.large"}
-sagemaker.create_endpoint_config(EndpointConfigName="c", ProductionVariants=[variant])
-for name in ("a", "b"): sagemaker.create_endpoint(EndpointName=name, EndpointConfigName="c")
-for name in ("a", "b"):
-    sagemaker.get_waiter("endpoint_in_service").wait(EndpointName=name)
-    print(runtime.invoke_endpoint(EndpointName=name, Body=b"1")["Body"].read())
-"#;
-
-#[test]
-fn custom_images_serve_with_their_own_http_server() {
-    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
-    let temp_dir = &*new_scratch_dir();
-    if !containers::compile_test_binary(temp_dir) {
-        return eprintln!("SKIPPED: endpoints of images: `cc -static` does not work here");
-    }
-
-    let image = containers::write_image_layout(temp_dir);
-    let cluster_dir = temp_dir.join("c");
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
-
-    let script = temp_dir.join("images.py");
-    fs::write(&script, CUSTOM_IMAGE_SCRIPT).expect("written");
-    let arguments = [&script, &image].map(|path| path.to_str().expect("UTF-8"));
-    assert_eq!(
-        run_client_script(&python, &cluster_dir, &arguments).expect_code(0).stdout,
-        "b'POST'\nb'POST'"
-    );
-}
-
-#[test]
-fn endpoint_keeps_serving_after_a_failed_update() {
-    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
-    let temp_dir = &*new_scratch_dir();
-    let cluster_dir = temp_dir.join("c");
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
-
-    let script = temp_dir.join("update.py");
-    fs::write(&script, FAILED_UPDATE_SCRIPT).expect("written");
-    let stdout = run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")])
-        .expect_code(0)
-        .stdout;
-    let lines: Vec<&str> = stdout.lines().collect();
-
-    // The lines follow the order of the `deploy` and `ask` calls in `FAILED_UPDATE_SCRIPT`.
-    assert_eq!(lines[0], "good None");
-    assert!(
-        lines[1].starts_with("good ") && lines[1].contains("OSError: no weights"),
-        "{lines:#?}"
-    );
-    assert_eq!([lines[2], lines[4]], ["b'3.5'"; 2]);
-    assert!(lines[3].starts_with("good ") && lines[3].contains("(OSError)"), "{lines:#?}");
-    assert!(!lines[3].contains("no 2"), "a request can be secret: {lines:#?}");
-    assert!(lines[5].starts_with("400 "), "{lines:#?}");
-    assert!(lines[6..].iter().any(|line| line.contains("Error: ")), "{lines:#?}");
-    assert!(lines.ends_with(&["b'1.75'", "3.0", "1.0"]), "{lines:#?}");
-}
-
 #[test]
 fn version_3_of_the_sdk_trains_and_serves() {
     let Some(python) = find_python("COHORT_TEST_SAGEMAKER3") else { return };
@@ -608,153 +459,6 @@ fn version_3_of_the_sdk_trains_and_serves() {
     let [script, dir_arg] = [&*script, cluster_dir].map(|path| path.to_str().expect("UTF-8"));
     run_client_script(&python, cluster_dir, &[script, env!("CARGO_BIN_EXE_cluster"), dir_arg])
         .expect_code(0);
-}
-
-/// Trains the built-in XGBoost algorithm on two instances, then trains the same model by calling
-/// the library from a script.
-const XGBOOST_SCRIPT: &str = r#"
-import boto3, io, random, tarfile
-s3, sagemaker = boto3.client("s3"), boto3.client("sagemaker")
-s3.create_bucket(Bucket="mine")
-random.seed(1)
-rows = [[random.random() for _ in range(4)] for _ in range(400)]
-table = "".join(",".join(map(str, [sum(row) > 2 and 1 or 0, *row])) + "\n" for row in rows)
-s3.put_object(Bucket="mine", Key="train/a.csv", Body=table.encode())
-script = b'''
-import json, os, sys, xgboost
-table = __import__("pandas").read_csv("/opt/ml/input/data/train/a.csv", header=None)
-data, log = xgboost.DMatrix(table.iloc[:, 1:].to_numpy(), label=table[0]), {}
-parameters = {"objective": "binary:logistic", "tree_method": "hist"}
-xgboost.train(parameters, data, 5, evals=[(data, "train")], evals_result=log, verbose_eval=False)
-open(os.environ["CLUSTER_METRICS_FILE"], "w").write(json.dumps({"train:logloss": log["train"]["logloss"][-1]}))
-'''
-source = io.BytesIO()
-with tarfile.open(fileobj=source, mode="w:gz") as archive:
-    entry = tarfile.TarInfo("plain.py")
-    entry.size = len(script)
-    archive.addfile(entry, io.BytesIO(script))
-s3.put_object(Bucket="mine", Key="source", Body=source.getvalue())
-def train(name, count, hyperparameters):
-    data = {"S3DataSource": {"S3DataType": "S3Prefix", "S3Uri": "s3://mine/train"}}
-    sagemaker.create_training_job(
-        TrainingJobName=name, HyperParameters=hyperparameters,
-        AlgorithmSpecification={"TrainingImage": "x/sagemaker-xgboost:1.7-1", "TrainingInputMode": "File"},
-        InputDataConfig=[{"ChannelName": "train", "DataSource": data, "ContentType": "text/csv"}],
-        OutputDataConfig={"S3OutputPath": "s3://mine/out"}, RoleArn="arn:aws:iam::000000000000:role/cohort",
-        ResourceConfig={"InstanceType": "ml.m5.large", "InstanceCount": count, "VolumeSizeInGB": 1},
-        StoppingCondition={"MaxRuntimeInSeconds": 600})
-    sagemaker.get_waiter("training_job_completed_or_stopped").wait(TrainingJobName=name)
-    found = sagemaker.describe_training_job(TrainingJobName=name)["FinalMetricDataList"]
-    print({metric["MetricName"]: metric["Value"] for metric in found})
-train("two", 2, {"num_round": "5", "objective": "binary:logistic", "tree_method": "hist"})
-train("plain", 1, {"sagemaker_program": "plain.py", "sagemaker_submit_directory": "s3://mine/source"})
-"#;
-
-#[test]
-fn xgboost_trains_the_same_model_on_several_instances() {
-    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
-    let temp_dir = &*new_scratch_dir();
-    let cluster_dir = temp_dir.join("c");
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
-
-    let script = temp_dir.join("xgboost.py");
-    fs::write(&script, XGBOOST_SCRIPT).expect("written");
-    let stdout = run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")])
-        .expect_code(0)
-        .stdout;
-    let lines: Vec<&str> = stdout.lines().collect();
-    assert!(lines[0].starts_with("{'train:logloss': 0."), "{lines:?}");
-    assert_eq!(lines[0], lines[1]);
-}
-
-/// Trains and serves the built-in image classifier on dark and bright images.
-const IMAGE_CLASSIFICATION_SCRIPT: &str = r#"
-import boto3, datetime, io, json, struct, tarfile, time, zlib
-s3, sagemaker, runtime = boto3.client("s3"), boto3.client("sagemaker"), boto3.client("sagemaker-runtime")
-s3.create_bucket(Bucket="mine")
-def picture(light):
-    chunk = lambda kind, data: struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
-    rows = b"".join(b"\0" + bytes([light] * 8) for _ in range(8))
-    head = struct.pack(">IIBBBBB", 8, 8, 8, 0, 0, 0, 0)
-    return b"\x89PNG\r\n\x1a\n" + chunk(b"IHDR", head) + chunk(b"IDAT", zlib.compress(rows)) + chunk(b"IEND", b"")
-lines = []
-for number in range(32):
-    light = 4 * number + 128 * (number % 2)
-    s3.put_object(Bucket="mine", Key=f"train/some/{number}.png", Body=picture(light))
-    lines.append(f"{number}\t{number % 2}\tsome/{number}.png")
-s3.put_object(Bucket="mine", Key="lst/train.lst", Body="\n".join(lines).encode())
-image = "811284229777.dkr.ecr.us-east-1.amazonaws.com/image-classification:1"
-def train(name, kind, epochs=20):
-    data = lambda key: {"S3DataSource": {"S3DataType": "S3Prefix", "S3Uri": f"s3://mine/{key}"}}
-    channels = {"train": "train", "validation": "train", "train_lst": "lst", "validation_lst": "lst"}
-    sagemaker.create_training_job(
-        TrainingJobName=name, AlgorithmSpecification={"TrainingImage": image, "TrainingInputMode": "File"},
-        HyperParameters={"num_classes": "2", "num_training_samples": "32", "epochs": str(epochs), "mini_batch_size": "8",
-                         "learning_rate": "0.01", "optimizer": "adam", "image_shape": "1,8,8"},
-        InputDataConfig=[{"ChannelName": channel, "DataSource": data(key), "ContentType": kind} for channel, key in channels.items()],
-        OutputDataConfig={"S3OutputPath": "s3://mine/out"}, RoleArn="arn:aws:iam::000000000000:role/cohort",
-        ResourceConfig={"InstanceType": "ml.p3.2xlarge", "InstanceCount": 1, "VolumeSizeInGB": 1},
-        StoppingCondition={"MaxRuntimeInSeconds": 600})
-    if epochs > 20:
-        stream = {"logGroupName": "/aws/sagemaker/TrainingJobs", "logStreamNamePrefix": name}
-        while not any("Epoch" in event["message"] for event in boto3.client("logs").filter_log_events(**stream)["events"]):
-            time.sleep(1)
-        sagemaker.stop_training_job(TrainingJobName=name)
-    sagemaker.get_waiter("training_job_completed_or_stopped").wait(TrainingJobName=name)
-try: train("packed", "application/x-recordio")
-except Exception as error: print(error)
-train("files", "application/x-image")
-found = sagemaker.describe_training_job(TrainingJobName="files")
-print({metric["MetricName"]: metric["Value"] for metric in found["FinalMetricDataList"]}["validation:accuracy"])
-times = {"StartTime": found["TrainingStartTime"], "EndTime": found["TrainingEndTime"] + datetime.timedelta(minutes=1)}
-points = boto3.client("cloudwatch").get_metric_statistics(
-    Namespace="/aws/sagemaker/TrainingJobs", MetricName=found["AlgorithmSpecification"]["MetricDefinitions"][-1]["Name"], Period=60,
-    Dimensions=[{"Name": "TrainingJobName", "Value": "files"}], Statistics=["SampleCount", "Maximum"], **times)["Datapoints"]
-print(sum(point["SampleCount"] for point in points) > 0)
-logs, stream = boto3.client("logs"), {"logGroupName": "/aws/sagemaker/TrainingJobs"}
-stream["logStreamName"] = logs.describe_log_streams(logStreamNamePrefix="files", **stream)["logStreams"][0]["logStreamName"]
-read = lambda **more: logs.get_log_events(startFromHead=True, **stream, **more)
-lines, last = read()["events"], read()["events"][-1]["timestamp"]
-first = read(limit=3)
-print(len(lines) > 3, lines == first["events"] + read(nextToken=first["nextForwardToken"])["events"])
-print(read(nextToken=first["nextBackwardToken"])["events"])
-print(all(read(startTime=last)["events"] == [line for line in lines if line["timestamp"] >= last] for _ in range(2)))
-container = {"Image": image, "ModelDataUrl": found["ModelArtifacts"]["S3ModelArtifacts"]}
-sagemaker.create_model(ModelName="m", PrimaryContainer=container, ExecutionRoleArn="arn:aws:iam::000000000000:role/cohort")
-variant = {"VariantName": "v", "ModelName": "m", "InitialInstanceCount": 1, "InstanceType": "ml.m5.large"}
-sagemaker.create_endpoint_config(EndpointConfigName="c", ProductionVariants=[variant])
-sagemaker.create_endpoint(EndpointName="e", EndpointConfigName="c")
-sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="e")
-for light in (20, 230):
-    answer = runtime.invoke_endpoint(EndpointName="e", ContentType="application/x-image", Body=picture(light))
-    print([round(value) for value in json.loads(answer["Body"].read())])
-train("stopped", "application/x-image", 1000000)
-model = s3.get_object(Bucket="mine", Key="out/stopped/output/model.tar.gz")["Body"].read()
-print("model.safetensors" in [name.removeprefix("./") for name in tarfile.open(fileobj=io.BytesIO(model)).getnames()])
-"#;
-
-#[test]
-fn built_in_image_classification_trains_and_serves() {
-    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
-    let temp_dir = &*new_scratch_dir();
-    let cluster_dir = temp_dir.join("c");
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
-
-    let script = temp_dir.join("pictures.py");
-    fs::write(&script, IMAGE_CLASSIFICATION_SCRIPT).expect("written");
-    let stdout = run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")])
-        .expect_code(0)
-        .stdout;
-    let lines: Vec<&str> = stdout.lines().collect();
-
-    assert!(
-        lines[0].contains("expected images with the content type application/x-image"),
-        "{lines:?}"
-    );
-    // In order: validation accuracy, CloudWatch has data points, three lines of log paging checks,
-    // the dark and bright predictions, and the stopped job saved a model.
-    let expected = ["1.0", "True", "True True", "[]", "True", "[1, 0]", "[0, 1]", "True"];
-    assert_eq!(lines[1..], expected);
 }
 
 /// Runs a processing job that counts the rows of a CSV file on each of two instances.

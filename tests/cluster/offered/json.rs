@@ -1,13 +1,14 @@
 //! Checks that no command loses a field of its `--json` output, and generates
 //! docs/reference/json.md.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use super::json_reference::render_reference_page;
 use super::list;
 use crate::common::{
     CommandOutput, RunningProcess, build_cli_command, eventually, fetch_job_status,
@@ -618,35 +619,6 @@ fn strip_timing_dependent_fields(flight_output: CommandOutput) -> CommandOutput 
         rank["log"]["entries"] = Value::Null;
     }
     CommandOutput { stdout: report.to_string(), ..flight_output }
-}
-
-fn render_reference_page(field_paths: &BTreeSet<String>) -> String {
-    let mut commands: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
-    for (command, path) in field_paths.iter().filter_map(|item| item.split_once(": ")) {
-        let (object, field) = path.rsplit_once('.').unwrap_or(("", path));
-        commands.entry(command).or_default().entry(object).or_default().push(field);
-    }
-
-    let mut page = "# Fields of `--json`\n\n\
-        Generated from the output of real commands. With `--json`, a command prints one JSON document per line.\n\
-        Later releases may add fields, but keep all that are listed here.\n\n\
-        - `[]` stands for the items of a list, and `*` for any key, such as the name of a metric.\n\
-        - A field can be `null` or absent if it does not apply. Fields that only appear after a failure, or\n  \
-          depending on timing, are not listed.\n\
-        - A `status` event has the same nested fields as `status` in `cluster job`.\n\
-        - `spec.parallel.reduction` (always `deterministic`), `spec.recovery.join_behind_above` (always `null`) and\n  \
-          the `labels` of a worker (always empty) are only there for scripts of earlier releases.\n"
-        .to_owned();
-
-    for (command, objects) in commands {
-        page += &format!("\n## {command}\n\n| in | fields |\n|---|---|\n");
-        for (object, fields) in objects {
-            let object =
-                if object.is_empty() { "the document".to_owned() } else { format!("`{object}`") };
-            page += &format!("| {object} | `{}` |\n", fields.join("`, `"));
-        }
-    }
-    page
 }
 
 #[test]

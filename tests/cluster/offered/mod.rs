@@ -2,8 +2,9 @@
 //! frontends/cli/src/args/offered.rs checks the commands and flags.
 
 mod json;
+mod json_reference;
 mod list;
 mod package;
-mod rights;
+mod permissions;
 mod routes;
 mod settings;

@@ -111,7 +111,7 @@ refused("its variant B has ended", invoke_boto3, TargetVariant="B")
 same(invoke_boto3(), ("AllTraffic", "a"))
 
 # During an update, `cluster endpoints` shows the model that a rollback would restore.
-gate = Path(sys.argv[2], "gate")
+gate = Path(sys.argv[-1], "gate")
 put("b/inference.py", f"import os, time\nwhile not os.path.exists('{gate}'): time.sleep(0.1)")
 sagemaker.create_endpoint_config(
     EndpointConfigName="slow", ProductionVariants=[{"VariantName": "AllTraffic", "ModelName": "b"}]

@@ -97,7 +97,7 @@ run_data_check(
 for invalid_line, message in [
     ({"source-ref": "../0.png", "id": 1}, "has no label"),
     ({"source-ref": "../0.png", "time-metadata": {"failure-reason": "late"}}, "its labeling has"),
-    (manifest_line(0, "s3://mine/gone.png"), "there is no file s3://mine/gone.png"),
+    (manifest_line(0, "s3://mine/missing.png"), "there is no file s3://mine/missing.png"),
     (valid_lines[0] | {"size": 1, "size-metadata": {}}, "has several labels"),
     (valid_lines[0] | {"label": "old"}, "has several labels"),
 ]:

@@ -1,6 +1,6 @@
 """Tests transform jobs with a container that runs its own HTTP server.
 
-Argument: the image built from `brought/images.c`.
+Argument: the image built from `user_code/images.c`.
 """
 
 import contextlib

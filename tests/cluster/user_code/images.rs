@@ -13,7 +13,7 @@ fn images_start_as_on_sagemaker() {
     let folder = &*new_scratch_dir();
     let path_string = |path: &std::path::Path| path.to_str().expect("UTF-8").to_owned();
     let binary = folder.join("program");
-    let source = repo_path("tests/cluster/brought/images.c");
+    let source = repo_path("tests/cluster/user_code/images.c");
     let compile_status =
         Command::new("cc").args(["-static", "-o"]).arg(&binary).arg(source).status();
     if !compile_status.is_ok_and(|status| status.success()) {
@@ -21,7 +21,7 @@ fn images_start_as_on_sagemaker() {
     }
 
     let (_cluster, dir) = cluster_up_with_config(folder, "[worker]\ngpus = 1\n", 3);
-    let script = repo_path("tests/cluster/brought/images.py");
+    let script = repo_path("tests/cluster/user_code/images.py");
     run_client_script(
         &python,
         &dir,

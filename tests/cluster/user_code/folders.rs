@@ -81,6 +81,6 @@ fn each_instance_of_a_job_has_real_folders() {
     let folder = new_scratch_dir();
     let dir = folder.join("c");
     let _cluster = cluster_up_with_slots(&dir, 2, &[]);
-    let script = repo_path("tests/cluster/brought/folders.py");
+    let script = repo_path("tests/cluster/user_code/folders.py");
     run_client_script(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
 }

@@ -1,4 +1,4 @@
-//! Checks the permissions of each role. `rights.txt` is the permission table, and `rights.py` sends
+//! Checks the permissions of each role. `permissions.txt` is the permission table, and `permissions.py` sends
 //! a request for each row, using botocore's signing and grpcio.
 
 use std::process::Command;
@@ -18,7 +18,7 @@ fn every_command_operation_and_route_obeys_the_roles() {
 
     let mut script_command = Command::new(python);
     script_command
-        .arg(repo_path("tests/cluster/offered/rights.py"))
+        .arg(repo_path("tests/cluster/offered/permissions.py"))
         .arg(cluster_binary().get_program());
     script_command
         .arg(&*folder)

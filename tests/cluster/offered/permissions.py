@@ -1,4 +1,4 @@
-"""Sends each request in rights.txt as each caller, and checks that every denial is in the audit log.
+"""Sends each request in permissions.txt as each caller, and checks that every denial is in the audit log.
 
 Arguments: the `cluster` binary, a folder with a small job.toml and a running cluster in `cluster`, and the names of
 all record kinds (types of record, such as `job`).
@@ -36,7 +36,7 @@ TIMEOUT_SECONDS = 60
 ROLES = ["viewer", "member", "approver", "administrator"]
 # `other` belongs to another project, `shop` has a key for a single endpoint, and `none` has no valid key.
 CALLERS = [*ROLES, "other", "shop", "expired", "none"]
-# The callers that each permission level in rights.txt allows.
+# The callers that each permission level in permissions.txt allows.
 ALLOWED_CALLERS = {
     "anyone": CALLERS,
     "probe": [*ROLES, "other", "shop", "none"],
@@ -302,7 +302,7 @@ def send(row, caller):
 def read_table():
     rows = []
     frontend = ""
-    for line in (HERE / "rights.txt").read_text().replace("\n    ", " ").splitlines():
+    for line in (HERE / "permissions.txt").read_text().replace("\n    ", " ").splitlines():
         if line.startswith("["):
             frontend = line.strip("[]")
         elif line and not line.startswith("#"):
@@ -351,7 +351,7 @@ def check_table_is_complete(rows):
         len(names) > 20 and "console GET /runs" in required_rows and "cli jobs" in required_rows
     ), required_rows
     missing = sorted(required_rows - {f"{row.front} {row.name}" for row in rows})
-    assert not missing, f"rights.txt needs a row for each of these: {missing}"
+    assert not missing, f"permissions.txt needs a row for each of these: {missing}"
 
 
 def send_ok(frontend, name, detail, caller):

@@ -22,7 +22,7 @@
 //! run as root:
 //!
 //! ```sh
-//! FORMER=/opt/a4043d3/cluster COHORT_TEST_PROGRAM=$PWD/tests/cluster/gaps/former bash tests/run --only gaps::TEST
+//! FORMER=/opt/a4043d3/cluster COHORT_TEST_PROGRAM=$PWD/tests/cluster/tenant_isolation/previous-release bash tests/run --only tenant_isolation::TEST
 //! ```
 mod buckets;
 mod built_in;
