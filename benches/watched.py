@@ -155,7 +155,7 @@ class WatchedProgram:
         pid = self.pids()[rank]
         killed_at = time.time()
         assert signal_if_in_folder(pid, signal.SIGKILL, self.folder), (
-            f"rank {rank} has ended by itself"
+            f"rank {rank} has exited unexpectedly"
         )
         return pid, killed_at
 

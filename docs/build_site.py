@@ -127,7 +127,7 @@ class Page(HTMLParser):
 
 def find_site_errors(site: Path) -> list[str]:
     pages = {path: Page(path) for path in site.rglob("*.html")}
-    errors = [] if any(site.glob("searchindex*.js")) else ["the site has no index for its search"]
+    errors = [] if any(site.glob("searchindex*.js")) else ["the site has no search index"]
 
     for path, page in pages.items():
         name = path.relative_to(site)
@@ -149,7 +149,7 @@ def main() -> None:
     parser.add_argument("--mdbook", default="mdbook", metavar="PROGRAM")
     arguments = parser.parse_args()
     if not shutil.which(arguments.mdbook):
-        sys.exit(f"error: `{arguments.mdbook}` was not found: install mdBook 0.5, or give --mdbook")
+        sys.exit(f"error: `{arguments.mdbook}` was not found: install mdBook 0.5, or pass --mdbook")
 
     # mdBook empties this folder.
     site = (ROOT / "target/site").resolve()
@@ -169,7 +169,7 @@ def main() -> None:
         )
 
     if result.returncode or result.stderr:
-        sys.exit(f"error: mdBook has failed or warned:\n{result.stderr}")
+        sys.exit(f"error: mdBook failed or printed warnings:\n{result.stderr}")
     if errors := find_site_errors(site):
         sys.exit("\n".join(f"error: {error}" for error in errors))
     print(f"{len(pages)} pages: open {site / 'index.html'}")

@@ -187,7 +187,7 @@ def fuzz_until_failure(name: str, folder: Path, state: FuzzerState, seconds: flo
         state.clean_seconds += cpu_seconds
         return None
     if artifact is None and not (folder / "input").exists():
-        sys.exit(f"the fuzzer {name} does not start:\n{log[-2000:]}")
+        sys.exit(f"the fuzzer {name} failed to initialize:\n{log[-2000:]}")
     failing_input = artifact or folder / "input"
     return failing_input.replace(
         folder / "findings" / hashlib.sha256(failing_input.read_bytes()).hexdigest()[:8]

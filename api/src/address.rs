@@ -26,7 +26,7 @@ impl Address {
     /// If there is no such host.
     pub fn resolve(&self) -> io::Result<SocketAddr> {
         let result = self.0.to_socket_addrs().and_then(|mut candidates| {
-            candidates.next().ok_or_else(|| io::Error::other("the name has no address"))
+            candidates.next().ok_or_else(|| io::Error::other("the hostname has no address"))
         });
         result.map_err(|error| io::Error::new(error.kind(), format!("{self}: {error}")))
     }

@@ -145,10 +145,10 @@ pub enum BudgetError {
         amount: f64,
     },
     /// The budget has settings but no amount.
-    #[error("its budget has no amount: add one, such as --budget 500")]
+    #[error("the budget has no amount: add one, such as --budget 500")]
     MissingAmount,
     /// The warning threshold is not between 1 and 100 percent.
-    #[error("found a warning at {percent} %, expected 1 to 100")]
+    #[error("found a warning threshold of {percent} %, expected 1 to 100")]
     WarningOutOfRange {
         /// The rejected threshold.
         percent: u32,

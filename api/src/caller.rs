@@ -156,7 +156,7 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, String> {
         serde_json::from_value(text.into()).map_err(|_| {
             let escaped = text.escape_debug().to_string();
-            format!("`{escaped:.80}` is no role in a project: expected viewer, member or approver")
+            format!("`{escaped:.80}` is not a project role: expected viewer, member or approver")
         })
     }
 }

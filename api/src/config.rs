@@ -205,12 +205,12 @@ impl ClusterConfig {
         }
         if let Some(disk) = worker.project_disk.filter(|disk| disk.0 < 1 << 20) {
             return fail(format!(
-                "worker.project_disk = \"{disk}\": expected at least 1MiB; without this line, it is half of the disk"
+                "worker.project_disk = \"{disk}\": expected at least 1MiB; the default is half of the disk"
             ));
         }
         if let Some(size) = worker.project_shm.filter(|size| size.0 < 1 << 20) {
             return fail(format!(
-                "worker.project_shm = \"{size}\": expected at least 1MiB; without this line, it is a quarter of the memory"
+                "worker.project_shm = \"{size}\": expected at least 1MiB; the default is a quarter of the memory"
             ));
         }
 
@@ -415,7 +415,7 @@ mod tests {
     fn incomplete_tls_section_is_rejected() {
         let mut config = ClusterConfig::default();
         config.tls.key = "host.key".into();
-        let text = config.validate().expect_err("no authority").to_string();
+        let text = config.validate().expect_err("no certificate authority").to_string();
         assert!(text.starts_with("tls.key is set, but tls.ca is not"), "{text}");
 
         config.tls.ca = "ca.pem".into();

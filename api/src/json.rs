@@ -31,7 +31,7 @@ fn without_position(error: &Error, json: &[u8]) -> Error {
         .into_iter::<Value>();
     match values.next() {
         Some(Ok(value)) => {
-            Error::custom(format!("`{value}` has the wrong type, or is one too many"))
+            Error::custom(format!("`{value}` has the wrong type, or is one value too many"))
         }
         _ => Error::custom(text),
     }
@@ -57,7 +57,7 @@ mod tests {
         assert_eq!(error(json!({ "time_ms": 1 })), "missing field `generation`");
         assert_eq!(
             error(phase_change_json(json!(3))),
-            "`3` has the wrong type, or is one too many"
+            "`3` has the wrong type, or is one value too many"
         );
 
         let unknown_variant = error(phase_change_json(json!("x at line 1")));

@@ -218,9 +218,9 @@ fn describe_missing_member(name: &str, available_names: &[String]) -> String {
     let available_names: Vec<&str> = available_names.iter().map(String::as_str).collect();
     match closest_name(name, &available_names) {
         Some(suggestion) => format!("there is no `{name}`: did you mean `{suggestion}`?"),
-        None if available_names.is_empty() => format!("there is no `{name}`, and nothing else"),
+        None if available_names.is_empty() => format!("there is no `{name}`: the object is empty"),
         None if available_names.len() > 12 => {
-            format!("there is no `{name}`, but {}, …", available_names[..12].join(", "))
+            format!("there is no `{name}`; available: {}, …", available_names[..12].join(", "))
         }
         None => format!("there is no `{name}`, only {}", available_names.join(", ")),
     }
@@ -267,7 +267,7 @@ impl PathStep {
         let actual_type = match json.as_bytes().first() {
             Some(b'{') => "an object",
             Some(b'[') => "a list",
-            Some(b'"') => "a text",
+            Some(b'"') => "a string",
             Some(b'n') => "null",
             Some(b't' | b'f') => "a boolean",
             _ => "a number",
@@ -397,7 +397,10 @@ mod tests {
             get("metrics.mse.valeu"),
             Err("there is no `valeu`: did you mean `value`?".into())
         );
-        assert_eq!(get("Outputs[2]"), Err("there is no [2] among 2, counted from 0".into()));
+        assert_eq!(
+            get("Outputs[2]"),
+            Err("there is no index [2] in a list of length 2, counted from 0".into())
+        );
         assert!(get("Outputs[*]").is_err());
     }
 

@@ -164,16 +164,18 @@ impl Dataset {
         let caveat = match self.digest_coverage()? {
             DigestCoverage::Content | DigestCoverage::Nothing => "",
             DigestCoverage::Times | DigestCoverage::EntityTags => {
-                "; a copy of the same bytes, as after a restore, can also have another digest"
+                "; an identical copy, for example after a restore, can also have a different digest"
             }
         };
 
         Some(match digest.is_empty() || previous_digest.is_empty() {
             true => {
-                format!("the data of channel `{name}` could not be compared with those of `{run}`")
+                format!(
+                    "the data of channel `{name}` could not be compared with the data of `{run}`"
+                )
             }
             false => format!(
-                "the data of channel `{name}` have changed since `{run}`: their digest was {previous_digest:.12}, and is {digest:.12}{caveat}"
+                "the data of channel `{name}` have changed since `{run}`: the digest was {previous_digest:.12}, and is now {digest:.12}{caveat}"
             ),
         })
     }

@@ -339,7 +339,7 @@ impl JobStatus {
     /// Gives each rule a verdict, and makes them final if the workload has ended.
     pub fn finalize_rule_verdicts(&mut self, rules: &Rules, time_ms: u64) {
         if self.rules.is_empty() {
-            let text = "it has seen no values";
+            let text = "no values were reported";
             let initial_verdict = |rule: &String| RuleVerdict {
                 rule: rule.clone(),
                 state: RuleState::Waiting,

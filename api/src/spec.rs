@@ -26,7 +26,10 @@ use crate::units::TimeSpan;
 
 /// The spec of a workload. It is serialized without a tag, because no two kinds have the same keys.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(untagged, expecting = "expected a job, an endpoint or a command that this version knows")]
+#[serde(
+    untagged,
+    expecting = "expected a job, an endpoint or a command that this version supports"
+)]
 pub enum WorkloadSpec {
     /// Train a model.
     Job(JobSpec),

@@ -92,7 +92,7 @@ impl SpendingLine {
     pub fn unpriced_warning(&self) -> Option<String> {
         (self.unpriced_slot_seconds > 0.0).then(|| {
             format!(
-                "{:.1} slot-seconds were on workers without `worker.price_per_hour`: no amount and no budget includes them",
+                "{:.1} slot-seconds ran on workers without `worker.price_per_hour`: no amount or budget includes them",
                 self.unpriced_slot_seconds
             )
         })
@@ -125,7 +125,7 @@ impl BudgetLine {
     /// Formats the line as table cells.
     pub fn cells(&self) -> [String; 4] {
         let state = match (&self.status.hold_reason, &self.status.warning) {
-            (Some(_), _) => "spent: new work waits",
+            (Some(_), _) => "spent: new work is queued",
             (None, Some(_)) if Some(self.spent) >= self.budget.amount => "spent",
             (None, Some(_)) => "warning",
             (None, None) => "ok",

@@ -100,7 +100,7 @@ def check_model(
     if abs(endpoint_score - job_metrics[metric]) > 1e-4 or not (
         endpoint_score < 0.1 if is_regression else endpoint_score > 0.9
     ):
-        sys.exit("the endpoint does not answer as expected")
+        sys.exit("the endpoint does not respond as expected")
 
 
 if __name__ == "__main__":

@@ -140,7 +140,7 @@ class LabelingScenarios:
         # The open page still has IDs from the previous editor process.
         choose_class(console, "cat")
         console.get_by_test_id("bottombar-submit-button").click(force=True)
-        expect(console.get_by_text("The editor has started again").first).to_be_visible()
+        expect(console.get_by_text("The editor has restarted").first).to_be_visible()
         self.save_screenshot(console, "stale")
         console.reload()
         label_images(console, ["cat"])

@@ -69,7 +69,7 @@ def run_failing_canary(
 ) -> tuple[int, int, float]:
     start_index = len(responses)
     result = cluster.run_json("deploy", "web:2", "--canary", "10", "--bake", "10m", check=False)
-    assert "returns to `web:1`" in str(result), result
+    assert "is rolling back to `web:1`" in str(result), result
 
     response_count = len(responses)
     wait_until("more requests", lambda: len(responses) > response_count + 100)

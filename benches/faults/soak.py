@@ -220,7 +220,7 @@ class SoakRun:
             self.over.set()
 
         cores = (self.cpu_seconds() - cpu_before) / (time.monotonic() - self.began)
-        results.figure("processor time", cores, "cores")
+        results.figure("CPU time", cores, "cores")
 
         for thread in threads:
             thread.join()
@@ -301,7 +301,7 @@ class SoakRun:
 
         results.check("nothing is lost, changed or there twice", not differences)
         results.check("nothing is stuck", not stuck)
-        results.check("no answer was wrong, and no process ended by itself", not self.wrong)
+        results.check("no answer was wrong, and no process exited unexpectedly", not self.wrong)
         # The two measurement windows are ninths 3 and 8 of the run, counting from 0.
         active_ninths = [
             {int(9 * self.part(it)) for it in workload.acknowledged.values()}

@@ -49,7 +49,7 @@ rejects_above(
 check_limit(
     "2 minutes",
     lambda cluster, n: assert_times_out(
-        n, "broke off", lambda: read_response(start_upload(cluster, "a", 2))
+        n, "was interrupted", lambda: read_response(start_upload(cluster, "a", 2))
     ),
     waits=True,
 )
@@ -81,7 +81,7 @@ def render_figures(cluster: LimitsCluster, figures: list[dict[str, Any]], size: 
     page = cluster.page(
         f"/records/model/{cluster.python(f'import os; {file}.write({text!r}.ljust({size}))')}:1"
     )
-    if error_match := re.search("pictures cannot be read.{200}", page):
+    if error_match := re.search("visualizations cannot be read.{200}", page):
         raise RejectedError(error_match[0])
     return page
 

@@ -1,7 +1,8 @@
 """Checks the documented limits on requests to served language models.
 
 `row` selects a row of docs/reference/limits.md. Each check after it quotes a limit from that row, and
-`rejects_above` also takes the expected error text. See `table.py` for options such as `at`, `step` and `config`.
+`rejects_above` also takes the expected error text. A request exactly at the limit must succeed, unless `at` is
+"untried" (it is not sent) or "passes" (it may fail a later check). See `table.py` for `step` and `config`.
 """
 
 from typing import Any
@@ -72,6 +73,7 @@ rejects_above(
 
 
 def cache(cluster: LimitsCluster, _: int) -> None:
+    """Checks that a request too large for the KV cache is rejected."""
     send_prompt(cluster)
     assert_rejected(
         "serve.cache_size", lambda: send_prompt(cluster, prompt="a" * 100, max_tokens=20)
@@ -80,6 +82,7 @@ def cache(cluster: LimitsCluster, _: int) -> None:
 
 row("prompt and response in the cache")
 check_limit("serve.cache_size", cache, config="serve.cache_size = '4KiB'")
+# How long a request may wait in the queue.
 row("wait of a body")
 covered_by_test(
     "serve.queue_wait", "serve/tests/http/main.rs", "generations_time_out_waiting_for_cache_space"
@@ -176,7 +179,7 @@ rejects_above(
 )
 rejects_above(
     "256 KiB",
-    "too large in all",
+    "too large in total",
     lambda cluster, n: complete_with_schema(cluster, schema_with_patterns(n)),
     step=3,
     at="passes",
@@ -210,5 +213,7 @@ row("its max_new_tokens")
 covered_by_test("8,192; 131,072", *HUGGING_FACE_TEST)
 row("its inputs")
 covered_by_test("1,048,576", *HUGGING_FACE_TEST)
+# More limits on a Hugging Face request: texts times `candidate_labels`, `num_workers`, and texts in
+# a JumpStart or embeddings request.
 row("its texts")
 covered_by_test("65,536; 64; 2,048", *HUGGING_FACE_TEST)

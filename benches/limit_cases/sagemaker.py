@@ -171,7 +171,7 @@ def upload_through_proxy(cluster: LimitsCluster, count: int) -> None:
 
 
 row("a request that is sent on")
-rejects_above("128 MiB", "more than 128 MiB", upload_through_proxy, is_slow=True)
+rejects_above("128 MiB", "larger than 128 MiB", upload_through_proxy, is_slow=True)
 
 
 def upload_file_list(cluster: LimitsCluster, count: int) -> None:

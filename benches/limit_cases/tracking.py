@@ -56,7 +56,7 @@ def count_retained_names(cluster: LimitsCluster, count: int) -> int:
     point_counts, log = write_metric_lines(
         cluster, f"[json.dumps({{f'm{{n}}': 1 for n in range({count})}})] * 2"
     )
-    assert "later new names are not kept" in log and set(point_counts.values()) == {2}
+    assert "later new names are dropped" in log and set(point_counts.values()) == {2}
     return len(point_counts)
 
 
@@ -82,7 +82,7 @@ def check_point_rate(cluster: LimitsCluster, burst: int, rate: int) -> None:
     point_counts, log = write_metric_lines(
         cluster, f"[json.dumps({{f'm{{n}}': 1 for n in range(100)}})] * {burst // 50}"
     )
-    assert f"{burst} at once and then {rate} a second" in log
+    assert f"{burst} at once and then {rate} per second" in log
     assert burst <= sum(point_counts.values()) <= burst + rate * (time.monotonic() - started_at)
 
 
@@ -327,7 +327,9 @@ row("charts in one")
 truncates_to(
     "36", lambda cluster, n: len(set(re.findall(r"chart\d+", plot_metrics(cluster, 1, n))))
 )
-rejects_above("200", "can have {n}", lambda cluster, n: plot_metrics(cluster, n, 1), is_slow=True)
+rejects_above(
+    "200", "can show at most {n}", lambda cluster, n: plot_metrics(cluster, n, 1), is_slow=True
+)
 
 section("Artifacts")
 ARTIFACTS_ROUTE = "/api/2.0/mlflow-artifacts/artifacts"

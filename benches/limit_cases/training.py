@@ -101,7 +101,7 @@ truncates_to("256", metrics)
 row("LoRA adapters")
 rejects_above(
     "256",
-    "can have {n}",
+    "can have at most {n}",
     lambda cluster, n: add_adapters(cluster, numbered_names(n)),
     at="untried",
     is_slow=True,

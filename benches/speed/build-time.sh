@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The processor time of a command from an empty target folder, at this commit and at another, in turns.
+# The CPU time of a command from an empty target folder, at this commit and at another, in turns.
 # Usage: benches/speed/build-time.sh COMMIT ROUNDS COMMAND...     for example: benches/speed/build-time.sh 2e51e9c 1 bash tests/run
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -10,7 +10,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 unset CARGO_TARGET_DIR
 
-# Prints the seconds of processor time that the command needs in a fresh clone of a commit.
+# Prints the seconds of CPU time that the command needs in a fresh clone of a commit.
 seconds() {
     rm -rf "$work/clone" "$work/cache"
     git clone -q . "$work/clone"

@@ -132,7 +132,7 @@ export -f environment packages check install_{tools,program,libraries,pytorch,vl
 
 report() {
     echo "## On $count ×$(head -n 1 <<<"$gpus")"
-    [[ -z $stand_ins ]] || echo $'\n**No GPU was used. This run had stand-ins for NVIDIA\'s libraries, tiny sizes and PyTorch on the processor. Its times and ratios mean nothing.**'
+    [[ -z $stand_ins ]] || echo $'\n**No GPU was used. This run had stand-ins for NVIDIA\'s libraries, tiny sizes and PyTorch on the CPU. Its times and ratios mean nothing.**'
     echo
     echo "\`benches/speed/gpu.sh\` of commit $(git -C "$root" describe --always --dirty 2>/dev/null || echo unknown), $(date -u +%F): $build; driver $driver;"
     echo "$(OMP_NUM_THREADS='' nproc) cores of$(grep -m 1 'model name' /proc/cpuinfo | cut -d: -f2 | grep . || echo " $HOSTTYPE")."

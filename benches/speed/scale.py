@@ -294,7 +294,7 @@ def measure_heartbeats(table: MeasurementTable, cluster: FleetCluster, rounds: i
             (cpu_seconds(pid) - cpu_before)
             / (cluster.fleet.counts().heartbeats - heartbeats_before)
         )
-    table.add("processor time at rest, for each heartbeat", costs, "µs", 1)
+    table.add("CPU time at rest, for each heartbeat", costs, "µs", 1)
 
 
 def measure_consoles(
@@ -327,7 +327,7 @@ def measure_consoles(
     page_times = []
     prediction_times = []
     pid = cluster.processes[1].pid
-    with cluster.undisturbed("beside the consoles", 0), ThreadPoolExecutor(size.consoles) as pool:
+    with cluster.undisturbed("next to the consoles", 0), ThreadPoolExecutor(size.consoles) as pool:
         consoles = [pool.submit(refresh_console, number) for number in range(size.consoles)]
         cpu_before = cpu_seconds(pid)
         started_at = time.monotonic()
@@ -357,7 +357,7 @@ def measure_consoles(
         "with consoles: a page of the newest jobs", page_times, "ms", 1, job_history.MAX_PAGE_MS
     )
     table.add("with consoles: predict", prediction_times, "ms", 1)
-    table.add("with consoles: processor time", [cores], "cores", SCALE_FACTOR)
+    table.add("with consoles: CPU time", [cores], "cores", SCALE_FACTOR)
 
 
 def measure_leader_recovery(

@@ -244,7 +244,7 @@ pub(crate) fn compute_layout(
         entries.windows(2).find(|pair| pair[0].sort_key() >= pair[1].sort_key())
     {
         return Err(FormatError(format!(
-            "tensor `{}` is given twice",
+            "tensor `{}` appears twice",
             duplicates[1].name_in_file()
         )));
     }
@@ -426,7 +426,7 @@ mod tests {
             (&[tensor(&long_name, &[1], &[0.0])], "longer than"),
             (&[tensor("a", &[2], &[0.0])], "has 4 bytes of data, expected 8"),
             (&[tensor("a", &[usize::MAX, 2], &[])], "does not lie inside"),
-            (&[duplicate, duplicate], "given twice"),
+            (&[duplicate, duplicate], "appears twice"),
         ] {
             let message = serialize_tensors(tensors).expect_err("refused").to_string();
             assert!(message.contains(problem), "{message}");

@@ -40,7 +40,9 @@ pub enum RestoreError {
         problem: String,
     },
     /// The checkpoint does not contain the requested tensors.
-    #[error("checkpoint `{key}`: {problem}: was the model or the optimiser changed since?")]
+    #[error(
+        "checkpoint `{key}`: {problem}: was the model or the optimiser changed after it was saved?"
+    )]
     Tensors {
         /// The manifest's key.
         key: String,
@@ -56,7 +58,7 @@ pub enum RestoreError {
         problem: String,
     },
     /// No threads could be started.
-    #[error("restoring cannot start: {0}")]
+    #[error("cannot start the restore: {0}")]
     Runtime(String),
 }
 
@@ -128,7 +130,8 @@ impl CheckpointReader {
         if let Some(extra) =
             self.manifest.tensors().find(|t| !target_names.contains(t.name.as_str()))
         {
-            let problem = format!("it holds tensor `{}`, which this model lacks", extra.name);
+            let problem =
+                format!("it contains tensor `{}`, which this model does not have", extra.name);
             return Err(RestoreError::Tensors { key: self.manifest.key(), problem });
         }
         // `true` reads whole shards, so that every byte is verified.

@@ -62,7 +62,7 @@ pub async fn find_complete(
             .into_iter()
             .find(|shard| sizes.get(shard.key.as_str()) != Some(&shard.stored_bytes));
         if let Some(shard) = missing_shard {
-            tracing::warn!(key = object.key, shard = shard.key, "a checkpoint lacks a shard");
+            tracing::warn!(key = object.key, shard = shard.key, "a checkpoint is missing a shard");
             continue;
         }
         records.push(manifest.to_record(manifest::digest(&bytes)));

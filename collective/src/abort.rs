@@ -39,7 +39,7 @@ struct AbortDetails {
 
 impl AbortHandle {
     pub(crate) fn new() -> Result<Self, CollectiveError> {
-        let socket_error = |source| CollectiveError::socket("make the abort pair", source);
+        let socket_error = |source| CollectiveError::socket("create the abort socket pair", source);
         let (wake_receiver, wake_sender) = UnixStream::pair().map_err(socket_error)?;
         wake_sender.set_nonblocking(true).map_err(socket_error)?;
 

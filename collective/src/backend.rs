@@ -49,7 +49,7 @@ impl TransportBackend {
         };
 
         if requires_shared_memory {
-            let message = format!("shared memory was asked for, but {fallback_reason}");
+            let message = format!("shared memory was requested, but {fallback_reason}");
             return Err(CollectiveError::InvalidOptions { group: options.group.clone(), message });
         }
         if !hosts.has_one_rank_per_host() {

@@ -116,7 +116,7 @@ pub(crate) fn check_partials(
             return invalid_call(
                 numbered_call,
                 format!(
-                    "the partial of lanes {} holds {} elements, the output {len}",
+                    "the partial sum of lanes {} has {} elements, but the output has {len}",
                     partial.subtree,
                     partial.data.len()
                 ),
@@ -145,7 +145,7 @@ fn check_subtrees(
 
     let [actual, expected] = [actual, expected.as_slice()]
         .map(|subtrees| subtrees.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
-    Err(format!("partials of lanes `{actual}`, expected `{expected}`"))
+    Err(format!("found partial sums for lanes `{actual}`, expected `{expected}`"))
 }
 
 pub(crate) fn check_equal_lengths(
@@ -156,7 +156,7 @@ pub(crate) fn check_equal_lengths(
     if input_len != output_len {
         return invalid_call(
             numbered_call,
-            format!("the input holds {input_len} elements, the output {output_len}"),
+            format!("the input has {input_len} elements, but the output has {output_len}"),
         );
     }
     Ok(())

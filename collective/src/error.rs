@@ -35,7 +35,7 @@ pub enum CollectiveError {
         cause: String,
     },
     /// A peer left the group while it was still needed.
-    #[error("{rank} at `{address}` left the group, but `{during}` of this rank needs it")]
+    #[error("{rank} at `{address}` left the group, but `{during}` on this rank still needs it")]
     PeerLeft {
         /// The peer's rank.
         rank: Rank,

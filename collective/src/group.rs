@@ -258,7 +258,7 @@ impl Communicator for ProcessGroup {
             let len = input.len();
             let world_size = core.peers.world_size;
             if !len.is_multiple_of(world_size as usize) {
-                return invalid_call(numbered_call, format!("{len} elements are not {world_size} equal parts"));
+                return invalid_call(numbered_call, format!("{len} elements cannot be split into {world_size} equal parts"));
             }
 
             with_element!(input.element(), T => {
@@ -363,7 +363,7 @@ impl Communicator for ProcessGroup {
                 let text = String::from_utf8_lossy(&addresses[*rank as usize]).into_owned();
                 text.parse().map_err(|_| CollectiveError::InvalidOptions {
                     group: group.name.clone(),
-                    message: format!("r{rank} does not take part: its address is `{text}`"),
+                    message: format!("r{rank} is not a participant: its address is `{text}`"),
                 })
             })
             .collect::<CollectiveResult<Vec<_>>>()?;

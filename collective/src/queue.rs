@@ -141,7 +141,7 @@ impl<R> WorkHandle<R> {
     /// # Errors
     /// Returns the call's error.
     pub fn wait(self) -> Result<(R, Duration), CollectiveError> {
-        let exit_reason = || "the thread of this rank's collectives has ended".to_owned();
+        let exit_reason = || "this rank's collective thread has exited".to_owned();
         let (result, elapsed) =
             self.result.recv().map_err(|_| CollectiveError::Aborted { reason: exit_reason() })?;
         Ok((result?, elapsed))

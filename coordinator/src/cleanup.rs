@@ -63,7 +63,7 @@ pub(crate) async fn run(raft: RaftHandle, leadership: LeaderHandle, store: Store
 
         let (version, all_candidates) =
             find_candidates(&raft, rules.clone()).await.unwrap_or_else(|error| {
-                warn!(%error, "cannot apply the rules for old runs and models");
+                warn!(%error, "cannot apply the cleanup rules for old runs and models");
                 (0, Vec::new())
             });
         let scanned_at = Instant::now();

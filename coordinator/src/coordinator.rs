@@ -164,7 +164,7 @@ impl Coordinator {
 
             let mut http = handle.http.take();
             let message = format!(
-                "the disk of coordinator {node} is full: free some space in `{}`, and it continues",
+                "the disk of coordinator {node} is full: free some space in `{}` and it will resume",
                 dir.display()
             );
             let mut rejecting_server = None;
@@ -557,7 +557,7 @@ impl CoordinatorTasks {
             reason = self.raft.stopped() => {
                 let node = self.raft.status().node;
                 if reason == crate::StopReason::Removed {
-                    warn!("coordinator {node} {reason}, and ends; its folder is no longer needed");
+                    warn!("coordinator {node} {reason} and is exiting; its folder is no longer needed");
                     Ok(())
                 } else {
                     Err(CoordinatorError::RaftStopped { node, reason })
@@ -569,7 +569,7 @@ impl CoordinatorTasks {
         // Stop the leader loop first, so that workers and clients are notified before their
         // connections close.
         if self.leader_loop.await.is_err() {
-            warn!("the leader loop ended with a panic");
+            warn!("the leader loop panicked");
         }
         // Stop Raft next, so that the other coordinators elect a new leader soon.
         tokio::join!(self.raft.stop(), self.gc.finish(GC_SHUTDOWN_TIMEOUT));
@@ -588,7 +588,7 @@ fn bind(
 ) -> Result<(TcpListener, SocketAddr), CoordinatorError> {
     // The configuration is valid, so this node is a member.
     let configured_address = config.own_address().ok_or_else(|| {
-        ConfigError::InvalidValue("coordinator.node is missing in coordinator.members".into())
+        ConfigError::InvalidValue("coordinator.node is missing from coordinator.members".into())
     })?;
     let listen_error = |source: std::io::Error| match source.kind() {
         ErrorKind::AddrInUse => CoordinatorError::PortInUse { address: configured_address.clone() },

@@ -62,10 +62,10 @@ pub enum CoordinatorError {
     #[error(transparent)]
     Random(#[from] RandomError),
     /// The server ended.
-    #[error("the coordinator's server ended: {0}")]
+    #[error("the coordinator's server exited: {0}")]
     Serve(String),
     /// Raft ended.
-    #[error("Raft of coordinator {node} {reason}")]
+    #[error("Raft on coordinator {node} {reason}")]
     RaftStopped {
         /// The coordinator.
         node: NodeId,

@@ -189,7 +189,7 @@ impl FlightLogCollector {
         let stored_keys =
             with_store_timeout(list_stored_keys(&self.store, name, keys::parse_flight_log)).await;
         let stored_keys = stored_keys.unwrap_or_else(|reason| {
-            notes.push(format!("the kept flight logs cannot be listed: {reason}"));
+            notes.push(format!("the saved flight logs cannot be listed: {reason}"));
             BTreeMap::new()
         });
 
@@ -201,7 +201,7 @@ impl FlightLogCollector {
             }
             StackSelection::Stored => {
                 self.read_stored_stacks(name, requested).await.unwrap_or_else(|reason| {
-                    notes.push(format!("the kept stacks cannot be read: {reason}"));
+                    notes.push(format!("the saved stacks cannot be read: {reason}"));
                     Vec::new()
                 })
             }
@@ -218,13 +218,13 @@ impl FlightLogCollector {
             generation = newest.ok_or_else(|| {
                 let reason = notes.first().map(|note| format!("; {note}")).unwrap_or_default();
                 Status::failed_precondition(format!(
-                    "job `{name}` has no flight log: no rank is running, and none was kept of a rank that \
-                     failed or was killed (the job is {}: {}){reason}",
+                    "job `{name}` has no flight log: no rank is running, and none was saved from \
+                     a rank that failed or was killed (the job is {}: {}){reason}",
                     status.phase, status.reason
                 ))
             })?;
             notes.push(format!(
-                "generation {} has no flight logs; these are of generation {}",
+                "generation {} has no flight logs; showing generation {}",
                 status.generation.0, generation.0
             ));
             ranks.extend(
@@ -303,13 +303,13 @@ impl FlightLogCollector {
                     flight.log = Some(*log);
                     String::new()
                 }
-                Some(Ok(RankResponse::Stacks(_))) => "it gave another answer".into(),
+                Some(Ok(RankResponse::Stacks(_))) => "it sent an unexpected response".into(),
                 Some(Err(reason)) => reason,
                 None if placement.session.is_none() => {
                     format!("its worker `{}` is not connected", placement.worker)
                 }
                 None => format!(
-                    "it did not answer within {} s: its process on `{}` gets no processor time, or cannot be \
+                    "it did not respond within {} s: its process on `{}` gets no CPU time, or cannot be \
                      reached",
                     RESPONSE_TIMEOUT.as_secs(),
                     placement.worker
@@ -381,7 +381,7 @@ impl FlightLogCollector {
                 logs_to_read.push((key, flight));
             } else if !is_live {
                 flight.missing_reason =
-                    format!("{}, and its log was not kept", flight.missing_reason);
+                    format!("{}, and its log was not saved", flight.missing_reason);
             }
         }
 
@@ -397,7 +397,7 @@ impl FlightLogCollector {
                     flight.log = Some(log);
                 }
                 Err(reason) => {
-                    flight.missing_reason = format!("its kept log cannot be read: {reason}")
+                    flight.missing_reason = format!("its saved log cannot be read: {reason}")
                 }
             }
         };

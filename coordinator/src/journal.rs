@@ -132,8 +132,8 @@ impl MetricsJournal {
     pub(crate) fn damage_warning(&self) -> Option<String> {
         let key = lock(&self.damaged_keys).first()?.clone();
         Some(format!(
-            "logged points of this or other runs may be missing: `{key}` in the store is damaged, or a newer release \
-             wrote it; restore or delete it"
+            "metric points for this or other runs may be missing: `{key}` in the store is \
+             damaged, or a newer release wrote it; restore or delete it"
         ))
     }
 

@@ -35,20 +35,24 @@ impl MetricsCollector {
             ("node", "Id of this coordinator.", raft_status.node.0),
             (
                 "leader",
-                "Id of the leader; 0: none is known.",
+                "Id of the leader, or 0 if unknown.",
                 raft_status.leader.map_or(0, |it| it.0),
             ),
-            ("is_leader", "1 if this coordinator leads.", raft_status.is_leader.into()),
+            ("is_leader", "1 if this coordinator is the leader.", raft_status.is_leader.into()),
             ("term", "The current term.", raft_status.term),
-            ("commit_index", "The last entry that a majority has.", raft_status.commit_index),
+            (
+                "commit_index",
+                "The last log entry replicated to a majority.",
+                raft_status.commit_index,
+            ),
             (
                 "applied_index",
-                "The last entry that the records contain.",
+                "The last log entry applied to the records.",
                 raft_status.applied_index,
             ),
             (
                 "first_index",
-                "The oldest entry that is not only in the snapshot.",
+                "The oldest log entry that has not been compacted.",
                 raft_status.first_index,
             ),
         ] {
@@ -93,20 +97,20 @@ fn add_workers(workers: &[WorkerView], metrics: &mut MetricsPage) {
         if worker.state == Attached { worker.slots.saturating_sub(worker.used_slots) } else { 0 }
     };
     metrics.gauge("cohort_slots", "Slots of all workers.").add(&[], sum(|it| it.slots));
-    metrics.gauge("cohort_slots_used", "Slots that have a task.").add(&[], sum(|it| it.used_slots));
-    metrics.gauge("cohort_slots_free", "Slots that can get a task now.").add(&[], sum(free_slots));
+    metrics.gauge("cohort_slots_used", "Slots in use by a task.").add(&[], sum(|it| it.used_slots));
+    metrics.gauge("cohort_slots_free", "Slots available for new tasks.").add(&[], sum(free_slots));
 }
 
 fn add_lost_workers(all_workers: &[WorkerView], metrics: &mut MetricsPage) {
     let lost_workers =
         Vec::from_iter(all_workers.iter().filter(|it| it.state == WorkerState::Lost));
     metrics
-        .gauge("cohort_workers_lost", "Workers that have stopped answering without notice.")
+        .gauge("cohort_workers_lost", "Workers that have stopped responding without notice.")
         .add(&[], lost_workers.len());
 
     let mut last_seen = metrics.gauge(
         "cohort_lost_worker_last_seen_seconds",
-        "When a lost worker last answered, as Unix time.",
+        "When a lost worker last responded, as Unix time.",
     );
     for worker in lost_workers {
         let labels = [("worker", worker.name.as_str()), ("host", worker.host.as_str())];
@@ -127,10 +131,10 @@ fn add_backups(schedules: &[RecordOf<BackupSchedule>], metrics: &mut MetricsPage
     });
     add_gauge(
         "cohort_backup_overdue",
-        "1 if a backup still runs at the time of the next.",
+        "1 if a backup is still running when the next one is due.",
         |schedule| schedule.status.is_overdue(Millis(api::now_ms())).into(),
     );
-    add_gauge("cohort_backup_stopped", "1 if the schedule makes no backups.", |schedule| {
+    add_gauge("cohort_backup_stopped", "1 if the backup schedule is stopped.", |schedule| {
         (schedule.desired_state != DesiredState::Running).into()
     });
     add_gauge(
@@ -157,5 +161,5 @@ fn add_workloads(counts: Vec<(&str, String, u64)>, metrics: &mut MetricsPage) {
     }
 
     let queued: u64 = WorkloadSpec::KINDS.into_iter().map(|kind| count(kind, Queued)).sum();
-    metrics.gauge("cohort_queue_length", "Workloads that wait for slots.").add(&[], queued);
+    metrics.gauge("cohort_queue_length", "Workloads waiting for slots.").add(&[], queued);
 }

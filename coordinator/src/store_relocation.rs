@@ -54,9 +54,11 @@ pub(crate) async fn relocation_transactions(
         // would also change the URIs of user data that really is at this location.
         Err(StoreRequestError::Store(error)) if error.is_not_found() => {
             warn!(
-                "the store `{to}` is no copy of this cluster's store `{from}`, so records still name that, and it is closed \
-                 to all projects: correct `store.uri`, or add the `--config` that you have used before, or copy all \
-                 objects and start again; to go on with what `{to}` has, make a backup and restore it"
+                "the store `{to}` is not a copy of this cluster's store `{from}`, so records \
+                 still point to the old store, which is closed to all projects: correct \
+                 `store.uri`, or add the `--config` that you have used before, or copy all \
+                 objects and start again; to continue with the contents of `{to}`, make a backup \
+                 and restore it"
             );
             return Ok(deny_access_to_other_stores());
         }
@@ -65,7 +67,7 @@ pub(crate) async fn relocation_transactions(
 
     rewrite_objects(&relocation, records, store, || Ok(store.clone())).await?;
     warn!(
-        "the store has moved from `{from}` to `{to}`: records name the new one, and the former is closed to all projects"
+        "the store has moved from `{from}` to `{to}`: records now point to the new store, and the old one is closed to all projects"
     );
 
     let previous_folder = files_key(from);
@@ -91,8 +93,8 @@ async fn ensure_marker(store: Store, key: String, mount_point: Option<String>) {
         && store.size(&key).await.is_err()
     {
         warn!(
-            "workers wait for the store, because `{point}` is not mounted: mount it, or create the file `{key}` in the \
-             store's folder to go on without its content"
+            "workers are waiting for the store, because `{point}` is not mounted: mount it, or \
+             create the file `{key}` in the store's folder to continue without its content"
         );
         return;
     }

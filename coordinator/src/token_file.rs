@@ -42,7 +42,7 @@ pub(crate) async fn sync_token_file(keys: SigningKeys, path: PathBuf) {
             match replace_token(&path, &tokens[active_token_index].secret, previous_tokens) {
                 Ok(()) => info!(%file, "saved the new token"),
                 Err(error) => {
-                    warn!(%file, %error, "cannot save the new token: copy it there before the former one is retired");
+                    warn!(%file, %error, "cannot save the new token: copy it there before the previous token is retired");
                 }
             }
         }

@@ -52,7 +52,7 @@ for *features, has_churned in random.Random(0).choices(rows, k=options.requests)
     except urllib.error.HTTPError as error:
         sys.exit(f"error: {options.url} answered {error.code}: {error.read().decode().strip()}")
     except OSError as error:
-        sys.exit(f"error: no answer from {options.url}: {error}; see `cluster endpoints`")
+        sys.exit(f"error: no response from {options.url}: {error}; see `cluster endpoints`")
     time.sleep(1 / options.rate)
 
 print(f"{correct_count} of {options.requests} answers were right")

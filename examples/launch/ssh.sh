@@ -190,7 +190,7 @@ if [ "${WAIT:-}" ]; then
     echo "waiting for the coordinators to elect a leader" >&2
     until ./cluster --config host.toml workers >/dev/null 2>&1; do
         if ((SECONDS > 180)); then
-            echo "the cluster does not answer: see \`journalctl $user -u cohort@coordinator\` on the first hosts" >&2
+            echo "the cluster does not respond: see \`journalctl $user -u cohort@coordinator\` on the first hosts" >&2
             echo "only if the earlier coordinators and their disks are gone for good: launch from an empty folder" >&2
             exit 5
         fi

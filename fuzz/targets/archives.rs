@@ -59,7 +59,7 @@ mod exec {
         use std::io::{ErrorKind, Result};
         use std::path::Path;
 
-        use api::spec::image::Reference;
+        use api::spec::image::ImageReference;
         use sha2::{Digest, Sha256};
 
         pub type ClusterRegistryAccess = ();
@@ -69,7 +69,11 @@ mod exec {
         }
 
         impl RegistryClient {
-            pub fn new(_: &Reference, _: Option<&ClusterRegistryAccess>, _: &Path) -> Result<Self> {
+            pub fn new(
+                _: &ImageReference,
+                _: Option<&ClusterRegistryAccess>,
+                _: &Path,
+            ) -> Result<Self> {
                 Err(ErrorKind::Unsupported.into())
             }
 
@@ -186,8 +190,9 @@ fn fuzz_input(bytes: &[u8]) {
 /// Blob 0 is an empty layer.
 fn image_files_from_json(json: &str) -> impl Iterator<Item = (String, Vec<u8>)> {
     let root_name = if json.starts_with('[') { "manifest.json" } else { "index.json" };
-    let names =
-        [root_name.to_owned()].into_iter().chain((1..).map(|index| format!("blobs/sha256/{at}")));
+    let names = [root_name.to_owned()]
+        .into_iter()
+        .chain((1..).map(|index| format!("blobs/sha256/{index}")));
     let layer = ("blobs/sha256/0".to_owned(), Vec::new());
     names.zip(json.lines().map(Vec::from)).chain([layer])
 }
@@ -243,7 +248,7 @@ fn build_layer(lines: &str) -> Vec<u8> {
             field.iter_mut().zip(word).for_each(|(to, from)| *to = *from);
         }
         // The link is also the content, which is a long name for some types.
-        let kind = EntryType::new(kind.root_name().copied().unwrap_or_default());
+        let kind = EntryType::new(kind.first().copied().unwrap_or_default());
         header.set_entry_type(kind);
         header.set_size(link.len() as u64);
         header.set_cksum();

@@ -72,7 +72,7 @@ def cluster_variables() -> dict[str, str]:
 
     if result.returncode != 0:
         print(
-            f"cluster: `cluster env` has failed, so the clients of AWS cannot use this cluster. {result.stdout}",
+            f"cluster: `cluster env` has failed, so AWS clients cannot use this cluster. {result.stdout}",
             file=sys.stderr,
         )
         return {"AWS_ENDPOINT_URL": os.environ.get("AWS_ENDPOINT_URL") or NO_ENDPOINT}

@@ -155,7 +155,9 @@ def check(given: Mapping[str, str]) -> dict[str, str]:
     if "num_round" not in canonical:
         errors.append("Missing required hyperparameter: num_round (the number of rounds)")
     if canonical.get("objective", "").startswith("multi:") != ("num_class" in canonical):
-        errors.append("Hyperparameter num_class: the objectives multi:* need it, and no others")
+        errors.append(
+            "Hyperparameter num_class: required for multi:* objectives, and only for those"
+        )
     if "_num_cv_round" in canonical and "_kfold" not in canonical:
         errors.append("Hyperparameter _num_cv_round: it needs _kfold")
     if not canonical.get("_tuning_objective_metric", "validation:").startswith("validation:"):
@@ -171,7 +173,7 @@ def check(given: Mapping[str, str]) -> dict[str, str]:
         canonical["monotone_constraints"] = f"({','.join(cells)})"
         if not set(cells) <= {"-1", "0", "1"}:
             errors.append(
-                f"Hyperparameter monotone_constraints: found {signs!r}, expected such as (1,0,-1)"
+                f"Hyperparameter monotone_constraints: found {signs!r}, expected a value such as (1,0,-1)"
             )
 
     if (groups := canonical.get("interaction_constraints")) is not None:
@@ -181,7 +183,7 @@ def check(given: Mapping[str, str]) -> dict[str, str]:
         except (ValueError, SyntaxError, TypeError):
             errors.append(
                 f"Hyperparameter interaction_constraints: found {groups!r}, "
-                "expected such as [[0,1],[2,3]]"
+                "expected a value such as [[0,1],[2,3]]"
             )
 
     if errors:

@@ -55,7 +55,7 @@ def list_data_files(source: Path) -> list[Path]:
 
 def check_column_count(width: int) -> None:
     if width > MAX_COLUMNS:
-        raise InputError(f"the data have more than {MAX_COLUMNS:,} columns: select fewer")
+        raise InputError(f"the data has more than {MAX_COLUMNS:,} columns: select fewer")
 
 
 @contextmanager

@@ -79,7 +79,7 @@ class _ReaderProcess:
                 request, options, body
             )
             if not line:
-                raise OSError("the reader of tables has ended: is there enough memory?")
+                raise OSError("the table reader exited: is there enough memory?")
 
             response = json.loads(line)
             if "content_type" in request and "layout" in response:

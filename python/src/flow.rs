@@ -142,9 +142,11 @@ fn check_keys<'a>(
 
 fn check_source(section: &FlowSection) -> Result<(), String> {
     if section.contains_key("password") || has_password(string_value(section, "uri")) {
-        return Err("a flow is stored, so it cannot contain a password: remove it, and name a \
-                    secret that has it, as in secret = \"PGPASSWORD\""
-            .into());
+        return Err(
+            "a flow is stored, so it cannot contain a password: remove it, and reference a \
+                    secret that holds it, as in secret = \"PGPASSWORD\""
+                .into(),
+        );
     }
     check_keys(section.keys(), &schema().source)
 }

@@ -48,7 +48,7 @@ fn embedded_files() -> EmbeddedFiles {
 
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let source_paths = sources::list(&root).expect("tests run in the repository").into_iter();
-        let read = |path| std::fs::read_to_string(path).expect("a source is a text");
+        let read = |path| std::fs::read_to_string(path).expect("source files are UTF-8 text");
         Vec::from_iter(source_paths.map(|(name, path)| (&*name.leak(), &*read(path).leak()))).leak()
     })
 }

@@ -60,7 +60,7 @@ def test_recordio_round_trips_images_and_detects_truncation(tmp_path):
     ]
 
     for length in range(1, len(records[1]) - 3):
-        with pytest.raises(DataError, match="data, record 2: the file ends inside this record"):
+        with pytest.raises(DataError, match="data, record 2: the file is truncated in this record"):
             list(write_channels(tmp_path, {"train/data": records[0] + records[1][:length]}).rows())
 
 
@@ -94,7 +94,7 @@ def test_label_formats(tmp_path, notes, kind, is_multiple, keys, names):
         ({"train/t.lst": "1\t0.5\ta/1.png"}, "found the class 0.5"),
         ({"train/t.lst": "1\t0\t1\ta/1.png"}, "set multi_label"),
         ({"train/t.manifest": '{"source-ref": "a/1.png", "a": 1, "b": 2}'}, "one label"),
-        ({"train/t.rec": "text, not records"}, "no record of RecordIO"),
+        ({"train/t.rec": "text, not records"}, "not a RecordIO record"),
     ],
 )
 def test_bad_labels_give_specific_errors(tmp_path, notes, message):

@@ -148,7 +148,7 @@ def test_training_reads_the_manifest_and_reports_unlabeled_lines(tmp_path, capsy
     lines = [labeled_line, ITEM.line, manifest.failure_line(class_task, ITEM, "skipped")]
     [example] = labels.read(write_manifest_channel(tmp_path, lines), False, class_names)
     assert (example.source.read(), example.keys, class_names) == (b"image", [1], {1: "dog"})
-    assert "2 of 3 lines are left out, the first: m, line 2 has no label" in capsys.readouterr().out
+    assert "2 of 3 lines are skipped, the first: m, line 2 has no label" in capsys.readouterr().out
 
     conflicting_line = manifest.labeled_line(
         make_task("image-classes", ("dog", "cat")), ITEM, Label(1, 0, True, 0)

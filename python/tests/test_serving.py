@@ -41,7 +41,7 @@ def test_a_script_is_found_in_common_layouts(tmp_path, names, program, expected,
 @pytest.mark.parametrize(
     ("names", "program", "message"),
     [
-        ("code/inference.py", "serve.py", "names serve.py, but .* code/inference.py"),
+        ("code/inference.py", "serve.py", "is set to serve.py, but .* code/inference.py"),
         ("code/serve.py", "", "in code/serve.py, but no inference.py"),
         ("a/inference.py b/inference.py", "", "several scripts: a/inference.py, b/inference.py"),
     ],
@@ -131,7 +131,7 @@ def test_expensive_settings_are_limited_in_every_request_format(monkeypatch):
             "131072",  # The limit on `max_length`.
         ),
         ("automatic-speech-recognition", {"audio_input": "00", "num_beams": "2"}, "a number"),
-        ("zero-shot-classification", zero_shot_body, "are 65792"),
+        ("zero-shot-classification", zero_shot_body, "is 65792"),
     ]:
         with pytest.raises(formats.RequestError, match=message):
             send_request(task, body)

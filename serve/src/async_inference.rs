@@ -70,10 +70,10 @@ async fn handle_dispatch(
     match invoker.process(&dispatch).await {
         Ok(()) => StatusCode::OK.into_response(),
         Err(RequeueReason::Busy) => {
-            reject(StatusCode::SERVICE_UNAVAILABLE, "the replica has no room")
+            reject(StatusCode::SERVICE_UNAVAILABLE, "the replica is at capacity")
         }
         Err(RequeueReason::Store(error)) => {
-            eprintln!("request {} goes back to the queue: {error}", dispatch.id);
+            eprintln!("request {} was requeued: {error}", dispatch.id);
             reject(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())
         }
     }
@@ -99,7 +99,7 @@ impl AsyncInvoker {
         let timeout_seconds = ticket.timeout_seconds;
         let timeout_outcome = |_| {
             Ok(RequestOutcome::failure(format!(
-                "the model has not answered within {timeout_seconds} s"
+                "the model has not responded within {timeout_seconds} s"
             )))
         };
         let outcome = match stored_outcome {
@@ -203,7 +203,7 @@ impl AsyncInvoker {
         let reason =
             (!head.status.is_success()).then(|| match RejectionKind::from_headers(&head.headers) {
                 Some(rejection) => {
-                    format!("{}: The replica has refused the request ({code}).", rejection.name())
+                    format!("{}: The replica rejected the request ({code}).", rejection.name())
                 }
                 None if head.status.is_client_error() => {
                     format!("ClientError: Received client error ({code}) from model.")
@@ -220,11 +220,11 @@ impl AsyncInvoker {
             (Ok(body), reason) => RequestOutcome::from_response(reason, content_type, body),
             (Err(SavePayloadError::Store(error)), _) => return Err(error.into()),
             (Err(SavePayloadError::TooLarge), _) => RequestOutcome::failure(format!(
-                "the answer of the model is larger than {MAX_PAYLOAD_BYTES} bytes"
+                "the model response is larger than {MAX_PAYLOAD_BYTES} bytes"
             )),
             (Err(SavePayloadError::Incomplete(error)), _) => {
                 sleep(EXIT_DETECTION_DELAY).await;
-                RequestOutcome::failure(format!("the answer of the model has broken off: {error}"))
+                RequestOutcome::failure(format!("the model response was interrupted: {error}"))
             }
         })
     }

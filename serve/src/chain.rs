@@ -69,7 +69,7 @@ impl RunningContainerChain {
                 members[index].handover =
                     HandoverFormat::negotiate(current, next).map_err(|reason| {
                         ServeError::Handler(format!(
-                            "its containers {pair_names} do not fit together: {reason}"
+                            "its containers {pair_names} are incompatible: {reason}"
                         ))
                     })?;
             }
@@ -93,8 +93,10 @@ impl RunningContainerChain {
         if let Some(selected) = selected {
             // Otherwise a model other than the requested one would respond.
             if !selected.is_multi_model && head.headers.contains_key(TARGET_MODEL_HEADER) {
-                let message =
-                    format!("container `{}` has one model: leave out TargetModel", selected.name);
+                let message = format!(
+                    "container `{}` serves a single model: remove TargetModel",
+                    selected.name
+                );
                 return RejectionKind::Invalid.reject(StatusCode::BAD_REQUEST, &message);
             }
             return selected.invoke(head, body).await;
@@ -105,7 +107,7 @@ impl RunningContainerChain {
             format!("`{:.80}`", String::from_utf8_lossy(target.as_bytes()))
         });
         let message = format!(
-            "the request must name a container (TargetContainerHostname, or --container): found {requested_name}, expected one of {}",
+            "the request must specify a container (TargetContainerHostname, or --container): found {requested_name}, expected one of {}",
             names.join(", ")
         );
         RejectionKind::Invalid.reject(StatusCode::BAD_REQUEST, &message)
@@ -160,7 +162,7 @@ impl RunningContainerChain {
                     }),
                     Err(error) => {
                         let message = format!(
-                            "its answer is incomplete, or larger than serve.queue_bytes: {error}"
+                            "its response is incomplete, or larger than serve.queue_bytes: {error}"
                         );
                         return member
                             .with_container_header(reject(StatusCode::BAD_GATEWAY, &message));

@@ -156,7 +156,10 @@ impl ComputeLoop {
         let request_count = requests.len();
         let responses = self.predictor.predict(requests);
         if responses.len() != request_count {
-            return Err(format!("gave {} answers to {request_count} requests", responses.len()));
+            return Err(format!(
+                "returned {} responses for {request_count} requests",
+                responses.len()
+            ));
         }
 
         let mut responses = responses.into_iter();

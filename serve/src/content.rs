@@ -62,15 +62,15 @@ pub(crate) fn decode_text<'a>(content_type: &str, body: &'a [u8]) -> Result<Cow<
     let Some(text) = encoding.decode_without_bom_handling_and_without_replacement(body) else {
         let offset = if encoding == UTF_8 { Encoding::utf8_valid_up_to(body) } else { 0 };
         return Err(format!(
-            "the text is not {encoding_name} from byte {offset} on: send UTF-8, or name its encoding in the \
-             content type (`charset=`)"
+            "the text is not {encoding_name} from byte {offset} on: send UTF-8, or specify its \
+             encoding in the content type (`charset=`)"
         ));
     };
 
     if text.contains('\0') {
         return Err(format!(
-            "the text holds zero bytes when read as {encoding_name}: UTF-16 needs a byte order mark or \
-             `charset=utf-16le` in the content type"
+            "the text contains NUL bytes when read as {encoding_name}: UTF-16 needs a byte order \
+             mark or `charset=utf-16le` in the content type"
         ));
     }
     Ok(text)

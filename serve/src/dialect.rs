@@ -134,7 +134,7 @@ impl ApiDialect {
         let prompts: Vec<String> = parse_one_or_many(&raw_inputs)
             .filter(|_| !is_list || (!self.is_tgi && framing.is_none()))
             .ok_or(
-                "`inputs` must be a text; only DJL's image takes a list of texts, without a stream",
+                "`inputs` must be a string; only DJL's image accepts a list, and only without streaming",
             )?;
 
         let mut input = fields.take_sampling()?;
@@ -157,7 +157,7 @@ impl ApiDialect {
 
         input.echo = fields.take_flag("decoder_input_details")?;
         if input.echo && framing.is_some() {
-            return Err("`decoder_input_details` cannot be used with a stream".into());
+            return Err("`decoder_input_details` cannot be used with streaming".into());
         }
         let details = fields.take("details")?.unwrap_or(self.is_tgi_compatible && !self.is_tgi);
         let has_details = details || input.echo;

@@ -73,7 +73,7 @@ impl RequestDocument {
     pub(crate) fn merge(&mut self, other: Self) -> Result<(), String> {
         fn set_once<T>(slot: &mut Option<T>, value: Option<T>, name: &str) -> Result<(), String> {
             if value.is_some() && slot.is_some() {
-                return Err(format!("{name} is given twice"));
+                return Err(format!("{name} is specified twice"));
             }
             *slot = value.or(slot.take());
             Ok(())
@@ -105,7 +105,7 @@ impl<'de> Visitor<'de> for DocumentVisitor {
     type Value = RequestDocument;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object, a text or a list of numbers")
+        f.write_str("an object, a string or a list of numbers")
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<RequestDocument, E> {

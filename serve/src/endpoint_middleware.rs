@@ -34,7 +34,7 @@ impl SupportedTargets {
             return Some("is not a multi-model endpoint and does not support target model header.");
         }
         (!self.has_direct_containers && headers.contains_key(TARGET_CONTAINER_HEADER)).then_some(
-            "has no containers that are called directly: leave out TargetContainerHostname.",
+            "has no containers that can be invoked directly: remove TargetContainerHostname.",
         )
     }
 }

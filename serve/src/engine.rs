@@ -400,7 +400,7 @@ fn encode_input(input: &GenerateInput) -> Result<Value, String> {
     if let Some((feature, _)) = unsupported_features.iter().find(|(_, is_requested)| *is_requested)
     {
         return Err(format!(
-            "only the built-in engine supports {feature}, and it lacks this architecture: leave that out"
+            "only the built-in engine supports {feature}, and it does not support this architecture: remove that option"
         ));
     }
 

@@ -35,8 +35,8 @@ pub enum ServeError {
     Gpu(#[from] cuda::Error),
     /// The weights do not fit in GPU memory.
     #[error(
-        "the model's {} MiB of weights do not fit: {error}; use a GPU with more free memory, or the processor. While an \
-         endpoint changes, the GPU may also hold its former model",
+        "the model's {} MiB of weights do not fit: {error}; use a GPU with more free memory, or \
+         the CPU. While an endpoint is being updated, the GPU may also hold its previous model",
         bytes.div_ceil(1 << 20)
     )]
     TooLarge {
@@ -70,12 +70,12 @@ pub enum ServeError {
     Handler(String),
     /// A new model fails on a request that the previous model handled.
     #[error(
-        "the new model fails with a request that the former one has answered: {0}; to deploy it nevertheless, stop the \
-         endpoint first"
+        "the new model fails on a request that the previous model handled: {0}; to deploy it \
+         anyway, stop the endpoint first"
     )]
     SmokeTest(String),
     /// The program that serves the model is missing.
-    #[error("the program of the model: {0}")]
+    #[error("the model's serving program: {0}")]
     Program(String),
     /// The program that serves the model takes too long to start.
     #[error(
@@ -103,7 +103,7 @@ pub enum ServeError {
     #[error("{0}")]
     Crash(String),
     /// A transform was asked to stop.
-    #[error("stopped; the answers so far are saved")]
+    #[error("stopped; the predictions so far are saved")]
     Stopped,
     /// The server failed.
     #[error("the server failed: {0}")]

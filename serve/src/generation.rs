@@ -80,7 +80,8 @@ impl GenerationError {
             InferenceError::AdapterRemoved(message) => (StatusCode::NOT_FOUND, message.clone()),
             InferenceError::ModelFailed => (
                 internal_error,
-                "the model failed while it computed this request: the server ends".into(),
+                "the model failed while processing this request: the server is shutting down"
+                    .into(),
             ),
             InferenceError::Gpu(error @ cuda::Error::OutOfMemory { .. }) => {
                 let advice = "send a shorter text or fewer images, or use a GPU with more memory";
@@ -94,7 +95,7 @@ impl GenerationError {
             }
             InferenceError::QueueTimeout(time) => {
                 let message = format!(
-                    "the model is busy: the request has waited {:.1} s for its turn; try again in \
+                    "the model is busy: the request has waited {:.1} s in the queue; try again in \
                      a moment, or raise serve.batch_max, serve.cache_size or serve.queue_wait",
                     time.as_secs_f32()
                 );
@@ -145,7 +146,7 @@ pub(crate) async fn generate_response(
         let predictions = queue.predict(requests, memory_permit).await.map_err(to_error)?;
         let into_completion = |prediction| match prediction {
             Prediction::Text(completion) => Ok(completion),
-            _ => Err("this model writes no text".to_owned()),
+            _ => Err("this model does not generate text".to_owned()),
         };
         let completions = predictions.into_iter().map(into_completion).collect::<Result<_, _>>()?;
         return Ok((headers, axum::Json(formatter.format_response(completions))).into_response());

@@ -26,11 +26,11 @@ pub(crate) fn open_replica_gpu(
 ) -> Option<Gpu> {
     match (assignment.gpus > 0).then(open_gpu) {
         Some(Ok(gpu)) => {
-            println!("the model computes on the GPU ({})", gpu.properties().name);
+            println!("the model runs on the GPU ({})", gpu.properties().name);
             return Some(gpu);
         }
         Some(Err(error)) => {
-            let text = format!("the model computes on the processor, not on its GPU: {error}");
+            let text = format!("the model runs on the CPU, not on its GPU: {error}");
             eprintln!("cluster: warning: {text}");
             // Report the warning only for a batch transform. A warning stays on the workload's
             // record, so an endpoint would still show it after this replica is gone.
@@ -38,7 +38,7 @@ pub(crate) fn open_replica_gpu(
                 let _ = control.report(&RankReport::Warning { text });
             }
         }
-        None => println!("the model computes on the processor"),
+        None => println!("the model runs on the CPU"),
     }
     None
 }

@@ -291,7 +291,7 @@ pub(crate) async fn read_head<T: DeserializeOwned>(
 ) -> io::Result<T> {
     let length = socket.read_u32_le().await?;
     if length > MAX_HEAD_BYTES {
-        return Err(io::Error::other("the head of a message is too long"));
+        return Err(io::Error::other("the message header is too long"));
     }
     Ok(serde_json::from_slice(&read_bytes(socket, length as usize).await?)?)
 }
@@ -424,8 +424,7 @@ async fn forward_chunks(
 fn fail_if_truncated(
     chunks: ReceiverStream<ChunkResult>,
 ) -> impl futures::Stream<Item = Result<Bytes, String>> {
-    let truncation_error =
-        futures::stream::iter([Err("the process of the model has ended".to_owned())]);
+    let truncation_error = futures::stream::iter([Err("the model process exited".to_owned())]);
     tokio_stream::StreamExt::map_while(chunks.chain(truncation_error), Result::transpose)
 }
 

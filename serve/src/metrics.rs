@@ -61,7 +61,8 @@ impl GenerationMetrics {
             pages.add(&[("state", state)], count);
         }
 
-        let mut sequences = page.gauge("cohort_serve_texts", "Texts that are not complete.");
+        let mut sequences =
+            page.gauge("cohort_serve_texts", "Sequences that are running or waiting.");
         sequences.add(&[("state", "running")], running);
         sequences.add(&[("state", "waiting")], waiting);
         let help = "Sequences evicted from the KV cache.";

@@ -84,11 +84,11 @@ impl MultiModelContainer {
             [runner.base_memory(), memory, disk].map(display::format_bytes);
         if models::model_memory_budget(memory, runner.base_memory()) == 0 {
             return Err(ServeError::Handler(format!(
-                "its program has {base_memory} of memory without any model, but the limit is {memory_limit}: raise --model-memory"
+                "its program uses {base_memory} of memory with no model loaded, but the limit is {memory_limit}: raise --model-memory"
             )));
         }
         println!(
-            "the models in {prefix} get {memory_limit} of memory with their program, and {disk_limit} of disk"
+            "the models in {prefix} get {memory_limit} of memory (including their program) and {disk_limit} of disk"
         );
 
         let models = ModelManager::start(

@@ -37,11 +37,12 @@ impl LoadedModel {
 
         let network = move |images: &[&[f32]], probabilities: &mut [f32]| {
             // The compute thread reports a panic as a model failure.
-            run_inference(&mut socket, images, probabilities).expect("ONNX Runtime answers");
+            run_inference(&mut socket, images, probabilities)
+                .expect("ONNX Runtime inference should succeed");
         };
         match self.predictor.delegate_forward_pass(Box::new(network)) {
             true => Ok(()),
-            false => Err(ServeError::Model("is no image classifier".into())),
+            false => Err(ServeError::Model("is not an image classifier".into())),
         }
     }
 }

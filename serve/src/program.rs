@@ -202,7 +202,7 @@ pub(crate) async fn forward(client: &ContainerClient, mut head: Parts, body: Pay
         Err(error) => {
             // If the server has exited, this process exits during the sleep and sends no response.
             tokio::time::sleep(EXIT_DETECTION_DELAY).await;
-            reject(StatusCode::BAD_GATEWAY, &format!("the program has not answered: {error}"))
+            reject(StatusCode::BAD_GATEWAY, &format!("the program did not respond: {error}"))
         }
     }
 }
@@ -254,7 +254,7 @@ pub(crate) fn process_runner(
         };
 
         let message = match run_to_exit() {
-            Ok(status) => format!("it has ended ({status}); its logs say more"),
+            Ok(status) => format!("it has ended ({status}); see its logs for details"),
             Err(error) => format!("it cannot be started: {error}"),
         };
         // The receiver is gone if the server has stopped.

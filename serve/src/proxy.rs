@@ -63,8 +63,8 @@ impl ContainerClient {
             let ping = self.send(Request::get("/ping").body(Body::empty()).unwrap_or_default());
             *problem = match tokio::time::timeout(limit, ping).await {
                 Ok(Ok(response)) if response.status() == StatusCode::OK => return,
-                Ok(Ok(response)) => format!("GET /ping is answered with {}", response.status()),
-                Ok(Err(_)) => "nothing answers HTTP requests on port 8080".to_owned(),
+                Ok(Ok(response)) => format!("GET /ping returned {}", response.status()),
+                Ok(Err(_)) => "nothing responds to HTTP requests on port 8080".to_owned(),
                 Err(_) => format!("GET /ping takes more than {} s", PING_TIMEOUT.as_secs()),
             };
             tokio::time::sleep(PING_INTERVAL).await;

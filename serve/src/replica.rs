@@ -132,7 +132,7 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
         access_scope,
     } = order
     else {
-        return Err(ServeError::Server("the first order is not an assignment".into()));
+        return Err(ServeError::Server("the first control message is not an assignment".into()));
     };
     let Assignment::Serve(assignment) = *assignment else {
         return Err(ServeError::Server("this assignment is not for a replica".into()));
@@ -156,7 +156,7 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
             return Err(ServeError::Transform(message.into()));
         }
         Some(_) if assignment.model.multi_model_uris().next().is_some() => {
-            let message = "this model stands for many, but a transform needs a single one: give it one of them";
+            let message = "this is a multi-model, but a transform needs a single model: specify one of its models";
             return Err(ServeError::Transform(message.into()));
         }
         Some(shard) => {

@@ -136,7 +136,7 @@ fn parse_multipart(
     };
 
     // The whole body is in memory, so this never waits.
-    files.now_or_never().unwrap_or_else(|| Err("the form cannot be read: it ends early".into()))
+    files.now_or_never().unwrap_or_else(|| Err("the form cannot be read: it is truncated".into()))
 }
 
 /// Parses a body that is not multipart.
@@ -147,8 +147,8 @@ fn parse_file(
 ) -> Result<ParsedBody, BodyError> {
     if body.starts_with(&GZIP_MAGIC) {
         return Err(BodyError::UnsupportedType(
-            "the body is compressed with gzip: say so in a header `content-encoding: gzip`, or \
-             unpack it first"
+            "the body is compressed with gzip: set the header `content-encoding: gzip`, or \
+             decompress it first"
                 .into(),
         ));
     }
@@ -159,9 +159,9 @@ fn parse_file(
     let media = resolve_media_type(content_type, body, accepted_types)?;
     if !is_accepted(&media, accepted_types) {
         let was_sniffed = media != media_type(content_type);
-        let source = if was_sniffed { " (found from the content)" } else { "" };
+        let source = if was_sniffed { " (detected from the content)" } else { "" };
         return Err(BodyError::UnsupportedType(format!(
-            "content type `{media}`{source} is not one this model reads: {}",
+            "content type `{media}`{source} is not supported by this model: {}",
             accepted_types.join(", ")
         )));
     }
@@ -184,7 +184,7 @@ fn parse_file(
 }
 
 fn batch_streaming_error() -> String {
-    "`stream` is for a body with one request, and this one may hold several".into()
+    "`stream` requires a body with a single request, but this body may contain several".into()
 }
 
 /// Chooses the media type to parse a body as.
@@ -206,8 +206,8 @@ fn resolve_media_type(
         // curl sends this type unless told otherwise.
         "application/x-www-form-urlencoded" if sniffed != "text/plain" => Ok(sniffed.into()),
         "application/x-www-form-urlencoded" => Err(format!(
-            "the body came as `{declared}`, which curl sends unless told otherwise, and is \
-             not JSON: send JSON, or name the type (`curl -H 'content-type: text/csv'`)"
+            "the body was sent as `{declared}`, curl's default, and is not JSON: send JSON, or \
+             set the content type (`curl -H 'content-type: text/csv'`)"
         )),
         // JavaScript's `fetch` sends JSON strings with this type.
         "text/plain" if sniffed == "application/json" && is_json(content_type, body) => {
@@ -298,9 +298,9 @@ fn read_document(text: &str) -> Result<RequestDocument, String> {
 /// Rejects a body with no requests, or with too many.
 pub(crate) fn check_count(count: usize, item_name: &str) -> Result<(), String> {
     match count {
-        0 => Err(format!("the body holds no {item_name}")),
+        0 => Err(format!("the body contains no {item_name}")),
         1..=MAX_REQUESTS => Ok(()),
-        _ => Err(format!("the body holds more than {MAX_REQUESTS} {item_name}")),
+        _ => Err(format!("the body contains more than {MAX_REQUESTS} {item_name}")),
     }
 }
 
@@ -315,8 +315,8 @@ pub(crate) fn check_tokens<'a>(
     }
 
     Err(format!(
-        "the body asks for {requested_tokens} tokens (the sum of `max_tokens`), expected at most \
-         {MAX_BODY_TOKENS}: send several bodies"
+        "the body requests {requested_tokens} tokens (the sum of `max_tokens`), expected at most \
+         {MAX_BODY_TOKENS}: split it into several requests"
     ))
 }
 
@@ -447,7 +447,7 @@ mod tests {
         }
 
         let body = r#"{"instances":["aGVsbG8="]}"#;
-        let body = parse_for(&IMAGE_TYPES, "application/json", body.as_bytes()).expect("a picture");
+        let body = parse_for(&IMAGE_TYPES, "application/json", body.as_bytes()).expect("an image");
         assert_eq!(
             body.requests,
             [encoded_image(b"hello")],
@@ -541,7 +541,7 @@ mod tests {
         for (body, expected) in [
             (multipart_body(&[(csv, "x1\n1\nz\n")]), "file `a`: row 3, column 1: `z`"),
             (multipart_body(&[("name=\"max_tokens\"", "5")]), "`max_tokens` is not a file"),
-            (multipart_body(&[]), "holds no files"),
+            (multipart_body(&[]), "contains no files"),
             (truncated, "the form cannot be read"),
         ] {
             let error = parse(content_type, &body).expect_err(&body);
@@ -569,14 +569,14 @@ mod tests {
             (
                 json,
                 r#"{"max_tokens":1,"parameters":{"max_new_tokens":2}}"#,
-                "`max_tokens` is given twice",
+                "`max_tokens` is specified twice",
             ),
             (json, r#"{"instances":[]}"#, "no instances"),
             (json, r#"{"instances":[{"prompt":1}]}"#, "instances[0]"),
             (json, r#"{"instances":[{"pixels":[1]},{"pixel":[2]}]}"#, "[1]: unknown"),
             (json, r#"{"instances":[{"pixel":[1]}]}"#, "did you mean `pixels`?"),
             (json, r#"{"instances":[{"instances":[]}]}"#, "whole body"),
-            (json, r#"{"instances":["a"],"stream":true}"#, "one request"),
+            (json, r#"{"instances":["a"],"stream":true}"#, "a single request"),
             (json, r#"{"image":"?"}"#, "not base64"),
             (json, r#"{"image":"data:image/png,x"}"#, "the data URL is not in base64"),
             (json, "\u{1f}\u{8b}", "not JSON"),
@@ -584,14 +584,14 @@ mod tests {
             ("application/jsonlines", "{\"prompt\":\"a\"}\n\nx\n", "line 3: the text is not JSON"),
             ("text/csv", "1,2\n3,x\n", "row 2, column 2: `x`"),
             ("text/csv", "1,234;2\n7;3\n", "can be read in two ways"),
-            ("text/csv", "a,b\n", "holds no rows"),
+            ("text/csv", "a,b\n", "contains no rows"),
             ("text/csv", "#DIV/0!,NA\n1,2\n", "row 1, column 1: `#DIV/0!`"),
             (
                 "application/x-www-form-urlencoded",
                 "prompt=a",
-                "not JSON: send JSON, or name the type",
+                "not JSON: send JSON, or set the content type",
             ),
-            ("application/xml", "<a/>", "not one this model reads"),
+            ("application/xml", "<a/>", "not supported by this model"),
             (json, "", "the body is empty"),
         ] {
             let error = parse(content_type, body).expect_err(body);
@@ -604,8 +604,11 @@ mod tests {
         let error = parse_for(&IMAGE_TYPES, "", b"hello").expect_err("a text");
         assert!(error.contains("no rows of numbers"), "{error}");
         let prompt_types = ["application/json", "text/plain"];
-        let error = parse_for(&prompt_types, "", b"\x89PNG\r\n\x1a\n\0\0").expect_err("a picture");
-        assert!(error.contains("`image/png` (found from the content) is not one"), "{error}");
+        let error = parse_for(&prompt_types, "", b"\x89PNG\r\n\x1a\n\0\0").expect_err("an image");
+        assert!(
+            error.contains("`image/png` (detected from the content) is not supported by"),
+            "{error}"
+        );
     }
 
     #[test]

@@ -28,7 +28,7 @@ impl RequestFields {
     pub(crate) fn parse(description: &str, json: &str) -> Result<Self, String> {
         let fields = serde_json::from_str(json);
         let fields =
-            fields.map_err(|error| format!("{description} is not an object in JSON: {error}"))?;
+            fields.map_err(|error| format!("{description} is not a JSON object: {error}"))?;
         Ok(Self { fields, settings_bytes: json.len() })
     }
 
@@ -67,7 +67,7 @@ impl RequestFields {
         let Some(raw) = self.take_raw(key) else { return Ok(()) };
         for (key, value) in Self::parse(&format!("`{key}`"), &raw)?.fields {
             if self.contains(&key) && value.get() != "null" {
-                return Err(format!("`{key}` is given twice"));
+                return Err(format!("`{key}` is specified twice"));
             } else if !self.contains(&key) {
                 self.fields.insert(key, value);
             }
@@ -122,7 +122,8 @@ impl RequestFields {
     /// Takes a string or a list of strings.
     pub(crate) fn take_strings(&mut self, key: &str) -> Result<Vec<String>, String> {
         let Some(raw) = self.take_raw(key) else { return Ok(Vec::new()) };
-        parse_one_or_many(&raw).ok_or_else(|| format!("`{key}` must be a text or a list of texts"))
+        parse_one_or_many(&raw)
+            .ok_or_else(|| format!("`{key}` must be a string or a list of strings"))
     }
 
     /// Takes the sampling options, which have the same names in all formats.
@@ -173,7 +174,7 @@ impl RequestFields {
     ) -> Result<Vec<GenerateInput>, String> {
         for (key, raw) in &self.fields {
             if !serde_json::from_str(raw.get()).is_ok_and(|value| is_no_op(key, &value)) {
-                return Err(format!("`{key:.80}` is not supported with this value: leave it out"));
+                return Err(format!("`{key:.80}` is not supported with this value: remove it"));
             }
         }
 
@@ -186,8 +187,8 @@ impl RequestFields {
         let expanded_bytes = expanded_bytes * choices_per_prompt as usize;
         if expanded_bytes > MAX_EXPANDED_BYTES {
             return Err(format!(
-                "the prompts and settings of all answers have {expanded_bytes} bytes, expected at most \
-                 {MAX_EXPANDED_BYTES}: send several requests"
+                "the prompts and settings of all completions total {expanded_bytes} bytes, \
+                 expected at most {MAX_EXPANDED_BYTES}: send several requests"
             ));
         }
 

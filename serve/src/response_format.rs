@@ -42,8 +42,8 @@ impl ResponseFormat {
             .find(|format| is_accepted(format.content_type(), &media_ranges))
             .ok_or_else(|| {
                 format!(
-                    "cannot answer as `{accept}` (the header `accept`), only as application/json, \
-                     application/jsonlines or text/csv"
+                    "cannot respond with `{accept}` (the `accept` header), only with \
+                     application/json, application/jsonlines or text/csv"
                 )
             })
     }
@@ -107,7 +107,7 @@ mod tests {
             assert_eq!(format.negotiate(accept).ok(), expected, "{accept}");
         }
 
-        let error = Single.negotiate("text/html").expect_err("cannot be made");
-        assert!(error.contains("`text/html`") && error.contains("only as application/json"));
+        let error = Single.negotiate("text/html").expect_err("unsupported type");
+        assert!(error.contains("`text/html`") && error.contains("only with application/json"));
     }
 }

@@ -114,7 +114,7 @@ impl BuiltInModel {
 
         let options = QueueOptions::from_config(config, is_learner);
         let queue = InferenceQueue::start(model.predictor, options, metrics)
-            .map_err(|e| ServeError::Server(format!("cannot start the computing thread: {e}")))?;
+            .map_err(|e| ServeError::Server(format!("cannot start the compute thread: {e}")))?;
 
         Ok(Self {
             queue: Arc::new(queue),
@@ -284,7 +284,8 @@ impl ModelServer {
 
 async fn ping(State(state): State<Arc<ServerState>>) -> Response {
     if let Some(reason) = state.model.queue.failure_reason() {
-        let message = format!("the model failed on a request and the server ends: it {reason}");
+        let message =
+            format!("the model failed on a request and the server is exiting: it {reason}");
         return reject(StatusCode::INTERNAL_SERVER_ERROR, &message);
     }
     if state.stop_signal.is_cancelled() {

@@ -159,7 +159,7 @@ pub(crate) async fn run_smoke_test(
             })
         };
 
-        let timeout_error = |_| Err(format!("no answer after {} s", REPLAY_TIMEOUT.as_secs()));
+        let timeout_error = |_| Err(format!("no response after {} s", REPLAY_TIMEOUT.as_secs()));
         let result = timeout(REPLAY_TIMEOUT, replay).await.unwrap_or_else(timeout_error);
         return result.map_err(ServeError::SmokeTest);
     }

@@ -117,8 +117,8 @@ impl BatchPreferences {
 /// input rows.
 fn adapt_for_forecast(mut batch: BatchConfig) -> Result<BatchConfig, String> {
     if batch.has_filters() {
-        let reason = "a forecast has a row for each step ahead, not for each record";
-        return Err(format!("{reason}: leave out the join and the filters"));
+        let reason = "a forecast has one row per future time step, not per input record";
+        return Err(format!("{reason}: remove the join and the filters"));
     }
 
     batch.split = Some(SplitType::None);
@@ -236,7 +236,7 @@ impl ShardTransformer {
         let layout = tokio::select! {
             biased;
             result = &mut server => {
-                return Err(result.err().unwrap_or(ServeError::Crash("the model has ended".into())));
+                return Err(result.err().unwrap_or(ServeError::Crash("the model has stopped running".into())));
             }
             layout = client.get_json("/layout") => layout,
         };
@@ -307,7 +307,7 @@ impl ShardTransformer {
             // Prefer the server's error, which explains why a request failed.
             biased;
             result = server => {
-                let error = result.err().map_or("the model has ended".into(), |it| it.to_string());
+                let error = result.err().map_or("the model has stopped running".into(), |it| it.to_string());
                 let in_flight_locations = lock(&invoker.in_flight);
                 let location = in_flight_locations.first().map(|location| format!("{location}: ")).unwrap_or_default();
                 Err(ServeError::Crash(format!("{location}{error}")))
@@ -326,9 +326,9 @@ impl ShardTransformer {
         result?;
         let resumed_records = Some(records - sent).filter(|resumed_records| *resumed_records > 0);
         let resumed_note = resumed_records
-            .map(|it| format!("; {it} more were answered before"))
+            .map(|it| format!("; {it} more were processed earlier"))
             .unwrap_or_default();
-        println!("cluster: answered {}{resumed_note}", api::format_count(sent, "record"));
+        println!("cluster: processed {}{resumed_note}", api::format_count(sent, "record"));
         Ok(())
     }
 }

@@ -46,7 +46,9 @@ pub(crate) async fn select_runtime(exec: &mut ExecPlan) {
         let has_image =
             is_local() || !api::offline::is_offline() && succeeds(&["pull"]) && is_local();
         if !has_image {
-            eprintln!("cluster: Cohort's own server replaces {name}, which this host cannot get");
+            eprintln!(
+                "cluster: using Cohort's built-in server instead of {name}, which this host cannot pull"
+            );
         }
         has_image
     };

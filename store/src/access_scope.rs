@@ -168,11 +168,11 @@ pub fn check_uri(scope: &AccessScope, uri: &str) -> Result<(), StoreError> {
             let link_note = if resolved_path == path {
                 String::new()
             } else {
-                format!("leads to `{}`, which ", resolved_path.display())
+                format!("points to `{}`, which ", resolved_path.display())
             };
             format!(
-                "`{}` {link_note}is not in a folder of project `{project}`; an administrator adds one with \
-                 `cluster project set {project} --folder PATH`",
+                "`{}` {link_note}is not in a folder of project `{project}`; an administrator can \
+                 add one with `cluster project set {project} --folder PATH`",
                 path.display()
             )
         }

@@ -112,14 +112,14 @@ pub async fn unpack_with_limit(
         let mut first_block = Vec::new();
         open_decompressed(&archive)?.take(512).read_to_end(&mut first_block)?;
         if first_block != [0; 512] && !is_archive(&archive) {
-            return Err(io::Error::other("it is no archive of tar: pack it with `tar czf`"));
+            return Err(io::Error::other("it is not a tar archive: pack it with `tar czf`"));
         }
 
         let mut total_bytes = 0_u64;
         for_each_entry(open_decompressed(&archive)?, |mut entry| {
             total_bytes = total_bytes.saturating_add(entry.size());
             if total_bytes > max_bytes {
-                let message = format!("its files have more than {max_bytes} bytes");
+                let message = format!("its files total more than {max_bytes} bytes");
                 return Err(io::Error::new(ErrorKind::FileTooLarge, message));
             }
 
@@ -134,7 +134,7 @@ pub async fn unpack_with_limit(
             if entry.header().entry_type().is_file() && destination == folder {
                 match &dot_file_path {
                     Some(file) => drop(entry.unpack(file)?),
-                    None => warn!("left out a file of an archive: its name is `.`"),
+                    None => warn!("skipped an archive entry: its name is `.`"),
                 }
             } else if !entry.unpack_in(&folder)? {
                 return Err(entry_error("contains `..`; pack the files from inside their folder"));
@@ -162,7 +162,7 @@ pub fn copy_folder(source: &Path, destination: &Path) -> io::Result<()> {
     let (tree, skipped_links) =
         FileTree::scan_folder(source).map_err(io::Error::other)?.dereference_links();
     for link in skipped_links {
-        warn!(folder = %source.display(), link, "left out a link: its target is not in the folder");
+        warn!(folder = %source.display(), link, "skipped a link: its target is not in the folder");
     }
 
     // Folders are listed before their contents.
@@ -210,7 +210,7 @@ mod tests {
                 "",
             ),
             ("echo 1 > l; tar cf ../a.gz l", ""),
-            ("echo 1 | gzip > ../a.gz", "no archive"),
+            ("echo 1 | gzip > ../a.gz", "not a tar archive"),
             ("touch x; mkdir d; tar czPf ../a.gz d/../x", "contains `..`"),
             (&format!("{link_and_folder}; tar rf ../a e; gzip ../a"), "both a link and a folder"),
             (&format!("{link_and_folder}; tar rf ../a e/x; gzip ../a"), "outside of destination"),

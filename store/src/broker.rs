@@ -147,7 +147,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 }
 
 fn require_file(file: Option<File>) -> io::Result<File> {
-    file.ok_or_else(|| io::Error::other("the broker has passed no file"))
+    file.ok_or_else(|| io::Error::other("the broker did not pass a file"))
 }
 
 /// An object that is being written and is not yet visible. All methods block.

@@ -80,7 +80,7 @@ impl CloudBucket {
         let name = object_path(bucket).filter(|name| is_unambiguous_bucket_name(name)).ok_or_else(
             || {
                 invalid_uri_error(
-                    "expected the name of a bucket, with small letters, digits, `.`, `-` and `_`",
+                    "expected a bucket name with lowercase letters, digits, `.`, `-` and `_`",
                 )
             },
         )?;
@@ -132,8 +132,9 @@ pub fn add_cloud_secrets(config: &mut StoreSection) {
 /// In offline mode, rejects fetching credentials from the cloud's default metadata service. The
 /// error suggests `variable_name`, the environment variable that selects a service explicitly.
 fn check_offline(host: &str, config_section: &str, variable_name: &str) -> Result<(), StoreError> {
-    let remedy =
-        format!("set credentials under [store.{config_section}], or name it with {variable_name}");
+    let remedy = format!(
+        "set credentials under [store.{config_section}], or specify the service with {variable_name}"
+    );
     api::offline::check_host_allowed(host, &remedy)
         .map_err(|error| StoreError::Settings(error.to_string()))
 }

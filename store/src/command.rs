@@ -46,7 +46,7 @@ pub(crate) fn capture_output(
     }
 
     let status = child.wait().map_err(|error| error.to_string())?;
-    let output = output.map_err(|_| format!("it did not end within {} s", timeout.as_secs()))?;
+    let output = output.map_err(|_| format!("it did not finish within {} s", timeout.as_secs()))?;
     match status.success() {
         true => output.map_err(|error| error.to_string()),
         false => Err(format!("it failed ({status})")),

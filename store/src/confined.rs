@@ -149,9 +149,9 @@ impl Confinement {
         }
 
         let project = &self.scope.project;
-        let link_note = format!("leads to `{}`, which ", resolved_path.display());
+        let link_note = format!("points to `{}`, which ", resolved_path.display());
         Err(StoreError::OutsideProject(format!(
-            "`{}` {}is not in a folder of project `{project}`; an administrator adds one with \
+            "`{}` {}is not in a folder of project `{project}`; an administrator can add one with \
              `cluster project set {project} --folder PATH`",
             path.display(),
             if resolved_path == path { "" } else { &link_note }
@@ -164,7 +164,7 @@ impl Confinement {
         let mut denied_paths = self.scope.denied.iter().filter_map(|it| it.strip_prefix("file://"));
         match denied_paths.find(|it| Path::new(it).starts_with(resolved_path)) {
             Some(denied_path) => Err(StoreError::OutsideProject(format!(
-                "`{}` contains the cluster's own `{denied_path}`: name a folder with only the data",
+                "`{}` contains the cluster's own `{denied_path}`: specify a folder that contains only the data",
                 path.display()
             ))),
             None => Ok(()),

@@ -25,7 +25,7 @@ pub fn parse_descriptor<T: DeserializeOwned>(json: &[u8]) -> Result<T, Descripto
 
     if is_encrypted(json) {
         return Err(to_error(
-            "it is encrypted, as all models of a store with [store.encryption] are: name the \
+            "it is encrypted, as all models of a store with [store.encryption] are: specify the \
              registered model, not its files"
                 .into(),
         ));

@@ -76,7 +76,8 @@ impl StoreLocation {
                 "credentials",
                 "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN) in the \
                  environment, the profile in ~/.aws (AWS_PROFILE), or access_key_id and \
-                 secret_access_key under [store.s3] in cluster.toml, and that they may read and write there",
+                 secret_access_key under [store.s3] in cluster.toml, and that these credentials \
+                 have read and write access",
             ),
             Self::Cluster => ("access", "`cluster whoami` shows your roles"),
             _ => (
@@ -134,7 +135,9 @@ pub enum StoreError {
         problem: String,
     },
     /// An object was replaced or removed while it was being read.
-    #[error("`{key}` in {location} changed while it was read: try again when nobody writes there")]
+    #[error(
+        "`{key}` in {location} changed while it was being read: try again when nothing is writing to it"
+    )]
     Changed {
         /// The object's key.
         key: String,
@@ -177,7 +180,7 @@ pub enum StoreError {
         location: StoreLocation,
     },
     /// The store rejected the request.
-    #[error("failed to {operation} `{key}`: {location} answered {problem}")]
+    #[error("failed to {operation} `{key}`: {location} responded {problem}")]
     Rejected {
         /// The operation that failed.
         operation: &'static str,
@@ -209,7 +212,7 @@ pub enum StoreError {
     /// The encryption key is missing or wrong, or is configured for a store that is not encrypted.
     #[error(
         "`{key}` in {location} cannot be used: {problem}; check key_file or key_command under \
-         [store.encryption] in cluster.toml, which must give the same key on every host"
+         [store.encryption] in cluster.toml, which must provide the same key on every host"
     )]
     Encryption {
         /// The object.
@@ -326,8 +329,8 @@ impl ErrorContext<'_> {
         match &error {
             _ if has_code_in(&NO_BUCKET_CODES) => StoreError::NoBucket(self.location.clone()),
             _ if has_code_in(&PATH_STYLE_CODES) => StoreError::Settings(format!(
-                "{} must be named in the host: set `addressing_style = \"virtual\"` under \
-                 [store.s3] in cluster.toml",
+                "{} requires virtual-hosted-style addressing: set `addressing_style = \
+                 \"virtual\"` under [store.s3] in cluster.toml",
                 self.location
             )),
             _ if TLS_REQUIRED_MESSAGES.iter().any(|it| message.contains(it)) => {
@@ -402,8 +405,8 @@ impl ErrorContext<'_> {
             || parse_status(message) == Some(301);
         if is_wrong_region {
             return StoreError::Settings(format!(
-                "{} is in another region than the one configured: set `region` under [store.s3] \
-                 in cluster.toml, or AWS_REGION",
+                "{} is not in the configured region: set `region` under [store.s3] in \
+                 cluster.toml, or AWS_REGION",
                 self.location
             ));
         }
@@ -414,7 +417,7 @@ impl ErrorContext<'_> {
         if message.contains("169.254.") {
             // This is the instance metadata address, which is queried only if there are no other
             // credentials.
-            let code = "none given, and no instance role answers".into();
+            let code = "none given, and no instance role is available".into();
             return StoreError::Denied { location: self.location.clone(), code };
         }
 
@@ -426,8 +429,9 @@ impl ErrorContext<'_> {
             // 5xx, 429, 408, or an error inside a successful response.
             Some(status) => self.unavailable_error(format_status(status, code), true),
             None if root_cause(error).contains("UnknownIssuer") => StoreError::Settings(format!(
-                "the certificate of {} is from an unknown authority: name the authority's PEM file with \
-                 `ca_bundle` under [store.s3] or AWS_CA_BUNDLE, or for any service with SSL_CERT_FILE",
+                "the certificate of {} is from an unknown authority: specify the CA's PEM file \
+                 with `ca_bundle` under [store.s3] or AWS_CA_BUNDLE, or for any service with \
+                 SSL_CERT_FILE",
                 self.location
             )),
             None => {
@@ -475,7 +479,7 @@ impl ErrorContext<'_> {
         if content.len() as u64 == expected_bytes {
             return Ok(content);
         }
-        let problem = format!("{} of {expected_bytes} bytes arrived", content.len());
+        let problem = format!("{} of {expected_bytes} bytes were received", content.len());
         Err(self.unavailable_error(problem, false))
     }
 

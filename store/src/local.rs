@@ -135,7 +135,9 @@ fn remove_staging_files(folder: &Path, max_depth: usize, is_stale: &dyn Fn(&Path
             remove_staging_files(&path, max_depth - 1, is_stale);
         } else if kind.is_file() && is_staging(&entry.file_name()) && is_stale(&path) {
             match std::fs::remove_file(&path) {
-                Ok(()) => tracing::info!(path = %path.display(), "removed a killed writer's file"),
+                Ok(()) => {
+                    tracing::info!(path = %path.display(), "removed a file left by a killed writer")
+                }
                 Err(error) => tracing::warn!(path = %path.display(), %error, "cannot remove"),
             }
         }

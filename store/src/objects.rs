@@ -262,7 +262,7 @@ pub(crate) fn read_content_type(buckets_root: &Path, path: &Path) -> Option<Stri
 }
 
 fn already_exists_error(uri: &str) -> StoreError {
-    StoreError::InvalidAddress(format!("`{uri}` was created meanwhile, and is not replaced"))
+    StoreError::InvalidAddress(format!("`{uri}` was created concurrently, and was not overwritten"))
 }
 
 /// Returns an empty final chunk for an upload, or an error if the object exists.

@@ -50,7 +50,7 @@ fn collect_on<T: Send + 'static>(
 }
 
 fn upload_closed_error() -> Error {
-    Error::Generic { store: "runtime", source: "the upload has ended".into() }
+    Error::Generic { store: "runtime", source: "the upload has already finished".into() }
 }
 
 impl fmt::Display for OffloadedStore {

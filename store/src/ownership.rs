@@ -170,7 +170,9 @@ impl Heartbeat {
         let key = Self::key(marker);
         let text = read_text(store, &key).await?;
         let heartbeat = text.map(|text| serde_json::from_str(&text)).transpose();
-        heartbeat.map_err(|error| StoreError::corrupt(&key, format!("it is no heartbeat: {error}")))
+        heartbeat.map_err(|error| {
+            StoreError::corrupt(&key, format!("it is not a valid heartbeat: {error}"))
+        })
     }
 
     /// Replaces the heartbeat of a cluster.

@@ -46,9 +46,10 @@ impl Store {
             (None, Some(keyring)) => {
                 if self.has_objects("jobs").await? {
                     return key_error(
-                        "a key is configured, but the store holds jobs that are not encrypted: use an \
-                         empty folder or prefix for an encrypted store; if these jobs are encrypted, \
-                         the object `encryption.json` is missing: restore it from a backup"
+                        "a key is configured, but the store contains jobs that are not encrypted: \
+                         use an empty folder or prefix for an encrypted store; if these jobs are \
+                         encrypted, the object `encryption.json` is missing: restore it from a \
+                         backup"
                             .into(),
                     );
                 }
@@ -93,7 +94,7 @@ impl Store {
         match marker.version {
             1..=EncryptionMarker::VERSION => Ok(Some(marker)),
             version => Err(corrupt_error(format!(
-                "it has version {version}, this release knows versions 1 to {}",
+                "it has version {version}, but this release supports versions 1 to {}",
                 EncryptionMarker::VERSION
             ))),
         }
@@ -143,7 +144,7 @@ impl Store {
             Err(_) => {
                 let location = self.location();
                 tracing::warn!(
-                    "{location} is slow or does not answer; still testing whether it can hold checkpoints"
+                    "{location} is slow or does not respond; still testing whether it can hold checkpoints"
                 );
                 races.await?;
             }
@@ -198,7 +199,7 @@ impl Store {
                     Err(_) => "every write, so check the uri and the `endpoint` first",
                 };
                 return Err(unsafe_store_error(format!(
-                    "it refuses {rejected_operation}: it answered {problem}"
+                    "it refuses {rejected_operation}: it responded {problem}"
                 )));
             }
             outcomes => outcomes?,
@@ -207,20 +208,21 @@ impl Store {
         let winners: Vec<usize> = (0..WRITERS_PER_RACE).filter(|index| outcomes[*index]).collect();
         let [winner] = winners[..] else {
             return Err(unsafe_store_error(format!(
-                "{} of {WRITERS_PER_RACE} writers that created one object at once were told that they \
-                 succeeded, expected exactly one (put-if-absent, `If-None-Match: *`)",
+                "{} of {WRITERS_PER_RACE} writers that created the same object concurrently were \
+                 told that they succeeded, expected exactly one (put-if-absent, `If-None-Match: \
+                 *`)",
                 winners.len()
             )));
         };
 
         if self.get(key).await? != bodies[winner] {
             return Err(unsafe_store_error(
-                "it holds another object than that of the successful writer".into(),
+                "the stored object differs from what the successful writer wrote".into(),
             ));
         }
         if self.put_if_absent(key, Bytes::from(format!("{key} late"))).await? {
             return Err(unsafe_store_error(
-                "a second writer could create an object that existed".into(),
+                "a second writer could create an object that already existed".into(),
             ));
         }
         Ok(())

@@ -165,7 +165,7 @@ impl Publisher {
             .filter(|link| feeds_later_steps && tree.entries.contains_key(*link));
         if let Some(link) = candidate_links.find(is_dangling) {
             return Err(StoreError::InvalidAddress(format!(
-                "{uri}: `{link}` in the output is a link without content: let it lead to a file, or delete it"
+                "{uri}: `{link}` in the output is a broken link: point it to a file, or delete it"
             )));
         }
 
@@ -411,7 +411,7 @@ impl Publisher {
         }
 
         let missing_bucket_error =
-            || StoreError::InvalidAddress(format!("{uri}: the bucket is gone"));
+            || StoreError::InvalidAddress(format!("{uri}: the bucket no longer exists"));
         match BucketBackend::for_uri(&self.config, uri) {
             BucketBackend::Folder(buckets_root) => {
                 match object_local_path(&buckets_root, uri).ok_or_else(missing_bucket_error)? {

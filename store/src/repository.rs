@@ -160,7 +160,7 @@ impl BackupRepository {
     pub async fn create(store: Store, key: &Secret) -> Result<Self, StoreError> {
         let metadata = json!({ "format": FORMAT_VERSION, "key_id": format_key_id(&parse_master_key(key)?.id()) });
         store.put_if_absent(METADATA_KEY, metadata.to_string().into()).await?;
-        Self::open(store, key, "repeat this").await
+        Self::open(store, key, "try again").await
     }
 
     /// Opens a repository. If `key` is wrong, the error message ends with `hint`.
@@ -324,7 +324,7 @@ impl BackupRepository {
         let ciphertext = match with_retries(|| self.store.get_bounded(key, MAX_OBJECT_BYTES)).await
         {
             Err(StoreError::NotFound { .. }) => {
-                return Err(StoreError::corrupt(key, "it is missing in the backup"));
+                return Err(StoreError::corrupt(key, "it is missing from the backup"));
             }
             ciphertext => ciphertext?,
         };
@@ -370,7 +370,7 @@ impl BackupRepository {
 
 fn parse_master_key(key: &Secret) -> Result<MasterKey, StoreError> {
     let bytes = from_hex(key.reveal()).and_then(|bytes| bytes.try_into().ok());
-    let invalid_key_error = || StoreError::Settings("the key of the backups is no key".into());
+    let invalid_key_error = || StoreError::Settings("the backup key is not a valid key".into());
     bytes.map(MasterKey::new).ok_or_else(invalid_key_error)
 }
 

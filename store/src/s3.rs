@@ -107,7 +107,7 @@ pub(crate) fn connect_s3(
 /// Checks that, in offline mode, credentials come only from a host that the user configured.
 fn check_offline(credentials: &CredentialConfig) -> Result<(), StoreError> {
     let (host, override_variable) = match credentials {
-        CredentialConfig::Instance => ("the metadata service of EC2", METADATA_VARIABLE),
+        CredentialConfig::Instance => ("the EC2 metadata service", METADATA_VARIABLE),
         CredentialConfig::Role(role)
             if role.iter().any(|(key, _)| *key == AmazonS3ConfigKey::WebIdentityTokenFile) =>
         {
@@ -121,7 +121,7 @@ fn check_offline(credentials: &CredentialConfig) -> Result<(), StoreError> {
     }
     api::offline::check_host_allowed(
         host,
-        &format!("set keys under [store.s3], or name it with {override_variable}"),
+        &format!("set keys under [store.s3], or specify the service with {override_variable}"),
     )
     .map_err(|error| StoreError::Settings(error.to_string()))
 }

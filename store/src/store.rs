@@ -136,7 +136,7 @@ impl Store {
             ));
         };
         if bucket.is_empty() {
-            return Err(invalid_uri_error("it names no bucket, expected `s3://bucket/prefix`"));
+            return Err(invalid_uri_error("it specifies no bucket, expected `s3://bucket/prefix`"));
         }
 
         let prefix = Path::parse(prefix).map_err(|error| invalid_uri_error(&error.to_string()))?;
@@ -326,8 +326,7 @@ impl Store {
         let context = self.error_context("create", key);
         let path = self.key_to_path(key)?;
 
-        let mut last_error =
-            context.unavailable_error("it answers conflicts without end".into(), true);
+        let mut last_error = context.unavailable_error("it keeps returning conflicts".into(), true);
         for retry_count in 0..MAX_CREATE_ATTEMPTS {
             if retry_count > 0 {
                 tokio::time::sleep(BASE_BACKOFF * (1 << retry_count)).await;
@@ -482,7 +481,8 @@ impl Store {
         let mut items = Vec::new();
         let listing = self.for_each_object(prefix, |object, meta| {
             if items.len() == MAX_LISTED_OBJECTS {
-                let problem = format!("more than {MAX_LISTED_OBJECTS} objects lie below it");
+                let problem =
+                    format!("more than {MAX_LISTED_OBJECTS} objects are under this prefix");
                 return Err(StoreError::Key { key: prefix.to_owned(), problem });
             }
             items.push(convert(object, meta));

@@ -100,7 +100,7 @@ impl Store {
             self.delete(destination_key).await?;
             return Err(StoreError::corrupt(
                 source_key,
-                format!("its BLAKE3 is {actual_hash}, expected {hash}"),
+                format!("its BLAKE3 hash is {actual_hash}, expected {hash}"),
             ));
         }
         Ok(())

@@ -62,8 +62,8 @@ fn bucket_notice(
     offline::check_host_allowed(&format!("the bucket `{uri}` at {cloud}"), &remedy)?;
     let level = if suggestion.is_some() { "warning" } else { "note" };
     Ok(Some(format!(
-        "{level}: no setting names the bucket `{uri}`, so it is looked for at {cloud}, where anybody can own \
-         that name: {remedy}"
+        "{level}: no setting lists the bucket `{uri}`, so it is looked up at {cloud}, where \
+         anyone could own that name: {remedy}"
     )))
 }
 
@@ -187,7 +187,11 @@ mod tests {
             ..StoreSection::default()
         };
         assert_eq!(configured_buckets(&config), uri_set(&["s3://data", "gs://more", "s3://main"]));
-        assert_eq!(store_buckets(&config), uri_set(&[]), "in S3, `cohort` may be a stranger's");
+        assert_eq!(
+            store_buckets(&config),
+            uri_set(&[]),
+            "in S3, `cohort` may belong to someone else"
+        );
     }
 
     #[test]

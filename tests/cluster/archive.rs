@@ -154,7 +154,7 @@ fn segments_are_merged_and_purged_and_a_damaged_one_is_reported() {
 
     cluster.signal(nix::sys::signal::Signal::SIGTERM);
     let log = cluster.finish().stderr;
-    assert!(log.contains("given up a segment") && log.contains("it is damaged"), "{log}");
+    assert!(log.contains("marked a segment") && log.contains("it is damaged"), "{log}");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn a_missing_segment_is_reported_although_the_index_has_its_records() {
     cluster.signal(nix::sys::signal::Signal::SIGTERM);
     let log = cluster.finish().stderr;
     let name = missing_segment.file_name().expect("a name").display();
-    assert!(log.contains("given up a segment") && log.contains(&format!("{name}.lost")), "{log}");
+    assert!(log.contains("marked a segment") && log.contains(&format!("{name}.lost")), "{log}");
 }
 
 #[test]

@@ -52,7 +52,7 @@ fn tampering_is_detected_and_a_restored_cluster_continues_the_hash_chain() {
     invoke_cli(dir, &["project", "remove", "gone"]).expect_code(0);
     let mut details = field_values(&search_audit_log(dir, &["--project", "gone"]), "detail");
     assert_eq!(details.len(), 3, "{details:?}");
-    details.retain(|it| it.contains("found a warning at 0 %"));
+    details.retain(|it| it.contains("found a warning threshold of 0 %"));
     assert_eq!(details.len(), 1);
     cluster.stop();
 

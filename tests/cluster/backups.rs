@@ -127,7 +127,7 @@ fn backups_are_incremental_and_retain_files_until_they_expire() {
     assert_output(
         run_restore(&format!(" --key-file {wrong_key} --check")),
         2,
-        "with which their schedule was set",
+        "used for the backup schedule",
     );
 
     // A deleted file is retained as long as any backup contains it.
@@ -276,7 +276,7 @@ fn changing_a_schedule_keeps_other_options_and_announces_deletions() {
     assert_eq!(run_ok("set --every 24h").last_json()["next_deletes"], json!([]));
     let change_output = run_ok("set --keep-last 3");
     assert_eq!(change_output.last_json()["next_deletes"], json!([1]));
-    assert_output(change_output, 0, "backup 1 of 20");
+    assert_output(change_output, 0, "backup 1 from 20");
 
     let updated_spec = run_ok("show nightly").last_json()["spec"].take();
     assert!(updated_spec["every"].is_string(), "{updated_spec}");
@@ -287,7 +287,7 @@ fn changing_a_schedule_keeps_other_options_and_announces_deletions() {
     // Like a changed schedule, a recreated schedule announces deletions and defers them to its next
     // backup.
     run_ok("delete nightly");
-    assert_output(run_cli(&dir, "backup-schedule set --keep-last 1"), 2, "give its place");
+    assert_output(run_cli(&dir, "backup-schedule set --keep-last 1"), 2, "specify its location");
     let recreate_output =
         run_ok(&format!("{} {KEEP_LAST_FLAGS} 2", restore_command.replacen("restore", "set", 1)));
     assert_eq!(recreate_output.last_json()["next_deletes"], json!([1, 2, 3]));
@@ -365,7 +365,7 @@ fn a_damaged_backup_keeps_its_chunks_and_does_not_block_others() {
 
 #[test]
 fn restoring_with_the_wrong_token_warns_at_each_step() {
-    const TOKEN_WARNING: &str = "does not open the signing keys";
+    const TOKEN_WARNING: &str = "cannot decrypt the signing keys";
     let folder = &*new_scratch_dir();
     let (_cluster, dir, restore_command) = start_with_backup(folder, 1);
     let listing = run_cli(&dir, &format!("{restore_command} --list")).expect_code(0).last_json();

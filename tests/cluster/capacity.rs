@@ -40,7 +40,7 @@ fn workers_are_provisioned_for_a_multi_rank_job_and_released() {
     assert!(total["paid"].as_f64() >= Some(2.0), "two of three slots have a price: {total}");
 
     for (line, expected) in [
-        ("--max 1 --min 2 true", "--min 2 is more than --max 1"),
+        ("--max 1 --min 2 true", "--min 2 is greater than --max 1"),
         ("--max 1 false", "`false list pool` has failed"),
         ("--max 1 ./none", "cannot run `./none list pool`"),
     ] {

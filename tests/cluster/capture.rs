@@ -73,11 +73,11 @@ fn requests_are_captured_or_counted_as_lost_and_replayed_by_recommend() {
         "cluster deploy sum:1 --replicas 1 --threads 1 --batch-max 1"
     );
     assert_eq!(recommendation["tests"][0]["measured"]["requests"], 1);
-    assert!(fs::read_to_string(folder.join("a.svg")).expect("a chart").contains("processor cores"));
+    assert!(fs::read_to_string(folder.join("a.svg")).expect("a chart").contains("CPU cores"));
 
     let rejection =
         run_cli(&format!("recommend sum --input bad.csv {benchmark_flags}")).expect_code(7).stderr;
-    assert!(rejection.contains("the model answers a request with"), "{rejection}");
+    assert!(rejection.contains("the model responded to a request with"), "{rejection}");
     assert_eq!(captured_records().len(), 1);
 
     // Callers still get responses when a file blocks the capture folder.

@@ -246,7 +246,7 @@ fn unsupported_faults_and_invalid_arguments_are_rejected() {
             &["--faults", "kill,cut"][..],
             "--faults cut: no worker on this host has a network namespace",
         ),
-        (&["--faults", "kill-coordinator"], "the whole cluster is one process"),
+        (&["--faults", "kill-coordinator"], "the whole cluster runs in a single process"),
         (&["--faults", "throttle-store"], "the object store has no server on this host"),
         (&["--faults", "fill-disk"], "--fill FOLDER is missing"),
         (&["--faults", "fill-disk", "--fill", "/no/such"], "`/no/such` is not a folder"),

@@ -118,7 +118,7 @@ fn gc_lists_and_deletes_unreferenced_files_after_the_job_finishes() {
 
     let rejection = invoke_cli(&dir, &["checkpoint", "gc", "small", "--delete"]).expect_code(4);
     assert!(
-        rejection.stderr.contains("its unused files can be deleted after it has ended"),
+        rejection.stderr.contains("its unused files can be deleted after it has finished"),
         "{rejection:?}"
     );
     invoke_cli(&dir, &["stop", "small"]).expect_code(0);

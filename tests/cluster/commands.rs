@@ -144,7 +144,7 @@ fn a_command_is_listed_while_it_runs_and_stopped_by_its_name() {
     common::invoke_cli(&dir, &["stop", "waits"]).expect_code(0);
     assert_ne!(sleep_command.finish().code, 0);
     let second_stop = common::invoke_cli(&dir, &["stop", "waits"]).expect_code(0).stdout;
-    assert_eq!(second_stop, "nothing to stop: command `waits` has ended already (stopped)");
+    assert_eq!(second_stop, "nothing to stop: command `waits` has already finished (stopped)");
 
     assert_eq!(invoke_cli_json(&dir, &["jobs"]).expect_code(0).stdout, "");
     assert_eq!(

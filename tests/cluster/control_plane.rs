@@ -88,7 +88,7 @@ fn a_job_resumes_after_a_graceful_worker_restart() {
     job_follower.wait_for_step(30);
     second_worker.signal(Signal::SIGTERM);
     let exit_output = second_worker.finish().expect_code(0);
-    assert!(!exit_output.stderr.contains("no coordinator took"), "{exit_output:?}");
+    assert!(!exit_output.stderr.contains("no coordinator accepted"), "{exit_output:?}");
 
     let queued_event = job_follower.wait_for("the job waits", |event| {
         event["event"] == "status" && event["phase"] == "queued" && event["generation"] == 1
@@ -119,7 +119,7 @@ fn a_job_resumes_automatically_after_a_single_process_cluster_restarts() {
     cluster.signal(Signal::SIGINT);
     let exit_output = cluster.finish().expect_code(0);
     assert!(
-        !exit_output.stderr.contains("no coordinator took"),
+        !exit_output.stderr.contains("no coordinator accepted"),
         "it waited for nothing: {exit_output:?}"
     );
     job_follower.kill();
@@ -209,10 +209,13 @@ fn commands_work_with_a_frozen_leader_and_report_a_lost_majority() {
     let second_leader = eventually("another leader", || find_leader(&client_config));
     coordinators[second_leader - 1].kill();
     let rejection = run_cli("jobs").expect_code(5);
-    assert!(rejection.stderr.contains("no majority: 1 of 3 coordinators answer"), "{rejection:?}");
+    assert!(
+        rejection.stderr.contains("no majority: 1 of 3 coordinators are reachable"),
+        "{rejection:?}"
+    );
     let status = run_cli("status").expect_code(0).last_json();
     assert_eq!(
-        status["summary"], "1 of 3 coordinators answer, no majority: start the others",
+        status["summary"], "1 of 3 coordinators respond, no majority: start the others",
         "{status}"
     );
 

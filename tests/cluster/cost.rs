@@ -73,7 +73,7 @@ fn an_exhausted_budget_blocks_new_work_and_deleted_runs_keep_their_cost() {
     });
 
     let rejection = invoke_cli_line(&dir, "cost --from 31.12.2026").expect_code(2);
-    assert!(rejection.stderr.contains("is not a day"), "{rejection:?}");
+    assert!(rejection.stderr.contains("is not a valid date"), "{rejection:?}");
 }
 
 #[test]

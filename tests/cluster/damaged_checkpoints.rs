@@ -77,7 +77,7 @@ fn assert_falls_back(ranks: usize, mesh: &[&str], file_prefix: &str) {
         assert_eq!(weights_digest(&output), expected, "{case}");
 
         let history = output.last_json()["history"].to_string();
-        let fallback_count = history.matches("going back to the checkpoint at step 2").count();
+        let fallback_count = history.matches("falling back to the checkpoint at step 2").count();
         // In a small model, a rank may own no tensors. Its shard has only a header and is not
         // needed to resume.
         let is_empty = fs::metadata(file).expect("it is there").len() == 16;

@@ -129,7 +129,7 @@ fn too_many_skipped_samples_fail_the_job_unless_allowed() {
 
     let dir = folder.join("run");
     let rejection = run(&mut submit_local(&job, &dir, &[])).expect_code(2);
-    let expected = "10 of 130 samples cannot be used, the first: b.csv line 2";
+    let expected = "10 of 130 samples cannot be used, first error: b.csv line 2";
     assert!(rejection.stderr.contains(expected) && !dir.exists(), "{rejection:?}");
     run(&mut submit_local(&job, &dir, &["allow_skipped=true"])).expect_code(0);
 }

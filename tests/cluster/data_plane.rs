@@ -123,7 +123,7 @@ fn mismatched_connection_settings_are_reported() {
     let two_stream_settings = HostSettings { use_tls: true, worker_toml: "data_streams = 2" };
 
     for (workers, expected) in [
-        ([tls_settings, plaintext_settings], "encrypt"),
+        ([tls_settings, plaintext_settings], "TLS, but this rank has"),
         ([tls_settings, two_stream_settings], "streams per peer"),
     ] {
         let cluster = TestCluster::start(folder, &workers);
@@ -150,7 +150,7 @@ fn an_invalid_configuration_produces_a_single_error() {
         ("data_streams = 0".into(), &["worker.data_streams = 0: expected 1 to 8"]),
         ("data_address = \"10.0.0.1\"".into(), &["10.0.0.1 is not a loopback address", "[tls]"]),
         (tls_section("none.pem", "tls/host.key"), &["tls.certificate", "none.pem`: No such file"]),
-        (tls_section("tls/host.pem", "tls/ca.key"), &["[tls]", "do not form an identity"]),
+        (tls_section("tls/host.pem", "tls/ca.key"), &["[tls]", "do not form a valid TLS identity"]),
         ("[tls]\nca = \"ca.pem\"".into(), &["tls.ca is set, but tls.certificate is not"]),
     ];
 

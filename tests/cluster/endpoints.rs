@@ -27,7 +27,7 @@ fn an_endpoint_moves_to_the_next_version_under_load() {
     assert_eq!(models.lines().count(), 2, "{models}");
 
     let unknown_version_error = invoke_cli_json(&dir, &["deploy", "small:9"]).expect_code(3);
-    let expected_message = "model `small` has no version 9, there are: small:1, small:2";
+    let expected_message = "model `small` has no version 9, available versions: small:1, small:2";
     assert!(unknown_version_error.stderr.contains(expected_message), "{unknown_version_error:?}");
 
     let first_deploy =

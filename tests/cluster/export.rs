@@ -170,7 +170,7 @@ fn invalid_exports_are_reported_and_overwrite_nothing() {
     let file_exists_error =
         export(&[folder_path, "--format", "onnx", "--output", "mine.onnx"]).expect_code(4);
     assert!(
-        file_exists_error.stderr.contains("delete it, or give another path"),
+        file_exists_error.stderr.contains("delete it, or pass another path"),
         "{file_exists_error:?}"
     );
     assert_eq!(list_file_names(folder), ["mine.onnx", "other"]);

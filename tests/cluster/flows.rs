@@ -100,7 +100,7 @@ fn a_flow_prepares_the_training_data_and_the_requests() {
         run_cli("predict swapped-near --input pair.csv --json").expect_code(0).last_json();
     assert_eq!(response["predictions"][0]["predicted_label"], 1.0, "{response}");
     let rejection = run_cli("predict short-near --input pair.csv");
-    assert!(rejection.stderr.contains("do not fit together: the model needs `a`"), "{rejection:?}");
+    assert!(rejection.stderr.contains("are incompatible: the model needs `a`"), "{rejection:?}");
 
     // A run without a split deletes the earlier split files, except those that the user has edited.
     let table_exists = |name: &str| example_dir.join("tables").join(name).exists();

@@ -97,11 +97,7 @@ fn series_are_forecast_by_an_endpoint_and_a_transform() {
 
     write("new.csv", "day,shop,sales\n2023-05-01,west,7\n");
     let new_shop_output = run_cli("predict sales --input new.csv --json").expect_code(0);
-    assert!(
-        new_shop_output.stderr.contains("not known from training"),
-        "{}",
-        new_shop_output.stderr
-    );
+    assert!(new_shop_output.stderr.contains("not seen in training"), "{}", new_shop_output.stderr);
     let first_prediction = &new_shop_output.last_json()["predictions"][0];
     assert!(
         first_prediction["score"] == 7.0 && first_prediction["p10"].is_null(),

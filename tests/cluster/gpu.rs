@@ -136,7 +136,9 @@ pub fn assert_near(actual: &[f64], expected: &[f64], tolerance: f64, context: &s
 /// A traced call into a mock library; see `tests/gpu/README.md`.
 #[derive(Clone, Debug)]
 pub struct GpuCall {
-    /// `launch`, `product`, `copy`, `memset`, `upload`, `download`, `wait`, `allocate`, `free`, `exchange` or `load`.
+    /// `launch` (a kernel), `product` (a cuBLAS matrix multiplication), `exchange` (an NCCL call),
+    /// `load` (a CUDA module), `copy`, `memset`, `upload`, `download`, `wait`, `allocate` or
+    /// `free`.
     pub kind: String,
     pub name: String,
     /// `0` for the compute stream, `1` for the communication stream, `-` for none.

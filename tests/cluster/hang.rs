@@ -215,7 +215,7 @@ fn a_straggler_is_reported_and_replaced_only_if_configured() {
     let throttle = ProcessThrottle::start(pid_of(&ranks, 1));
     let reports_straggler = |event: &Value| {
         let text = event["text"].as_str().unwrap_or_default();
-        event["rank"] == 1 && text.contains("times as slow as the median of the ranks")
+        event["rank"] == 1 && text.contains("times as slow as the median rank")
     };
     job_events.wait_for("the slow rank is named", reports_straggler);
     drop(throttle);

@@ -447,7 +447,7 @@ fn check_hub_import(with_sdk: bool) {
         ("hf://org/none", "was not found"),
         ("hf://none", "hf://ORG/none"),
         ("hf://org/Tiny@v2", "no such revision"),
-        ("hf://org/Tiny/x.gguf", "lacks the file `x.gguf`"),
+        ("hf://org/Tiny/x.gguf", "is missing the file `x.gguf`"),
         ("hf://gated/tiny", "is gated"),
         ("hf://org/other", "vLLM"),
         ("hf://org/old", "as a pickle"),
@@ -508,9 +508,9 @@ fn check_hub_import(with_sdk: bool) {
     let args = ["import", "hf://org/Tiny", "--weights", "int4", "--name", "small"];
     let import_offline =
         || run(hub_command(&args).env("HF_HUB_OFFLINE", "1")).expect_code(0).stderr;
-    assert!(!import_offline().contains("the cache lacks"));
+    assert!(!import_offline().contains("the cache is missing"));
     std::fs::remove_file(snapshot.join("chat_template.jinja")).expect("there");
-    assert!(import_offline().contains("the cache lacks chat_template.jinja:"));
+    assert!(import_offline().contains("the cache is missing chat_template.jinja:"));
     assert_eq!(hub.take_requests(), "");
     predict("small").expect_code(0);
 

@@ -379,7 +379,12 @@ fn hosts_get_the_s3_settings_and_invalid_input_is_rejected() {
     fs::write(folder.join("ssh.sh"), released_script).expect("written");
     assert!(launch(&["a", "a"], &[]).expect_code(2).stderr.contains("named twice"));
     fs::write(folder.join("ssh.sh"), "changed").expect("written");
-    assert!(launch(&["a"], &[]).expect_code(2).stderr.contains("`ssh.sh` exists and is different"));
+    assert!(
+        launch(&["a"], &[])
+            .expect_code(2)
+            .stderr
+            .contains("`ssh.sh` exists with different content")
+    );
 }
 
 #[test]

@@ -169,7 +169,7 @@ fn a_model_cannot_override_the_hub_host() {
     create_with_env(format!("HF_MODEL_ID={url}/org/model")).expect_code(0);
     let status = cluster.wait_for_import("remote");
     assert!(
-        status["failure"].as_str().is_some_and(|it| it.contains("no model of the hub")),
+        status["failure"].as_str().is_some_and(|it| it.contains("no model on the hub")),
         "{status}"
     );
 

@@ -79,7 +79,7 @@ fn any_mesh_trains_the_same_adapter() {
         let approximate_runs = approximate_meshes.map(train);
         for output in &approximate_runs {
             assert_near(&losses(output), &losses(&single_rank_run), 1e-4, &format!("{model:?}"));
-            assert!(!output.stdout.contains("on the processor"), "{output:?}");
+            assert!(!output.stdout.contains("on the CPU"), "{output:?}");
         }
         assert_eq!(
             weights_digest(&approximate_runs[0]),
@@ -155,7 +155,7 @@ fn adapters_are_added_merged_and_validated() {
     assert_rejected(train(&[&base_override, "hyperparameters.lora_alpha=4"]), "but lora_rank = 0");
     assert_rejected(
         train(&[&base_override, lora_rank, "hyperparameters.lora_targets=c_fc"]),
-        "names `c_fc`",
+        "contains `c_fc`",
     );
 
     let overrides = [
@@ -170,7 +170,7 @@ fn adapters_are_added_merged_and_validated() {
 
     assert_rejected(
         train(&["hyperparameters.lora_targets=['q_proj']"]),
-        "write a list as one text",
+        "write a list as one string",
     );
     assert_rejected(train(&["hyperparameters.batch_size=8"]), "`global` in the table [batch]");
     assert_rejected(train(&["model.from=tuned", "hyperparameters.lora_rank=0"]), "--merge");
@@ -205,7 +205,7 @@ fn adapters_are_added_merged_and_validated() {
     assert_ne!(predict("both:1"), predict("tuned"));
     assert_eq!([predict("both:2"), predict("merged")], [predict("tuned"), predict("tuned")]);
 
-    for (model, message) in [("both:1", "left out (mine, other)"), ("both:2", "`mine` is merged")] {
+    for (model, message) in [("both:1", "omitted (mine, other)"), ("both:2", "`mine` is merged")] {
         let export_dir = folder.join(model);
         let output = invoke_cli(
             &dir,
@@ -236,7 +236,7 @@ fn adapters_are_added_merged_and_validated() {
     predict_with_adapter("less", "mine").expect_code(0);
 
     let file = format!("{adapter_arg}/adapter_model.safetensors");
-    assert_rejected(adapt(&["both", "--add", &file]), "has an adapter `mine` already");
+    assert_rejected(adapt(&["both", "--add", &file]), "already has an adapter `mine`");
     assert_rejected(adapt(&["merged", "--add", &adapter_arg]), "would be applied twice");
 
     let diverging_run = train(&["name=wild", "hyperparameters.learning_rate=5"]).expect_code(0);

@@ -99,7 +99,7 @@ fn a_command_continues_on_new_clusters_with_its_code_and_files() {
     let (_third_cluster, dir) = start_cluster(folder, "third", "");
     assert_output_contains(
         &run_in(&code_dir, &dir, &format!("{launch_line} more")).expect_code(EXIT_CONFLICT),
-        "argv was",
+        "argv changed from",
     );
     assert_eq!(run_in(&code_dir, &dir, launch_line).expect_code(0).stdout, "start 3 with 11");
     assert_output_contains(
@@ -127,7 +127,7 @@ fn a_new_cluster_extends_and_serves_a_finished_job_without_modifying_it() {
     assert_eq!(weights_digest(&invoke_cli_ok(&dir, &format!("{submit_line} --resume"))), digest);
     assert_eq!(invoke_cli_ok(&dir, "--json jobs").stdout, "");
     let other_seed = invoke_cli_line(&dir, &format!("{submit_line} --resume --set seed=6"));
-    assert_output_contains(&other_seed.expect_code(EXIT_CONFLICT), "seed was 5, and is 6 now");
+    assert_output_contains(&other_seed.expect_code(EXIT_CONFLICT), "seed changed from 5 to 6");
     assert_output_contains(
         &invoke_cli_line(&dir, "resume small").expect_code(EXIT_CONFLICT),
         "cluster deploy",
@@ -351,7 +351,7 @@ fn local_runs_leave_the_store_of_an_earlier_release_alone() {
     let snapshot = snapshot_store(folder);
 
     let first_run = launch("--resume --");
-    assert_output_contains(&first_run, "objects of a cluster of an earlier release");
+    assert_output_contains(&first_run, "objects from a cluster running an earlier release");
     assert_eq!(first_run.stdout, "start 1 with 11");
     assert_eq!(launch("--resume --").stdout, "start 2 with 11");
 

@@ -190,7 +190,7 @@ fn all_three_coordinators_and_their_certificates_are_replaced_while_a_job_trains
                 remove_output,
                 4,
                 &format!(
-                    "is needed: without it 1 of 2 would answer, which is no majority; first start or remove n{old_node}"
+                    "is needed: without it 1 of 2 would be reachable, leaving no majority; first start or remove n{old_node}"
                 ),
             );
         }
@@ -310,14 +310,14 @@ fn a_backup_of_a_running_cluster_restores_to_new_hosts_unless_it_is_damaged() {
     for config in &configs {
         let stderr = invoke_cli(config, &["restore", backup_path]).expect_code(0).stderr;
         assert!(
-            stderr.lines().count() == 1 && stderr.contains("`default` are now off"),
+            stderr.lines().count() == 1 && stderr.contains("`default` are now disabled"),
             "{stderr}"
         );
     }
     assert_rejected(
         invoke_cli(&configs[0], &["restore", backup_path]),
         4,
-        "has the records of a cluster already",
+        "already contains the records of a cluster",
     );
 
     let _coordinators = configs.each_ref().map(|config| roles::start_coordinator(config));

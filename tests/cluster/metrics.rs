@@ -63,7 +63,7 @@ fn a_curve_omits_rolled_back_points_and_reports_gaps() {
         ("fit -m lost", 3, "did you mean `loss`?"),
         ("fit --rank 7", 3, "rank 7 has none"),
         ("fit --plot a.pdf", 2, "ends with .svg or .png"),
-        ("fit --since 1m --until 1h", 2, "the first time is after the last one"),
+        ("fit --since 1m --until 1h", 2, "the start time is after the end time"),
     ] {
         let error_output = run_metrics(args).expect_code(code);
         assert!(error_output.stderr.contains(expected_message), "{error_output:?}");
@@ -76,7 +76,10 @@ fn a_curve_omits_rolled_back_points_and_reports_gaps() {
     invoke_cli(&dir, &run_args.split(' ').chain([quick_script]).collect::<Vec<_>>()).expect_code(0);
     assert_eq!(run_metrics("quick --json").expect_code(0).last_json()["gaps"], json!([]));
     let stderr = run_metrics("quick").expect_code(0).stderr;
-    assert!(stderr.contains("`loss` has no group") && !stderr.contains("release"), "{stderr}");
+    assert!(
+        stderr.contains("`loss` has no capture group") && !stderr.contains("release"),
+        "{stderr}"
+    );
 
     cluster_process.stop();
     fs::remove_dir_all(dir.join("store/jobs/fit/metrics/g1")).expect("removed");

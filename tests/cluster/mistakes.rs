@@ -65,7 +65,7 @@ fn unknown_keys_suggest_the_closest_match() {
 fn more_ranks_than_batch_lanes_are_rejected() {
     assert_job_rejected(
         &["resources.ranks=9"],
-        &["resources.ranks = 9 is too much for batch.lanes = 8"],
+        &["resources.ranks = 9 is too high for batch.lanes = 8"],
     );
 }
 
@@ -83,7 +83,7 @@ fn a_model_over_the_memory_limit_is_rejected() {
 
     assert_limit_rejected(
         "resources.memory=\"3GiB\"",
-        &["a rank needs about", "settings of [parallel] fit: zero = "],
+        &["a rank needs about", "[parallel] settings fit: zero = "],
     );
     assert_limit_rejected("resources.memory=\"300MiB\"", &["use more ranks, or raise the limit"]);
 }
@@ -134,7 +134,7 @@ fn diverging_training_follows_the_divergence_policy() {
         (&[][..], "at step 14: training diverged"),
         (
             &["stop.divergence=\"skip\"", "stop.max_skips=2"][..],
-            "at step 16, after 2 skipped ones in a row: training diverged",
+            "at step 16, after 2 skipped steps in a row: training diverged",
         ),
     ] {
         let folder = &*new_scratch_dir();
@@ -168,7 +168,7 @@ fn malformed_data_is_reported_with_its_location() {
 
     let classes = folder.join("classes/a");
     std::fs::create_dir_all(&classes).expect("made");
-    std::fs::write(classes.join("bad.png"), "not a picture").expect("written");
+    std::fs::write(classes.join("bad.png"), "not an image").expect("written");
     let output = run(&mut submit_local(&job, &dir, &["channels.train.uri=\"file://classes\""]));
     assert_rejected(output, 2, &["bad.png"]);
 

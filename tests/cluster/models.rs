@@ -123,7 +123,7 @@ fn a_model_is_found_by_any_of_its_names() {
     let second_model_id = user.log_models("fit", "again model=two").remove(0);
     let warning = user.run_ok("export fit --format files").stderr;
     assert!(
-        warning.contains("`fit` means `fit:1`") && warning.contains(&second_model_id),
+        warning.contains("`fit` refers to `fit:1`") && warning.contains(&second_model_id),
         "{warning}"
     );
     let new_version = user.run_ok("--json register fit --group fit").last_json();
@@ -151,14 +151,14 @@ fn a_model_is_found_by_any_of_its_names() {
     assert!(
         user.run_with_exit_code("pipeline run steps.toml", 2)
             .stderr
-            .contains("cannot follow the stage")
+            .contains("cannot resolve the stage")
     );
 
     let model_ids = user.log_models("search", "all model=a best=b");
     user.assert_fails_with(
         "deploy search",
         EXIT_CONFLICT,
-        &format!("name one: {} (`best`)", model_ids[1]),
+        &format!("specify one: {} (`best`)", model_ids[1]),
     );
     let only_model_id = user.log_models("plain", "unused alone=c").remove(0);
     assert_eq!(resolve_id("plain"), only_model_id);
@@ -355,7 +355,7 @@ fn every_command_supports_every_model_kind_with_roles_on_s3() {
         bob.assert_fails_with(
             &format!("predict {model} --input new.csv"),
             EXIT_DENIED,
-            "code of the user `ann`",
+            "code from the user `ann`",
         );
     }
     assert_eq!(bob.predict("fit --trust-code"), "one");
@@ -376,7 +376,7 @@ fn every_command_supports_every_model_kind_with_roles_on_s3() {
         cy.assert_fails_with(
             &format!("predict {model} --input new.csv"),
             EXIT_DENIED,
-            "code of the user `ann`",
+            "code from the user `ann`",
         );
     }
     assert_eq!(cy.predict("kept --trust-code"), "one");

@@ -89,14 +89,14 @@ def check_bucket_notices() -> None:
         assert_contains(
             submit("trainig-data"), "warning: no setting", "did you mean `s3://training-data`?"
         )
-        assert_contains(submit("elsewhere"), "note: no setting names the bucket `s3://elsewhere`")
+        assert_contains(submit("elsewhere"), "note: no setting lists the bucket `s3://elsewhere`")
         for known_bucket in ("training-data", "listed"):
             assert "no setting" not in submit(known_bucket), known_bucket
 
         # The notice is also in the job log, for users who did not submit through the CLI.
         cluster.ask("follow", "elsewhere", succeeds=False)
         assert_contains(
-            cluster.ask("logs", "elsewhere"), "no setting names the bucket `s3://elsewhere`"
+            cluster.ask("logs", "elsewhere"), "no setting lists the bucket `s3://elsewhere`"
         )
 
         # A remote client knows neither the settings nor the buckets, and must not learn the buckets of other

@@ -74,7 +74,7 @@ fn the_best_trial_wins_a_file_conflict_and_other_versions_are_saved_and_listed()
     let stderr = environment.tune("--param x=2,1,3 --minimize score").stderr;
 
     assert_eq!(environment.run_shell("cat best ../cluster/working/*/kept/s-t00[13]/best"), "1 2 3");
-    for expected in ["the version of `s-t002`", "kept/s-t001/best", "kept/s-t003/best"] {
+    for expected in ["the version from `s-t002`", "kept/s-t001/best", "kept/s-t003/best"] {
         assert!(stderr.contains(expected), "{stderr}");
     }
 

@@ -228,7 +228,10 @@ fn the_audit_log_is_followed_without_gaps_across_restarts() {
     // Simulate a restore, after which the cursor's entry number refers to a different audit entry.
     fs::write(&cursor, saved_cursor.replace("project/d", "project/other")).expect("written");
     assert!(
-        invoke_cli(config, &cursor_args).expect_code(4).stderr.contains("entry 5 of the audit log")
+        invoke_cli(config, &cursor_args)
+            .expect_code(4)
+            .stderr
+            .contains("entry 5 does not match the last entry read:")
     );
     fs::write(&cursor, "notes").expect("written");
     invoke_cli(config, &cursor_args).expect_code(2);

@@ -140,7 +140,7 @@ for line in curl(url, lines, "-Hcontent-type: application/jsonlines").splitlines
 assert result["id"] == 2
 
 assert "must be 32" in curl(f"{client.base_url}embeddings", {"input": "a", "dimensions": 8})
-assert "count as one text" in curl(url, "a\nb", "-iHcontent-type: application/x-text")
+assert "are treated as one text" in curl(url, "a\nb", "-iHcontent-type: application/x-text")
 result = json.loads(cluster("--json", "predict", "bert", "--text", "a"))
 torch.testing.assert_close(torch.tensor(result["embedding"]), expected[0])
 

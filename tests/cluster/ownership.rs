@@ -64,7 +64,7 @@ fn projects_cannot_read_backups_or_the_data_of_a_removed_project() {
     for location in [format!("{data}/monday/store"), data.to_string()] {
         assert_stderr_contains(
             &create_trigger("vision", "closed", &location).expect_code(EXIT_DENIED),
-            "has a backup",
+            "contains a backup",
         );
     }
     create_trigger("vision", "beside", &format!("{data}/in")).expect_code(0);
@@ -180,7 +180,7 @@ fn uris_follow_a_manually_moved_store_but_not_a_misconfigured_one() {
 
         run_cli(dir, "--project vision rerun archived").expect_code(0);
         let args = format!("--project vision run --env ROWS={} -- true", rows_uri(previous_dir));
-        assert_stderr_contains(&run_cli(dir, &args).expect_code(EXIT_DENIED), "former store");
+        assert_stderr_contains(&run_cli(dir, &args).expect_code(EXIT_DENIED), "previous store");
         cluster.stop();
         assert!(!folder.join(previous_dir).exists());
     }

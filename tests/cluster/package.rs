@@ -24,7 +24,7 @@ fn errors_give_advice_and_redirected_progress_prints_whole_lines() {
     };
 
     for (call, advice) in
-        [("run('python a.py')", "each word separately"), ("metrics('a')", "pip install pandas")]
+        [("run('python a.py')", "each argument separately"), ("metrics('a')", "pip install pandas")]
     {
         let stderr = run_python(&format!("import cohort; cohort.{call}")).expect_code(1).stderr;
         assert!(stderr.contains(advice), "{stderr}");

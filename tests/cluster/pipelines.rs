@@ -375,7 +375,7 @@ fn validation_errors_name_the_step_and_key() {
             "two containers have the name `m`",
         ),
         ("a = { combine = { model = 'm', name = 'n' } }", "expected models = ["),
-        ("a = { run = 'x > y' }", "the command has `>`, but no shell runs it"),
+        ("a = { run = 'x > y' }", "the command contains `>`, but is not run in a shell"),
         ("a = { run = 'x', fail = 'y' }", "found run and fail"),
         ("a = { run = { command = 'x', gpus = '{parameters.text}' } }", "{parameters.text}"),
         ("a = { condition = '{parameters.n} > true' }", "it compares an integer with true"),

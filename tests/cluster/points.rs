@@ -96,7 +96,7 @@ fn metrics_survive_a_killed_worker_and_the_gap_is_reported() {
 
     for args in [&["job", "fit"][..], &["logs", "fit", "--rank", "1"]] {
         let text = invoke_cli(cluster_path, args).expect_code(0).stdout;
-        assert_eq!(text.matches("can have 1000 names of metrics").count(), 1, "{text}");
+        assert_eq!(text.matches("can have at most 1000 metric names").count(), 1, "{text}");
     }
 
     let segments_dir = folder.join("store/jobs/fit/metrics/g2/r1");

@@ -56,7 +56,7 @@ fn a_non_finite_step_is_reported_and_either_fails_the_job_or_is_skipped() {
     let final_event = failed_run.last_json();
     let reason = final_event["reason"].as_str().expect("a reason");
     assert!(reason.contains("training diverged"), "{reason}");
-    assert!(reason.contains("trying again would end the same way"), "{reason}");
+    assert!(reason.contains("retrying would fail the same way"), "{reason}");
 
     let (_, step) = reason.split_once(" at step ").expect("a step");
     let step: u64 = step.split(':').next().expect("a number").parse().expect("a number");
@@ -68,7 +68,7 @@ fn a_non_finite_step_is_reported_and_either_fails_the_job_or_is_skipped() {
     // The message names the rank with the bad image and the sample.
     let rank = &final_event["first_cause"]["rank"];
     let expected_message = format!(
-        "in 1 of 8 microbatches, first in that of r{rank} with sample {POISONED_ROW} of the training data"
+        "in 1 of 8 microbatches, first in the microbatch of r{rank} with sample {POISONED_ROW} of the training data"
     );
     assert!(cause.contains(&expected_message), "{expected_message}: {final_event}");
     {

@@ -172,7 +172,7 @@ fn a_rerun_of_a_command_has_the_same_code_and_packages() {
     assert_eq!(Vec::from_iter(names), ["parameters depth", "source repeats"]);
     assert_eq!(compare_runs(&dir, &["again"])["source git commit"], json!([commit_hash]));
 
-    write("notes", "with other notes");
+    write("notes", "with different notes");
     let modified_rerun =
         invoke_cli(&dir, &["rerun", "again", "--name", "other", "--follow"]).expect_code(0);
     assert!(
@@ -183,7 +183,10 @@ fn a_rerun_of_a_command_has_the_same_code_and_packages() {
     assert_eq!(compare_runs(&dir, &["other"])["source uncommitted changes"], json!(["true"]));
     invoke_cli(&dir, &["tag", "other", "mlflow.runName=My title"]).expect_code(0);
     assert!(
-        invoke_cli(&dir, &["logs", "My title"]).expect_code(0).stdout.contains("with other notes")
+        invoke_cli(&dir, &["logs", "My title"])
+            .expect_code(0)
+            .stdout
+            .contains("with different notes")
     );
 
     let error_output = invoke_cli(&dir, &["rerun", "first", "--set", "dept=3"]).expect_code(2);

@@ -118,7 +118,7 @@ fn a_package_is_only_compiled_as_the_last_resort() {
     assert_install_fails(
         &["--env", "CC=false"],
         "c2\n",
-        "and compiling has failed: install Python 3.15",
+        "and compilation failed: install Python 3.15",
     );
     let compiled_run = test_cluster.run_python(&[], "c1>0\n", "import c1").expect_code(0);
     assert!(
@@ -152,7 +152,7 @@ fn a_package_is_only_compiled_as_the_last_resort() {
     );
 
     test_cluster.add_package("newer 1 cp315-none-any");
-    assert_install_fails(&[], "newer\n", "has its packages for Python 3.15, but this host has");
+    assert_install_fails(&[], "newer\n", "has packages for Python 3.15, but this host has");
 
     // `six` is on the package index, but not in the local folder.
     let missing_package_run = test_cluster.run_python(&[], "six\n", "pass").expect_code(1);

@@ -49,10 +49,7 @@ fn a_preempted_job_checkpoints_and_finishes_with_identical_weights() {
     let over_quota_run =
         invoke_cli(&dir, &["run", "--project", "lab", "--name", "wide", "--ranks", "2", "true"]);
     let text = over_quota_run.expect_code(2).stderr;
-    assert!(
-        text.contains("`wide` needs 2 processors, but project `lab` has a quota of 1"),
-        "{text}"
-    );
+    assert!(text.contains("`wide` needs 2 CPUs, but project `lab` has a quota of 1"), "{text}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 """A mock rank that speaks the worker protocol directly, and computes nothing.
 
-`train FILE` reports steps until FILE exists. `send COUNT LINE...` sends raw lines to the worker.
+`train FILE` reports steps until FILE exists.
+`send COUNT TEXT [COUNT TEXT]...` sends the worker one raw line per pair: TEXT repeated COUNT times.
 """
 
 import json
@@ -79,11 +80,13 @@ def train(done: Path) -> None:
         elif order["order"] == "stop":
             return report("stopped", step=step)
         elif order["order"] == "flight":
+            # The worker asks for the log of recent collective operations. This mock has none.
             report("flight", request=order["request"], log=None)
         elif order["order"] == "stacks":
             report(
                 "stacks",
                 threads=[[PID, [{"function": "train", "file": "ranks.py", "line": 1}]]],
+                # The reason why stacks are missing, if any are.
                 absent="",
             )
 

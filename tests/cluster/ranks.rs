@@ -218,9 +218,9 @@ fn an_invalid_report_fails_the_job_with_a_reason() {
         (
             "1",
             report_line(1, r#""listening","address":"127.0.0.2:1","fingerprint":"""#),
-            "must on 127.0.0.1",
+            "must listen on 127.0.0.1",
         ),
-        ("65", report_line(1, r#""running","step":0"#), "more than 64 reports"),
+        ("65", report_line(1, r#""running","step":0"#), "more than 64 state reports"),
     ] {
         let output = send(&[], &["1", HELLO, repeat_count, &text]);
         assert!(output.code != 0 && output.stderr.contains(reason), "{reason}: {output:?}");

@@ -74,7 +74,7 @@ fn with_two_hosts_training_survives_kills_and_a_stop_and_continues_on_one() {
     common::invoke_cli(&dir, &["drain", "w2"]).expect_code(0);
     let resumed_run = common::invoke_cli(&dir, &["resume", "a", "--attach"]).expect_code(0);
     let expected_message =
-        "keeps the global batch of 4 on 1 process: the accumulation is 2 instead of 1";
+        "keeps the global batch of 4 on 1 process: gradient accumulation is 2 instead of 1";
     assert!(
         format!("{}{}", resumed_run.stdout, resumed_run.stderr).contains(expected_message),
         "{resumed_run:?}"

@@ -330,7 +330,7 @@ fn the_logs_include_the_output_of_a_promoted_spare() {
 fn invalid_rank_bounds_are_rejected() {
     for (setting, expected_error) in [
         ("resources.ranks={ min = 3, max = 2 }", "resources.ranks.min = 3 is more than"),
-        ("resources.ranks={ min = 1, max = 9 }", "resources.ranks = 9 is too much for batch.lanes"),
+        ("resources.ranks={ min = 1, max = 9 }", "resources.ranks = 9 is too high for batch.lanes"),
         ("resources.ranks={ min = 0, max = 2 }", "expected a number of ranks of at least 1"),
         ("resources.ranks=-1", "expected a number of ranks of at least 1"),
     ] {
@@ -382,7 +382,7 @@ fn a_job_falls_back_from_corrupt_checkpoints_to_an_older_one() {
     });
 
     let history = final_status["history"].to_string();
-    assert_eq!(history.matches("going back to the checkpoint at step").count(), 2, "{history}");
+    assert_eq!(history.matches("falling back to the checkpoint at step").count(), 2, "{history}");
     assert!(history.contains("is damaged") && history.contains("is not in"), "{history}");
     assert_eq!(final_status["model"]["sha256"], expected_digest, "{final_status}");
 }

@@ -390,7 +390,7 @@ fn keys_and_secrets_survive_a_coordinator_outage_a_restart_and_a_restore() {
 
     assert_output_contains(
         &run_with_exit_code(&admin_config, "token retire", EXIT_CONFLICT),
-        "coordinator n3 (does not answer)",
+        "coordinator n3 (not responding)",
     );
     coordinators.push(hosts.start_coordinator(3));
     eventually("the third", || {
@@ -446,7 +446,7 @@ fn without_roles_aws_credentials_are_valid_until_their_token_is_retired() {
     };
     let assert_doctor_warnings = |expected: [bool; 2]| {
         let report = invoke_cli(dir, &["doctor"]).stdout;
-        let messages = ["a former token is still accepted", "is also signing key 0"];
+        let messages = ["a previous token is still accepted", "is also signing key 0"];
         assert_eq!(messages.map(|it| report.contains(it)), expected, "{report}");
     };
 
@@ -470,7 +470,7 @@ fn without_roles_aws_credentials_are_valid_until_their_token_is_retired() {
     fs::copy(old_token_path, dir.join("token")).expect("copied");
     assert_output_contains(
         &run_with_exit_code(dir, "up --port 0", EXIT_DENIED),
-        "was retired: copy the cluster's present token",
+        "was retired: copy the cluster's current token",
     );
 
     // Simulate a lost token.
@@ -478,9 +478,9 @@ fn without_roles_aws_credentials_are_valid_until_their_token_is_retired() {
     let cluster = cluster_up(dir, &[]);
     assert_output_contains(
         &run_with_exit_code(dir, "signing-key renew", EXIT_CONFLICT),
-        "does not open the signing keys",
+        "cannot decrypt the signing keys",
     );
-    assert_output_contains(&invoke_cli(dir, &["doctor"]), "does not open the signing keys");
+    assert_output_contains(&invoke_cli(dir, &["doctor"]), "cannot decrypt the signing keys");
     run_with_exit_code(dir, "signing-key retire --force", 0);
     assert_output_contains(&run_with_exit_code(dir, "token list", 0), "current");
     cluster.stop();
@@ -527,7 +527,7 @@ fn a_coordinator_that_has_missed_a_whole_renewal_does_not_run_with_the_retired_t
     assert_eq!(fs::read_to_string(saved_token.path()).expect("kept").trim(), original_token);
 
     let output = hosts.start_coordinator(3).finish().expect_code(EXIT_DENIED);
-    assert_output_contains(&output, "was retired: copy the cluster's present token");
+    assert_output_contains(&output, "was retired: copy the cluster's current token");
     assert!(!output.stderr.contains("is listening"), "{output:?}");
 
     // With its peers down, the coordinator cannot learn at startup that its token is retired. It
@@ -538,7 +538,7 @@ fn a_coordinator_that_has_missed_a_whole_renewal_does_not_run_with_the_retired_t
     let _second_coordinator = hosts.start_coordinator(2);
     assert_output_contains(
         &third_coordinator.finish().expect_code(1),
-        "was retired: copy the cluster's present token",
+        "was retired: copy the cluster's current token",
     );
 
     fs::copy(hosts.credential_path("admin", "token"), hosts.credential_path("c3", "token"))

@@ -164,15 +164,15 @@ fn options_for_a_different_scale_mode_are_rejected() {
         let live_only_flags =
             ["--speed", "20", "--notice", "10s", "--job", "/no/such", "--seed", "2"];
         let stderr = replay_error(6, &[arguments, &live_only_flags].concat());
-        let expected = "--job, --speed, --notice, --seed: for --scale true only";
+        let expected = "--job, --speed, --notice, --seed: only valid with --scale true,";
         assert!(stderr.contains(expected), "{stderr}");
     }
 
     let stderr = replay_error(3600, &["--notice", "10s"]);
-    assert!(stderr.contains("--notice: for --scale true only"), "{stderr}");
-    assert!(stderr.contains("which a trace of this length gets by default"), "{stderr}");
+    assert!(stderr.contains("--notice: only valid with --scale true,"), "{stderr}");
+    assert!(stderr.contains("the default for a trace of this length"), "{stderr}");
     let stderr = replay_error(6, &["--shrink", "1s"]);
-    assert!(stderr.contains("--shrink: for --scale simulate only"), "{stderr}");
+    assert!(stderr.contains("--shrink: only valid with --scale simulate,"), "{stderr}");
     let stderr = replay_error(6, &["--job", "/no/such"]);
     assert!(stderr.contains("cannot read `/no/such`"), "{stderr}");
 

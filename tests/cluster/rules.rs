@@ -37,7 +37,7 @@ fn rules_report_on_commands_or_stop_them() {
         "{flat_loss_run:?}"
     );
     assert!(
-        flat_loss_run.stderr.contains("`overfitting` could not judge: it finds no pair"),
+        flat_loss_run.stderr.contains("`overfitting` could not be evaluated: it found no pair"),
         "{flat_loss_run:?}"
     );
     let expected = json!({ "loss-not-decreasing": "found", "not-finite": "passed", "overfitting": "unjudged" });
@@ -46,7 +46,7 @@ fn rules_report_on_commands_or_stop_them() {
     let nan_script =
         r#"echo '{"step": 7, "val_loss": NaN}' > $CLUSTER_METRICS_FILE; exec sleep 1000"#;
     run_with_rules("nan", &["not-finite:stop"], nan_script);
-    let reason = "stopped; it broke the rule `not-finite`: `val_loss` at step 7 is NaN";
+    let reason = "stopped; it violated rule `not-finite`: `val_loss` at step 7 is NaN";
     assert_eq!(fetch_job_status(cluster_dir, "nan")["reason"], reason);
 
     run_with_rules("hangs", &["hung:check=stall,time=1s,stop"], "exec sleep 1000");
@@ -79,7 +79,7 @@ fn a_job_that_a_rule_has_stopped_continues_to_the_same_weights() {
     let stopped_status = fetch_job_status(cluster_dir, "small");
     let reason = stopped_status["reason"].as_str().expect("a text");
     let expected_reason =
-        "checkpoint saved; it broke the rule `vanishing-gradient`: `train:gradient_norm` at step 2";
+        "checkpoint saved; it violated rule `vanishing-gradient`: `train:gradient_norm` at step 2";
     assert!(reason.contains(expected_reason), "{reason}");
     assert_eq!(
         rule_states(cluster_dir, "small"),

@@ -74,7 +74,8 @@ fn a_bad_canary_gets_only_its_traffic_share_and_shadow_responses_never_reach_cli
 
     let stdout = canary.finish().expect_code(5).stdout;
     assert!(
-        stdout.contains("returns to `web:1`") && stdout.contains("it had 10 % of the requests"),
+        stdout.contains("is rolling back to `web:1`")
+            && stdout.contains("it was receiving 10 % of the requests"),
         "{stdout}"
     );
     assert!((0..50).all(|x| post(x) == expected_response(x)));

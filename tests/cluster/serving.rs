@@ -40,7 +40,10 @@ fn digit_classifier_is_trained_and_served() {
         .args(["predict", &model, "--json", "--input"])
         .arg(repo_path("examples/digits/sample.json"));
     let local_prediction = run(&mut predict_command).expect_code(0).last_json();
-    assert_eq!(local_prediction["label"], response["label"], "the same answer without a server");
+    assert_eq!(
+        local_prediction["label"], response["label"],
+        "the same prediction without a server"
+    );
 
     let overflowing_input = format!("{{\"pixels\":[{}]}}", ["1e38"; 64].join(","));
     let (status, body) = post_invocation(address, "application/json", &overflowing_input);

@@ -66,7 +66,7 @@ fn checkpoint_is_skipped_while_the_previous_one_is_uploading() {
 
     assert_eq!(fetch_job_status(&dir, "small")["model"]["sha256"], expected_digest.as_str());
     let logs = invoke_cli(&dir, &["logs", "small", "--rank", "0"]).expect_code(0).stdout;
-    let skip_message = "no checkpoint, the one before is still being written";
+    let skip_message = "checkpoint skipped, the previous one is still being written";
     assert!(logs.contains(skip_message), "{logs}");
     let verify_output = invoke_cli(&dir, &["checkpoint", "verify", "small"]).expect_code(0).stdout;
     assert!(verify_output.contains("step 600: ok"), "{verify_output}");

@@ -99,7 +99,7 @@ fn two_workers_upload_shards_to_an_encrypted_bucket_with_access_control() {
     let options = "--project vision --ranks 2 --keep 1 --keep-best x:min";
     run_detached(&dir, options, &["python3", "-c", PLAIN_PYTHON_SCRIPT, "shards"]);
     wait_for_log(&dir, "all are saved", 2);
-    wait_for_log(&dir, "step 2 is not saved, because step 3 has a checkpoint already", 1);
+    wait_for_log(&dir, "step 2 is not saved, because step 3 already has a checkpoint", 1);
     invoke_cli_ok(&dir, "stop it");
     wait_for_phase(&dir, "stopped");
 
@@ -169,7 +169,10 @@ fn lost_checkpoint_of_a_crashed_process_is_reported() {
 
     let CommandOutput { stdout, stderr, .. } = invoke_cli_ok(&dir, "logs it");
     let log = stdout + &stderr;
-    assert!(log.contains(expected_warning) && log.contains("because 256 are open"), "{log}");
+    assert!(
+        log.contains(expected_warning) && log.contains("because 256 are already open"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -199,7 +202,7 @@ fn pytorch_checkpoints_survive_store_failures_crashes_and_corruption() {
         "refused: a checkpoint needs 4.03 GiB of shared memory, but only 1.",
         "free within the memory limit of 2.0 GiB; raise --memory",
         "but this process's files are limited to 1.0 MiB; raise `ulimit -f`",
-        "cannot save `sparse`: found a tensor of the layout torch.sparse_coo",
+        "cannot save `sparse`: found a tensor with layout torch.sparse_coo",
     ] {
         assert!(log.contains(line), "{line}: {log}");
     }
@@ -241,13 +244,13 @@ fn pytorch_fsdp_resumes_with_a_different_world_size() {
     }
 
     wait_for_phase(&dir, "succeeded");
-    let log = wait_for_log(&dir, "the same weights after [2, 3, 1] ranks", 1);
+    let log = wait_for_log(&dir, "identical weights after [2, 3, 1] ranks", 1);
     for line in [
-        "error: the ranks save the steps [0, 1], expected the same on all",
-        "found a tensor of the layout torch.sparse_coo",
+        "error: the ranks are saving the steps [0, 1], expected the same step on all ranks",
+        "found a tensor with layout torch.sparse_coo",
         "step 6 is not saved again",
-        "error: the checkpoint is of another model: `model.0.bias` has the shape [7] there and [8] here",
-        "another model: it has no `model.9.bias`; restore the script",
+        "error: the checkpoint is from a different model: `model.0.bias` has the shape [7] in the checkpoint and [8] in the script",
+        "a different model: it has no `model.9.bias`; restore the script",
         "because the state lacks them: `model.0.weight`, 3 in all",
     ] {
         assert!(log.contains(line), "{line}: {log}");

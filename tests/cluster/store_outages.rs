@@ -66,7 +66,7 @@ impl MountedStoreCluster {
     fn wait_until_store_reported_missing(&self) {
         eventually("the worker's reason", || {
             let workers = invoke_cli_json(&self.config, &["workers"]).stdout;
-            workers.contains("lacks this cluster's mark").then_some(())
+            workers.contains("is missing this cluster's marker").then_some(())
         });
     }
 
@@ -278,7 +278,7 @@ fn a_finished_program_that_runs_again_keeps_its_files() {
         wait_for_final_phase(config, job, "succeeded");
         assert_output_contains(
             &invoke_cli_ok(config, &format!("logs {job}")),
-            &format!("runs again: {reason}"),
+            &format!("will run again: {reason}"),
         );
         wait_for_unclaimed_model(folder, job);
     }

@@ -108,7 +108,7 @@ fn invalid_options_are_rejected_before_anything_starts() {
     for (file, extra_args, code, expected) in [
         ("none.csv", &[][..], 2, "none.csv`: No such file"),
         (CSV_FILE, &["--time", "3s"], 2, "expected at least 10s"),
-        (CSV_FILE, &["--series", "zip"], 2, "`series` is for a forecast"),
+        (CSV_FILE, &["--series", "zip"], 2, "`series` only applies to forecasts"),
         ("own.toml", &["--ignore", "zip"], 2, "`ignore` has no effect with a flow"),
         (".", &[], 2, "a part of the table"),
         (CSV_FILE, &["--dir", "elsewhere"], 5, "no cluster in `elsewhere`"),
@@ -286,6 +286,8 @@ fn model_is_deployed_monitored_and_retrained_from_generated_files() {
     let run_line = |line: &str| run_cli(folder, &Vec::from_iter(line.split(' ')));
     let endpoint_spec = || run_json(&["get", "endpoint", MODEL_NAME])["spec"].clone();
     let original_spec = endpoint_spec();
+    let first_version = run_json(&["models", &format!("{MODEL_NAME}:1")]);
+    assert!(first_version["importances"][0]["share"].is_number(), "{first_version}");
     fs::remove_file(&flow).expect("removed");
 
     let output = run_line(&format!(
@@ -295,6 +297,7 @@ fn model_is_deployed_monitored_and_retrained_from_generated_files() {
     assert!(stdout.contains("BASELINE") && stdout.contains("-p min_gain=-1"), "{stdout}");
     assert!(stderr.contains("is not deployed: its test score is 0."), "{stderr}");
     assert!(stderr.contains("test auc 0.") && stderr.contains("baseline 0.5000"), "{stderr}");
+    assert!(stderr.contains(" (gain "), "{stderr}");
     assert!(!original_spec.is_null() && endpoint_spec() == original_spec, "{original_spec}");
 
     let force_command =

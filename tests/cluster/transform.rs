@@ -72,7 +72,7 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
 
     write("go", "");
     let resume_output = run_line("resume big --follow").expect_code(0).stdout;
-    assert!(resume_output.contains("answered 3001 records in 2 files"), "{resume_output}");
+    assert!(resume_output.contains("processed 3001 records in 2 files"), "{resume_output}");
     let sums: String = (0..3000).map(|index| format!("\"r\r\n{index}\",{}\n", index + 1)).collect();
     assert_eq!(read("in/out/a.csv.out").expect("written"), format!("id,prediction\n{sums}"));
     assert_eq!(read("in/out/more/b.csv.out").expect("written"), "id,prediction\nb,-5\n");
@@ -84,9 +84,9 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
 
     for (name, row, expected_error) in [
         ("drop", "drop,1", "`bad.csv`, line 12: the model returned 0 answers for 1 record"),
-        ("crash", "crash,1", "`bad.csv`, lines 1 to 13: the program of the model: it has ended"),
+        ("crash", "crash,1", "`bad.csv`, lines 1 to 13: the model's serving program: it has ended"),
         ("short", "5", "`bad.csv`, line 12 has 1 cells, expected 2"),
-        ("word", "x,1", "`bad.csv`, line 12: the model answered 500: ValueError: invalid literal"),
+        ("word", "x,1", "`bad.csv`, line 12: the model returned 500: ValueError: invalid literal"),
     ] {
         write("bad.csv", &format!("{}\n{row}\n2,2\n", "1,1\n".repeat(10)));
         let output = run_line(&format!(
@@ -122,7 +122,7 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
     let output = run_line("transform near --data new.csv --output near.csv --join --name joined");
     assert!(!output.expect_code(0).stderr.contains("closest_cluster"));
     let logs = run_line("logs joined").expect_code(0).stdout;
-    assert!(logs.contains("`prediction_0` is the answer's `closest_cluster`"), "{logs}");
+    assert!(logs.contains("`prediction_0` is the response's `closest_cluster`"), "{logs}");
     assert_eq!(
         read("near.csv").expect("written"),
         "Y,X,prediction_0,prediction_1\n1,6.5,0.0,1.5\n"

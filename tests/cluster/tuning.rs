@@ -106,7 +106,7 @@ fn a_job_file_is_checked_and_tuned() {
         ("--param batch.global=7,8", "parameter `batch.global` = `7`"),
         ("--maximize train:loss", "use minimize"),
         ("--minimize train:los", "did you mean `train:loss`?"),
-        ("--gpus 1", "a job file takes only"),
+        ("--gpus 1", "a job file accepts are"),
     ] {
         let response = tune_job_file(options).expect_code(2).last_json();
         assert!(

@@ -209,7 +209,7 @@ fn script_starts_cold_and_logs_why_when_forking_is_unsafe() {
         "resuming",
         1,
         1,
-        "again cold, because the program sets LIBRARY_MODE to another value",
+        "restarting cold, because the program sets LIBRARY_MODE to another value",
     );
     assert_eq!(fixture.restart("steady", 2, 1)["is_warm"], true, "{}", fixture.log("steady"));
 
@@ -222,7 +222,7 @@ fn script_starts_cold_and_logs_why_when_forking_is_unsafe() {
         "lost",
         2,
         1,
-        "cold start, because the process with its imported libraries has ended",
+        "cold start, because the process with its preloaded libraries has exited",
     );
 
     fixture.wait_for_fork_server("upgraded");
@@ -258,12 +258,7 @@ fn script_starts_cold_and_logs_why_when_forking_is_unsafe() {
 
     fixture.wait_for_fork_server("shadowed");
     fs::copy(&library, fixture.code_dir.join("transformers.py")).expect("copied");
-    assert_cold_restart(
-        "shadowed",
-        1,
-        1,
-        "code/transformers.py has the name of an imported library",
-    );
+    assert_cold_restart("shadowed", 1, 1, "code/transformers.py shadows an imported library");
     fixture.cluster.stop();
 }
 

@@ -25,7 +25,7 @@ pub enum WorkerError {
     },
     /// Another worker uses the folder.
     #[error(
-        "another worker uses the folder `{}`: stop it, or choose another folder for this one",
+        "another worker is using the folder `{}`: stop it, or choose another folder for this one",
         folder.display()
     )]
     Locked {
@@ -34,8 +34,8 @@ pub enum WorkerError {
     },
     /// Processes left by a previous worker could not be killed.
     #[error(
-        "processes of a former worker still run {seconds} s after SIGKILL: {processes}; they may \
-         use the GPUs of this worker, so restart the host"
+        "processes of a previous worker are still running {seconds} s after SIGKILL: {processes}; \
+         they may be using the GPUs of this worker, so restart the host"
     )]
     StrayProcesses {
         /// The time since SIGKILL.
@@ -47,7 +47,7 @@ pub enum WorkerError {
     #[error("{0}")]
     Options(String),
     /// An internal component failed unexpectedly.
-    #[error("a part of the worker failed: {0}; this is a bug, please report it")]
+    #[error("a worker component failed: {0}; this is a bug, please report it")]
     Bug(String),
     /// A file or folder cannot be used.
     #[error("cannot {action} `{}`: {source}", path.display())]

@@ -155,7 +155,7 @@ pub enum ExecError {
     Confinement(io::Error),
     /// A private working folder cannot be set up.
     #[error(
-        "cannot give the run a working folder of its own: {0}; with --shared-folder it needs none"
+        "cannot give the run its own working folder: {0}; pass --shared-folder to run without one"
     )]
     Working(io::Error),
     /// The host cannot build images.
@@ -362,7 +362,7 @@ impl ExecSteps for ExecPlan {
 
         read().or_else(|| {
             eprintln!(
-                "cluster: cannot read the list of the original's packages; versions may differ"
+                "cluster: cannot read the list of the original run's packages; versions may differ"
             );
             None
         })
@@ -565,8 +565,7 @@ impl ExecSteps for ExecPlan {
 
         if let Some(mpi) = &self.mpi {
             if mpi.is_multi_host() && self.container.is_some() {
-                let text =
-                    "an image does not contain what reaches them; use one host, or no --image";
+                let text = "an image does not contain the tools to reach them; use one host, or remove --image";
                 return Err(ExecError::Mpi(io::Error::other(text)));
             }
             mpi.check_open_mpi(&environment).map_err(ExecError::NoMpi)?;

@@ -59,16 +59,28 @@ impl WorkerMetrics {
         let overview = self.ledger.overview();
         let host = &self.resources;
         let gauges: [(&str, &str, u64); 10] = [
-            ("connected", "1 if it has a session with the leader.", overview.is_connected.into()),
-            ("healthy", "0 while its host must pass a check.", overview.is_healthy.into()),
-            ("leaving", "1 if it is drained or its host may go away.", overview.is_leaving.into()),
-            ("slots", "Tasks that it can run at once.", self.slots.into()),
-            ("tasks", "Tasks that run or start.", overview.tasks as u64),
-            ("cpus", "Processor cores of its host.", host.cpus.into()),
-            ("memory_bytes", "Main memory of its host.", host.memory.0),
-            ("gpus", "GPUs of its host.", host.gpus.len() as u64),
-            ("gpus_used", "GPUs that tasks have.", overview.gpus.len() as u64),
-            ("pending_reports", "Reports that wait for the leader.", overview.pending_facts as u64),
+            (
+                "connected",
+                "1 if the worker has a session with the leader.",
+                overview.is_connected.into(),
+            ),
+            (
+                "healthy",
+                "0 until the host passes a required health check.",
+                overview.is_healthy.into(),
+            ),
+            (
+                "leaving",
+                "1 if the worker is draining or its host may be reclaimed.",
+                overview.is_leaving.into(),
+            ),
+            ("slots", "Tasks that the worker can run concurrently.", self.slots.into()),
+            ("tasks", "Tasks that are running or starting.", overview.tasks as u64),
+            ("cpus", "CPU cores on the host.", host.cpus.into()),
+            ("memory_bytes", "Main memory on the host.", host.memory.0),
+            ("gpus", "GPUs on the host.", host.gpus.len() as u64),
+            ("gpus_used", "GPUs allocated to tasks.", overview.gpus.len() as u64),
+            ("pending_reports", "Reports waiting for the leader.", overview.pending_facts as u64),
         ];
 
         for (name, help, value) in gauges {

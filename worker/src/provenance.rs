@@ -265,5 +265,5 @@ fn read_setup_file(path: &Path) -> Option<SetupReport> {
 }
 
 fn ok_or_warn<T>(result: Result<T, StoreError>) -> Option<T> {
-    result.inspect_err(|error| warn!(%error, "cannot record what a process runs with")).ok()
+    result.inspect_err(|error| warn!(%error, "cannot record the environment of a process")).ok()
 }

@@ -181,7 +181,9 @@ impl Session {
                 DisconnectReason::Stopped => return Ok(()),
                 DisconnectReason::Revoked(reason) => return Err(WorkerError::Identity { reason }),
                 DisconnectReason::CredentialsRenewed => {
-                    info!("connecting again, because its token, key or certificate was replaced");
+                    info!(
+                        "reconnecting, because the worker's token, key or certificate was replaced"
+                    );
                     leader_hint = Some(address);
                     continue;
                 }
@@ -201,7 +203,7 @@ impl Session {
                     error!(%address, reason, "refused by a coordinator; tasks continue");
                 }
                 DisconnectReason::Redirected(leader) if hint_count < MAX_LEADER_HINTS => {
-                    debug!(%address, %leader, "the coordinator names another one as leader");
+                    debug!(%address, %leader, "the coordinator reports another coordinator as leader");
                     leader_hint = Some(leader);
                     hint_count += 1;
                     continue;
@@ -256,8 +258,9 @@ impl Session {
         let (frames, outbound) = mpsc::channel(FRAME_QUEUE_CAPACITY);
         let connect_result =
             timeout(WELCOME_TIMEOUT, self.connect(address, &frames, outbound)).await;
-        let timeout_error =
-            || DisconnectReason::Lost(format!("no answer within {} s", WELCOME_TIMEOUT.as_secs()));
+        let timeout_error = || {
+            DisconnectReason::Lost(format!("no response within {} s", WELCOME_TIMEOUT.as_secs()))
+        };
         self.ledger.set_connected(matches!(connect_result, Ok(Ok(_))));
         if !matches!(connect_result, Ok(Ok(_))) {
             self.mlflow_proxy.leader.send_replace(None);
@@ -479,7 +482,7 @@ impl Session {
                             permit.send(frame);
                         }
                     }
-                    Err(_) => return DisconnectReason::Lost("the connection is gone".into()),
+                    Err(_) => return DisconnectReason::Lost("the connection was lost".into()),
                 },
                 changed = changes.changed(), if !has_unsent => {
                     if changed.is_err() {
@@ -493,7 +496,7 @@ impl Session {
                     let awaits_ack = self.ledger.awaits_acknowledgement();
                     if awaits_ack && last_ack_at.elapsed() > ACKNOWLEDGE_TIMEOUT {
                         let seconds = ACKNOWLEDGE_TIMEOUT.as_secs();
-                        return DisconnectReason::Lost(format!("it has acknowledged nothing for {seconds} s"));
+                        return DisconnectReason::Lost(format!("it has not acknowledged anything for {seconds} s"));
                     }
                     // If the queue is full, skip the heartbeat. The queued messages already show
                     // that the worker is alive.
@@ -509,7 +512,7 @@ impl Session {
 fn decode(frame: &CoordinatorFrame) -> Result<CoordinatorMessage, DisconnectReason> {
     serde_json::from_slice(&frame.json).map_err(|error| {
         // Retry: this coordinator may run a different version, while another matches this worker's.
-        DisconnectReason::Lost(format!("cannot read a message of the coordinator: {error}"))
+        DisconnectReason::Lost(format!("cannot read a message from the coordinator: {error}"))
     })
 }
 
@@ -524,7 +527,7 @@ fn classify_status(status: Status) -> DisconnectReason {
         }
         Code::FailedPrecondition => match leader() {
             Some(address) => DisconnectReason::Redirected(address),
-            None => DisconnectReason::Lost(format!("it knows no leader: {}", status.message())),
+            None => DisconnectReason::Lost(format!("it knows of no leader: {}", status.message())),
         },
         code => DisconnectReason::Lost(format!("{code}: {}", status.message())),
     }

@@ -83,7 +83,7 @@ impl TaskStores {
         if let Some(file) = self.marker_file.as_ref().filter(|_| has_changed)
             && let Err(error) = fs::write(file, marker.unwrap_or_default())
         {
-            warn!(%error, "cannot save the mark of the store");
+            warn!(%error, "cannot save the store marker");
         }
         has_changed
     }

@@ -105,7 +105,7 @@ async fn forward_request(State(mut state): State<ProxyState>, mut request: Reque
     // requests as this worker's own.
     if !request.uri().path().starts_with("/api/") {
         let message =
-            "this port has only MLflow's API, below /api/; `cluster console` shows the runs";
+            "this port serves only MLflow's API, under /api/; `cluster console` shows the runs";
         return error_response(StatusCode::NOT_FOUND, "ENDPOINT_NOT_FOUND", message);
     }
 
@@ -144,7 +144,7 @@ async fn forward_request(State(mut state): State<ProxyState>, mut request: Reque
         // A coordinator that cannot serve MLflow, for example an older release, sends a gRPC error
         // with HTTP status 200.
         Ok(response) if response.headers().contains_key("grpc-status") => {
-            unavailable("the leading coordinator does not offer MLflow's API")
+            unavailable("the leader coordinator does not serve MLflow's API")
         }
         Ok(mut response) => {
             if let Some(logged_metrics) = logged_metrics.filter(|_| response.status().is_success())
@@ -154,7 +154,7 @@ async fn forward_request(State(mut state): State<ProxyState>, mut request: Reque
             *response.version_mut() = Version::HTTP_11;
             response.map(Body::new)
         }
-        Err(_) => unavailable("the leading coordinator does not answer"),
+        Err(_) => unavailable("the leader coordinator does not respond"),
     }
 }
 

@@ -67,7 +67,7 @@ const MAX_KILL_ATTEMPTS: u32 = 10;
 /// The stop reason given to tasks at shutdown.
 const STOP_REASON: &str = "the worker is shutting down";
 /// Why a worker leaves after a signal. Appears in "`w2` is leaving: …".
-const SIGNAL_LEAVE_CAUSE: &str = "its process was told to end";
+const SIGNAL_LEAVE_CAUSE: &str = "its process was told to terminate";
 
 /// The settings needed to run a worker.
 pub struct WorkerOptions {
@@ -107,7 +107,7 @@ impl Worker {
         shutdown: CancellationToken,
     ) -> Result<(), WorkerError> {
         if options.coordinators.is_empty() {
-            return Err(WorkerError::Options("no coordinator's address is given".into()));
+            return Err(WorkerError::Options("no coordinator address is configured".into()));
         }
         if options.slots == 0 {
             return Err(WorkerError::Options("a worker needs at least 1 slot, found 0".into()));
@@ -239,7 +239,7 @@ impl Worker {
         let stop_timeout = config.worker.stop_timeout.0;
         let notices = NoticeWatcher::start(&config.worker.notices);
 
-        info!(worker = %options.name, slots = options.slots, "worker starts");
+        info!(worker = %options.name, slots = options.slots, "worker starting");
         let leave_reasons = LeaveReasons::default();
         let address = config.worker.data_ip();
         let check = HostCheck::new(
@@ -359,8 +359,8 @@ impl RunningWorker {
             }
             if kill_attempts > MAX_KILL_ATTEMPTS {
                 error!(
-                    "a task does not end: its process hangs in the kernel, or its results wait for the store; the next \
-                     start of this worker uploads them"
+                    "a task is not exiting: its process is stuck in the kernel, or its results \
+                     are waiting for the store; this worker will upload them at its next start"
                 );
                 break;
             }
@@ -370,7 +370,7 @@ impl RunningWorker {
                 Some(order) = self.inbox.recv() => self.handle_order(order),
                 () = self.task_manager.wait_for_task_exit() => {}
                 () = shutdown.cancelled(), if deadline.is_none() => {
-                    info!("worker stops");
+                    info!("worker stopping");
                     deadline = Some(self.start_shutdown(SIGNAL_LEAVE_CAUSE, STOP_REASON, None));
                 }
                 notice = self.notices.changed(), if deadline.is_none() => {
@@ -401,7 +401,9 @@ impl RunningWorker {
         let flush_logs = async move {
             let uploads = async { tokio::join!(archiver.flush(true), diagnostics_writer.finish()) };
             if timeout(FINAL_LOGS_TIMEOUT, uploads).await.is_err() {
-                warn!("the last log lines are not uploaded yet: the next start will do it");
+                warn!(
+                    "the last log lines are not uploaded yet: they will be uploaded at the next start"
+                );
             }
         };
         if result.is_ok() {
@@ -443,7 +445,7 @@ impl RunningWorker {
     fn handle_notice(&mut self, notice: Option<ReclaimNotice>) -> Option<Instant> {
         match notice {
             Some(notice) if notice.urgency == Urgency::Leave => {
-                info!(target: "status", cause = notice.cause, "worker leaves");
+                info!(target: "status", cause = notice.cause, "worker leaving");
                 let reason = format!("the worker is leaving: {}", notice.cause);
                 return Some(self.start_shutdown(&notice.cause, &reason, notice.time_left()));
             }
@@ -468,7 +470,7 @@ impl RunningWorker {
                 self.ledger.resend_leave_status();
             }
             CoordinatorMessage::Drain { deadline, reason } => {
-                info!(target: "status", reason, "worker drains");
+                info!(target: "status", reason, "worker draining");
                 let grace_period =
                     task_grace_period(self.stop_timeout, deadline.map(|span| span.0));
                 let deadline = deadline.map(|span| Instant::now() + span.0);
@@ -480,7 +482,7 @@ impl RunningWorker {
                 self.task_manager.stop(&reason, grace_period);
             }
             CoordinatorMessage::Undrain => {
-                info!("worker takes tasks again");
+                info!("worker is accepting tasks again");
                 self.leave_reasons.drain = None;
                 self.ledger.set_leave_reason(self.leave_reasons.most_severe());
                 self.ledger.resend_leave_status();
@@ -505,7 +507,7 @@ impl RunningWorker {
                 Some(order) = self.inbox.recv() => self.handle_order(order),
                 () = sleep_until(deadline) => {
                     let facts = self.ledger.pending_fact_count();
-                    return warn!(facts, "no coordinator took the last reports");
+                    return warn!(facts, "no coordinator accepted the last reports");
                 }
             }
         }

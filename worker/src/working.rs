@@ -305,7 +305,7 @@ impl WorkingFolder {
                     });
                 let location = if move_result.is_ok() { &backup_dir } else { &run_dir };
                 let message = format!(
-                    "not all files of `{}` have reached `{}`: {error}; copy the others from `{}`",
+                    "not all files of `{}` were copied to `{}`: {error}; copy the others from `{}`",
                     start.run.id,
                     self.user_folder.display(),
                     location.display()

@@ -31,9 +31,9 @@ const UNSUPPORTED_SCHEMES: [(&str, &str); 9] = [
     ("wasbs://", AZURE_ADVICE),
     ("s3a://", "write `s3://bucket/key`"),
     ("s3n://", "write `s3://bucket/key`"),
-    ("http://", "download it first, and write the path of the file"),
-    ("https://", "download it first, and write the path of the file"),
-    ("hf://", "download it first, as with `hf download`, and write the path of the folder"),
+    ("http://", "download it first, and use the local file path"),
+    ("https://", "download it first, and use the local file path"),
+    ("hf://", "download it first, for example with `hf download`, and use the path of the folder"),
 ];
 
 /// Returns the absolute URI. Relative paths are resolved against `folder`.
@@ -134,8 +134,8 @@ fn reject_unsupported_path(path: &str) -> Result<(), String> {
         path.trim_start_matches('/').split(['/', '\\']).next().unwrap_or_default();
     if is_windows_drive(first_component) || path.starts_with("\\\\") {
         return Err(
-            "this is a Windows path, but training runs on Linux: copy the data to a Linux host, and \
-             write the path there"
+            "this is a Windows path, but training runs on Linux: copy the data to a Linux host, \
+             and use that path"
                 .into(),
         );
     }

@@ -20,7 +20,7 @@ const MAX_CLASSES_SHOWN: usize = 12;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChannelReport {
-    /// The name of the channel, or of the new file.
+    /// The name of the channel. When text is packed into a token file, the name of that file.
     pub channel: String,
     /// Number of files that are used.
     pub files: u64,
@@ -150,21 +150,19 @@ mod tests {
             class_samples: vec![class("cat", 30), class("dog", 18)],
             notes: vec!["transparent pixels are shown on white".into()],
             left_out: vec![SkippedItems {
-                reason: "not a picture".into(),
+                reason: "not an image".into(),
                 count: 3,
                 names: vec!["a.txt".into(), "b.txt".into()],
             }],
-            warnings: vec!["all images are equal".into()],
+            warnings: vec!["all images are identical".into()],
             ..ChannelReport::default()
         };
 
         assert_eq!(
             report.to_string(),
-            "train: 48 images of 8x8x1 in 2 classes, from 49 files\n  \
-             classes: cat (30), dog (18)\n  \
-             note: transparent pixels are shown on white\n  \
-             left out: 3 (not a picture): a.txt, b.txt and 1 more\n  \
-             warning: all images are equal"
+            "train: 48 images of 8x8x1 in 2 classes, from 49 files\n  classes: cat (30), dog \
+             (18)\n  note: transparent pixels are shown on white\n  left out: 3 (not an image): \
+             a.txt, b.txt and 1 more\n  warning: all images are identical"
         );
     }
 }

@@ -85,7 +85,7 @@ const TYPE_DESCRIPTIONS: [(&str, &str); 6] = [
     ("u64", "a whole number"),
     ("f64", "a number"),
     ("a boolean", "true or false"),
-    ("a string", "a text in quotes"),
+    ("a string", "a string in quotes"),
 ];
 
 /// Rewrites a serde message so that it names no Rust types.

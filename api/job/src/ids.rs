@@ -191,7 +191,9 @@ pub enum ModelIdError {
     #[error(transparent)]
     Name(#[from] NameError),
     /// The version is not valid.
-    #[error("`{0}` is not a version of a model: expected NAME or NAME:VERSION, such as `digits:3`")]
+    #[error(
+        "`{0}` is not a valid model version: expected NAME or NAME:VERSION, such as `digits:3`"
+    )]
     Version(String),
 }
 

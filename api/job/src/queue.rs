@@ -207,7 +207,7 @@ impl fmt::Display for Quota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [
             self.gpus.map(|gpus| format_count(gpus, "GPU")),
-            self.cpus.map(|cpus| format_count(cpus, "processor")),
+            self.cpus.map(|cpus| format_count(cpus, "CPU")),
             (!self.may_borrow()).then(|| "no borrowing".to_owned()),
             self.weight.map(|weight| format!("weight {weight}")),
             self.priority_max.map(|max_priority| format!("priority up to {max_priority}")),
@@ -317,8 +317,8 @@ mod tests {
     fn invalid_queue_options_are_rejected() {
         for (text, expected) in [
             ("priority = 1001", "found priority 1001, expected -1000 to 1000"),
-            ("gpu_kind = \" \"", "` ` is not a kind of GPU"),
-            ("gpu_kind = \"A100,H100\"", "`A100,H100` is not a kind of GPU"),
+            ("gpu_kind = \" \"", "` ` is not a valid GPU"),
+            ("gpu_kind = \"A100,H100\"", "`A100,H100` is not a valid GPU"),
             ("host_labels = { zone = \"\" }", "`zone=` is not a label"),
             ("host_labels = { zone = \"a\\nb\" }", "`zone=a\\nb` is not a label"),
         ] {

@@ -252,7 +252,7 @@ mod tests {
         for (text, expected) in [
             ("stal", "unknown rule `stal`; did you mean `stall`?"),
             ("stall:tme=1s", "did you mean `time`?"),
-            ("stall:patience=3", "stall has no `patience` (it has: metric, time, stop)"),
+            ("stall:patience=3", "stall has no setting `patience` (valid: metric, time, stop)"),
             ("stall:time=0s", "expected 1s to 7d"),
             ("overfitting:percent=nan", "expected a number of at least 0"),
             ("overfitting:patience=0", "at least 1"),

@@ -218,7 +218,7 @@ impl HyperparameterKind {
             Self::Integer { min, max } => format!("a whole number from {min} to {max}"),
             Self::Float { min, max, .. } => format!("a number from {min} to {max}"),
             Self::Choice { options } => format!("one of {}", options.join(", ")),
-            Self::Text => "a text".into(),
+            Self::Text => "a string".into(),
         }
     }
 

@@ -95,11 +95,11 @@ impl CoordinatorSection {
         nodes.sort();
         nodes.dedup();
         if nodes.len() != self.members.len() || nodes.first() == Some(&NodeId(0)) {
-            return fail("coordinator.members: every id must be different and not 0".into());
+            return fail("coordinator.members: every id must be unique and nonzero".into());
         }
         if !nodes.contains(&self.node) {
             let node = self.node.0;
-            return fail(format!("coordinator.node = {node} is missing in coordinator.members"));
+            return fail(format!("coordinator.node = {node} is missing from coordinator.members"));
         }
 
         let heartbeat = self.heartbeat_interval;

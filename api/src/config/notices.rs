@@ -69,7 +69,7 @@ impl NoticesSection {
 
         offline::check_host_allowed(
             "the metadata server for worker.notices.sources",
-            "name it with worker.notices.endpoint = \"http://169.254.169.254\", or remove the source",
+            "specify it with worker.notices.endpoint = \"http://169.254.169.254\", or remove the source",
         )
     }
 

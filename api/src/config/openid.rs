@@ -100,7 +100,7 @@ impl OpenIdSection {
                 "openid.issuer = {issuer:?}: expected an address with https, or with http on loopback"
             )
         } else if self.client_id.is_empty() {
-            "openid.client_id is empty: register the console at the provider, and enter its id"
+            "openid.client_id is empty: register the console with the provider and set its client id"
                 .into()
         } else if !console_url.is_empty() && (has_path || !Self::is_secure_url(console_url)) {
             format!(

@@ -234,7 +234,7 @@ impl Finding {
             write!(f, "; {lagging_rank}")?;
         }
         if behind.len() > MAX_RANKS_SHOWN {
-            write!(f, "; and {} more are behind", behind.len() - MAX_RANKS_SHOWN)?;
+            write!(f, "; and {} more are lagging", behind.len() - MAX_RANKS_SHOWN)?;
         }
 
         if !done.is_empty() {

@@ -13,7 +13,7 @@ pub enum JsonPathError {
     },
     /// The path cannot be parsed.
     #[error(
-        "cannot read the path `{path}` at `{rest}`: expected .name, ['a','b'], [0,-1], [1:] or \
+        "cannot parse the path `{path}` at `{rest}`: expected .name, ['a','b'], [0,-1], [1:] or \
          [*]"
     )]
     Syntax {
@@ -40,7 +40,7 @@ pub enum JsonPathError {
         known: Vec<String>,
     },
     /// A list has no element at the index.
-    #[error("there is no [{index}] among {length}, counted from 0")]
+    #[error("there is no index [{index}] in a list of length {length}, counted from 0")]
     IndexOutOfBounds {
         /// The index, negative if counted from the end.
         index: i64,

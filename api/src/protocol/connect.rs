@@ -52,7 +52,7 @@ pub enum ConnectError {
     #[error(transparent)]
     File(#[from] TlsError),
     /// The certificates do not fit together.
-    #[error("tls.ca, tls.certificate and tls.key do not form an identity: {0}")]
+    #[error("tls.ca, tls.certificate and tls.key do not form a valid TLS identity: {0}")]
     Tls(#[from] tonic::transport::Error),
     /// The token is not valid.
     #[error("token file `{}`: expected one line of printable ASCII characters", path.display())]

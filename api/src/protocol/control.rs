@@ -191,7 +191,7 @@ impl ControlSocket {
 
     fn send_response(&self, report: &RankReport) {
         if let Err(error) = self.report(report) {
-            tracing::warn!(%error, "cannot send the answer to the worker");
+            tracing::warn!(%error, "cannot send the response to the worker");
         }
     }
 }
@@ -207,7 +207,7 @@ impl OrderReceiver {
         self.receiver.recv_timeout(timeout).map_err(|error| {
             ControlError(match error {
                 RecvTimeoutError::Timeout => {
-                    format!("the worker sent no order within {} s", timeout.as_secs())
+                    format!("the worker sent no command within {} s", timeout.as_secs())
                 }
                 RecvTimeoutError::Disconnected => "the worker closed it".into(),
             })
@@ -229,7 +229,7 @@ fn read_orders(socket: UnixStream, control: &ControlSocket, sender: &Sender<Rank
 
         match serde_json::from_slice::<RankOrder>(&line) {
             Ok(order) => handle_order(order, control, sender),
-            Err(error) => tracing::error!(%error, "cannot read an order of the worker"),
+            Err(error) => tracing::error!(%error, "cannot read a command from the worker"),
         }
     }
 }
@@ -244,7 +244,7 @@ fn handle_order(order: RankOrder, control: &ControlSocket, sender: &Sender<RankO
         }
 
         RankOrder::Pause { reason } => {
-            tracing::info!(%reason, "asked to pause");
+            tracing::info!(%reason, "pause requested");
             shared.pause_requested.store(true, Ordering::Relaxed);
         }
         RankOrder::Flight { request: request_id, entries: max_entries } => {

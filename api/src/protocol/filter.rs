@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn errors_describe_the_mistake() {
         for (text, message) in [
-            ("", "it ends too early: expected a field"),
+            ("", "unexpected end of input: expected a field"),
             ("a => 1", "found `=>` at character 3, expected =, !=, <"),
             ("a = b c", "found `c` at character 7, expected `and`"),
             ("a = 1 or a = 2", "there is no `or`"),

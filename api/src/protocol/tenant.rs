@@ -72,10 +72,10 @@ impl IsolationSupport {
     pub fn describe_restriction(&self) -> String {
         match (&self.project, self.unsupported_reason.as_str()) {
             (Some(project), _) => format!("serves only project `{project}`"),
-            (None, "") => "has an earlier release, which cannot confine tasks as `--strict` requires: upgrade it".into(),
+            (None, "") => "runs an earlier release, which cannot confine tasks as `--strict` requires: upgrade it".into(),
             (None, unsupported_reason) => format!(
-                "cannot confine tasks as `--strict` requires, because {unsupported_reason}: change that, or give it one project with \
-                 `cluster worker --project NAME`"
+                "cannot confine tasks as `--strict` requires, because {unsupported_reason}: fix \
+                 that, or dedicate it to one project with `cluster worker --project NAME`"
             ),
         }
     }

@@ -31,7 +31,7 @@ impl Phase {
 
     /// Returns advice for a user whose request needs the workload to have ended.
     pub fn stop_advice(self) -> &'static str {
-        if self == Self::Stopping { "wait for its end" } else { "stop it first" }
+        if self == Self::Stopping { "wait for it to finish" } else { "stop it first" }
     }
 
     /// Returns whether the workload should have processes.

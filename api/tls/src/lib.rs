@@ -53,7 +53,7 @@ pub enum TlsError {
         source: io::Error,
     },
     /// The contents of the files are wrong or do not belong together.
-    #[error("tls.ca, tls.certificate and tls.key do not form an identity: {0}")]
+    #[error("tls.ca, tls.certificate and tls.key do not form a valid TLS identity: {0}")]
     Identity(String),
 }
 

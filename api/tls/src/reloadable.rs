@@ -73,7 +73,7 @@ impl<T: Clone> Reloadable<T> {
             if file_contents != state.files {
                 match (self.build)(&self.tls) {
                     Ok(value) => state.value = value,
-                    Err(error) => tracing::warn!("keeping the former certificates: {error}"),
+                    Err(error) => tracing::warn!("keeping the previous certificates: {error}"),
                 }
             }
             state.files = file_contents;

@@ -213,14 +213,14 @@ impl Manifest {
         }
         if self.shards.len() != world_size as usize {
             let shard_count = self.shards.len();
-            return Err(format!("it names {shard_count} shards for a world size of {world_size}"));
+            return Err(format!("it lists {shard_count} shards for a world size of {world_size}"));
         }
 
         let prefix = keys::checkpoint(&self.job, self.step, self.generation);
         let mut keys = HashSet::new();
         for (rank, shard) in self.shards.iter().enumerate() {
             if shard.rank != Rank(rank as u32) {
-                return Err(format!("its shard {rank} is that of {}", shard.rank));
+                return Err(format!("its shard {rank} belongs to {}", shard.rank));
             }
             shard
                 .validate(&prefix)
@@ -239,11 +239,12 @@ impl Manifest {
     fn validate_reused_shards(&self) -> Result<(), String> {
         let mut seen_shards: BTreeMap<&str, &ShardEntry> = BTreeMap::new();
         for shard in self.shards.iter().flat_map(|shard| &shard.reused_shards) {
-            let invalid_shard = |problem| Err(format!("former shard `{}`: {problem}", shard.key));
+            let invalid_shard =
+                |problem| Err(format!("referenced shard `{}`: {problem}", shard.key));
             let origin = keys::parse_checkpoint_object(&self.job, &shard.key);
             if origin.is_none_or(|(step, ..)| step >= self.step) {
                 return invalid_shard(format!(
-                    "it is not of an earlier checkpoint of `{}`",
+                    "it does not belong to an earlier checkpoint of `{}`",
                     self.job
                 ));
             }
@@ -252,7 +253,7 @@ impl Manifest {
             let is_in_bounds = |index: &u32| (*index as usize) < shard.tensors.len();
             if !used_indices.is_sorted_by(|a, b| a < b) || !used_indices.iter().all(is_in_bounds) {
                 return invalid_shard(format!(
-                    "{used_indices:?} are not tensors of it in ascending order"
+                    "{used_indices:?} are not valid tensor indices in ascending order"
                 ));
             }
             if shard.used_indices.is_none() || !shard.reused_shards.is_empty() {
@@ -329,7 +330,10 @@ impl ShardEntry {
             return Err(format!("it does not lie in `{prefix}`"));
         }
         if self.used_indices.is_some() {
-            return Err("it has a list of used tensors, which only former shards have".into());
+            return Err(
+                "it has a list of used tensors, which only shards of earlier checkpoints have"
+                    .into(),
+            );
         }
         self.validate_content()
     }
@@ -339,7 +343,7 @@ impl ShardEntry {
             let uncompressed_bytes = self.bytes;
             let stored = self.stored_bytes;
             return Err(format!(
-                "its sizes are not possible: {uncompressed_bytes} bytes, {stored} stored"
+                "its sizes are invalid: {uncompressed_bytes} bytes, {stored} stored"
             ));
         }
         if self.compression == Compression::None && self.bytes != self.stored_bytes {
@@ -348,7 +352,7 @@ impl ShardEntry {
 
         let hashes = self.tensors.iter().filter_map(|tensor| tensor.blake3.as_ref());
         if !hashes.chain([&self.blake3]).all(|hash| is_hash(hash)) {
-            return Err("a checksum of it is not 64 hexadecimal digits".into());
+            return Err("one of its checksums is not 64 hexadecimal digits".into());
         }
 
         let header_len = self.header()?.len() as u64;

@@ -118,7 +118,7 @@ impl ShardSplitter<'_> {
             let rest = &self.header[self.position as usize..];
             let consumed = rest.len().min(bytes.len());
             if rest[..consumed] != bytes[..consumed] {
-                return Err(io::Error::other("its header is not the one the manifest describes"));
+                return Err(io::Error::other("its header does not match the manifest"));
             }
             return Ok(consumed);
         }

@@ -67,7 +67,7 @@ pub enum SaveError {
     },
     /// Another writer committed this step of this generation.
     #[error(
-        "`{0}` exists already and was written by another process: is this generation running twice?"
+        "`{0}` already exists and was written by another process: is this generation running twice?"
     )]
     Superseded(String),
     /// The folder of this generation has a finished model already.
@@ -80,7 +80,7 @@ pub enum SaveError {
     #[error("saving failed: {0}")]
     Background(String),
     /// The predicate passed to [`CheckpointSaver::abandon_when`] ended a wait.
-    #[error("the wait for the store was abandoned")]
+    #[error("stopped waiting for the store")]
     Abandoned,
 }
 
@@ -235,7 +235,9 @@ impl CheckpointSaver {
         if options.rank.0 >= options.world_size {
             let rank = options.rank;
             let size = options.world_size;
-            return Err(SaveError::Background(format!("{rank} is not of a world size of {size}")));
+            return Err(SaveError::Background(format!(
+                "{rank} is out of range for a world size of {size}"
+            )));
         }
 
         if let Some(folder) = store.folder() {

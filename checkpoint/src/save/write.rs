@@ -83,8 +83,8 @@ pub(crate) async fn write_manifest(
         manifest.referenced_keys().into_iter().find(|key| !previous_keys.contains(*key))
     {
         return Err(commit_error(format!(
-            "it refers to `{key}`, which the checkpoint before it does not hold: commit every \
-             step that is staged, in order"
+            "it refers to `{key}`, which the previous checkpoint does not contain: commit every \
+             staged step, in order"
         )));
     }
 

@@ -146,7 +146,7 @@ fn keys_that_cannot_be_requested_are_an_error() {
 
     let error = download(&runtime, &bucket, "data", folder.path()).expect_err("refused");
     assert!(error.to_string().starts_with("`data/x/../../2` in bucket `bucket`"), "{error}");
-    assert!(error.to_string().ends_with("copy the object to another"), "{error}");
+    assert!(error.to_string().ends_with("copy the object to another key"), "{error}");
 }
 
 #[test]

@@ -229,7 +229,7 @@ fn store_with_unencrypted_jobs_is_rejected() {
     let message = runtime().block_on(encrypted_store.probe()).expect_err("refused").to_string();
     assert!(message.contains("jobs that are not encrypted"), "{message}");
     let message = restore(&encrypted_store, &record, &state).expect_err("refused").to_string();
-    assert!(message.contains("it is not encrypted, and the store is"), "{message}");
+    assert!(message.contains("it is not encrypted, but the store uses encryption"), "{message}");
 }
 
 #[test]
@@ -362,7 +362,7 @@ fn unknown_key_marker_version_is_rejected() {
     runtime.block_on(plain_store.put("encryption.json", Bytes::from(key_marker))).expect("writes");
     let message =
         runtime.block_on(encrypted_store.check_encryption_key()).expect_err("refused").to_string();
-    assert!(message.contains("version 3, this release knows versions 1 to 2"), "{message}");
+    assert!(message.contains("version 3, but this release supports versions 1 to 2"), "{message}");
 }
 
 #[test]

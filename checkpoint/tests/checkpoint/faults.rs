@@ -82,7 +82,7 @@ fn model_is_reread_when_its_upload_is_retried() {
 fn store_without_atomic_create_is_rejected() {
     for (failure, expected_message) in [
         (InjectedFailure::CreateReplaces, "12 of 12 writers"),
-        (InjectedFailure::CreateIsNotAtomic, "writers that created one object at once"),
+        (InjectedFailure::CreateIsNotAtomic, "writers that created the same object concurrently"),
         (InjectedFailure::CreateUnsupported, "only if absent"),
     ] {
         let store = FailurePlan::new(failure, 0, true).wrap_store(Arc::new(InMemory::new()));

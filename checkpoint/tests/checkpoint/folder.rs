@@ -236,9 +236,9 @@ fn modified_manifest_is_rejected() {
     let message = error_after_edit(&|m| drop(m.shards.pop()));
     assert!(message.contains("1 shards for a world size of 2"), "{message}");
     let message = error_after_edit(&|m| m.shards.reverse());
-    assert!(message.contains("is that of r1"), "{message}");
+    assert!(message.contains("belongs to r1"), "{message}");
     let message = error_after_edit(&|m| m.shards[0].bytes = u64::MAX);
-    assert!(message.contains("sizes are not possible"), "{message}");
+    assert!(message.contains("sizes are invalid"), "{message}");
     let message = error_after_edit(&|m| m.shards[1].tensors[0].shape = vec![u64::MAX, 2]);
     assert!(message.contains("shape"), "{message}");
     let message = error_after_edit(&|m| m.shards[1].tensors[0].offset += 4);
@@ -295,7 +295,7 @@ fn tensors_must_match_the_model_exactly() {
     assert!(
         error_for(&missing_tensor)
             .to_string()
-            .contains(&format!("it holds tensor `{removed_name}`"))
+            .contains(&format!("it contains tensor `{removed_name}`"))
     );
 
     let mut transposed = fixture.state.clone();

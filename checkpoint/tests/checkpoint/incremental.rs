@@ -161,7 +161,10 @@ fn manifest_reuses_only_shards_of_the_previous_checkpoint() {
 
     // Step 1 is never committed, so its shard could be deleted although step 2 needs it.
     let error = save(&mut saver, &model_state, 2).expect_err("refused");
-    assert!(error.to_string().contains("which the checkpoint before it does not hold"), "{error}");
+    assert!(
+        error.to_string().contains("which the previous checkpoint does not contain"),
+        "{error}"
+    );
     let complete = runtime().block_on(find_complete(&store, &job_name(), None)).expect("lists");
     assert_eq!(complete, []);
 }

@@ -422,7 +422,7 @@ fn a_writer_killed_at_any_point_leaves_only_complete_checkpoints() {
             assert!(crash_point >= 27, "a save passes more than {crash_point} points");
             break;
         }
-        assert_eq!(exit_status.code(), None, "{context}: it ended by itself");
+        assert_eq!(exit_status.code(), None, "{context}: it exited unexpectedly");
     }
 
     // Step 2 is committed in two runs: the one killed after writing the manifest, and the one not

@@ -32,7 +32,7 @@ pub struct NcclGroup {
 }
 
 /// A launched exchange. Taking or dropping it makes the compute stream wait for the exchange.
-#[must_use = "the GPU computes nothing beside an exchange that is dropped at once"]
+#[must_use = "dropping an exchange immediately prevents it from overlapping with GPU compute"]
 pub struct PendingExchange<T = f32> {
     gpu: Gpu,
     done_event: Arc<Event>,
@@ -123,7 +123,7 @@ impl NcclGroup {
         if !len.is_multiple_of(world_size) {
             return invalid_call(
                 "all_to_all",
-                format!("{len} elements are not {world_size} equal parts"),
+                format!("{len} elements cannot be split into {world_size} equal parts"),
             );
         }
 

@@ -36,7 +36,7 @@ impl Nccl {
         let override_path = std::env::var(LIBRARY_ENV_VAR).ok().filter(|path| !path.is_empty());
         let (names, search_dirs, advice) = match &override_path {
             Some(path) => {
-                let advice = format!("give the path of another libnccl.so.2 in {LIBRARY_ENV_VAR}");
+                let advice = format!("set the path to another libnccl.so.2 in {LIBRARY_ENV_VAR}");
                 (vec![path.as_str()], &[][..], advice)
             }
             None => {

@@ -58,7 +58,7 @@ impl NcclGroup {
         {
             let expected_count = subtrees_by_rank[rank].len();
             let message = format!(
-                "partials of {partial_lens:?} elements, expected {expected_count} equally long ones"
+                "partial sums of {partial_lens:?} elements, expected {expected_count} of equal length"
             );
             return invalid_call("reduce_lanes", message);
         }

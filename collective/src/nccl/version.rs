@@ -46,8 +46,8 @@ impl NcclVersion {
         let (first, last) = BROKEN_VERSIONS;
         (self < MIN_VERSION || (first..=last).contains(&self)).then(|| {
             format!(
-                "has version {self}, in which all ranks can hang; expected {MIN_VERSION} \
-                 or newer, but not {first} to {last}"
+                "has version {self}, which can hang all ranks; expected {MIN_VERSION} or newer, \
+                 but not {first} to {last}"
             )
         })
     }

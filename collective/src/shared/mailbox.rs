@@ -139,7 +139,7 @@ impl SharedMemory {
             )?;
         }
 
-        assert!(bytes.len() <= self.segment.slot_bytes(), "a slot holds a piece");
+        assert!(bytes.len() <= self.segment.slot_bytes(), "the piece must fit in the slot");
         let slot_ptr = self.segment.mailbox_slot(self.rank, to, piece as usize);
         // SAFETY: the write is within the slot (asserted above), and the receiver has consumed the
         // piece that last used it.
@@ -278,7 +278,7 @@ impl SharedMemory {
         // freed yet.
         let bytes = unsafe { self.segment.read_header(mailbox, piece as usize) };
         PieceHeader::decode(&bytes).ok_or_else(|| {
-            let message = "its message in shared memory names no known call";
+            let message = "its shared-memory message refers to an unknown call";
             peers.protocol_error(self.first_rank + from, message)
         })
     }
@@ -305,7 +305,7 @@ impl SharedMemory {
     /// Reads the next piece, which must have arrived, and frees its slot.
     fn read_piece(&mut self, from: usize, bytes: &mut [u8]) {
         let piece = self.mailboxes.pieces_received[from];
-        assert!(bytes.len() <= self.segment.slot_bytes(), "a slot holds what is read");
+        assert!(bytes.len() <= self.segment.slot_bytes(), "the read must fit in the slot");
         let slot_ptr = self.segment.mailbox_slot(from, self.rank, piece as usize);
         // SAFETY: the range fits in the slot (asserted above), and the sender does not write to the
         // slot until it is freed.

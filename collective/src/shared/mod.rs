@@ -74,7 +74,7 @@ impl SharedMemory {
                     announcement.extend_from_slice(fd_path.as_bytes());
                     created_segment = Some((segment, file));
                 }
-                Err(error) => failure = Some(format!("r{first_rank} cannot make it: {error}")),
+                Err(error) => failure = Some(format!("r{first_rank} cannot create it: {error}")),
             }
         }
 
@@ -105,7 +105,7 @@ impl SharedMemory {
         Ok(match (segment, failure) {
             (Some((segment, _)), None) => Ok(Self::new(segment, first_rank, rank, rank_count)),
             (_, Some(failure)) => Err(String::from_utf8_lossy(failure).into_owned()),
-            (None, None) => Err(format!("r{first_rank} did not make it")),
+            (None, None) => Err(format!("r{first_rank} did not create it")),
         })
     }
 
@@ -137,7 +137,7 @@ fn open_peer_segment(
     let pid_and_fd = fd_path.strip_prefix("/proc/").and_then(|rest| rest.split_once("/fd/"));
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if !pid_and_fd.is_some_and(|(pid, fd)| is_number(pid) && is_number(fd)) {
-        return Err(io::Error::other("its path is not the descriptor of a process"));
+        return Err(io::Error::other("its path is not a process file descriptor"));
     }
 
     let file = File::options().read(true).write(true).open(fd_path)?;

@@ -163,7 +163,10 @@ impl SharedMemory {
         let HostReduction { sums, shares, .. } = reduction;
         let len = shares.iter().map(|share| share.end).max().unwrap_or(0);
         let share_len = shares[self.rank].len();
-        assert!(partials.iter().all(|part| part.len() == len), "shares are of the partials");
+        assert!(
+            partials.iter().all(|part| part.len() == len),
+            "shares must come from partial sums of equal length"
+        );
         assert!(
             outputs.iter().all(|output| output.len() == share_len),
             "outputs are as long as a share"
@@ -303,8 +306,8 @@ impl SharedMemory {
         if piece_len == 0 {
             // The condition depends only on the call, so all ranks fail together.
             let message = format!(
-                "{ranks} ranks with {max_partials} partials each do not fit shared memory: expected fewer \
-                 lanes, or a transport of TCP"
+                "{ranks} ranks with {max_partials} partials each do not fit in shared memory: use \
+                 fewer lanes or the TCP transport"
             );
             return invalid_call(numbered_call, message);
         }

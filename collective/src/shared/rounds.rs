@@ -134,7 +134,7 @@ impl SharedMemory {
             }
         }
         if header.history_digest != self.history_digest {
-            let message = "its calls before the last differ from this rank's";
+            let message = "its earlier calls differ from this rank's";
             return Err(peers.protocol_error(self.first_rank + rank, message));
         }
 
@@ -156,7 +156,7 @@ impl SharedMemory {
             self.segment.read_header(self.segment.control_block(rank), self.round_parity())
         };
         RoundHeader::decode(&bytes).ok_or_else(|| {
-            let message = "its round in shared memory names no known call";
+            let message = "its shared-memory round refers to an unknown call";
             peers.protocol_error(self.first_rank + rank, message)
         })
     }

@@ -109,7 +109,7 @@ impl SegmentLayout {
     }
 
     fn rank_windows_offset(self, rank: usize) -> usize {
-        assert!(rank < self.ranks, "a rank of the segment");
+        assert!(rank < self.ranks, "rank is out of range for the segment");
         self.windows_offset() + rank * WINDOWS_PER_RANK * self.window_bytes
     }
 
@@ -125,7 +125,7 @@ impl SegmentLayout {
     }
 
     fn mailboxes_offset(self, to: usize) -> usize {
-        assert!(to < self.ranks, "a rank of the segment");
+        assert!(to < self.ranks, "rank is out of range for the segment");
         self.rank_windows_offset(0)
             + self.ranks * WINDOWS_PER_RANK * self.window_bytes
             + to * self.mailbox_bytes()
@@ -181,7 +181,7 @@ impl Segment {
         nonce: &[u8; NONCE_BYTES],
     ) -> std::io::Result<Self> {
         if file.metadata()?.len() != layout.total_bytes() as u64 {
-            return Err(std::io::Error::other("it has another size"));
+            return Err(std::io::Error::other("it has a different size"));
         }
 
         let segment = Self::map(file, layout)?;
@@ -243,7 +243,7 @@ impl Segment {
     }
 
     pub(crate) fn control_block(&self, rank: usize) -> ControlBlock {
-        assert!(rank < self.layout.ranks, "a rank of this host");
+        assert!(rank < self.layout.ranks, "rank is out of range for this host");
         ControlBlock(PAGE_BYTES + rank * CONTROL_BYTES)
     }
 
@@ -251,7 +251,7 @@ impl Segment {
     pub(crate) fn mailbox(&self, from: usize, to: usize) -> ControlBlock {
         assert!(
             from < self.layout.ranks && self.layout.slot_bytes > 0,
-            "a rank that has mailboxes"
+            "the rank must have mailboxes"
         );
         ControlBlock(self.layout.mailboxes_offset(to) + from * CONTROL_BYTES)
     }
@@ -332,7 +332,7 @@ impl Segment {
         let control_blocks_bytes = (self.layout.ranks * CONTROL_BYTES).next_multiple_of(PAGE_BYTES);
         assert!(
             from < self.layout.ranks && self.layout.slot_bytes > 0,
-            "a rank that has mailboxes"
+            "the rank must have mailboxes"
         );
         let offset = self.layout.mailboxes_offset(to)
             + control_blocks_bytes

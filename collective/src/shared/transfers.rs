@@ -210,7 +210,7 @@ impl SharedMemory {
     pub(super) fn stage(&self, offset: usize, bytes: &[u8]) {
         assert!(
             offset + bytes.len() <= self.segment.window_bytes(),
-            "a window holds what is staged"
+            "staged data must fit in the window"
         );
         let window = self.segment.data_window(self.rank, self.round_parity());
         // SAFETY: the write is within the window (asserted above). No rank is reading it, because
@@ -223,7 +223,10 @@ impl SharedMemory {
     /// Copies bytes from another rank's window. Call this between `await_staged` and
     /// `mark_reduced`.
     fn read_window(&self, rank: usize, offset: usize, bytes: &mut [u8]) {
-        assert!(offset + bytes.len() <= self.segment.window_bytes(), "a window holds what is read");
+        assert!(
+            offset + bytes.len() <= self.segment.window_bytes(),
+            "the read must fit in the window"
+        );
         let window = self.segment.data_window(rank, self.round_parity());
         // SAFETY: the range is inside the window (asserted above), and the owner does not write to
         // it until this rank has reduced the round.

@@ -38,7 +38,7 @@ impl<T> LaneFold<T> {
     /// # Panics
     /// If the lane is not in the tree, or does not follow the last one.
     pub fn push(&mut self, lane: u32, values: T) {
-        assert!(lane < self.tree.lanes(), "a lane of the tree");
+        assert!(lane < self.tree.lanes(), "lane is out of range for the tree");
         if let Some((last, _)) = self.pending_subtrees.last() {
             assert_eq!(last.end(), lane, "lanes are pushed in order");
         }

@@ -434,7 +434,7 @@ fn start_connection(
     let (handshake, hello) =
         Handshake::connect(identity, slot.rank, slot.channel, generate_nonce()?);
 
-    let socket_error = |source| CollectiveError::socket("make a socket", source);
+    let socket_error = |source| CollectiveError::socket("create a socket", source);
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))
         .map_err(socket_error)?;
     socket.set_nonblocking(true).map_err(socket_error)?;
@@ -484,7 +484,9 @@ impl ConnectionAttempt {
                         .local_addr()
                         .is_ok_and(|local_address| local_address == self.peer_address) =>
                 {
-                    return AttemptStatus::Broken("nobody listens at this address".to_owned());
+                    return AttemptStatus::Broken(
+                        "nothing is listening at this address".to_owned(),
+                    );
                 }
                 Ok(None) => self.is_connecting = false,
                 Ok(Some(error)) | Err(error) => return AttemptStatus::Broken(error.to_string()),

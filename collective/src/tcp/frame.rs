@@ -75,7 +75,7 @@ pub(crate) enum FrameError {
     Group,
     #[error("unknown frame kind {0}")]
     Kind(u8),
-    #[error("the header names no known call")]
+    #[error("the header refers to an unknown call")]
     Call,
     #[error("a part of a payload does not belong to the frame on the first stream")]
     Stripe,

@@ -258,7 +258,7 @@ impl HandshakeMessage {
 }
 
 /// The error for a peer that starts a TLS session on a plaintext connection.
-pub(crate) const UNEXPECTED_TLS_MESSAGE: &str = "it encrypts, but this rank has no certificates";
+pub(crate) const UNEXPECTED_TLS_MESSAGE: &str = "it uses TLS, but this rank has no certificates";
 
 /// Returns whether `bytes` start like a TLS record: the type, alert (21) or handshake (22),
 /// followed by the major version (3).
@@ -273,7 +273,7 @@ pub(crate) fn parse_body_len(envelope: &[u8; ENVELOPE_BYTES]) -> Result<usize, S
         return Err(UNEXPECTED_TLS_MESSAGE.to_owned());
     }
     if [a, b, c, d] != MAGIC {
-        return Err("it does not use the protocol of ranks".to_owned());
+        return Err("it does not use the rank protocol".to_owned());
     }
     if version != VERSION {
         return Err(format!("it uses version {version} of the handshake, expected {VERSION}"));
@@ -394,7 +394,7 @@ impl Handshake {
             }
             (HandshakeRole::Connector, HandshakeMessage::Challenge { nonce, proof }, None) => {
                 let Some((peer, channel)) = self.peer else {
-                    return reject("it answers a hello that was not sent".to_owned());
+                    return reject("it responded to a hello that was not sent".to_owned());
                 };
                 let transcript = HandshakeTranscript {
                     channel,
@@ -429,7 +429,7 @@ impl Handshake {
                     Vec::new(),
                 )
             }
-            _ => reject("it sent a handshake message out of turn".to_owned()),
+            _ => reject("it sent a handshake message out of order".to_owned()),
         }
     }
 }
@@ -455,7 +455,7 @@ fn hello_rejection_reason(identity: &RankIdentity, hello: &Hello) -> Option<Stri
         return Some(format!("a world of {world_size} ranks, expected {}", identity.world_size));
     }
     if group_id != identity.group_id {
-        return Some("another job or group".to_owned());
+        return Some("a different job or group".to_owned());
     }
 
     if to != identity.rank {
@@ -476,7 +476,7 @@ fn hello_rejection_reason(identity: &RankIdentity, hello: &Hello) -> Option<Stri
     }
     // Ranks with different transports would wait for each other in different calls.
     if transport != identity.transport as u8 {
-        return Some(format!("another transport, expected {:?}", identity.transport));
+        return Some(format!("a different transport, expected {:?}", identity.transport));
     }
     None
 }
@@ -590,7 +590,9 @@ mod tests {
 
         let connector = test_identity(2, |options| options.transport = Transport::Tcp);
         let (connector_result, _) = run_handshake(&connector, &acceptor, 1);
-        assert!(rejection_reason(connector_result).contains("another transport, expected Auto"));
+        assert!(
+            rejection_reason(connector_result).contains("a different transport, expected Auto")
+        );
 
         let connector = test_identity(2, |_| ());
         let (_, hello) = Handshake::connect(&connector, 1, Channel::Data(2), [1; 32]);
@@ -605,8 +607,8 @@ mod tests {
         let cases: [(&str, OptionsChange, u32); 6] = [
             ("generation g2, expected g3", |options| options.generation = Generation(2), 1),
             ("a world of 5 ranks, expected 4", |options| options.world_size = 5, 1),
-            ("another job or group", |options| options.group = "pipeline".to_owned(), 1),
-            ("another job or group", |options| options.job = "other".parse().unwrap(), 1),
+            ("a different job or group", |options| options.group = "pipeline".to_owned(), 1),
+            ("a different job or group", |options| options.job = "other".parse().unwrap(), 1),
             ("a hello to r0, but this is r1", |_| (), 0),
             ("a hello from r1, expected a rank above r1", |options| options.rank = Rank(1), 1),
         ];

@@ -51,7 +51,7 @@ impl ReadBuffer {
 
     /// Removes bytes from the buffer and returns them.
     pub(crate) fn take(&mut self, len: usize) -> &[u8] {
-        assert!(len <= self.len(), "only what was filled is taken");
+        assert!(len <= self.len(), "cannot take more bytes than are buffered");
         self.start += len;
         &self.bytes[self.start - len..self.start]
     }

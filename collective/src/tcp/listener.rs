@@ -181,17 +181,17 @@ fn validate_options(
     // Each peer needs one connection for failure notices, plus the data streams.
     } else if world_size as usize * (1 + tcp.streams) > MAX_DESCRIPTORS {
         format!(
-            "{} streams to each of {world_size} ranks take more than {MAX_DESCRIPTORS} descriptors",
+            "{} streams to each of {world_size} ranks need more than {MAX_DESCRIPTORS} file descriptors",
             tcp.streams
         )
     } else if options.rank.0 >= world_size {
         format!("{} is not below the world size of {world_size}", options.rank)
     } else if peers.len() != world_size as usize {
-        format!("{} addresses of peers, expected one for each of {world_size} ranks", peers.len())
+        format!("{} peer addresses, expected one for each of {world_size} ranks", peers.len())
     } else if options.group.chars().count() > MAX_GROUP_NAME_CHARS {
         format!("its name is longer than {MAX_GROUP_NAME_CHARS} characters")
     } else if options.host.as_ref().is_some_and(|host| host.len() > MAX_HOST_NAME_BYTES) {
-        format!("the name of its host is longer than {MAX_HOST_NAME_BYTES} bytes")
+        format!("its hostname is longer than {MAX_HOST_NAME_BYTES} bytes")
     } else if world_size > 1 && options.secret.reveal().is_empty() {
         "the secret is empty".to_owned()
     } else {

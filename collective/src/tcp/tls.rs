@@ -198,7 +198,7 @@ impl fmt::Display for PeerTlsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             rustls::Error::InvalidMessage(_) => {
-                write!(f, "it does not encrypt, but this rank has certificates ({})", self.0)
+                write!(f, "it does not use TLS, but this rank has certificates ({})", self.0)
             }
             rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented => {
                 write!(f, "its certificate is not of this cluster's authority ({})", self.0)

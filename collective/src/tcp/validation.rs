@@ -79,8 +79,10 @@ impl FrameExchange<'_> {
         if !calls_match {
             // If both ranks made the same call, the frame itself is out of order.
             if self.peers.corresponding_call(self.site, peer_call) == peer_call {
-                let message =
-                    format!("part {} of `{peer_call}` came during `{}`", header.phase, self.site);
+                let message = format!(
+                    "part {} of `{peer_call}` arrived during `{}`",
+                    header.phase, self.site
+                );
                 return Err(self.peers.protocol_error(peer, message));
             }
             return Err(self.diagnose_mismatch(peer, peer_call));
@@ -88,7 +90,7 @@ impl FrameExchange<'_> {
 
         if is_expected && !is_send(peer_call) && header.phase != self.phase {
             let message = format!(
-                "part {} of `{peer_call}` came, expected part {}",
+                "part {} of `{peer_call}` arrived, expected part {}",
                 header.phase, self.phase
             );
             return Err(self.peers.protocol_error(peer, message));
@@ -112,7 +114,7 @@ impl FrameExchange<'_> {
             FrameKind::Leave if !self.is_done(peer) => Err(self.peer_left_error(peer)),
             FrameKind::Waiting => {
                 let Some(notice) = WaitingNotice::decode(header.site, payload) else {
-                    let message = "it says that it waits, but not for which frame";
+                    let message = "it reported waiting but did not specify a frame";
                     return Err(self.peers.protocol_error(peer, message));
                 };
 
@@ -124,7 +126,7 @@ impl FrameExchange<'_> {
             }
             FrameKind::Leave => Ok(()),
             FrameKind::Mismatch | FrameKind::Failed | FrameKind::Data | FrameKind::Stripe => {
-                Err(self.peers.protocol_error(peer, "a failure notice among the frames of calls"))
+                Err(self.peers.protocol_error(peer, "unexpected failure notice among call frames"))
             }
         }
     }

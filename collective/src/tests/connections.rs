@@ -132,7 +132,7 @@ fn rejects_mismatched_or_invalid_stream_counts() {
     for (streams, world_size, expected) in [
         (0, 2, "0 streams per peer, expected 1 to 8"),
         (9, 2, "9 streams per peer, expected 1 to 8"),
-        (8, 107, "8 streams to each of 107 ranks take more than 960 descriptors"),
+        (8, 107, "8 streams to each of 107 ranks need more than 960 file descriptors"),
         (1, 481, "a world of 481 ranks, expected 1 to 480"),
     ] {
         let (mut listeners, peers) = super::bind_listeners(world_size);
@@ -185,9 +185,9 @@ fn tls_and_plaintext_ranks_both_report_the_mismatch() {
         assert!(errors[1].contains("cannot join r0 at"), "{}", errors[1]);
         for (rank, error) in errors.iter().enumerate() {
             let expected = if rank == tls_rank as usize {
-                "it does not encrypt, but this rank has certificates"
+                "it does not use TLS, but this rank has certificates"
             } else {
-                "it encrypts, but this rank has no certificates"
+                "it uses TLS, but this rank has no certificates"
             };
             assert!(error.contains(expected), "rank {rank}: `{error}` does not say `{expected}`");
         }
@@ -207,7 +207,7 @@ fn rejects_invalid_certificates() {
         (&b""[..], certificate, unrelated_key, "tls.ca has no certificate"),
         (certificate, &b"-----BEGIN"[..], unrelated_key, "tls.certificate"),
         (certificate, certificate, &b""[..], "tls.key has no key"),
-        (certificate, certificate, unrelated_key, "do not form an identity"),
+        (certificate, certificate, unrelated_key, "do not form a valid TLS identity"),
     ] {
         let material = Certificates::from_pem(ca, chain, key)
             .and_then(|certificates| TlsMaterial::new(&certificates));

@@ -499,7 +499,9 @@ fn rejects_partials_for_the_wrong_subtrees() {
     let actual_error =
         expect_error(communicator.reduce_lanes(&tree, &partials, (&mut [0.0f32; 2]).into()));
     assert!(
-        actual_error.to_string().contains("partials of lanes `0..2, 2..4`, expected `0..4`"),
+        actual_error
+            .to_string()
+            .contains("found partial sums for lanes `0..2, 2..4`, expected `0..4`"),
         "{actual_error}"
     );
 }
@@ -511,8 +513,8 @@ fn rejects_invalid_group_options() {
         ("a world of 0 ranks", |options, _| options.world_size = 0),
         ("a world of 5000 ranks, expected 1 to 480", |options, _| options.world_size = 5000),
         ("r2 is not below the world size of 2", |options, _| options.rank = Rank(2)),
-        ("3 addresses of peers", |_, peers| peers.push(peers[0])),
-        ("its host is longer than 1024 bytes", |options, _| {
+        ("3 peer addresses", |_, peers| peers.push(peers[0])),
+        ("its hostname is longer than 1024 bytes", |options, _| {
             options.host = Some("h".repeat(1025));
         }),
         ("the secret is empty", |options, _| options.secret = Secret::new("")),
@@ -540,10 +542,11 @@ fn subgroup_request_from_a_non_member_fails_without_hanging() {
 
     assert!(messages[2].contains("r2 is not one of its ranks [0, 1]"), "{}", messages[2]);
     for message in &messages[..2] {
-        assert!(message.contains("r2 does not take part"), "{message}");
+        assert!(message.contains("r2 is not a participant"), "{message}");
     }
 }
 
+// Rerun these tests over shared memory and over simulated multi-host layouts.
 super::also_over_memory_and_hosts!(
     send_or_recv_during_a_collective_fails_all_ranks,
     mismatched_calls_are_reported_on_both_ranks,

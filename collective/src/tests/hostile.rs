@@ -162,7 +162,10 @@ fn rejects_stale_malformed_and_replayed_frames() {
     let mut raw_peer = RawPeer::connect(|comm| comm.barrier().and_then(|()| comm.barrier()));
     raw_peer.send(&raw_peer.codec.encode(&data_header(barrier_call(), 0)).repeat(2));
     let error_message = raw_peer.wait_for_error();
-    assert!(error_message.contains("`barrier() #0` came during `barrier() #1`"), "{error_message}");
+    assert!(
+        error_message.contains("`barrier() #0` arrived during `barrier() #1`"),
+        "{error_message}"
+    );
 }
 
 #[test]
@@ -224,7 +227,7 @@ fn failure_notice_may_arrive_after_the_data_stream_closes() {
 fn rejects_a_failure_notice_on_the_data_stream() {
     let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
     raw_peer.send(&raw_peer.codec.encode_control(FrameKind::Failed, barrier_call(), b"oops"));
-    assert!(raw_peer.wait_for_error().contains("a failure notice among the frames of calls"));
+    assert!(raw_peer.wait_for_error().contains("unexpected failure notice among call frames"));
 }
 
 #[test]

@@ -105,9 +105,12 @@ fn gather_all_to_all_and_send_receive_deliver_buffers() {
         assert!(read_result(group.send_receive(Vec::new(), &[]).unwrap()).is_empty());
 
         for (result, expected) in [
-            (group.all_to_all(local_buffer.view(0..4)), "4 elements are not 3 equal parts"),
+            (
+                group.all_to_all(local_buffer.view(0..4)),
+                "4 elements cannot be split into 3 equal parts",
+            ),
             (group.send_receive(Vec::new(), &[(Rank(3), 1)]), "r3 is not below"),
-            (group.reduce_lanes(&LaneTree::new(3), Vec::new()), "expected 1 equally long"),
+            (group.reduce_lanes(&LaneTree::new(3), Vec::new()), "expected 1 of equal length"),
             (group.reduce_lanes(&LaneTree::new(2), vec![local_buffer]), "expected a lane per rank"),
         ] {
             let error = result.err().unwrap().to_string();

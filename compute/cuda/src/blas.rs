@@ -30,7 +30,7 @@ pub struct Matrix<T: Element> {
 impl<T: Element> Matrix<T> {
     /// Wraps a buffer as a row-major matrix.
     pub fn new(values: Buffer<T>, columns: usize) -> Self {
-        assert!(values.len().is_multiple_of(columns), "{values:?} are rows of {columns}");
+        assert!(values.len().is_multiple_of(columns), "{values:?} must form rows of {columns}");
         Self { values, columns, is_transposed: false }
     }
 
@@ -115,7 +115,7 @@ impl Gpu {
         let [right_rows, columns] = right.shape();
         assert!(
             inner == right_rows && out.len() == rows * columns,
-            "{left:?} · {right:?} fits {out:?}"
+            "{left:?} · {right:?} must fit {out:?}"
         );
 
         // cuBLAS sums in a different order for unaligned matrices. Use aligned copies, so that the
@@ -132,7 +132,7 @@ impl Gpu {
             ("float", Precision::F32) => (cudaDataType::CUDA_R_32F, Compute::CUBLAS_COMPUTE_32F),
             ("float", _) => (cudaDataType::CUDA_R_32F, Compute::CUBLAS_COMPUTE_32F_FAST_TF32),
             ("bf16", _) => (cudaDataType::CUDA_R_16BF, Compute::CUBLAS_COMPUTE_32F),
-            (other, _) => panic!("there is no product of {other}"),
+            (other, _) => panic!("matrix multiplication does not support {other}"),
         };
         assert!([T::NAME, "float"].contains(&O::NAME), "{left:?} cannot produce {out:?}");
         let output_type = if O::NAME == T::NAME { input_type } else { cudaDataType::CUDA_R_32F };
@@ -185,7 +185,7 @@ fn check_status(call: &str, code: c_int) -> Result<(), Error> {
         14 => "CUBLAS_STATUS_INTERNAL_ERROR",
         15 => "CUBLAS_STATUS_NOT_SUPPORTED",
         16 => "CUBLAS_STATUS_LICENSE_ERROR",
-        _ => &format!("status {code} of cuBLAS"),
+        _ => &format!("cuBLAS status {code}"),
     };
     Err(Error::Failed { call: call.into(), message: name.into() })
 }

@@ -129,7 +129,7 @@ impl<T: Element> Buffer<T> {
     pub fn view(&self, range: Range<usize>) -> Self {
         assert!(
             range.start <= range.end && range.end <= self.len,
-            "{range:?} is inside of {self:?}"
+            "{range:?} must be within {self:?}"
         );
         Self { start: self.start + range.start, len: range.len(), ..self.clone() }
     }

@@ -43,7 +43,7 @@ impl KernelCache {
             .and_then(|()| fs::rename(&temp_path, path));
 
         if let Err(error) = result {
-            tracing::debug!(%error, folder = %self.0.display(), "compiled kernels are not kept");
+            tracing::debug!(%error, folder = %self.0.display(), "cannot cache compiled kernels");
             let _ = fs::remove_file(temp_path);
         }
 

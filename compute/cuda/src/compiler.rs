@@ -186,14 +186,14 @@ impl Compiler {
             0 => Ok(CompileOutput { code, log }),
             _ if status == nvrtcResult::NVRTC_ERROR_BUILTIN_OPERATION_FAILURE as c_int => {
                 Err(Error::Unavailable(format!(
-                    "NVRTC ({}) cannot open libnvrtc-builtins.so.{}: install NVRTC again",
+                    "NVRTC ({}) cannot open libnvrtc-builtins.so.{}: reinstall NVRTC",
                     self.library_info.path.display(),
                     self.library_info.version
                 )))
             }
             _ => Err(Error::Failed {
                 call: format!("the compilation of {}", source.name),
-                message: format!("error {status} of NVRTC: {log}"),
+                message: format!("NVRTC error {status}: {log}"),
             }),
         }
     }

@@ -167,7 +167,7 @@ impl Stream {
         let mut modules = self.gpu.0.modules.lock().unwrap_or_else(PoisonError::into_inner);
         let LoadedKernel { function, parameters } =
             &unwrap_or_raise(modules.get_or_load(self.gpu, source))[name];
-        assert_eq!(arguments.len(), parameters.len(), "the arguments of {name}");
+        assert_eq!(arguments.len(), parameters.len(), "wrong number of arguments for {name}");
 
         let encode_argument =
             |(index, (argument, parameter_type)): (usize, (&&dyn Argument, &String))| {

@@ -18,7 +18,11 @@ pub struct RejectedKernel {
 
 impl fmt::Display for RejectedKernel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the kernel {} differs from the plain one ({})", self.kernel, self.difference)
+        write!(
+            f,
+            "the kernel {} differs from the reference kernel ({})",
+            self.kernel, self.difference
+        )
     }
 }
 
@@ -70,7 +74,7 @@ impl Gpu {
         lookup(&results).unwrap_or_else(|| {
             if let Some(difference) = difference.clone() {
                 tracing::warn!(
-                    "on {}, {}: using the plain one, which is slower; run `cluster check gpu` on this host",
+                    "on {}, {}: using the reference kernel, which is slower; run `cluster check gpu` on this host",
                     self.properties(),
                     RejectedKernel { kernel, difference }
                 );

@@ -19,7 +19,7 @@ const CUDA_12: u32 = 12_000;
 pub(crate) const CUDA_13: u32 = 13_000;
 /// The Volta (V100) architectures, from sm_70, which the CUDA 13 libraries do not support.
 pub(crate) const VOLTA: std::ops::Range<u32> = 70..75;
-const DRIVER_ADVICE: &str = "install it, or start the container with its GPUs";
+const DRIVER_ADVICE: &str = "install it, or start the container with GPU access";
 
 /// A loaded shared library.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Library {
                         && path.is_relative() => {}
                 Err(reason) => {
                     load_error = load_error
-                        .or(Some(format!("({}) does not open: {reason};", path.display())))
+                        .or(Some(format!("({}) failed to load: {reason};", path.display())))
                 }
             }
         }
@@ -129,8 +129,8 @@ pub fn install_advice(cuda_version: u32) -> String {
         _ => (13, "'nvidia-cuda-nvrtc<14' 'nvidia-cublas<14'"),
     };
     format!(
-        "install it for CUDA {major} with `pip install {wheels} 'nvidia-nccl-cu{major}>=2.28.9'`, or name its folder in \
-         {LIBRARY_DIRS_ENV_VAR}"
+        "install it for CUDA {major} with `pip install {wheels} 'nvidia-nccl-cu{major}>=2.28.9'`, \
+         or set its folder in {LIBRARY_DIRS_ENV_VAR}"
     )
 }
 
@@ -298,7 +298,7 @@ impl Libraries {
             2 if call != "cuMemHostAlloc" => Err(Error::OUT_OF_MEMORY),
             // CUDA_ERROR_DEVICE_UNAVAILABLE
             46 => Err(Error::Unavailable(format!(
-                "the GPU is busy: {}; end the process that has it, or allow several with `nvidia-smi -c 0`",
+                "the GPU is busy: {}; stop the process that is using it, or allow multiple processes with `nvidia-smi -c 0`",
                 describe_error(code, self.error_string_fns)
             ))),
             _ => Err(Error::Failed {
@@ -357,8 +357,8 @@ fn driver_cuda_version(driver: &Library) -> Result<u32, Error> {
         ))),
         // The CUDA toolkit ships a stub of the driver library that is only meant for linking.
         _ => Err(Error::Unavailable(format!(
-            "{} is not a working driver (error {code}): take the toolkit's folder `stubs` out of LD_LIBRARY_PATH, \
-             or install NVIDIA's driver",
+            "{} is not a working driver (error {code}): remove the toolkit's `stubs` folder from \
+             LD_LIBRARY_PATH, or install NVIDIA's driver",
             driver.path.display()
         ))),
     }
@@ -371,10 +371,10 @@ fn check_init_status(code: c_int, error_string_fns: [ErrorStringFn; 2]) -> Resul
     let advice = match code {
         0 => return Ok(()),
         100 => return Err(no_gpu_error()),
-        34 => "take the toolkit's folder `stubs` out of LD_LIBRARY_PATH",
-        802 => "start nvidia-fabricmanager, in the version of the driver",
-        803 => "restart the host after an update of the driver",
-        804 => "take the folder `compat` out of the loader's path, or update the driver",
+        34 => "remove the toolkit's `stubs` folder from LD_LIBRARY_PATH",
+        802 => "start nvidia-fabricmanager, matching the version of the driver",
+        803 => "restart the host after a driver update",
+        804 => "remove the `compat` folder from the library search path, or update the driver",
         _ => {
             return Err(Error::Failed {
                 call: "cuInit".into(),
@@ -384,7 +384,9 @@ fn check_init_status(code: c_int, error_string_fns: [ErrorStringFn; 2]) -> Resul
     };
 
     let description = describe_error(code, error_string_fns);
-    Err(Error::Unavailable(format!("NVIDIA's driver does not start: {description}; {advice}")))
+    Err(Error::Unavailable(format!(
+        "NVIDIA's driver failed to initialize: {description}; {advice}"
+    )))
 }
 
 pub(crate) fn no_gpu_error() -> Error {
@@ -393,7 +395,7 @@ pub(crate) fn no_gpu_error() -> Error {
             "NVIDIA's driver finds no GPU with CUDA_VISIBLE_DEVICES={list:?}: compare it with `nvidia-smi -L`"
         ),
         Err(_) => {
-            "NVIDIA's driver finds no GPU: check `nvidia-smi`, or start the container with its GPUs"
+            "NVIDIA's driver finds no GPU: check `nvidia-smi`, or start the container with GPU access"
                 .into()
         }
     })
@@ -429,7 +431,7 @@ mod tests {
         assert!(find().starts_with("It (libours.so.13 or libours.so.12) was not found: install"));
 
         std::fs::write(folder.path().join("libours.so.12"), "cut off").expect("writes");
-        assert!(find().contains("libours.so.12) does not open: "), "{}", find());
+        assert!(find().contains("libours.so.12) failed to load: "), "{}", find());
         assert!(find().contains("file too short; install it for CUDA 13"), "{}", find());
     }
 

@@ -73,7 +73,7 @@ impl Stream {
 
     /// Enqueues a copy between two buffers of the same length.
     pub fn copy<T: Element>(self, from: &Buffer<T>, to: &Buffer<T>) {
-        assert_eq!(from.len(), to.len(), "a copy is as long as its original");
+        assert_eq!(from.len(), to.len(), "source and destination must have the same length");
         if !from.is_empty() {
             let bytes = from.byte_len();
             let to = to.address();

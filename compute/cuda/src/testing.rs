@@ -16,6 +16,6 @@ pub fn mock_library_dir() -> PathBuf {
 
 /// Opens the first mock GPU.
 pub fn mock_gpu() -> Gpu {
-    let libraries = Libraries::open(vec![mock_library_dir()]).expect("the stand-ins open");
-    Gpu::open(libraries, 0).expect("they have a GPU")
+    let libraries = Libraries::open(vec![mock_library_dir()]).expect("the mock libraries load");
+    Gpu::open(libraries, 0).expect("the mock libraries report a GPU")
 }

@@ -100,7 +100,7 @@ impl<'a> CaseResolver<'a> {
         let node = &self.nodes[id];
         if depth > MAX_NESTING_DEPTH {
             let message = format!(
-                "`$ref`, `allOf`, `anyOf` and `oneOf` go in a circle, or more than {MAX_NESTING_DEPTH} levels deep"
+                "`$ref`, `allOf`, `anyOf` and `oneOf` form a cycle, or are nested more than {MAX_NESTING_DEPTH} levels deep"
             );
             return Err(Error::at(&node.location, message));
         }
@@ -140,8 +140,8 @@ impl<'a> CaseResolver<'a> {
                 for (first, earlier_cases) in alternatives[..second].iter().enumerate() {
                     if !self.are_disjoint(earlier_cases, cases, MAX_DISCRIMINATOR_DEPTH)? {
                         let message = format!(
-                            "a value may meet both alternatives {first} and {second} of `oneOf`: use `anyOf`, or \
-                             give each a required property with its own `const`"
+                            "a value may match both alternatives {first} and {second} of `oneOf`: \
+                             use `anyOf`, or give each a required property with its own `const`"
                         );
                         return Err(Error::at(&node.location, message));
                     }

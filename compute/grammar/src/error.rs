@@ -25,7 +25,7 @@ impl Error {
 
     pub(crate) fn unsatisfiable(location: &str, reason: impl fmt::Display) -> Self {
         Self {
-            message: format!("the schema cannot be met at `{location}`: {reason}"),
+            message: format!("the schema cannot be satisfied at `{location}`: {reason}"),
             is_unsatisfiable: true,
         }
     }

@@ -78,7 +78,7 @@ impl Matcher {
         let allowed_tokens = &self.mask_cache[&self.remaining_expr];
         let may_end = self.automaton.is_accepting(self.remaining_expr);
         if allowed_tokens.is_zero() && (!may_end || eos_tokens.is_empty()) {
-            return Err(Error::new("the model has no token with which the answer could go on"));
+            return Err(Error::new("the model has no token that can continue the response"));
         }
 
         // Save the EOS logits, because the mask below may overwrite them.
@@ -122,7 +122,7 @@ impl Matcher {
         };
         self.automaton.check_budget()?;
         if !is_allowed {
-            return Err(Error::new(format!("token {token} does not fit the form of the answer")));
+            return Err(Error::new(format!("token {token} does not match the response format")));
         }
 
         self.remaining_expr = self.automaton.state_expression(state);

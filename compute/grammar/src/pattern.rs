@@ -67,7 +67,7 @@ impl<'a> PatternParser<'a> {
 
     fn next_char(&mut self) -> Result<char> {
         let mut chars = self.remaining.chars();
-        let character = chars.next().ok_or("it ends too early")?;
+        let character = chars.next().ok_or("it ends unexpectedly")?;
         self.remaining = chars.as_str();
         Ok(character)
     }
@@ -145,7 +145,9 @@ impl<'a> PatternParser<'a> {
             '{' if self.remaining.starts_with(|it: char| it == ',' || it.is_ascii_digit()) => {
                 return Err("a `{` does not start a valid repetition such as `a{0,3}`".into());
             }
-            symbol @ ('*' | '+' | '?') => return Err(format!("a `{symbol}` repeats nothing")),
+            symbol @ ('*' | '+' | '?') => {
+                return Err(format!("a `{symbol}` has nothing to repeat"));
+            }
             '.' => parse_rust_class(r"[^\n\r\u2028\u2029]")?,
             '[' => self.parse_class()?,
             '\\' => self.parse_escape()?,

@@ -98,7 +98,8 @@ pub(crate) type FormatLookup = fn(&str) -> Option<String>;
 /// Parses a schema and returns the nodes reachable from its root.
 pub(crate) fn parse(text: &str, lookup_format: FormatLookup) -> Result<Vec<SchemaNode>> {
     let root = serde_json::from_str(text);
-    let root = root.map_err(|error| Error::new(format!("the schema is no valid JSON: {error}")))?;
+    let root =
+        root.map_err(|error| Error::new(format!("the schema is not valid JSON: {error}")))?;
 
     let mut parser = SchemaParser {
         root: &root,
@@ -206,7 +207,7 @@ impl<'a> SchemaParser<'a> {
                 let text = expect_string(value)?;
                 self.pattern_bytes += text.len() + 100 * text.to_lowercase().matches(r"\p").count();
                 if self.pattern_bytes > MAX_TOTAL_PATTERN_BYTES {
-                    return Err("makes the patterns of the schema too large in all".into());
+                    return Err("makes the schema's patterns too large in total".into());
                 }
                 node.patterns.push(parse_pattern(text)?);
             }
@@ -255,7 +256,9 @@ impl<'a> SchemaParser<'a> {
             // In a subschema, `$id` would change the meaning of `#`.
             "$id" if std::ptr::eq(schema, self.root) => {}
             _ if ANNOTATIONS.contains(&key) || key.starts_with("x-") => {}
-            _ => return Err("is not supported: leave it out, and check the answer for it".into()),
+            _ => {
+                return Err("is not supported: remove it and validate the response yourself".into());
+            }
         }
 
         Ok(match key {
@@ -293,8 +296,8 @@ impl<'a> SchemaParser<'a> {
                 return Err("leads through a schema with `$id`, which is not supported".into());
             }
             let child = json.get(&segment.replace("~1", "/").replace("~0", "~"));
-            json =
-                child.ok_or_else(|| format!("names `{short_reference}`, which does not exist"))?;
+            json = child
+                .ok_or_else(|| format!("refers to `{short_reference}`, which does not exist"))?;
         }
         Ok(self.intern(json, short_reference))
     }
@@ -322,7 +325,7 @@ fn expect_string(value: &Json) -> ParseResult<&str> {
 
 /// Parses a count, saturating on overflow: no response is long enough for the difference to matter.
 fn parse_count(value: &Json) -> ParseResult<u32> {
-    let count = value.as_scalar().as_u64().ok_or("must be a whole number that is not negative")?;
+    let count = value.as_scalar().as_u64().ok_or("must be a non-negative integer")?;
     Ok(count.try_into().unwrap_or(UNBOUNDED))
 }
 

@@ -59,7 +59,7 @@ impl OutputShape {
     fn compile_non_empty(&self, builder: &mut ExprBuilder) -> Result<ExprRef> {
         let language = self.compile(builder)?;
         if builder.matches_nothing(language)? {
-            return Err(Error::new("no answer has the form that was asked for"));
+            return Err(Error::new("no response can match the requested format"));
         }
         Ok(language)
     }

@@ -155,7 +155,7 @@ fn many_patterns_on_one_string_compile_with_bounded_work() {
 fn schema_errors_report_location_and_cause() {
     let exponential_subschemas = vec![r#"{"anyOf": [{}, {}, {}, {}]}"#; 40].join(",");
     for (schema, expected) in [
-        ("{", "no valid JSON"),
+        ("{", "not valid JSON"),
         (r#"{"type": "string", "type": "null"}"#, "`type` appears twice"),
         (r#"{"items": {"uniqueItems": true}}"#, "at `#/items`: `uniqueItems` is not supported"),
         (r#"{"maxlength": 1}"#, "`maxlength` is not supported"),
@@ -163,13 +163,13 @@ fn schema_errors_report_location_and_cause() {
         (r#"{"format": "jwt"}"#, "`format` is `jwt`"),
         (r#"{"pattern": "(a)\\1"}"#, r"`\1` is not supported"),
         (r#"{"$ref": "other.json"}"#, "expected a pointer"),
-        (r##"{"anyOf": [{"$ref": "#"}]}"##, "go in a circle"),
+        (r##"{"anyOf": [{"$ref": "#"}]}"##, "form a cycle"),
         (r#"{"oneOf": [{"type": "integer"}, {"minimum": 2}]}"#, "alternatives 0 and 1"),
         (
             r#"{"properties": {"a": {"type": "integer", "minimum": 1.2, "maximum": 1.8}}, "required": ["a"]}"#,
-            "cannot be met at `#/properties/a`",
+            "cannot be satisfied at `#/properties/a`",
         ),
-        (r#"{"pattern": "^a{3}$", "maxLength": 2}"#, "cannot be met at `#`"),
+        (r#"{"pattern": "^a{3}$", "maxLength": 2}"#, "cannot be satisfied at `#`"),
         (r##"{"items": {"$ref": "#"}, "minItems": 1}"##, "more than 20 levels"),
         (&format!(r#"{{"allOf": [{exponential_subschemas}]}}"#), "too complex"),
     ] {

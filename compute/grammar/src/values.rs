@@ -205,11 +205,7 @@ impl<'a> ValueCompiler<'a> {
             .fold(CountRange::default(), |range, node| range.intersect(node.length));
         let patterns: Vec<_> = case.nodes.iter().flat_map(|node| &node.patterns).collect();
         let strings = self.builder().string_language(length.min, length.max, &patterns)?;
-        self.require_non_empty(
-            strings,
-            case,
-            "no string has the length, the pattern and the format",
-        )
+        self.require_non_empty(strings, case, "no string satisfies the length, pattern and format")
     }
 
     /// Matches `contents` between brackets, and also empty brackets if `may_be_empty`.

@@ -107,7 +107,10 @@ impl<T: CacheElement> KvCache<T> {
                 let page = chunk.pages[position / LANES] as usize;
                 let slot = position % LANES;
                 let count = (LANES - slot).min(end - position);
-                assert!(self.writes.iter().all(|other| other.page != page), "one writer a page");
+                assert!(
+                    self.writes.iter().all(|other| other.page != page),
+                    "each page must have only one writer"
+                );
                 self.writes.push(PageWrite {
                     page,
                     slot,

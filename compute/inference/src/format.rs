@@ -279,13 +279,13 @@ pub enum EncodeError {
         count: usize,
     },
     /// The format has no encoder.
-    #[error("{format} can only be read: use f32, f16, bf16, q8_0 or q4_0")]
+    #[error("{format} is read-only: use f32, f16, bf16, q8_0 or q4_0")]
     ReadOnlyFormat {
         /// The target format.
         format: WeightFormat,
     },
     /// A weight is NaN or too large for the format.
-    #[error("the weight {value:e} does not fit {format}, which ends at {limit:e}")]
+    #[error("the weight {value:e} does not fit {format}, whose maximum is {limit:e}")]
     WeightOutOfRange {
         /// The target format.
         format: WeightFormat,

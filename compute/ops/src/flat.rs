@@ -203,7 +203,7 @@ impl FlatBuffer {
     /// # Panics
     /// If the range is out of bounds.
     pub fn view(&self, range: Range<usize>) -> Self {
-        assert!(range.end <= self.len(), "{range:?} is inside of {} elements", self.len());
+        assert!(range.end <= self.len(), "{range:?} must be within {} elements", self.len());
         let start = range.start;
         let len = range.len();
         Self(match &self.0 {

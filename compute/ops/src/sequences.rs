@@ -41,7 +41,7 @@ impl Sequences {
         let mut starts = vec![0];
         let mut max_length = 0;
         for length in lengths {
-            assert!(length > 0, "a sequence has a row");
+            assert!(length > 0, "a sequence must have at least one row");
             starts.push(starts[starts.len() - 1] + length);
             max_length = max_length.max(length);
         }

@@ -53,8 +53,8 @@ impl UtcDay {
         let to_day =
             |it: Date| u64::try_from(it.duration_since(EPOCH).as_hours() / 24).ok().map(Self);
         date_range.and_then(|(first, last)| to_day(first).zip(to_day(last))).ok_or_else(|| {
-            let expected = "expected one such as 2026-03-31, or a month such as 2026-03";
-            Rejection::Invalid(format!("{} is not a day: {expected}", quoted(text)))
+            let expected = "expected a date such as 2026-03-31, or a month such as 2026-03";
+            Rejection::Invalid(format!("{} is not a valid date: {expected}", quoted(text)))
         })
     }
 }

@@ -237,7 +237,7 @@ fn compile_condition(
     let to_cell = |value: &Value| {
         let cell =
             Cell::from_json(field, value).filter(|_| !value.is_array() && !value.is_object());
-        let cell = cell.ok_or_else(|| mismatch_error("a number or a text"))?;
+        let cell = cell.ok_or_else(|| mismatch_error("a number or a string"))?;
         match (field.as_str(), &cell.key) {
             ("created" | "ended", CellKey::Integer(MIN_TIMESTAMP_MS..)) => Ok(cell),
             ("created" | "ended", key) if value.is_string() => {
@@ -283,7 +283,7 @@ fn compile_condition(
             Predicate::Comparison(">", CellKey::Integer(last))
         }
         (_, Value::Array(values), _) if values.iter().any(|value| day_range(value).is_some()) => {
-            return Err(mismatch_error("one day with =, or the first and the last with >= and <="));
+            return Err(mismatch_error("one day with =, or a date range with >= and <="));
         }
         (Operator::Equal | Operator::NotEqual, Value::Null, _) => Predicate::Present,
         (Operator::Equal | Operator::NotEqual, ..) => Predicate::OneOf(vec![equality_cell(value)?]),
@@ -303,7 +303,7 @@ fn compile_condition(
             "text" => Predicate::Contains(substring.to_lowercase()),
             _ => Predicate::Contains(substring.clone()),
         },
-        (Operator::Contains, ..) => return Err(mismatch_error("a text")),
+        (Operator::Contains, ..) => return Err(mismatch_error("a string")),
     };
 
     // `= null` means "not present", so a null value flips the negation.

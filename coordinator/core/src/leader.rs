@@ -244,7 +244,7 @@ impl Leader {
 
                 let Some(worker) = self.workers.renew_lease(session, self.now) else {
                     draft.explain_inaction(format!(
-                        "ignored a message of the closed session {session}"
+                        "ignored a message from closed session {session}"
                     ));
                     return draft.finish();
                 };

@@ -151,7 +151,7 @@ impl RaftMembership {
         if let Some(node) = node_to_remove.filter(|node| self.member(*node).is_none()) {
             let member_ids = format_node_ids(self.members.iter());
             return Err(Rejection::NotFound(format!(
-                "no coordinator {node}: there are {member_ids}"
+                "no coordinator {node}: the members are {member_ids}"
             )));
         }
         if let Some(new_member) =
@@ -187,7 +187,7 @@ impl RaftMembership {
             return Err(self.id_conflict_error(*node, "cannot be used again"));
         }
         if let Some(member) = existing_member.filter(|member| member.address != *address) {
-            return Err(self.id_conflict_error(*node, &format!("is at {} already", member.address)));
+            return Err(self.id_conflict_error(*node, &format!("is already at {}", member.address)));
         }
         if existing_member.is_some_and(|member| member.is_voter) {
             return Ok(MembershipStep::Done);
@@ -203,7 +203,7 @@ impl RaftMembership {
         }
         if existing_member.is_none() && self.members.len() >= MAX_MEMBERS {
             let message =
-                format!("a cluster has at most {MAX_MEMBERS} coordinators: remove one first");
+                format!("a cluster can have at most {MAX_MEMBERS} coordinators: remove one first");
             return Err(Rejection::Conflict(message));
         }
 
@@ -227,19 +227,20 @@ impl RaftMembership {
             reports.get(&leader).map_or(0, |leader_report| leader_report.applied_index);
 
         match existing_member {
-            None if new_member_report.is_waiting_to_join => {
-                Ok(MembershipStep::Commit(next_membership, format!("{node} receives the records")))
-            }
+            None if new_member_report.is_waiting_to_join => Ok(MembershipStep::Commit(
+                next_membership,
+                format!("{node} is receiving the records"),
+            )),
             None => Err(Rejection::Conflict(format!(
-                "coordinator {node} at {address} has begun a cluster of its own: stop it, empty its cluster.dir, \
-                 and start it with --join"
+                "coordinator {node} at {address} has started its own cluster: stop it, empty its \
+                 cluster.dir, and start it with --join"
             ))),
             Some(_)
                 if new_member_report.is_ready
                     && new_member_report.applied_index + MAX_PROMOTION_LAG
                         >= leader_applied_index =>
             {
-                Ok(MembershipStep::Commit(next_membership, format!("{node} votes")))
+                Ok(MembershipStep::Commit(next_membership, format!("{node} is now a voter")))
             }
             Some(_) => Ok(MembershipStep::Wait(format!("waiting for {node} to catch up"))),
         }
@@ -265,12 +266,12 @@ impl RaftMembership {
             .max_by_key(|it| reports[it].applied_index)
         else {
             return Err(still_needed_error(
-                "it is the only one that votes and answers; add another one first".into(),
+                "it is the only reachable voter; add another one first".into(),
             ));
         };
         if reachable_voters.len() <= unreachable_voters.len() {
             return Err(still_needed_error(format!(
-                "without it {} of {} would answer, which is no majority; first start or remove {}",
+                "without it {} of {} would be reachable, leaving no majority; first start or remove {}",
                 reachable_voters.len(),
                 reachable_voters.len() + unreachable_voters.len(),
                 format_node_ids(unreachable_voters.into_iter())
@@ -354,12 +355,22 @@ mod tests {
                 Some(4),
                 Some(1),
                 &[1, 2, 3, 4][..],
-                "n4 receives the records; n4 votes; n1 is removed",
+                "n4 is receiving the records; n4 is now a voter; n1 is removed",
             ),
-            (Some(4), Some(3), &[1, 2, 4], "n4 receives the records; n4 votes; n3 is removed"),
+            (
+                Some(4),
+                Some(3),
+                &[1, 2, 4],
+                "n4 is receiving the records; n4 is now a voter; n3 is removed",
+            ),
             (None, Some(3), &[1, 2], "n3 is removed"),
-            (None, Some(2), &[1, 2], "coordinator n2 is needed: without it 1 of 2 would answer"),
-            (Some(4), Some(9), &[1, 2, 3, 4], "no coordinator n9: there are n1, n2, n3"),
+            (
+                None,
+                Some(2),
+                &[1, 2],
+                "coordinator n2 is needed: without it 1 of 2 would be reachable",
+            ),
+            (Some(4), Some(9), &[1, 2, 3, 4], "no coordinator n9: the members are n1, n2, n3"),
             (Some(4), None, &[1, 2, 3], "no coordinator n4 of this cluster answers at c4:1"),
             (Some(3), Some(3), &[1, 2, 3], "n3 cannot replace itself"),
         ] {
@@ -400,7 +411,7 @@ mod tests {
         let single_member = RaftMembership::bootstrap(&[member(1)]);
         let rejection =
             |report| next_step(&single_member, report).expect_err("refused").to_string();
-        assert!(rejection(ready_report).contains("a cluster of its own"));
+        assert!(rejection(ready_report).contains("started its own cluster"));
         assert!(
             rejection(MemberReport { is_waiting_to_join: true, ..MemberReport::default() })
                 .contains("earlier release")

@@ -249,7 +249,7 @@ fn explain_missing_model(records: &Records, name: &str) -> String {
         }
         (Phase::Failed, _) => format!("its {kind} failed: {}", status.reason),
         (Phase::Stopped, _) => format!(
-            "its {kind} was stopped before it saved one: `cluster resume {name}` continues it"
+            "its {kind} was stopped before it saved a model: `cluster resume {name}` continues it"
         ),
         (phase, _) if !phase.is_terminal() => format!("its {kind} has not finished"),
         (_, WorkloadSpec::Command(spec)) if spec.request.is_some() => {
@@ -290,9 +290,9 @@ fn explain_invalid_reference(records: &Records, kind: &str, reference: &str) -> 
 
     if kind == KIND_MODEL && (reference.starts_with("models:/") || reference.starts_with("runs:/"))
     {
-        let accepted_forms = "name a version as NAME, NAME:VERSION or NAME@ALIAS";
+        let accepted_forms = "specify a version as NAME, NAME:VERSION or NAME@ALIAS";
         return Some(format!(
-            "the address {} of MLflow cannot be used here: {accepted_forms}",
+            "the address {} from MLflow cannot be used here: {accepted_forms}",
             quoted(reference)
         ));
     }
@@ -307,7 +307,7 @@ fn explain_invalid_reference(records: &Records, kind: &str, reference: &str) -> 
 
         let aliases = group.map(|group| group.status.aliases).unwrap_or_default();
         let hint = match Vec::from_iter(aliases.keys().map(String::as_str)).as_slice() {
-            [] => format!("`cluster alias {name}:VERSION ALIAS` gives it one"),
+            [] => format!("`cluster alias {name}:VERSION ALIAS` adds one"),
             alias_names => format!("it has {}", format_name_list(alias_names)),
         };
         return Some(format!("model `{name}` has no alias {}: {hint}", quoted(alias)));

@@ -149,7 +149,7 @@ impl Permissions {
             }
             AuthMethod::Named => {
                 return Err(AccessDenied::unauthenticated(
-                    "this cluster has roles, so every request needs a key: get one with `cluster key create`",
+                    "this cluster has roles enabled, so every request needs a key: get one with `cluster key create`",
                 ));
             }
             AuthMethod::Leader => {
@@ -170,7 +170,7 @@ impl Permissions {
             AuthMethod::Job(task) => permissions.load_job_permissions(records, task)?,
             AuthMethod::Worker(name) => {
                 return Err(AccessDenied::forbidden(format!(
-                    "this is the key of worker `{name}`, which can only run tasks: use the key of a user, with `cluster login`"
+                    "this is the key of worker `{name}`, which can only run tasks: use a user key with `cluster login`"
                 )));
             }
         }
@@ -240,7 +240,7 @@ impl Permissions {
                 };
                 if key.project.is_some_and(|key_project| !belongs_to(&key_project)) {
                     return Err(AccessDenied::forbidden(format!(
-                        "this key is for an endpoint `{endpoint}` of another project than the one that has this name now"
+                        "this key is for an endpoint `{endpoint}` in another project, not the endpoint that now has this name"
                     )));
                 }
                 self.authorize(records, AccessRequest::Invoke(endpoint.as_str()))?;
@@ -261,7 +261,7 @@ impl Permissions {
         let worker = &self.caller.worker;
         if !worker.is_empty() && !team::WorkerIdentity::label_exists(records, worker) {
             return Err(AccessDenied::unauthenticated(
-                "these credentials have ended: their worker was revoked",
+                "these credentials are no longer valid: their worker was revoked",
             ));
         }
 
@@ -279,7 +279,7 @@ impl Permissions {
 
         let expired_error = || {
             AccessDenied::unauthenticated(format!(
-                "these credentials have ended with the processes of `{id}`"
+                "these credentials expired when the processes of `{id}` exited"
             ))
         };
         let workload = running_workload.ok_or_else(expired_error)?;

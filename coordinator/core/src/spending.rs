@@ -112,7 +112,7 @@ fn validate_request(
     }
     if to.0 - from.0 >= MAX_REPORT_DAYS {
         return Err(Rejection::Invalid(format!(
-            "found the time from {from} to {to}: expected 1 to {MAX_REPORT_DAYS} days"
+            "found a date range from {from} to {to}: expected 1 to {MAX_REPORT_DAYS} days"
         )));
     }
 
@@ -128,7 +128,7 @@ fn validate_request(
         request.group_by.iter().find(|dimension| dimension_value(&empty_entry, dimension).is_none())
     {
         return Err(Rejection::Invalid(format!(
-            "cannot add up by {}: expected project, user, kind, day, month or tag:KEY",
+            "cannot group by {}: expected project, user, kind, day, month or tag:KEY",
             quoted(unknown_dimension)
         )));
     }
@@ -136,9 +136,9 @@ fn validate_request(
     match request.group_by.len() {
         0 => Ok((from, to, vec!["project".to_owned()])),
         1..=8 => Ok((from, to, request.group_by.clone())),
-        count => Err(Rejection::Invalid(format!(
-            "found {count} things to add up by, expected at most 8"
-        ))),
+        count => {
+            Err(Rejection::Invalid(format!("found {count} fields to group by, expected at most 8")))
+        }
     }
 }
 

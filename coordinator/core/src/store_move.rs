@@ -304,8 +304,9 @@ pub fn plan_store_move(records: &Records, store_move: &StoreMove) -> StoreMovePl
         {
             json = reset_json;
             plan.warnings.push(format!(
-                "the objects that trigger `{}` waits for have moved with the store, so it begins with those that arrive \
-                 from now on: start its run yourself for any that it had not seen yet",
+                "the objects that trigger `{}` waits for have moved with the store, so it only \
+                 sees objects that arrive from now on: start its run manually for any that it had \
+                 not seen yet",
                 key.id
             ));
         }

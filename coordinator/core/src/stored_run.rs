@@ -229,7 +229,7 @@ pub fn changed_settings(previous: &WorkloadSpec, current: &WorkloadSpec) -> Vec<
         (WorkloadSpec::Command(_), WorkloadSpec::Command(_)) => {
             COMMAND_SETTINGS.map(str::to_owned).into()
         }
-        _ => return vec![format!("it was a {}, and is a {} now", previous.kind(), current.kind())],
+        _ => return vec![format!("it was a {}, but is now a {}", previous.kind(), current.kind())],
     };
 
     let to_comparable_json = |spec: &WorkloadSpec| {
@@ -278,7 +278,7 @@ fn collect_changes(path: &str, previous: &Value, current: &Value, changes: &mut 
             value => format!("{:.200}", value.to_string()),
         };
         changes.push(format!(
-            "{path} was {}, and is {} now",
+            "{path} changed from {} to {}",
             format_value(previous),
             format_value(current)
         ));

@@ -210,7 +210,7 @@ pub(crate) fn expect_end(bytes: &[u8], data_name: &'static str) -> Result<(), De
     if bytes.is_empty() {
         return Ok(());
     }
-    let message = format!("{} bytes follow its end", bytes.len());
+    let message = format!("{} unexpected trailing bytes", bytes.len());
     Err(DecodeError::Malformed { data_name, message })
 }
 
@@ -289,7 +289,7 @@ mod tests {
         let mut with_trailing_byte = bytes.clone();
         with_trailing_byte.push(0);
         let error = Transaction::decode(&with_trailing_byte).expect_err("accepted a byte too many");
-        assert_eq!(error.to_string(), "the transaction is damaged: 1 bytes follow its end");
+        assert_eq!(error.to_string(), "the transaction is damaged: 1 unexpected trailing bytes");
     }
 
     #[test]

@@ -168,7 +168,7 @@ impl FeatureGroups {
         match store.size(&erased_marker).await {
             Err(StoreError::NotFound { .. }) => match self.flush_remaining(name).await {
                 Err(FeatureStoreError::Broken(reason)) => {
-                    warn!(why = %reason, name, "a deleted group loses its last rows")
+                    warn!(why = %reason, name, "discarding the unflushed rows of a deleted feature group")
                 }
                 result => result?,
             },

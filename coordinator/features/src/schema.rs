@@ -276,7 +276,7 @@ impl GroupSchema {
     fn check_options(&self, writes: &WriteBatch) -> Result<()> {
         if self.group.desired_state == DesiredState::Stopped {
             return Err(FeatureStoreError::Conflict(format!(
-                "feature group `{0}` is stopped, and takes no writes: `cluster features change {0}` starts it again",
+                "feature group `{0}` is stopped and does not accept writes: `cluster features change {0}` starts it again",
                 self.title()
             )));
         }

@@ -80,7 +80,7 @@ impl GroupSession {
             let reason = self.progress.borrow().last_error.as_ref().map(ToString::to_string);
             let reason = reason.unwrap_or_else(|| "try again".to_owned());
             return Err(FeatureStoreError::Unavailable(format!(
-                "too many writes wait for a flush: {reason}"
+                "too many writes are waiting for a flush: {reason}"
             )));
         }
 

@@ -95,7 +95,7 @@ fn convert_row_groups(
         let row_group = reader.get_row_group(row_group_index)?;
         // Column 0 holds the row numbers, and the features follow.
         if row_group.num_columns() != feature_indices.len() + 1 {
-            return Err(table_error("the table has other columns than its features"));
+            return Err(table_error("the table columns do not match its features"));
         }
 
         let mut rows = vec![schema.layout.empty_row(); row_group.metadata().num_rows() as usize];
@@ -154,7 +154,7 @@ fn read_cells<T: DataType>(
     let mut levels = Vec::with_capacity(row_count);
     let mut values = Vec::with_capacity(row_count);
     if reader.read_records(row_count, Some(&mut levels), None, &mut values)?.0 != row_count {
-        return Err(table_error("a column lacks rows"));
+        return Err(table_error("a column is missing rows"));
     }
 
     // A column without nulls may have no definition levels.

@@ -50,14 +50,14 @@ fn coerce_scalar(kind: FeatureType, value: Value) -> Result<Value, String> {
     let (number, expected) = match kind {
         FeatureType::String if value.is_string() => return Ok(value),
         FeatureType::String => (None, "a string"),
-        FeatureType::Integer => (parse_integer(&value).map(Number::from), "an integer of 64 bits"),
+        FeatureType::Integer => (parse_integer(&value).map(Number::from), "a 64-bit integer"),
         FeatureType::Float => (parse_float(&value).and_then(Number::from_f64), "a finite number"),
     };
 
     number.map(Value::Number).ok_or_else(|| {
         let is_missing = |text: &str| text.is_empty() || text.eq_ignore_ascii_case("nan");
         let help = match value.as_str().is_some_and(is_missing) {
-            true => "; leave out a feature that has no value",
+            true => "; omit a feature that has no value",
             false => "",
         };
         format!("found {}, expected {expected}{help}", display_value(&value))

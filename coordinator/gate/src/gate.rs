@@ -161,8 +161,9 @@ impl AccessGate {
     pub fn check_leader(&self) -> Result<(), AccessError> {
         if self.0.source.is_cut_off() {
             return Err(AccessError::unavailable(
-                "this coordinator has had no leader for longer than coordinator.cut_off_after, so it cannot know \
-                 whether a key was revoked: use another coordinator, or start those that are down",
+                "this coordinator has had no leader for longer than coordinator.cut_off_after, so \
+                 it cannot know whether a key was revoked: use another coordinator, or start the \
+                 coordinators that are down",
             ));
         }
         Ok(())
@@ -241,8 +242,8 @@ impl AccessGate {
         if self.1.is_some()
             && !matches!(caller.auth_method, AuthMethod::Key(_) | AuthMethod::Job(_))
         {
-            let message = "this port takes only the key of a user: get one with `cluster key create`, or use the port of \
-                        http.listen";
+            let message = "this port accepts only user keys: get one with `cluster key create`, or \
+                        use the http.listen port";
             return Err(self.reject_unauthenticated(&caller, action, message));
         }
 
@@ -268,7 +269,7 @@ impl AccessGate {
                 lock(&self.0.rate_limiter).try_acquire(key, rate, self.0.started_at.elapsed());
             if !is_within_limit {
                 let message = format!(
-                    "the key `{key}` may send {} per second: try again later",
+                    "the key `{key}` is limited to {} per second: try again later",
                     api::format_count(rate, "request")
                 );
                 let rejection = AccessError { status: StatusCode::TOO_MANY_REQUESTS, message };

@@ -102,7 +102,7 @@ impl Archiver {
             let failure = result.err().map(|error| error.to_string()).unwrap_or_default();
             if !failure.is_empty() {
                 if failure != last_warning {
-                    warn!("cannot read or write the archive of what has ended: {failure}");
+                    warn!("cannot read or write the archive of finished work: {failure}");
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -178,7 +178,7 @@ impl Archiver {
         }
 
         if !self.loader.index.has_disk_space() {
-            return Err(ArchiveError::other("the disk has no room for the index"));
+            return Err(ArchiveError::other("not enough disk space for the index"));
         }
         // Each peer writes a witness object to prove that it uses the same store.
         for node in self.peer_ids() {
@@ -212,7 +212,7 @@ impl Archiver {
         let Some((segment_index, cause)) = self.segments().find_lost_segment(&head).await? else {
             return Ok(false);
         };
-        warn!("a user has given up a segment: {cause}");
+        warn!("a user has marked a segment as lost: {cause}");
         head.segments[segment_index] =
             self.segments().write(&head, &head.segments[segment_index], Vec::new()).await?;
         head.has_lost_segments = true;
@@ -318,7 +318,7 @@ impl Archiver {
 async fn commit(leadership: &LeaderHandle, step: ArchiveUpdate) -> Result<(), ArchiveError> {
     let (reply, committed) = oneshot::channel();
     let _ = leadership.inputs.send(LeaderLoopEvent::Archive { step, reply }).await;
-    committed.await.map_err(|_| ArchiveError::other("the term has ended"))
+    committed.await.map_err(|_| ArchiveError::other("the leader term has ended"))
 }
 
 fn entry_key(entry: &RecordEntry) -> RecordKey {

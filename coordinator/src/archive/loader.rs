@@ -220,7 +220,9 @@ impl ArchiveLoader {
                 it.last_batch == position && origin_nonce.as_ref() == Some(&it.origin_nonce)
             };
             if position > 0 && !head.segments.iter().any(is_last_loaded) {
-                info!("the index does not end with a segment of the archive, so it is built again");
+                info!(
+                    "the index does not end with a segment of the archive, so it is being rebuilt"
+                );
                 loader.index.clear().map_err(ArchiveError::other)?;
             }
 
@@ -232,7 +234,7 @@ impl ArchiveLoader {
 
     fn clear_index_if_store_moved(&self, move_count: u64) -> Result<(), ArchiveError> {
         if self.load_state().is_some_and(|state| state.move_count < move_count) {
-            info!("the store has moved, so the index is built again");
+            info!("the store has moved, so the index is being rebuilt");
             self.index.clear().map_err(ArchiveError::other)?;
         }
         Ok(())

@@ -27,7 +27,7 @@ pub(crate) enum ArchiveError {
     #[error(transparent)]
     Store(#[from] StoreRequestError),
     #[error(
-        "{cause}; restore this segment from a backup, or give up its records by creating the empty object `{key}{LOST_SUFFIX}`"
+        "{cause}; restore this segment from a backup, or discard its records by creating the empty object `{key}{LOST_SUFFIX}`"
     )]
     Unreadable { key: String, cause: String },
     #[error("{0}")]

@@ -82,7 +82,7 @@ impl ChainVerifier {
         for line in lines(object).rev() {
             let number = self.expected.number;
             let Ok(ChainLine { entry, previous_hash }) = serde_json::from_slice(line) else {
-                self.problems.push(format!("`{key}` has a line that is no entry"));
+                self.problems.push(format!("`{key}` has a line that is not a valid entry"));
                 continue;
             };
             if !(1..=number).contains(&entry.number) {

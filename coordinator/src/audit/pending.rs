@@ -97,8 +97,8 @@ impl AuditAppender {
         }
 
         Err(Status::failed_precondition(format!(
-            "{pending_count} entries of the audit log wait for the store, so nothing can be changed: the \
-             leader's log says why the store fails"
+            "{pending_count} entries of the audit log are waiting for the store, so nothing can \
+             be changed: the leader's log says why the store is failing"
         )))
     }
 }
@@ -176,7 +176,7 @@ impl AuditedCommand {
                 message.as_str()
             }
             Rejection::NotFound(_) => "not found",
-            Rejection::Exists(_) | Rejection::Conflict(_) => "not possible in the present state",
+            Rejection::Exists(_) | Rejection::Conflict(_) => "not possible in the current state",
             Rejection::Invalid(_) => "not valid",
             Rejection::Unavailable(_) => return,
         };

@@ -40,7 +40,7 @@ impl AuditRecorder {
         loop {
             sleep(SEND_INTERVAL).await;
             if let Err(status) = self.send_all().await {
-                tracing::debug!(%status, "events of the audit log wait for the leader");
+                tracing::debug!(%status, "audit events are waiting for the leader");
             }
         }
     }
@@ -49,7 +49,7 @@ impl AuditRecorder {
     pub(crate) async fn flush(&self) {
         self.sink.flush_counts();
         if !matches!(timeout(FLUSH_TIMEOUT, self.send_all()).await, Ok(Ok(()))) {
-            tracing::warn!("the newest events of the audit log have not reached the leader");
+            tracing::warn!("the newest audit events have not reached the leader");
         }
     }
 

@@ -189,7 +189,7 @@ impl LeaderStream {
         if !self.lacks_streaming {
             let response = timeout(FORWARD_TIMEOUT, self.exchange(&mut rpc, &request)).await;
             match response
-                .map_err(|_| Status::unavailable("the leader does not answer: try again"))?
+                .map_err(|_| Status::unavailable("the leader does not respond: try again"))?
             {
                 Ok(Some(reply)) => return Ok(Response::new(reply)),
                 Err(status) if status.code() == Code::Unimplemented => self.lacks_streaming = true,

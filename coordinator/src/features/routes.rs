@@ -90,7 +90,7 @@ impl RouteState {
                         format!("the body is larger than {max} bytes: send fewer records at once")
                     }
                     BodyReadError::BudgetExhausted => {
-                        "too many requests are being answered: try again".to_owned()
+                        "too many requests are in progress: try again".to_owned()
                     }
                     other => other.to_string(),
                 };
@@ -124,8 +124,9 @@ async fn read_one(
     Path(group): Path<String>,
     uri: Uri,
 ) -> HttpResult {
-    let usage_error =
-        || bad_request("expected ?id=ID once, and &feature=NAME for each feature or for none");
+    let usage_error = || {
+        bad_request("expected exactly one ?id=ID, and optionally &feature=NAME for each feature")
+    };
     let mut ids = Vec::new();
     let mut features = Vec::new();
     for (name, value) in parse_query::<Vec<(String, String)>>(&uri)? {
@@ -166,7 +167,7 @@ async fn read_batch(
     let id_to_string = |id: Value| match id {
         Value::String(id) => Ok(id),
         Value::Number(number) if !number.is_f64() => Ok(number.to_string()),
-        _ => Err(bad_request("an id must be a string or an integer of 64 bits")),
+        _ => Err(bad_request("an id must be a string or a 64-bit integer")),
     };
     let ids = ids.into_iter().map(id_to_string).collect::<Result<_, _>>()?;
 

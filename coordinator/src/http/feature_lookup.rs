@@ -21,8 +21,8 @@ use crate::features::FeatureStoreClient;
 
 /// The largest request size including its features, as for SageMaker endpoints.
 const MAX_REQUEST_BYTES: usize = 25 << 20;
-const FORMAT_HINT: &str = "this endpoint looks features up, so it expects JSON: an object for each row, alone, in a list, \
-    under `instances` or one on each line";
+const FORMAT_HINT: &str = "this endpoint looks up features, so it expects JSON: one object per row, sent alone, in a \
+    list, under `instances` or one per line";
 
 /// A feature group in which rows are looked up.
 pub(super) struct FeatureSource {
@@ -112,7 +112,7 @@ impl<'a> RequestRows<'a> {
             for row in row_list.unwrap_or_else(|_| vec![document]) {
                 if rows.len() == MAX_READ_IDS {
                     return Err(format!(
-                        "the request has more than {MAX_READ_IDS} rows, whose features would be looked up: send fewer"
+                        "the request has more than {MAX_READ_IDS} rows to look up features for: send fewer"
                     ));
                 }
 
@@ -148,7 +148,7 @@ impl<'a> RequestRows<'a> {
                 Some((_, Ok(Value::String(id)))) => Ok(id),
                 Some((digits, Ok(Value::Number(_)))) => Ok(digits.to_owned()),
                 _ => Err(format!(
-                    "row {row_number} has no text or number in `{key}`, by which its features are looked up"
+                    "row {row_number} has no text or number in `{key}`, the feature lookup key"
                 )),
             }
         };

@@ -49,9 +49,9 @@ const CONNECTION_PRAGMAS: &str = "PRAGMA temp_store = MEMORY; PRAGMA cache_size 
 /// The reason that the index cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IndexError {
-    #[error("cannot use the index of the records: {0}")]
+    #[error("cannot use the record index: {0}")]
     Sql(#[from] rusqlite::Error),
-    #[error("the index of the records is being built again: try again")]
+    #[error("the index of the records is being rebuilt: try again")]
     Rebuilding,
     #[error("the index of the records was written by another release or cluster")]
     Incompatible,
@@ -297,7 +297,7 @@ impl ArchiveIndex {
 
         let progress = self.progress.borrow();
         Err(Status::unavailable(format!(
-            "the leader has loaded {} of {position} segments of records that have ended: {}",
+            "the leader has loaded {} of {position} segments of archived records: {}",
             progress.position,
             progress.stall_reason.as_deref().unwrap_or("try again later")
         )))
@@ -379,7 +379,7 @@ fn open_connections(path: &Path, layout: &str) -> Result<([Connection; 3], u64)>
         if !error.is_corruption() && !matches!(error, IndexError::Incompatible) {
             return Err(error);
         }
-        warn!(%error, "the index is built again from the store");
+        warn!(%error, "the index is being built again from the store");
         remove_files(path);
         connect(&file, layout)
     });

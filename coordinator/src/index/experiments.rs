@@ -18,7 +18,7 @@ pub(super) fn resolve_titles(records: &Records, query: &mut Query) -> Result<(),
     for condition in query.filter.iter_mut().filter(|it| it.field == "experiment") {
         if !allowed_operators.contains(&condition.operator) {
             return Err(Rejection::Invalid(
-                "`experiment` is compared with =, !=, in or not in".into(),
+                "`experiment` can only be compared with =, !=, in or not in".into(),
             ));
         }
 

@@ -40,7 +40,7 @@ impl ValidatedQuery {
         let kinds = resolve_kinds(&query.kinds)?;
         filter::check_size(&query.filter)?;
         if query.limit == Some(0) {
-            return Err("the limit of a page is 0: expected at least 1".into());
+            return Err("the page limit is 0: expected at least 1".into());
         }
 
         let known_fields = filter::filterable_fields(&kinds);
@@ -144,15 +144,17 @@ fn decode_cursor(cursor: &str, query_hash: &str) -> Result<SortPosition, String>
     let Ok((cursor_hash, value, created, id, kind)) = serde_json::from_slice::<CursorFields>(&json)
     else {
         return Err(format!(
-            "`{}` is not a cursor: expected the one that came with the former page, unchanged",
+            "`{}` is not a cursor: expected the cursor returned with the previous page, unchanged",
             sanitize_for_error(cursor)
         ));
     };
 
     if cursor_hash != query_hash {
-        return Err("the cursor is stale: it belongs to another filter, order, cluster or release; repeat the former \
-                    request with it, or start again without it"
-            .into());
+        return Err(
+            "the cursor is stale: it belongs to another filter, order, cluster or release; \
+                    repeat the previous request with it, or start again without it"
+                .into(),
+        );
     }
 
     let value = value

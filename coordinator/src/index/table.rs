@@ -172,7 +172,9 @@ pub(super) fn cells_of(
     }
 
     let (envelope, row) = parsed_record
-        .inspect_err(|error| warn!(%key, %error, "a record cannot be read, so no list has it"))
+        .inspect_err(
+            |error| warn!(%key, %error, "a record cannot be read, so it is omitted from lists"),
+        )
         .ok()?;
     Some((row.created_ms.cast_signed(), build_cells(&key.kind, &key.id, &envelope, row)))
 }

@@ -38,8 +38,11 @@ impl MetricsJournal {
     ) -> Result<pb::LogPointsReply, Status> {
         self.wait_for_replay().await?;
 
-        let overloaded_error =
-            || Status::unavailable("points are logged faster than the store takes them: try again");
+        let overloaded_error = || {
+            Status::unavailable(
+                "metric points are being logged faster than the store can accept them: try again",
+            )
+        };
         if lock(&self.pending).bytes() >= MAX_JOURNAL_BYTES {
             return Err(overloaded_error());
         }
@@ -86,8 +89,9 @@ impl MetricsJournal {
         let object = objects::encode(&points);
         let bytes = object.len();
         let write_result = with_timeout(WRITE_TIMEOUT, self.store.put(&key, object.into())).await;
-        write_result
-            .map_err(|error| Status::unavailable(format!("cannot store the points: {error}")))?;
+        write_result.map_err(|error| {
+            Status::unavailable(format!("cannot store the metric points: {error}"))
+        })?;
 
         lock(&self.pending).add_object(key, bytes, points.runs);
         if lock(&self.pending).bytes() >= FLUSH_THRESHOLD_BYTES {

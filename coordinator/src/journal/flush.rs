@@ -111,7 +111,9 @@ impl MetricsJournal {
 
         let mut reported_keys = lock(&self.damaged_keys);
         for key in damaged_keys.difference(&reported_keys) {
-            error!("logged points are missing: `{key}` is damaged, or a newer release wrote it");
+            error!(
+                "logged metric points are missing: `{key}` is damaged, or a newer release wrote it"
+            );
         }
         *reported_keys = damaged_keys;
         Ok(())
@@ -129,7 +131,7 @@ impl MetricsJournal {
             self.commit_latest(leadership).await.map_err(|it| it.message().to_owned())?;
         write_results.into_iter().collect::<Result<(), _>>().map_err(|error| error.to_string())?;
         if !all_committed {
-            return Err("the archive of what has ended cannot be read".into());
+            return Err("the archive of finished work cannot be read".into());
         }
 
         let delete_result =

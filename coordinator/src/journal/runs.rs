@@ -135,7 +135,7 @@ impl PointValidator {
             }
             if *time_ms < 0 {
                 return Err(Status::invalid_argument(format!(
-                    "a point has the time {time_ms}: expected milliseconds since 1970"
+                    "a point has timestamp {time_ms}: expected milliseconds since 1970"
                 )));
             }
             if !self.metric_names.contains(metric) {
@@ -148,8 +148,9 @@ impl PointValidator {
             + new_names.iter().map(|it| escaped_name_bytes(it)).sum::<usize>();
         if !new_names.is_empty() && (count > MAX_METRICS || bytes > MAX_METRIC_NAMES_BYTES) {
             return Err(Status::invalid_argument(format!(
-                "run `{run}` would have {count} metrics with {bytes} bytes of names: expected at most \
-                 {MAX_METRICS} with {MAX_METRIC_NAMES_BYTES} bytes; log what changes as a step, not as a name"
+                "run `{run}` would have {count} metrics with {bytes} bytes of names: expected at \
+                 most {MAX_METRICS} with {MAX_METRIC_NAMES_BYTES} bytes; put the varying part in \
+                 the step, not in the metric name"
             )));
         }
 

@@ -197,7 +197,7 @@ fn points_over_a_limit_are_rejected_but_known_metrics_are_accepted() {
     let too_many = format!("{} metrics", MAX_METRICS + 1);
 
     assert!(error_for(vec![String::new()], 0).contains("has 0 bytes"));
-    assert!(error_for(names(1, 1), -1).contains("the time -1"));
+    assert!(error_for(names(1, 1), -1).contains("timestamp -1"));
     assert!(error_for(names(600, 1_000), 0).contains("600005 bytes of names"));
     assert!(error_for(names(MAX_METRICS, 1), 0).contains(&too_many));
     assert_eq!(error_for(names(MAX_METRICS - 1, 1), 0), "");

@@ -17,7 +17,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 pub(crate) enum StoreRequestError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("the object store did not answer within {} s", .0.as_secs())]
+    #[error("the object store did not respond within {} s", .0.as_secs())]
     Timeout(Duration),
     #[error(transparent)]
     Record(#[from] RecordError),

@@ -160,7 +160,7 @@ impl CommandExecutor {
             }
             Command::QueueAdopted { .. } => {
                 return Err(Status::invalid_argument(
-                    "only the leader sends this command: use `adopt`",
+                    "only the leader can send this command: use `adopt`",
                 ));
             }
             Command::Get { kind, id } => {

@@ -64,7 +64,7 @@ impl LeaderLoop {
                     let help = "it is damaged, or a newer release wrote it: run that release";
                     return self.options.raft.fail(format!("{cause}; {help}"));
                 }
-                Some(reason) => error!(%node, "started over as leader: {reason}"),
+                Some(reason) => error!(%node, "restarted as leader: {reason}"),
             }
 
             tokio::time::sleep(DELAY_BETWEEN_TERMS).await;

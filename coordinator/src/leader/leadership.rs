@@ -276,7 +276,7 @@ impl LeaderHandle {
         tokio::time::timeout(RESPONSE_TIMEOUT, round_trip).await.unwrap_or_else(|_| {
             let timeout_secs = RESPONSE_TIMEOUT.as_secs();
             Err(Status::unavailable(format!(
-                "the leader did not answer within {timeout_secs} s: try again with the same request id"
+                "the leader did not respond within {timeout_secs} s: try again with the same request id"
             )))
         })
     }

@@ -341,7 +341,7 @@ impl RunningTask {
                 Some(OffloadOutcome::Failed(error)) => error.message,
                 Some(outcome) => return outcome,
             };
-            warn!(owner = %self.owner, host, why = reason, "a worker cannot {}: the coordinator tries it", task.task_type);
+            warn!(owner = %self.owner, host, why = reason, "a worker cannot {}: falling back to the coordinator", task.task_type);
             *workers = EligibleWorkers::None;
             attempt = TaskAttempt::AfterError;
         }
@@ -369,7 +369,9 @@ pub async fn finish_publishing(timeout: Duration) {
         // Give the leader time to record the result, or the next leader would publish it again.
         Ok(()) => sleep(Duration::from_secs(1)).await,
         Err(_) => {
-            warn!("some results are not published yet; this continues when the cluster runs again")
+            warn!(
+                "some results are not published yet; publishing continues when the cluster runs again"
+            )
         }
     }
 }

@@ -66,7 +66,7 @@ const _: () = assert!(MAX_PENDING_COMMITS + MAX_CONSECUTIVE_TICKS + 2 < MAX_PROP
 /// Why a leader term ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TermEnded {
-    #[error("another coordinator leads now")]
+    #[error("another coordinator is now the leader")]
     NotLeader,
     #[error("a second coordinator has joined")]
     PeerJoined,
@@ -482,9 +482,7 @@ impl LeaderTerm {
             (_, Some(key)) if key.kind == KIND_REJECTION => Err(recorded_rejection(key)),
             (Some(TransactionOutcome::Committed), Some(key)) if is_deletion => to_json(&key.id),
             (Some(TransactionOutcome::Committed), Some(key)) => self.current_state_json(key),
-            _ => {
-                Err(Status::aborted("the request met a conflict: repeat it with a new request id"))
-            }
+            _ => Err(Status::aborted("the request hit a conflict: retry with a new request id")),
         };
         self.reply_after_commit(reply, response)?;
         Ok(has_written)
@@ -493,7 +491,7 @@ impl LeaderTerm {
     /// Returns the current state of a record or worker as JSON.
     fn current_state_json(&self, key: &RecordKey) -> Result<Vec<u8>, Status> {
         let deleted_error =
-            || Status::not_found(format!("{} `{}` was deleted meanwhile", key.kind, key.id));
+            || Status::not_found(format!("{} `{}` was deleted in the meantime", key.kind, key.id));
         if key.kind == KIND_WORKER {
             let mut workers = self.leader.workers(self.clock.now()).into_iter();
             return to_json(

@@ -150,10 +150,10 @@ async fn seek_tail(tasks: &mut [TaskLogReader], filter: &LogFilter, mut count: u
     loop {
         for index in to_advance.drain(..) {
             let reader = &mut readers[index];
-            // Normally, order by time alone, because a process can still print after the next
-            // generation has started. For a single rank, order by generation first, as the forward
-            // read does. Clients page through those lines and need the same order in both
-            // directions.
+            // This order only selects which lines belong to the tail. Select by time, because a
+            // process can still print after the next generation has started. For a single rank,
+            // compare generations first, as the forward read does: clients page through those lines
+            // and need the same order in both directions.
             let generation =
                 filter.rank.filter(|_| !filter.orders_by_time).map(|_| reader.task.generation);
             if let Some(header) = reader.next(filter, count).await {

@@ -527,7 +527,7 @@ impl RaftDriver {
             Ok(data) => data,
             Err(cause) => {
                 // Nothing is lost, but the log grows.
-                tracing::error!(%cause, "cannot create a snapshot, so the Raft log grows");
+                tracing::error!(%cause, "cannot create a snapshot, so the Raft log keeps growing");
                 self.snapshot_retry_index =
                     self.applied.index + self.parts.options.section.snapshot_entries;
                 return Ok(());

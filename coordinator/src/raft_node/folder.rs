@@ -95,8 +95,8 @@ pub enum RaftFolderError {
     },
     /// The folder of an earlier release could not be upgraded.
     #[error(
-        "cannot upgrade from format {found} to {FORMAT_VERSION}: {cause}; the stored data are unchanged: remove the \
-         cause and start again, or run the former release"
+        "cannot upgrade from format {found} to {FORMAT_VERSION}: {cause}; the stored data are \
+         unchanged: fix the cause and start again, or run the previous release"
     )]
     Upgrade {
         /// The stored format.
@@ -367,8 +367,9 @@ pub(super) fn check_identity(
     if let Some(voters) =
         stored.voters.filter(|it| !options.section.join && *it != options.initial_voters())
     {
-        let help = "restore `coordinator.members`, or `--coordinators` of `cluster up`. Only `cluster coordinator \
-                    add` and `remove` change the members; if they have done so meanwhile, start with --join";
+        let help = "restore `coordinator.members`, or `--coordinators` of `cluster up`. Only \
+                    `cluster coordinator add` and `remove` change the members; if either has been \
+                    run since, start with --join";
         let found = format_nodes(&voters);
         let expected = format_nodes(&options.initial_voters());
         return Err(mismatch_error("members", found, expected, help));

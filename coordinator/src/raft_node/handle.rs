@@ -476,7 +476,7 @@ impl RaftHandle {
         self.shared.send(RaftInput::Wake);
         if tokio::time::timeout(STOP_TIMEOUT, self.shared.stopped()).await.is_err() {
             tracing::warn!(
-                "the Raft thread did not stop within {STOP_TIMEOUT:?}: does the disk still respond?"
+                "the Raft thread did not stop within {STOP_TIMEOUT:?}: is the disk responding?"
             );
         }
     }

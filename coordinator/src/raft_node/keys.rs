@@ -7,14 +7,15 @@ const RECORD_KIND: &str = "signing-keys";
 const RECORD_ID: &str = "ring";
 
 /// The error message for a token that cannot decrypt the record.
-pub(crate) const KEYS_LOCKED_MESSAGE: &str = "the token in cluster.token_file does not open the signing keys, so users' keys and \
-     stored secrets do not work: put the cluster's present token there, or after a restore that of the backup, and start \
-     the coordinator again; if it is lost, give them up with `cluster signing-key retire --force`";
+pub(crate) const KEYS_LOCKED_MESSAGE: &str = "the token in cluster.token_file cannot decrypt the signing keys, so users' keys and stored \
+     secrets do not work: put the cluster's current token there, or after a restore the token \
+     from the backup, and restart the coordinator; if the token is lost, discard the keys with \
+     `cluster signing-key retire --force`";
 
 /// The error message for a retired token. A coordinator must not run with such a token, because the
 /// coordinator would treat anyone who still holds it as an administrator.
-pub(crate) const TOKEN_RETIRED_MESSAGE: &str = "the token in cluster.token_file was retired: copy the cluster's present token there, \
-     and start the coordinator again";
+pub(crate) const TOKEN_RETIRED_MESSAGE: &str = "the token in cluster.token_file was retired: copy the cluster's current token there, and \
+     restart the coordinator";
 
 /// Returns a transaction that replaces the record.
 pub(crate) fn replace_keys_transaction(json: Vec<u8>) -> Transaction {

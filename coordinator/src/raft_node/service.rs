@@ -105,8 +105,8 @@ impl RaftService {
     ) -> Result<(), Status> {
         if frame.cluster_id != *self.cluster_id {
             return Err(Status::failed_precondition(format!(
-                "this coordinator belongs to cluster `{}`, but the sender to `{}`: check `cluster.id` \
-                 and the addresses in `coordinator.members` of both",
+                "this coordinator belongs to cluster `{}`, but the sender belongs to `{}`: check \
+                 `cluster.id` and the addresses in `coordinator.members` on both",
                 self.cluster_id, frame.cluster_id
             )));
         }

@@ -153,7 +153,10 @@ fn upgrade_database(
 
     let new_database = open_database(temp_path).map_err(wrap_error)?;
     if replay_log(&new_database, path)? != expected_records {
-        return Err(wrap_error(corruption_error("log", &"its translation gives other records")));
+        return Err(wrap_error(corruption_error(
+            "log",
+            &"migrating it produces different records",
+        )));
     }
     new_database.close().map_err(|cause| wrap_error(cause.into()))?;
 

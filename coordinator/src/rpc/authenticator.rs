@@ -123,7 +123,7 @@ impl Authenticator {
                 ..key_owner
             }),
             None if Credential::parse(credential_text).is_some() => Err(Status::unauthenticated(
-                "the key is damaged, retired or belongs to another cluster: `cluster login` takes another one",
+                "the key is damaged, retired or belongs to another cluster: run `cluster login` with another key",
             )),
             None => Err(self.token_check.rejection(credential.as_bytes())),
         }

@@ -83,7 +83,7 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
             }
             _ if team::is_strict(&self.cluster.authenticator.raft.records()) => {
                 return Err(invitation_error(
-                    "the invitation would give the token, and roles are strict now",
+                    "the invitation would hand out the cluster token, but roles are now strict",
                 ));
             }
             token_invitation => {
@@ -163,7 +163,7 @@ impl EnrolmentService {
             .filter(|_| request.key_hash.len() == KEY_HASH_HEX_DIGITS);
         let name = name.ok_or_else(|| {
             Status::unauthenticated(
-                "this host has an earlier release, which needs the token: upgrade it",
+                "this host runs an earlier release, which needs the token: upgrade it",
             )
         })?;
 
@@ -177,7 +177,7 @@ impl EnrolmentService {
             }
             Some(_) => {
                 return Err(Status::already_exists(format!(
-                    "worker `{name}` has an identity already: choose another --name, or run `cluster revoke {name}` and invite it again"
+                    "worker `{name}` already has an identity: choose another --name, or run `cluster revoke {name}` and invite it again"
                 )));
             }
             None => {}
@@ -234,7 +234,7 @@ impl EnrolmentService {
     async fn get_invitation(&self, id: &str) -> Result<RecordOf<Invitation>, Status> {
         self.get_record::<Invitation>(id).await?.ok_or_else(|| {
             invitation_error(
-                "the invitation was deleted, or has ended because a worker was revoked",
+                "the invitation was deleted, or is no longer valid because a worker was revoked",
             )
         })
     }

@@ -65,14 +65,14 @@ impl HostInspector {
             timeout(STORE_TEST_TIMEOUT, self.store.put(&key, key.clone().into())).await;
         let mut error = match write_result {
             Ok(write_result) => write_result.err().map(|error| error.to_string()),
-            Err(_) => Some(format!("no answer within {} s", STORE_TEST_TIMEOUT.as_secs())),
+            Err(_) => Some(format!("no response within {} s", STORE_TEST_TIMEOUT.as_secs())),
         };
 
         let is_written = error.is_none();
         if is_written {
             error = match timeout(STORE_TEST_TIMEOUT, self.store.list("probe")).await {
                 Ok(Ok(objects)) if objects.iter().any(|it| it.key == key) => None,
-                Ok(Ok(_)) => Some("its listing lacks an object that was just written".into()),
+                Ok(Ok(_)) => Some("its listing is missing an object that was just written".into()),
                 Ok(Err(error)) => Some(error.to_string()),
                 Err(_) => Some(format!("no listing within {} s", STORE_TEST_TIMEOUT.as_secs())),
             };
@@ -99,7 +99,7 @@ impl HostInspector {
         if is_written
             && let Ok(Err(error)) = timeout(STORE_TEST_TIMEOUT, self.store.delete(&key)).await
         {
-            tracing::warn!(%error, "cannot delete the object with which the store was tested");
+            tracing::warn!(%error, "cannot delete the store test object");
         }
 
         // When the store is copied to a new URI, the leader records that URI. If the recorded URI
@@ -109,7 +109,7 @@ impl HostInspector {
             .and_then(|store_base| StoreMove::between(&store_base.uri, &uri))
             .map(|relocation| {
                 format!(
-                    "the cluster's files are in `{}`, and this is no copy of that",
+                    "the cluster's files are in `{}`, and this is not a copy of that store",
                     relocation.from
                 )
             });
@@ -145,9 +145,10 @@ impl HostInspector {
                 Default::default(),
                 RedactedSettings::from_config(&self.config).redact(&error.to_string()),
             ),
-            Err(_) => {
-                (Default::default(), format!("no answer within {} s", STORE_TEST_TIMEOUT.as_secs()))
-            }
+            Err(_) => (
+                Default::default(),
+                format!("no response within {} s", STORE_TEST_TIMEOUT.as_secs()),
+            ),
         };
 
         let configured_uris = store.cloud_buckets.iter().chain([&store.uri]);
@@ -178,7 +179,7 @@ impl HostInspector {
                 {
                     [] => uri,
                     [prefix] => format!("{uri} (except {prefix}/)"),
-                    ref prefixes => format!("{uri} (except {} closed places)", prefixes.len()),
+                    ref prefixes => format!("{uri} (except {} closed locations)", prefixes.len()),
                 },
             )
         };

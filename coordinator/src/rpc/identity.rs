@@ -64,8 +64,8 @@ impl WorkerClaim {
             let credential_kind =
                 if identity.spec.has_key(&self.hashes.key) { "certificate" } else { "key" };
             return Err(Status::unauthenticated(format!(
-                "the {credential_kind} is not the present one of worker `{name}`: copy all three files that `cluster certs --workers \
-                 {name} --renew` writes"
+                "the {credential_kind} is not the current one for worker `{name}`: copy all three \
+                 files that `cluster certs --workers {name} --renew` writes"
             )));
         }
         Ok(identity)
@@ -86,7 +86,7 @@ impl WorkerClaim {
             WorkerMessage::Task { task, event: TaskEvent::Saved { checkpoint } }
                 if checkpoint.is_some() && !self.runs_workload(&task.workload, records) =>
             {
-                warn!(worker = %self.worker, %task, "ignored a checkpoint of a task that is not the worker's");
+                warn!(worker = %self.worker, %task, "ignored a checkpoint of a task that does not belong to the worker");
                 *checkpoint = None;
             }
             _ => {}

@@ -59,7 +59,7 @@ pub(crate) async fn advance_change(
 
     let change = MembershipChange { add: member_to_add, remove: request.remove.map(NodeId) };
     if members.voters().count() != raft.status().voters {
-        let text = "the leader lacks the address of a member: list all in its coordinator.members";
+        let text = "the leader does not know the address of a member: list all members in its coordinator.members";
         return Err(Status::unavailable(text));
     }
 
@@ -73,7 +73,7 @@ pub(crate) async fn advance_change(
         MembershipStep::Unreachable(text) => return Err(Status::unavailable(text)),
         MembershipStep::TransferLeadership(successor) => {
             raft.transfer_leadership(successor);
-            format!("{} hands the lead over", peers.node)
+            format!("{} is transferring leadership", peers.node)
         }
         MembershipStep::Commit(next_members, text) => {
             if let Some(new_member) =
@@ -91,7 +91,7 @@ pub(crate) async fn advance_change(
                 audit(&text);
                 text
             } else {
-                "waiting for another change of the members".to_owned()
+                "waiting for another membership change".to_owned()
             }
         }
     };
@@ -120,7 +120,7 @@ fn parse_new_member(
     // Without TLS, the token would be sent to that address unencrypted.
     if !peers.tls.is_enabled() && !address.ip().is_some_and(|ip| ip.is_loopback()) {
         return Err(Status::invalid_argument(format!(
-            "{address} is not a loopback address and [tls] is empty: give the cluster certificates first"
+            "{address} is not a loopback address and [tls] is empty: set up cluster certificates first"
         )));
     }
 

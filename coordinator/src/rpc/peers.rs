@@ -116,7 +116,8 @@ impl PeerClients {
         let members = self.raft.members();
         let reachable_nodes = self.reachable_nodes().await;
         if members.members.is_empty() {
-            let message = format!("coordinator {} waits for `cluster coordinator add`", self.node);
+            let message =
+                format!("coordinator {} is waiting for `cluster coordinator add`", self.node);
             return Err(Status::unavailable(message));
         }
 
@@ -134,8 +135,8 @@ impl PeerClients {
             .map(|member| format!("{} at {}", member.node, member.address))
             .collect();
         Err(no_majority_error(format!(
-            "no majority: {reachable_count} of {voter_count} coordinators answer, {quorum} are needed; start the \
-             others: {}",
+            "no majority: {reachable_count} of {voter_count} coordinators are reachable, {quorum} \
+             are needed; start the others: {}",
             unreachable_voters.join(", ")
         )))
     }

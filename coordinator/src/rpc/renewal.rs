@@ -178,7 +178,7 @@ impl SecretRotation<'_> {
         );
         if !outdated_hosts.is_empty() {
             return Err(Status::failed_precondition(format!(
-                "hosts of an earlier release cannot follow a new {}: first upgrade {}",
+                "hosts on an earlier release cannot switch to a new {}: first upgrade {}",
                 self.secret_kind.display_name(),
                 format_names(outdated_hosts.into_iter())
             )));
@@ -205,7 +205,7 @@ impl SecretRotation<'_> {
         let noun = self.secret_kind.display_name();
         if versions[..current_number].iter().all(|it| it.is_retired) {
             return Err(Status::failed_precondition(format!(
-                "there is no former {noun} to retire: first run `cluster {} renew`",
+                "there is no previous {noun} to retire: first run `cluster {} renew`",
                 self.secret_kind.subcommand_name()
             )));
         }
@@ -215,10 +215,12 @@ impl SecretRotation<'_> {
         if !dependents.is_empty() {
             let advice = match self.secret_kind {
                 SecretKind::Token => "copy the new token to their cluster.token_file",
-                SecretKind::SigningKey => "replace and revoke the keys, and let the programs end",
+                SecretKind::SigningKey => {
+                    "replace and revoke the keys, and let the programs finish"
+                }
             };
             return Err(Status::failed_precondition(format!(
-                "a former {noun} is still needed by {}: {advice}, or cut them off with --force",
+                "a previous {noun} is still needed by {}: {advice}, or cut them off with --force",
                 format_names(dependents.into_iter().map(|it| it.description))
             )));
         }
@@ -312,7 +314,7 @@ impl SecretRotation<'_> {
                 Some(id) => SecretDependent { number: version_of(&id), description: name },
                 None => SecretDependent {
                     number: oldest_accepted,
-                    description: format!("{name} (does not answer)"),
+                    description: format!("{name} (not responding)"),
                 },
             });
         let workers = self.authenticator.token_check.workers.all().into_iter().map(|worker| {

@@ -33,7 +33,7 @@ pub(crate) fn to_listed_record<'a>(
 /// Encodes a response as JSON.
 pub(crate) fn to_json<T: Serialize>(response: &T) -> Result<Vec<u8>, Status> {
     serde_json::to_vec(response)
-        .map_err(|error| Status::internal(format!("cannot encode an answer: {error}")))
+        .map_err(|error| Status::internal(format!("cannot encode a response: {error}")))
 }
 
 /// Returns the key of the record with this name or id.
@@ -52,7 +52,7 @@ pub(crate) fn get_record(records: &Records, key: &RecordKey) -> Result<Versioned
     let entry = records.get(&key.kind, &key.id);
     records.check_archive_reads().map_err(|error| rejection_status(error.into()))?;
     let deleted_error =
-        || Status::not_found(format!("{} `{}` was deleted meanwhile", key.kind, key.id));
+        || Status::not_found(format!("{} `{}` was deleted in the meantime", key.kind, key.id));
     entry.ok_or_else(deleted_error)
 }
 

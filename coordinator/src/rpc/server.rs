@@ -144,17 +144,18 @@ impl GrpcServices {
         let enrolment = EnrolmentService { keys, config: config.clone(), audit, cluster: service };
 
         let mut token_check = self.token_check;
-        let worker_interceptor =
-            move |request: tonic::Request<()>| match WorkerClaim::from_request(&request) {
-                // The leader verifies the claim later.
-                Some(_) => Ok(request),
-                None if request.extensions().get::<WorkerCertificate>().is_some() => {
-                    Err(Status::unauthenticated(
-                        "the certificate of a worker needs its key: put that in cluster.token_file",
-                    ))
-                }
-                None => token_check.call(request),
-            };
+        let worker_interceptor = move |request: tonic::Request<()>| match WorkerClaim::from_request(
+            &request,
+        ) {
+            // The leader verifies the claim later.
+            Some(_) => Ok(request),
+            None if request.extensions().get::<WorkerCertificate>().is_some() => {
+                Err(Status::unauthenticated(
+                    "the certificate of a worker needs its key: put the key in cluster.token_file",
+                ))
+            }
+            None => token_check.call(request),
+        };
 
         // Two services need no interceptor: Raft checks the token itself, and enrolment checks an
         // invitation.

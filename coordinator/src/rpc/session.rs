@@ -117,7 +117,10 @@ async fn commit_identity_change(leadership: &LeaderHandle, command: Command) -> 
 
 async fn finish_renewal(leadership: LeaderHandle, command: Command) {
     if let Err(status) = commit_identity_change(&leadership, command).await {
-        warn!(why = status.message(), "the former key of a worker holds until it connects again");
+        warn!(
+            why = status.message(),
+            "the previous key of a worker stays valid until it reconnects"
+        );
     }
 }
 
@@ -216,7 +219,7 @@ impl SessionWriter {
                 }
                 Ok(frame)
             }
-            Some(Err(error)) => Err(Status::internal(format!("cannot encode an order: {error}"))),
+            Some(Err(error)) => Err(Status::internal(format!("cannot encode a command: {error}"))),
             None => Err(self.closer.status()),
         };
 
@@ -313,7 +316,7 @@ impl SessionReader {
             self.handle.claim.as_ref().filter(|it| it.worker != hello.name)
         {
             return Err(Status::permission_denied(format!(
-                "it has the name `{}`, but the key of worker `{worker}`: each worker needs its own",
+                "it is named `{}`, but uses the key of worker `{worker}`: each worker needs its own key",
                 hello.name
             )));
         }
@@ -322,8 +325,8 @@ impl SessionReader {
         }
         if hello.cluster_id != *cluster_id {
             return Err(Status::permission_denied(format!(
-                "the worker belongs to cluster `{}`, but the coordinator to `{cluster_id}`: check \
-                 `cluster.id`",
+                "the worker belongs to cluster `{}`, but the coordinator belongs to \
+                 `{cluster_id}`: check `cluster.id`",
                 hello.cluster_id.chars().take(80).collect::<String>(),
             )));
         }
@@ -427,7 +430,7 @@ impl SessionReader {
 fn parse_frame(frame: &WorkerFrame) -> Result<(u64, WorkerMessage), Status> {
     let message = serde_json::from_slice(&frame.json).map_err(|error| {
         Status::invalid_argument(format!(
-            "frame {} is not a message that this version knows: {error}",
+            "frame {} is not a message that this version supports: {error}",
             frame.sequence
         ))
     })?;

@@ -180,7 +180,7 @@ impl SessionHandle {
     pub(crate) fn send(&self, message: CoordinatorMessage) {
         if let Err(mpsc::error::TrySendError::Full(_)) = self.outbox.try_send(message) {
             self.close(Status::resource_exhausted(format!(
-                "the worker did not read its last {OUTBOX_CAPACITY} orders: connect again"
+                "the worker did not read its last {OUTBOX_CAPACITY} commands: reconnect"
             )));
         }
     }

@@ -31,7 +31,7 @@ pub(crate) fn recorded_rejection(subject: &RecordKey) -> Status {
 
 /// Returns the retryable error for a coordinator that lost leadership before it could respond.
 pub(crate) fn leadership_lost() -> Status {
-    Status::unavailable("this coordinator no longer leads: try again")
+    Status::unavailable("this coordinator is no longer the leader: try again")
 }
 
 /// Converts a rejection from the leader's state machine to a gRPC status.
@@ -52,8 +52,8 @@ pub(crate) fn rejection_status(rejection: Rejection) -> Status {
 /// Returns the error for a worker that connects to a follower.
 pub(crate) fn not_leader_error(leader: Option<&Address>) -> Status {
     let mut status = Status::failed_precondition(match leader {
-        Some(address) => format!("this coordinator does not lead: connect to `{address}`"),
-        None => "no coordinator leads yet: try again".to_owned(),
+        Some(address) => format!("this coordinator is not the leader: connect to `{address}`"),
+        None => "no coordinator is the leader yet: try again".to_owned(),
     });
 
     if let Some(address) = leader

@@ -47,7 +47,7 @@ impl TokenWorkers {
         let ring = keys.ring();
         if worker.is_earlier_release && (ring.keys.len() > 1 || ring.tokens.len() > 1) {
             return Err(Status::permission_denied(
-                "the worker is of an earlier release, which cannot follow a renewed token or signing key: upgrade it",
+                "the worker runs an earlier release, which cannot switch to a renewed token or signing key: upgrade it",
             ));
         }
 

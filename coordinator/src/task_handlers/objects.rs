@@ -182,7 +182,7 @@ fn list_files(
     if keys.len() > MAX_OBJECTS {
         return Err(host_error(
             folder,
-            format!("it has more than {MAX_OBJECTS} files: move old ones away"),
+            format!("it has more than {MAX_OBJECTS} files: move old ones elsewhere"),
         ));
     }
 

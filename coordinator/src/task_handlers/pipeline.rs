@@ -200,7 +200,7 @@ impl StepCache {
         for data in &mut inputs.data {
             data.digest = self.data_digest(data).await?;
             if data.digest.is_empty() {
-                return Err(format!("the leader finds nothing at {}", data.uri));
+                return Err(format!("the leader found nothing at {}", data.uri));
             }
         }
 
@@ -220,7 +220,7 @@ impl StepCache {
         lookup: &CacheLookup,
     ) -> Result<CacheEntry, String> {
         if lookup.bypass_cache {
-            return Err("the run does not use the cache".into());
+            return Err("the cache is disabled for this run".into());
         }
 
         let CacheLookup { pipeline, project_prefix, .. } = lookup;
@@ -236,7 +236,7 @@ impl StepCache {
 
         if step.cache.expire_ms.is_some_and(|age| entry.time_ms.saturating_add(age) < lookup.now_ms)
         {
-            return Err(format!("its result of run `{}` has expired", entry.run));
+            return Err(format!("its result from run `{}` has expired", entry.run));
         }
 
         for output in &entry.outputs {
@@ -245,7 +245,10 @@ impl StepCache {
                 current if current.is_empty() => "deleted",
                 _ => "changed",
             };
-            return Err(format!("its output of run `{}` was {change}: {}", entry.run, output.uri));
+            return Err(format!(
+                "its output from run `{}` was {change}: {}",
+                entry.run, output.uri
+            ));
         }
 
         entry.inputs.unchecked.clone_from(&inputs.unchecked);
@@ -258,7 +261,7 @@ impl StepCache {
         {
             entry
                 .inputs
-                .mark_unchecked(format!("the changed files that its `code` leaves out ({paths})"));
+                .mark_unchecked(format!("the changed files that its `code` excludes ({paths})"));
         }
         Ok(entry)
     }
@@ -274,7 +277,7 @@ impl StepCache {
             ("its secrets, shell or packages", &current.environment, &previous.environment),
             ("its image, model or baseline", &current.resolved_names, &previous.resolved_names),
             (
-                "a step that it waits for has run again",
+                "a step that it depends on has run again",
                 &current.side_effects,
                 &previous.side_effects,
             ),
@@ -428,8 +431,7 @@ impl StepCache {
                 .and_then(|it| it.read(0..it.bytes.min(MAX_FILE_BYTES + 1)));
             json = result.map_err(|error| file_error(&error))?.into();
         } else {
-            let (bucket, key) =
-                split_uri(uri).ok_or_else(|| file_error(&"expected the address of a file"))?;
+            let (bucket, key) = split_uri(uri).ok_or_else(|| file_error(&"expected a file URI"))?;
             let bucket = BucketReader::open(&self.section, bucket).map_err(store_task_error)?;
             let matching_object = bucket
                 .list(key)

@@ -42,11 +42,11 @@ pub(super) async fn deliver(
     keys: &SigningKeys,
     WebhookDelivery { url, secret, id, body, allowlist }: WebhookDelivery,
 ) -> Result<(), String> {
-    let secret = keys.decrypt_secret(&format!("webhook {url}"), &secret).ok_or(
-        "its secret was encrypted for another address or token: give it again with --update",
-    )?;
+    let secret = keys
+        .decrypt_secret(&format!("webhook {url}"), &secret)
+        .ok_or("its secret was encrypted for another URL or token: set it again with --update")?;
 
-    let url = Url::parse(&url).map_err(|error| format!("its address is wrong: {error}"))?;
+    let url = Url::parse(&url).map_err(|error| format!("its address is invalid: {error}"))?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let is_loopback =
         host == "localhost" || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
@@ -78,9 +78,9 @@ pub(super) async fn deliver(
     match request.body(body).send().await.map_err(describe_error)?.status() {
         status if status.is_success() => Ok(()),
         status if status.is_redirection() => {
-            Err(format!("the webhook answered {status}, and redirects are not followed"))
+            Err(format!("the webhook returned {status}, and redirects are not followed"))
         }
-        status => Err(format!("the webhook answered {status}")),
+        status => Err(format!("the webhook returned {status}")),
     }
 }
 
@@ -96,14 +96,14 @@ async fn resolve_allowed_addresses(
         Vec::from_iter(addresses.filter(|it| webhooks::allows(allowlist, host, it.ip(), port)));
 
     // Do not reveal the resolved addresses, which may belong to a private network.
-    let text = "the webhook's host has no address to which webhooks may go: check its name, or ask an administrator \
-                for `cluster roles allow-webhooks`";
+    let text = "the webhook's host has no address that is allowed for webhooks: check its name, \
+                or ask an administrator to run `cluster roles allow-webhooks`";
     if allowed_addresses.is_empty() { Err(text.into()) } else { Ok(allowed_addresses) }
 }
 
 fn describe_error(error: reqwest::Error) -> String {
     if error.is_timeout() {
-        return format!("the webhook did not answer within {} s", TIMEOUT.as_secs());
+        return format!("the webhook did not respond within {} s", TIMEOUT.as_secs());
     }
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
@@ -115,8 +115,8 @@ fn describe_error(error: reqwest::Error) -> String {
 pub enum WebhookSecretError {
     /// The secret is not a base64 key of a supported length.
     #[error(
-        "expected `whsec_` and 24 to 64 bytes in base64, as from `echo whsec_$(openssl rand \
-         -base64 32)`"
+        "expected `whsec_` and 24 to 64 bytes in base64, for example from `echo whsec_$(openssl \
+         rand -base64 32)`"
     )]
     Malformed,
 }

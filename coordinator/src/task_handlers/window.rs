@@ -105,7 +105,7 @@ pub async fn write_manifests(
         }
         _ if !request_files.is_empty() => None,
         (_, false) => Some("no requests were captured".into()),
-        (_, true) => Some("no batch transform has ended".into()),
+        (_, true) => Some("no batch transform has finished".into()),
     };
     if inputs.missing_data_reason.is_some() {
         return Ok(inputs);
@@ -277,7 +277,7 @@ async fn read_batch_manifests(
             |problem: &str| StoreError::InvalidAddress(format!("the manifest {uri}: {problem}"));
         let (inputs, objects) = TransformInputs::list(&uri, None, section).await?;
         let object = objects.first().map(|(_, it)| it).filter(|it| it.bytes <= MAX_LIST_BYTES);
-        let object = object.ok_or_else(|| uri_error("it is gone, or too large"))?;
+        let object = object.ok_or_else(|| uri_error("it is missing or too large"))?;
 
         let entries = serde_json::from_slice(&inputs.read(object, 0..object.bytes).await?);
         let entries: Vec<Value> = entries.unwrap_or_default();
@@ -288,10 +288,10 @@ async fn read_batch_manifests(
         for name in &entries[1..] {
             let file = format!("{prefix}{}", name.as_str().unwrap_or_default());
             let (file_bucket, key) = split_uri(&file)
-                .ok_or_else(|| uri_error("it names a file that is not in a bucket"))?;
+                .ok_or_else(|| uri_error("it lists a file that is not in a bucket"))?;
             if bucket.get_or_insert_with(|| file_bucket.to_owned()) != file_bucket {
                 return Err(uri_error(
-                    "its files are in another bucket than those of other transforms",
+                    "its files are in a different bucket from the files of other transforms",
                 ));
             }
             keys.insert(key.to_owned());

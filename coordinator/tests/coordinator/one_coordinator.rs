@@ -244,7 +244,7 @@ async fn invalid_requests_give_clear_errors() {
     assert!(usage_error.to_string().contains("batch.lanes = 8"), "{usage_error}");
     assert_eq!(client.jobs().await.expect("lists").len(), 1, "a refused job was recorded");
 
-    let conflict = client.resume(&name("digits"), None).await.expect_err("it has not ended");
+    let conflict = client.resume(&name("digits"), None).await.expect_err("it has not finished");
     assert_eq!(conflict.exit_class(), ExitClass::Conflict, "{conflict}");
     group.stop_all().await;
 }

@@ -427,8 +427,8 @@ async fn a_folder_that_cannot_be_created_is_an_error() {
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("file");
     std::fs::write(&file, b"").expect("writable");
-    let error =
-        RaftNode::start(single_node_options(&file.join("below"))).expect_err("a file is no folder");
+    let error = RaftNode::start(single_node_options(&file.join("below")))
+        .expect_err("a file is not a folder");
     assert!(error.to_string().contains("cannot create"), "{error}");
 }
 

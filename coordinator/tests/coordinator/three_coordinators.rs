@@ -21,7 +21,10 @@ async fn follower_forwards_every_call_to_the_leader() {
     let client = group.client_for(&[group.address(follower)]).await;
     let status = client.status().await.expect("answers itself");
     assert_eq!((status.leader, status.coordinators.len()), (Some(NodeId(leader)), 3));
-    assert_eq!(status.to_string(), "3 of 3 coordinators answer, a majority: the cluster works");
+    assert_eq!(
+        status.to_string(),
+        "3 of 3 coordinators respond, a majority: the cluster is available"
+    );
 
     // A worker is redirected to the leader.
     let result = FakeWorker::attach(group.address(follower), hello("w1", 1, Vec::new())).await;
@@ -145,7 +148,8 @@ async fn no_majority_error_lists_the_unreachable_coordinators() {
     let error = with_timeout("an answer", client.jobs()).await.expect_err("no majority");
     assert_eq!(error.exit_class(), ExitClass::Unavailable, "{error}");
     let text = error.to_string();
-    let expected = "no majority: 1 of 3 coordinators answer, 2 are needed; start the others: ";
+    let expected =
+        "no majority: 1 of 3 coordinators are reachable, 2 are needed; start the others: ";
     assert!(text.starts_with(expected), "{text}");
     assert!(
         text.contains(
@@ -161,6 +165,6 @@ async fn no_majority_error_lists_the_unreachable_coordinators() {
         .iter()
         .filter(|coordinator| coordinator.state == CoordinatorState::Down);
     assert_eq!((status.leader, down_coordinators.count()), (None, 2), "{status:?}");
-    assert_eq!(status.to_string(), "1 of 3 coordinators answer, no majority: start the others");
+    assert_eq!(status.to_string(), "1 of 3 coordinators respond, no majority: start the others");
     group.stop_all().await;
 }

@@ -84,8 +84,9 @@ impl CertificateAuthority {
         if !unrenewed_hosts.is_empty() {
             unrenewed_hosts.sort();
             let hosts = unrenewed_hosts.join(",");
-            let message =
-                format!("the newest authority has not signed the certificates of {hosts}");
+            let message = format!(
+                "the newest certificate authority has not signed the certificates of {hosts}"
+            );
             return Err(CliError::new(ExitClass::Conflict, message).with_hint(format!(
                 "renew them with --renew --hosts {hosts} (--workers NAME for worker-NAME), or delete their files"
             )));
@@ -211,7 +212,7 @@ pub fn read_authorities(folder: &Path) -> Result<String> {
     let text =
         fs::metadata(folder.join("ca.key")).and_then(|_| fs::read_to_string(folder.join("ca.pem")));
     text.or_usage(format!(
-        "`{}` has no authority to renew with, in ca.pem and ca.key",
+        "`{}` has no certificate authority to renew with: expected ca.pem and ca.key",
         folder.display()
     ))
 }

@@ -76,7 +76,7 @@ pub fn login_folder() -> Option<PathBuf> {
 pub fn parse_api_key(text: &str, origin: &str) -> Result<Credential> {
     let is_ignorable = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
     Credential::parse(text.trim_matches(is_ignorable)).ok_or_else(|| {
-        CliError::usage(format!("{origin} is no key, or not a whole one"))
+        CliError::usage(format!("{origin} is not a valid key, or is incomplete"))
             .with_hint("expected the line that `cluster key create` prints: key-ID.SECRET")
     })
 }
@@ -242,7 +242,7 @@ impl ClusterAccess {
         let bytes = std::fs::read(&path).map_err(|error| {
             let message = format!("no cluster in `{}`: `{name}`: {error}", dir.display());
             let hint = match dir.join("runs").is_dir() {
-                true => "the local runs are in the folder `runs` there: name one with --dir",
+                true => "the local runs are in the folder `runs` there: select one with --dir",
                 false => {
                     "start a cluster with `cluster up`, or choose another one with --dir FOLDER or \
                      --config cluster.toml; `cluster submit --local` needs no cluster"
@@ -256,8 +256,8 @@ impl ClusterAccess {
         access.map_err(|error| {
             CliError::usage(format!("`{}` is damaged: {error}", path.display())).with_hint(
                 match name {
-                    LOGIN_FILE => "`cluster login` writes the file again",
-                    _ => "`cluster up` with the same --dir writes the file again",
+                    LOGIN_FILE => "`cluster login` recreates the file",
+                    _ => "`cluster up` with the same --dir recreates the file",
                 },
             )
         })
@@ -300,7 +300,7 @@ impl ClusterAccess {
         match self.credential()? {
             None if store::WorkerKey::parse(self.token()?.reveal()).is_none() => self.token(),
             _ => Err(CliError::new(ExitClass::Denied, "this needs the cluster's token, not a key")
-                .with_hint("run it on the host of a coordinator, with --config cluster.toml")),
+                .with_hint("run it on a coordinator host, with --config cluster.toml")),
         }
     }
 

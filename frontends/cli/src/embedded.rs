@@ -203,7 +203,7 @@ impl EmbeddedCluster {
             && ClusterConfig::load(Path::new("cluster.toml")).is_ok_and(|it| it.cluster.offline)
         {
             eprintln!(
-                "warning: this cluster is not offline, because ./cluster.toml only counts with `--config cluster.toml`"
+                "warning: this cluster is not offline, because ./cluster.toml is only used with `--config cluster.toml`"
             );
         }
         if !options.is_read_only {
@@ -418,8 +418,8 @@ async fn lock_cluster_folder(dir: &Path, is_read_only: bool) -> Result<Vec<Flock
         waiting::announce_if_slow("another command that reads this cluster's records", lock_future)
             .await?;
     let records_lock = records_lock.ok_or_else(|| {
-        let message = format!("another command reads the records in `{}`", dir.display());
-        CliError::new(ExitClass::Conflict, message).with_hint("try again when it has ended")
+        let message = format!("another command is reading the records in `{}`", dir.display());
+        CliError::new(ExitClass::Conflict, message).with_hint("try again when it has finished")
     })?;
     Ok(cluster_lock.into_iter().chain([records_lock]).collect())
 }
@@ -454,7 +454,7 @@ fn already_running_error(dir: &Path) -> CliError {
         ClusterAccess::read(dir).map_or(String::new(), |a| format!(" (process {})", a.pid));
     let message = format!("a cluster is already running in `{}`{holder}", dir.display());
     CliError::new(ExitClass::Conflict, message)
-        .with_hint("use that cluster without --local, or choose another folder with --dir")
+        .with_hint("use the running cluster (omit --local when you submit), or choose another folder with --dir")
 }
 
 /// Returns an error if the store cannot be used for checkpoints.

@@ -88,7 +88,7 @@ pub async fn follow_job(client: &ClusterClient, job: &str, json: bool) -> Result
                 let values =
                     api::metrics::merge_non_finite(Default::default(), &status.non_finite_metrics);
                 view.print_line(&format!(
-                    "not finite at the end: {}",
+                    "NaN or infinite at the end: {}",
                     output::format_metrics(&values)
                 ));
             }
@@ -184,7 +184,7 @@ pub async fn follow_or_detach(
     tokio::select! {
         result = follow_record(client, kind, id, json) => result,
         () = signals.wait() => {
-            eprintln!("\n`{id}` continues: `cluster follow {id}` {hint}, `cluster stop {id}` stops it");
+            eprintln!("\n`{id}` is still running: `cluster follow {id}` {hint}, `cluster stop {id}` stops it");
             std::process::exit(EXIT_INTERRUPTED)
         }
     }

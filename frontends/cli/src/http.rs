@@ -119,8 +119,8 @@ fn is_remote_loopback(listen_address: SocketAddr, reachable_address: &Address) -
 fn url_with_warning(listen_address: SocketAddr, reachable_address: &Address) -> String {
     if is_remote_loopback(listen_address, reachable_address) {
         eprintln!(
-            "warning: the HTTP port accepts only programs on `{}`: set http.listen = \"0.0.0.0:{}\" there, or \
-             forward the port with ssh",
+            "warning: the HTTP port only accepts local connections on `{}`: set http.listen = \
+             \"0.0.0.0:{}\" there, or forward the port with ssh",
             host_name(reachable_address),
             listen_address.port()
         );
@@ -232,7 +232,7 @@ pub async fn ping(access: &ClusterAccess, url: &str) -> Result<Result<()>> {
 /// Builds the error for a failed request from its innermost cause.
 pub fn no_response_error(url: &str, error: &(dyn Error + 'static)) -> CliError {
     let cause = std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
-    CliError::new(ExitClass::Unavailable, format!("no answer from {url}: {cause}"))
+    CliError::new(ExitClass::Unavailable, format!("no response from {url}: {cause}"))
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ impl HuggingFaceHub {
     pub fn new(token: Option<&str>, cache: Option<&Path>) -> Result<Self> {
         let is_truthy = |text: String| ["1", "on", "yes", "true"].contains(&&*text.to_lowercase());
         let is_online = !env_var("HF_HUB_OFFLINE").is_some_and(is_truthy);
-        let remedy = "name a mirror with HF_ENDPOINT, or use a folder with the model";
+        let remedy = "set a mirror with HF_ENDPOINT, or use a folder with the model";
         let client =
             match (env_var("HF_ENDPOINT"), api::offline::check_host_allowed("the hub", remedy)) {
                 _ if !is_online => Err("HF_HUB_OFFLINE is set".to_owned()),
@@ -200,7 +200,7 @@ impl HuggingFaceHub {
                 let possibly_missing = Vec::from_iter(possibly_missing);
                 if !possibly_missing.is_empty() {
                     eprintln!(
-                        "warning: the cache lacks {}: if `{uri}` has them, its responses may differ",
+                        "warning: the cache is missing {}: if `{uri}` has them, its responses may differ",
                         possibly_missing.join(", ")
                     );
                 }
@@ -277,7 +277,7 @@ fn shard_files(uri: &HubUri, index: &Value) -> Result<BTreeSet<String>> {
     let validate_name = |name: &Value| match name.as_str() {
         Some(name) if is_safe_relative_path(name) && !name.contains('/') => Ok(name.to_owned()),
         _ => Err(CliError::usage(format!(
-            "`{uri}`: {INDEX_FILE} names the file {name}, expected one in the same folder"
+            "`{uri}`: {INDEX_FILE} references the file {name}, expected one in the same folder"
         ))),
     };
     names.map(validate_name).collect()
@@ -315,11 +315,11 @@ fn check_weights(uri: &HubUri, files: &BTreeSet<String>) -> Result<()> {
 
 fn missing_file_error(uri: &HubUri, missing: &str, files: &BTreeSet<String>) -> CliError {
     let repository = HubUri { file: None, ..uri.clone() };
-    let error = CliError::new(ExitClass::NotFound, format!("`{repository}` lacks {missing}"));
+    let error = CliError::new(ExitClass::NotFound, format!("`{repository}` is missing {missing}"));
     let gguf = files.iter().map(String::as_str).filter(|name| name.ends_with(".gguf"));
     match Vec::from_iter(gguf.take(30)).join(", ") {
         names if names.is_empty() => error,
-        names => error.with_hint(format!("name one of its files as {repository}/FILE: {names}")),
+        names => error.with_hint(format!("specify one of its files as {repository}/FILE: {names}")),
     }
 }
 
@@ -329,7 +329,7 @@ pub(crate) fn model_name_from_stem(stem: &str) -> Result<Name> {
         |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let name: String = stem.chars().take(63).map(to_name_char).collect();
     name.trim_matches('-').parse().map_err(|_| {
-        CliError::usage(format!("cannot name a model after `{stem}`"))
+        CliError::usage(format!("cannot derive a model name from `{stem}`"))
             .with_hint("give it a name with `cluster import --name`")
     })
 }

@@ -70,7 +70,7 @@ fn main() -> ExitCode {
     if matches!(cli.command, Command::Rank | Command::Replica)
         && let Err(error) = worker::confine()
     {
-        eprintln!("error: cannot run as the user of the project: {error}");
+        eprintln!("error: cannot run as the project user: {error}");
         return ExitCode::from(ExitClass::Internal.code());
     }
 

@@ -74,7 +74,7 @@ pub fn make_private(path: &Path) {
     {
         let path = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         eprintln!(
-            "warning: `{}` has a secret, but other users can read it ({error}): delete it after use",
+            "warning: `{}` contains a secret, but other users can read it ({error}): delete it after use",
             path.display()
         );
     }

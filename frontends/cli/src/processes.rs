@@ -241,7 +241,7 @@ fn parse_listening_socket(line: &str) -> Option<(SocketAddr, String)> {
 
 /// Returns the path of this binary, which workers start to run ranks and replicas.
 pub fn current_binary() -> Result<PathBuf> {
-    std::env::current_exe().or_internal("cannot find the file of this program")
+    std::env::current_exe().or_internal("cannot find the current executable")
 }
 
 /// `cluster chaos` starts its own cluster to replay a recorded trace of spot interruptions. It
@@ -257,7 +257,7 @@ pub fn die_with_replay() -> Result<()> {
     api::protocol::control::die_with_parent().or_internal("cannot watch the replay")?;
     // The replay may have exited before the call above.
     if nix::unistd::getppid() != Pid::from_raw(parent) {
-        return Err(CliError::internal("the replay that started this process has ended"));
+        return Err(CliError::internal("the replay that started this process has exited"));
     }
     Ok(())
 }

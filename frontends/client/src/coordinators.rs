@@ -276,7 +276,7 @@ impl CoordinatorPool {
 }
 
 fn timeout_status(timeout: Duration) -> Status {
-    Status::deadline_exceeded(format!("no answer within {} s", timeout.as_secs()))
+    Status::deadline_exceeded(format!("no response within {} s", timeout.as_secs()))
 }
 
 /// The timeout for a status request, during which the coordinator also queries its peers.

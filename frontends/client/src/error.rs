@@ -50,7 +50,7 @@ pub enum ClientError {
     #[error(transparent)]
     Random(#[from] RandomError),
     /// The response cannot be parsed, perhaps because the coordinator runs a different release.
-    #[error("cannot read the answer of the coordinator: {0}")]
+    #[error("cannot read the response from the coordinator: {0}")]
     Protocol(String),
 }
 

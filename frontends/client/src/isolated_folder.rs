@@ -83,8 +83,8 @@ impl IsolatedFolder {
         for unpublished_path in request_sync(&self.run_dir, SYNC_PUBLISH)? {
             let file = self.user_folder.join(unpublished_path);
             let conflict = format!(
-                "this run has written `{}`, but its jobs would find the version that another run still uses; give \
-                 each run's file its own name, or pass it with --data",
+                "this run wrote `{}`, but its jobs would see the version that another run still \
+                 uses; give each run's file its own name, or pass it with --data",
                 file.display()
             );
             if paths_to_publish
@@ -222,8 +222,8 @@ fn request_sync(run_dir: &Path, action: &str) -> io::Result<Vec<String>> {
 
     send_and_wait().map_err(|error| {
         io::Error::other(format!(
-            "cannot share this run's working folder with its jobs: {error}; give its search, schedule or trigger \
-             --shared-folder"
+            "cannot share this run's working folder with its jobs: {error}; pass --shared-folder \
+             to its search, schedule or trigger"
         ))
     })
 }

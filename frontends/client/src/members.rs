@@ -78,7 +78,7 @@ impl ClusterClient {
                 last_step = reply.text;
                 step_started_at = Instant::now();
             } else if step_started_at.elapsed() > STEP_TIMEOUT {
-                let message = format!("still {last_step}: read its log, and repeat this command");
+                let message = format!("still {last_step}: check its log, then rerun this command");
                 return Err(ClientError::Unavailable(message));
             }
             sleep(STEP_POLL_INTERVAL).await;

@@ -210,7 +210,7 @@ impl ClusterClient {
                     self.newer_logged_model(reference, Some(&version)).await
                 {
                     notify(format!(
-                        "`{reference}` means `{}`, but the job `{reference}` has logged `{}` since: name that to use it",
+                        "`{reference}` refers to `{}`, but the job `{reference}` has logged `{}` since: specify that model to use it",
                         version.id, newer_model.id
                     ));
                 }
@@ -238,7 +238,7 @@ impl ClusterClient {
         Err(ClientError::NotFound(match id.version.filter(|_| !version_ids.is_empty()) {
             Some(number) => {
                 format!(
-                    "model `{}` has no version {number}, there are: {}",
+                    "model `{}` has no version {number}, available versions: {}",
                     id.name,
                     version_ids.join(", ")
                 )
@@ -375,7 +375,7 @@ impl ClusterClient {
 
         if !candidates.is_empty() && run.phase != Phase::Succeeded {
             return Err(ClientError::NotFound(format!(
-                "no model `{reference}`: its run has not succeeded ({}); to use what it has logged, name that: {}",
+                "no model `{reference}`: its run has not succeeded ({}); to use a model it logged, specify it directly: {}",
                 run.phase,
                 format_choices(&candidates)
             )));
@@ -385,7 +385,7 @@ impl ClusterClient {
             Some(logged_model) => self.prefer_registered_version(logged_model).await.map(Some),
             None if run.workload.is_some() => Ok(None),
             None => Err(ClientError::NotFound(format!(
-                "no model `{reference}`: that is a run which has logged none with `log_model`"
+                "no model `{reference}`: that is a run that logged no model with `log_model`"
             ))),
         }
     }
@@ -450,7 +450,7 @@ fn choose_model(
         .all(|it| (&it.run, &it.title) == (&candidates[0].run, &candidates[0].title))
     {
         return Err(ClientError::Conflict(format!(
-            "`{reference}` has logged {} models, so name one: {}",
+            "`{reference}` has logged {} models, so specify one: {}",
             candidates.len(),
             format_choices(&candidates)
         )));

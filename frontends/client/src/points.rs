@@ -45,7 +45,7 @@ impl ClusterClient {
         let bytes = run.len() + name_bytes + (points.len() + 1) * OVERHEAD_BYTES;
         if bytes > MAX_CALL_BYTES {
             return Err(ClientError::Invalid(format!(
-                "the points have {bytes} bytes: expected at most {MAX_CALL_BYTES}; log them in smaller batches"
+                "the points total {bytes} bytes: expected at most {MAX_CALL_BYTES}; log them in smaller batches"
             )));
         }
 
@@ -66,7 +66,9 @@ impl ClusterClient {
             calls.push_back(PendingCall { points, bytes, reply });
         }
 
-        receiver.await.unwrap_or_else(|_| Err(ClientError::Unavailable("the client stops".into())))
+        receiver
+            .await
+            .unwrap_or_else(|_| Err(ClientError::Unavailable("the client is shutting down".into())))
     }
 
     /// Returns all points logged for a metric of the run with this id, sorted by step, time and

@@ -24,7 +24,7 @@ impl fmt::Display for CoordinatorState {
         f.write_str(match self {
             Self::Leader => "leader",
             Self::Follower => "follower",
-            Self::Down => "down (does not answer)",
+            Self::Down => "down (not responding)",
             Self::Joining => "joining (does not vote yet)",
         })
     }
@@ -124,14 +124,14 @@ impl ClusterStatus {
 impl fmt::Display for ClusterStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.coordinators.is_empty() {
-            return f.write_str("this coordinator waits for `cluster coordinator add`");
+            return f.write_str("this coordinator is waiting for `cluster coordinator add`");
         }
 
         let responding = self.responding_voters();
         let voter_count = self.voters().count();
-        write!(f, "{responding} of {voter_count} coordinators answer, ")?;
+        write!(f, "{responding} of {voter_count} coordinators respond, ")?;
         f.write_str(match (self.has_majority(), self.leader) {
-            (true, Some(_)) => "a majority: the cluster works",
+            (true, Some(_)) => "a majority: the cluster is available",
             (true, None) => "a majority: they are electing a leader",
             (false, _) => "no majority: start the others",
         })
@@ -165,15 +165,18 @@ mod tests {
             status.coordinators.iter().map(|coordinator| coordinator.state).collect();
         use CoordinatorState::{Down, Follower, Leader};
         assert_eq!(states, [Follower, Leader, Down]);
-        assert_eq!(status.to_string(), "2 of 3 coordinators answer, a majority: the cluster works");
+        assert_eq!(
+            status.to_string(),
+            "2 of 3 coordinators respond, a majority: the cluster is available"
+        );
 
         assert_eq!(
             summary(&[reply(1, 4, 0, &[1, 2])]),
-            "2 of 3 coordinators answer, a majority: they are electing a leader"
+            "2 of 3 coordinators respond, a majority: they are electing a leader"
         );
         assert_eq!(
             summary(&[reply(1, 4, 3, &[1])]),
-            "1 of 3 coordinators answer, no majority: start the others"
+            "1 of 3 coordinators respond, no majority: start the others"
         );
     }
 }

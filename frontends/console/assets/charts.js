@@ -1,16 +1,16 @@
-// Fills each `.charts` from its `data-source`. If the answer has `names`, only the visible charts are asked for, by name.
-// The controls are fields of the page's address. `frontends/console/src/charts` describes the answer.
+// Fills each `.charts` from its `data-source`. If the response has `names`, only the visible charts are requested, by name.
+// Control state is kept in the page URL. `frontends/console/src/charts` documents the response.
 "use strict";
 
 (() => {
   const REFRESH_MS = 2000;
-  /** Charts in one request. */
+  /** Maximum number of charts per request. */
   const ASKED_MAX = 12;
   const KEYS_MAX = 8;
   const NOTES_MAX = 3;
   const colourOf = (at) => `c${at % 10} shade${Math.floor(at / 10) % 5}`;
 
-  /** Leaves an element alone if it is up to date, so that a selection in it stays. */
+  /** Replaces an element's children only if they changed, to preserve any text selection. */
   function fill(element, ...children) {
     const fresh = element.cloneNode();
     fresh.append(...children);
@@ -26,7 +26,7 @@
       this.element.dataset.metric = title;
     }
 
-    /** The zoom for which the server has more points. */
+    /** The zoom range to request if the server has more points for it; otherwise empty. */
     get detail() {
       const { zoom } = this.board;
       return this.isThinned && zoom?.axis === this.chart.axis && zoom.axis !== "elapsed" ? zoom.text : "";
@@ -78,7 +78,7 @@
       this.showCursor();
     }
 
-    /** A metric with one point is a number, or a bar for each run. */
+    /** Shows a single-point metric as a number, or as one bar per run. */
     values(lines) {
       if (lines.length === 1 && !lines[0].label) return [make("strong", "", shownValue(lines[0].y[0]))];
       const [low, high] = Plot.extremes([0, ...lines.map((line) => line.y[0] / 4)]);
@@ -92,7 +92,7 @@
       });
     }
 
-    /** The caption has the value under the cursor, or else the last one. */
+    /** Shows the value under the cursor in the caption, falling back to the last value. */
     showCursor() {
       const found = this.plot?.showCursor(this.board.cursor);
       const [line, other] = this.chart?.lines ?? [];
@@ -109,7 +109,7 @@
     computed = new Map();
     cursor = null;
     highlighted = null;
-    /** Counts the refreshes. A card that was asked for in an earlier one is stale. */
+    /** Refresh counter. A card requested during an earlier refresh is stale. */
     round = 0;
 
     constructor(element) {
@@ -155,7 +155,7 @@
       this.list();
     }
 
-    /** Changes a control. The address follows a moment later, because browsers limit how often it may change. */
+    /** Sets a control. The URL is updated after a delay, because browsers rate-limit URL changes. */
     set(name, values) {
       this.fields.delete(name);
       for (const value of [values].flat()) if (value) this.fields.append(name, value);
@@ -173,11 +173,11 @@
       this.drawing = requestAnimationFrame(() => this.cards.forEach((card) => card.show()));
     }
 
-    /** Shows the cards that the filter finds, and the state of the legend. */
+    /** Shows the cards that match the filter, and updates the legend. */
     list() {
       const words = (this.fields.get("metric") ?? "").toLowerCase().split(/\s+/);
       const found = [...this.cards.values()].filter(({ title }) => words.every((word) => title.toLowerCase().includes(word)));
-      // Until the user asks for all, the rest of the page stays within reach.
+      // Show only the first charts until the user asks for all, so that the rest of the page is easy to reach.
       const first = this.colours.size ? 12 : 6;
       const listed = new Set(this.listsAll ? found : found.slice(0, first));
       this.cards.forEach((card) => (card.element.hidden = !listed.has(card)));
@@ -189,7 +189,7 @@
       for (const entry of this.legend.children) if (entry.value) entry.ariaPressed = !this.hidden.has(entry.value);
     }
 
-    /** The value of a class of `charts.css`, as a canvas needs it. */
+    /** Resolves a `charts.css` class to a colour that a canvas can use. */
     colour(name) {
       if (!this.computed.has(name)) this.computed.set(name, getComputedStyle(Object.assign(this.probe, { className: `unseen ${name}` })).color);
       return this.computed.get(name);
@@ -204,7 +204,7 @@
       this.speech.textContent = text;
     }
 
-    /** Asks for what is stale, with one request at a time. */
+    /** Reloads stale charts, one request at a time. */
     async load() {
       if (this.isLoading) return;
       const stale = this.hasNames ? [...this.cards.values()].filter((card) => card.isVisible && card.isStale) : [];
@@ -235,7 +235,7 @@
     take({ names, series = [], charts, notes, live = this.isLive }, asked) {
       Object.assign(this, { hasNames: Boolean(names), isLive: live, answered: asked.round });
       this.addSeries(series);
-      // A new metric comes last, so that no chart moves.
+      // Append new metrics, so that existing charts do not move.
       for (const title of names ?? charts.map((chart) => chart.title)) {
         if (this.cards.has(title)) continue;
         const card = new Card(this, title);
@@ -253,7 +253,7 @@
       this.list();
     }
 
-    /** A run or a group keeps the colour that it got first. */
+    /** A run or group keeps the colour it was first assigned. */
     addSeries(series) {
       const highlight = (key) => () => ((this.highlighted = key), this.cards.forEach((card) => card.plot?.frame.redraw(false)));
       if (series.length > 5 && !this.colours.size) {
@@ -273,7 +273,7 @@
       this.paint();
     }
 
-    /** The server colours runs by their place, which changes when others begin or cease to match. A single run has no legend. */
+    /** The server colours runs by position, which shifts as other runs start or stop matching. A single run has no legend. */
     paint() {
       if (this.answered === undefined) return;
       const marks = document.querySelectorAll(".swatch[data-run]");
@@ -283,7 +283,7 @@
 
   for (const element of document.querySelectorAll(".charts[data-source]")) new Board(element);
 
-  // A choice for which the server makes another page. The attribute can name the place to return to.
+  // Handles controls that need a new page from the server. The attribute can name the anchor to return to.
   document.addEventListener("change", ({ target }) => {
     if (!target.matches("select[data-reloads]")) return;
     const url = Object.assign(new URL(location), { hash: target.dataset.reloads });

@@ -1,4 +1,4 @@
-// The conversation with an endpoint. What the model writes is only ever shown as text.
+// Chat with an endpoint. Model output is always rendered as plain text.
 "use strict";
 
 (() => {
@@ -13,7 +13,7 @@
     return parent.appendChild(Object.assign(document.createElement(tag), { className, textContent }));
   }
 
-  /** The events of a stream, until it ends. */
+  /** Yields a stream's events until it ends. */
   async function* events(body, signal) {
     const request = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body), signal };
     const answer = await fetch(form.action, request);
@@ -30,13 +30,13 @@
     }
   }
 
-  /** Shows the answer in `turn` as it arrives, and returns its text. */
+  /** Streams the response into `turn`, and returns its text. */
   async function ask(conversation, turn) {
     const [reasoning, text] = [add(turn, "p", "muted"), add(turn, "p", "text")];
     const note = add(turn, "small", "", "Writing…");
     const notes = adapter.options.length > 1 ? [adapter.value] : [];
     const body = {
-      // As `model`, an adapter that an update has removed would mean the default.
+      // Not sent as `model`, where an adapter removed by an update would fall back to the default.
       adapter: adapter.selectedIndex > 0 ? adapter.value : null,
       messages: system.value.trim() ? [{ role: "system", content: system.value }, ...conversation] : conversation,
       temperature: temperature.value ? temperature.valueAsNumber : null,
@@ -48,7 +48,7 @@
       let reason;
       for await (const event of events(body, running.signal)) {
         if (event.error) throw new Error(event.error.message);
-        // A reader who has scrolled up stays there.
+        // Do not auto-scroll if the user has scrolled up.
         const isAtEnd = turns.scrollHeight - turns.scrollTop - turns.clientHeight < 40;
         const choice = event.choices[0];
         reasoning.append(choice?.delta.reasoning_content ?? "");
@@ -57,7 +57,7 @@
         if (event.usage) notes.push(`${event.usage.completion_tokens} tokens`);
         if (isAtEnd) turns.scrollTop = turns.scrollHeight;
       }
-      if (!reason) throw new Error("the answer has broken off");
+      if (!reason) throw new Error("the response was interrupted");
       if (reason === "length") notes.push("cut off at the limit");
     } catch (error) {
       failure.hidden = running.signal.aborted;
@@ -72,7 +72,7 @@
     running = controller;
     send.hidden = forget.disabled = Boolean(running);
     stop.hidden = !running;
-    // A screen reader waits for the whole answer.
+    // Make screen readers wait for the complete response.
     turns.ariaBusy = String(Boolean(running));
     message.focus();
   }
@@ -91,7 +91,7 @@
     if (answer) {
       messages = [...conversation, { role: "assistant", content: answer }];
     } else {
-      // The message can be sent again.
+      // Let the user send the message again.
       question.remove();
       turn.remove();
       message.value ||= content;

@@ -1,7 +1,7 @@
-// What all pages do: the theme, copying, and live updates.
+// Shared by all pages: the theme, copy buttons and live updates.
 "use strict";
 
-/** The document that a request answers. An error has the server's message. */
+/** Fetches and parses a page. Errors carry the server's message. */
 async function fetchPage(url, options) {
   const answer = await fetch(url, options);
   const page = new DOMParser().parseFromString(await answer.text(), "text/html");
@@ -9,9 +9,9 @@ async function fetchPage(url, options) {
   return page;
 }
 
-/** Why a request has failed. The browser's own errors have other names. */
+/** Describes why a request failed. Errors raised by the browser itself are recognised by their name. */
 function why(error) {
-  return error.name === "Error" ? error.message : "the coordinator does not answer";
+  return error.name === "Error" ? error.message : "the coordinator does not respond";
 }
 
 (() => {
@@ -27,7 +27,7 @@ function why(error) {
 
   function toggleTheme() {
     const theme = isDark() ? "light" : "dark";
-    // A choice that equals the system's follows the system again.
+    // Choosing the system's current theme goes back to following the system.
     if ((theme === "dark") === prefersDark.matches) {
       delete root.dataset.theme;
       delete localStorage.theme;
@@ -42,14 +42,14 @@ function why(error) {
       await navigator.clipboard.writeText(button.previousElementSibling.textContent);
       button.textContent = "Copied";
     } catch {
-      // Only then, because a selection pauses the live updates.
+      // Select the text only as a fallback, because a selection pauses live updates.
       getSelection().selectAllChildren(button.previousElementSibling);
       button.textContent = "Selected";
     }
     setTimeout(() => (button.textContent = "Copy"), 1500);
   }
 
-  // Makes `old` look like `fresh` with few changes, so that scroll, focus, ticks and open parts stay.
+  // Patches `old` to match `fresh` with few changes, preserving scroll position, focus, checkboxes and expanded sections.
   function morph(old, fresh) {
     if (old.nodeType !== Node.ELEMENT_NODE) {
       if (old.data !== fresh.data) old.data = fresh.data;
@@ -74,7 +74,7 @@ function why(error) {
     }
   }
 
-  // Short requests instead of a stream: browsers open only six connections to a host, for all tabs together.
+  // Poll instead of streaming: browsers allow only six connections per host, across all tabs.
   async function refresh() {
     const main = document.getElementById("main");
     const stale = document.getElementById("stale");
@@ -98,7 +98,7 @@ function why(error) {
     setTimeout(refresh, Math.min(Math.max(REFRESH_MS, 4 * (performance.now() - began)), 15000));
   }
 
-  // MLflow's clients print links to the pages of its own server.
+  // MLflow clients print links in the URL format of MLflow's own UI.
   const link = location.hash.match(/^#\/experiments\/([\w-]+)(?:\/runs\/([\w-]+))?/);
   if (link) location.replace(link[2] ? `/runs/${link[2]}` : `/records/experiment/${link[1]}`);
 
@@ -106,7 +106,7 @@ function why(error) {
     if (target.id === "theme") toggleTheme();
     if (target.matches("[data-copy]")) copy(target);
   });
-  // Whoever edits a range wants it searched.
+  // Editing a range implies that the user wants to search over it.
   document.addEventListener("input", ({ target }) => {
     if (target.matches(".range > input")) target.parentNode.querySelector("[type=checkbox]").checked = true;
   });
@@ -120,7 +120,7 @@ function why(error) {
       search.focus();
     }
   });
-  // On a phone, the sections are one line that scrolls.
+  // On a phone, the navigation is a single scrolling row.
   const current = document.querySelector(".bar nav [aria-current]");
   if (current) current.parentNode.scrollLeft = current.offsetLeft - (current.parentNode.clientWidth - current.clientWidth) / 2;
   prefersDark.addEventListener("change", showTheme);

@@ -1,4 +1,4 @@
-// Uploads files one after another, with their progress. It asks before it replaces one.
+// Uploads files one at a time and shows progress. Asks before overwriting a file.
 "use strict";
 
 (() => {
@@ -12,7 +12,7 @@
   const button = (textContent, onclick) => make("button", { type: "button", textContent, onclick });
   const page = (uri) => `/data?${new URLSearchParams({ uri })}`;
 
-  // `fetch` does not tell how much it has sent.
+  // `fetch` does not report upload progress.
   function send(fields, file, show) {
     return new Promise((resolve) => {
       const request = new XMLHttpRequest();
@@ -29,7 +29,7 @@
         const share = make("span", { ariaHidden: "true" });
         const cancel = button("Cancel", () => request.abort());
         request.upload.onprogress = ({ loaded }) => (share.textContent = `${Math.floor((100 * (bar.value = loaded)) / bar.max)} %`);
-        // From then on, the file is stored in any case.
+        // Once the body is sent, it is too late to cancel: the file will be stored.
         request.upload.onload = () => cancel.remove();
         show(bar, share, cancel);
       }
@@ -37,7 +37,7 @@
     });
   }
 
-  // Returns whether the file has arrived.
+  // Returns whether the upload succeeded.
   async function upload(file, uri) {
     const item = list.appendChild(make("li", { className: "notice row" }));
     const show = (...parts) => item.replaceChildren(make("strong", { textContent: file.name }), ...parts);
@@ -73,7 +73,7 @@
     start.disabled = false;
     files.value = "";
     if (isComplete) return location.assign(page(chosen.length === 1 ? place + chosen[0].name : place));
-    // The messages stay.
+    // Refresh without reloading, to keep the messages visible.
     const fresh = await fetchPage(location.href).catch(() => null);
     if (fresh) document.getElementById("files").replaceWith(fresh.getElementById("files"));
   });

@@ -1,4 +1,4 @@
-// The forms of a flow: they show only the fields that apply, and keep columns in the order in which they are ticked.
+// Flow forms: show only the applicable fields, and keep columns in the order in which they were selected.
 "use strict";
 
 (() => {

@@ -1,4 +1,4 @@
-// The log viewer. It holds a window of the log as parts; each part knows the cursors at its two ends.
+// The log viewer. It holds a window of the log as a list of parts, each with a start and an end cursor.
 "use strict";
 
 (() => {
@@ -13,7 +13,7 @@
     const query = new URLSearchParams(location.search);
     const place = { line: query.get("line"), time: query.get("time") };
     ["line", "time", "part", "since"].forEach((name) => query.delete(name));
-    // A jump makes earlier requests pointless.
+    // Aborts pending requests when the user jumps elsewhere.
     let requests = new AbortController();
     let isBusy = false;
     let hasNewer = false;
@@ -41,7 +41,7 @@
       if (status.textContent !== text) status.textContent = text;
     }
 
-    // Changes what is above the reader without moving what they see.
+    // Changes content above the viewport without shifting the visible lines.
     function above(change) {
       const [height, top] = [view.scrollHeight, view.scrollTop];
       change();
@@ -56,7 +56,7 @@
     function append(part) {
       const follows = isFollowing();
       const last = view.lastElementChild;
-      // What could not be read was asked for again.
+      // The lines that could not be read have been requested again.
       view.querySelectorAll(".unread").forEach((line) => line.remove());
       if (last.childElementCount + part.childElementCount > PART_LINES) {
         view.append(part);
@@ -89,7 +89,7 @@
       else view.scrollTop = isAtEnd ? view.scrollHeight : 0;
     }
 
-    // Loads what the reader is close to. There is one request at a time, and none while the page is hidden.
+    // Loads lines near the viewport. Sends one request at a time, and none while the page is hidden.
     async function tick() {
       const [first, last] = [view.firstElementChild, view.lastElementChild];
       if (isBusy || document.hidden || !first) return;
@@ -105,7 +105,7 @@
           prepend(await read({ part: "older" }, first.dataset.from, signal));
         } else {
           const part = await read({ part: "newer" }, last.dataset.to, signal);
-          // The program prints faster than pages can follow. Scrolling up loads the lines in between.
+          // The program logs faster than paging can keep up. Scrolling up loads the skipped lines.
           const end = isLive && "newer" in part.dataset && isFollowing() && (await read({ part: "end" }, "", signal));
           if (end && isFollowing()) show(end, true);
           else append(part);
@@ -188,7 +188,7 @@
       }
     }
 
-    // Somebody who has begun to read is not taken to the first match.
+    // Do not jump to the first match once the user has started reading.
     for (const type of ["wheel", "pointerdown", "keydown"]) view.addEventListener(type, () => (opensFirst = false), { passive: true });
     view.addEventListener("scroll", tick, { passive: true });
     frame.addEventListener("click", (event) => {
@@ -212,7 +212,7 @@
     setInterval(tick, 200);
   }
 
-  // A run that waits gets its viewer with a later update of the page.
+  // A waiting run has no viewer until a later page update adds it.
   let started;
   function look() {
     const frame = document.querySelector(".log-frame");

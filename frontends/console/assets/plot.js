@@ -1,14 +1,14 @@
-// Draws the lines of one chart. uPlot has the axes and the selection. The lines are drawn here, because each has its own x.
+// Draws one chart. uPlot handles the axes and the selection. Lines are drawn here, because each has its own x values.
 "use strict";
 
-/** A new element. Texts among its children stay texts. */
+/** Creates an element. String children become text nodes, never HTML. */
 function make(tag, className, ...children) {
   const element = Object.assign(document.createElement(tag), className && { className });
   element.append(...children);
   return element;
 }
 
-/** A value with five digits. `null` is no value. */
+/** Formats a value to five digits. `null` means missing. */
 function shownValue(value) {
   if (value === null || value === undefined) return "–";
   const [number, size] = [Number(value), Math.abs(value)];
@@ -23,7 +23,7 @@ class Plot {
   static DURATIONS = [1, 10, 100, 500, ...[1, 2, 5, 10, 15, 30].flatMap((n) => [n * 1e3, n * 6e4]), ...[1, 2, 6, 12, 24, 120, 720, 8760].map((n) => n * 36e5)].sort((a, b) => a - b);
   static STEPS = Array.from({ length: 19 }, (_, power) => [1, 2, 5].map((n) => n * 10 ** power)).flat();
 
-  /** `board` knows the controls and the colours, and hears of the cursor and of zooms. */
+  /** `board` provides the controls and colours, and is notified of cursor moves and zooms. */
   constructor(element, board, axis) {
     Object.assign(this, { element, board, axis, lines: [], range: [0, 1], ticks: [] });
     const look = { stroke: () => board.colour("muted"), font: "11px Inter, system-ui, sans-serif", ticks: { show: false }, gap: 4 };
@@ -37,7 +37,7 @@ class Plot {
         padding: [8, 18, 0, 0],
         legend: { show: false },
         cursor: { x: false, y: false, points: { show: false }, drag: { x: true, y: false, setScale: false, dist: 6 } },
-        // The y axis always goes from 0 to 1: uPlot has no ticks for the huge values of a run that diverges.
+        // The y axis is normalised to 0..1, because uPlot cannot generate ticks for the huge values of a diverging run.
         scales: { x: { time: axis === "time", range: () => this.range }, y: { range: () => [0, 1] } },
         axes: [
           { ...look, ...steps, size: 22, space: axis === "step" ? 56 : 76, grid: { show: false }, values: (_, all, _axis, _space, step) => all.map((x) => this.tickOf(x, step)) },
@@ -71,7 +71,7 @@ class Plot {
   /** Returns the number of values that a logarithmic axis cannot show. */
   update(lines) {
     const { smoothing, isLogarithmic, zoom } = this.board;
-    // A quarter, so that no difference overflows.
+    // Divide by 4 so that differences cannot overflow.
     const project = (value) => (value === null ? NaN : isLogarithmic ? Math.log10(value) : value / 4);
     const ends = Plot.extremes(lines.flatMap((line) => Plot.extremes(line.x)));
     const margin = ends[0] < ends[1] ? 0 : this.axis === "step" ? 1 : 1000;
@@ -81,7 +81,7 @@ class Plot {
       return { ...line, smooth: smoothing ? { ...source, y: Plot.smoothed(source, smoothing) } : null };
     });
     const isInside = (x) => x >= this.range[0] && x <= this.range[1];
-    // The points beside the range count if a line has none in it.
+    // If a line has no points in the range, use the points just outside it.
     const visible = (x, values = []) => {
       const crosses = (from, to) => from < this.range[0] && to > this.range[1];
       return values.filter((_, at) => isInside(x[at]) || crosses(x[at], x[at + 1]) || crosses(x[at - 1], x[at]));
@@ -110,7 +110,7 @@ class Plot {
     return [low, high];
   }
 
-  /** An exponential moving average that is not pulled towards its start. It begins again after a gap. */
+  /** A bias-corrected exponential moving average, which restarts after each gap. */
   static smoothed({ y, breaks }, weight) {
     let [mean, total] = [0, 0];
     return y.map((value, at) => {
@@ -121,7 +121,7 @@ class Plot {
     });
   }
 
-  /** Round numbers between two quarters. */
+  /** Returns round tick values between two bounds, which are given divided by 4. */
   static round(low, high) {
     const power = 10 ** Math.floor(Math.log10((high - low) * 0.7));
     const step = [1, 2, 5, 10].map((n) => n * power).find((it) => it >= (high - low) * 0.7);
@@ -133,7 +133,7 @@ class Plot {
     return Array.from({ length: 8 }, (_, n) => factors.map((factor) => Number(`${factor}e${(Math.floor(low / stride) + n) * stride}`))).flat();
   }
 
-  /** All labels of an axis have one form. */
+  /** Formats a tick, using the same notation for the whole axis. */
   static label(value, ticks) {
     const size = Math.abs(value);
     if (value === 0) return "0";
@@ -149,7 +149,7 @@ class Plot {
     return new Date(x).toLocaleString(undefined, isDay ? { month: "short", day: "numeric" } : clock);
   }
 
-  /** An x in words. */
+  /** Formats an x value for display. */
   placeOf(x) {
     if (this.axis === "step") return `step ${Math.round(x).toLocaleString("en-US")}`;
     if (this.axis === "time") return new Date(x).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
@@ -166,7 +166,7 @@ class Plot {
     const pixel = uPlot.pxRatio;
     const left = (x) => bbox.left + (bbox.width * (x - this.range[0])) / (this.range[1] - this.range[0]);
     const top = (value) => bbox.top + bbox.height * (1 - this.height(value));
-    // The places of the parts of a line that nothing interrupts.
+    // Returns the point indices of each unbroken segment of a line.
     const pieces = ({ y, breaks }) => {
       const all = [[]];
       y.forEach((value, at) => {
@@ -216,7 +216,7 @@ class Plot {
     ctx.restore();
   }
 
-  /** Of each line that reaches an x, the nearest point. */
+  /** Returns the nearest point of each line that covers `x`. */
   nearest(x) {
     const slack = (this.range[1] - this.range[0]) / 50;
     return this.lines.flatMap((line) => {
@@ -233,7 +233,7 @@ class Plot {
     return all.reduce((best, it, at) => (Math.abs(it - x) < Math.abs(all[best] - x) ? at : best), 0);
   }
 
-  /** Moves the cursor of all charts to the point that is nearest to a place in this one. */
+  /** Moves the cursor in all charts to the point nearest to a position in this chart. */
   point(x, height) {
     const distance = (it) => (Number.isFinite(it.height) ? Math.abs(it.height - height) : 2);
     const [found] = this.nearest(x).sort((a, b) => distance(a) - distance(b));

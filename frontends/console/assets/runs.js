@@ -1,8 +1,8 @@
-// The table of runs: ticks, which last over pages and filters in this tab, and the choosers.
+// The runs table: the pickers, and row selection, which persists across pages and filters in this tab.
 "use strict";
 
 (() => {
-  /** More ids would make the address too long. */
+  /** More ids would make the URL too long. */
   const TICKS_MAX = 200;
   const ticks = new Set();
   const boxes = () => [...document.querySelectorAll("#runs [name=run]")];
@@ -45,7 +45,7 @@
     for (const box of target.form.querySelectorAll("[type=checkbox]")) box.parentElement.hidden = !box.value.toLowerCase().includes(target.value.toLowerCase());
   });
   document.addEventListener("formdata", ({ target, formData }) => {
-    // Empty fields stay out of the address.
+    // Omit empty fields from the URL.
     const fields = target.id === "runs" ? [...ticks].map((id) => ["run", id]) : [...formData].filter(([, value]) => value);
     for (const name of new Set(formData.keys())) formData.delete(name);
     for (const [name, value] of fields) formData.append(name, value);

@@ -1,4 +1,4 @@
-// The example of a request to an endpoint, and the form that sends one.
+// An endpoint's example request, and the form for sending requests.
 "use strict";
 
 (() => {
@@ -11,17 +11,17 @@
 
   const asked = new WeakSet();
 
-  // Asks once for each model, and only while that wakes no replica.
+  // Fetches the example once per model, and only if that would not wake a replica.
   async function showExample() {
     const example = document.querySelector("#call [data-keep]");
     const link = document.querySelector("#call[data-ready] #ask");
     if (link && !asked.has(example)) {
       asked.add(example);
-      // After a failure, the link is still there.
+      // If this fails, the link remains available.
       const fresh = (await fetchPage(link.href).catch(() => null))?.getElementById(example.id);
       if (fresh) example.replaceWith(fresh);
     }
-    // What the user has typed stays, as this is only the default.
+    // This sets only the default, so anything the user typed is kept.
     const text = document.querySelector("#call [data-body]")?.dataset.body ?? "";
     if (body.defaultValue !== text) body.defaultValue = text;
   }
@@ -32,7 +32,7 @@
     const name = file.files[0]?.name.toLowerCase();
     if (name) type.value = FILE_TYPES[name.split(".").pop()] ?? "application/octet-stream";
   });
-  // What was changed last is sent.
+  // Send whichever input was changed last: the text or the file.
   body.addEventListener("input", () => (file.value = ""));
 
   form.addEventListener("submit", async (event) => {
@@ -42,7 +42,7 @@
     try {
       const request = { method: "POST", headers: { "content-type": type.value }, body: file.files[0] ?? body.value };
       if (form.elements.container) request.headers["x-amzn-sagemaker-target-container-hostname"] = form.elements.container.value;
-      // A header has bytes, not letters.
+      // Header values are bytes, so encode the name as UTF-8.
       if (form.elements.model) request.headers["x-amzn-sagemaker-target-model"] = String.fromCharCode(...new TextEncoder().encode(form.elements.model.value));
       const sent = await fetch(form.action, request);
       if (!sent.ok) throw new Error(`${sent.status} ${sent.statusText}`);

@@ -118,44 +118,48 @@ fn confirmation_page(
     let (verb, effect) = match (action, kind) {
         ("stop", KIND_JOB) => ("Stop", "It saves a checkpoint first, and can be resumed later."),
         ("stop", KIND_COMMAND) => {
-            ("Stop", "Its processes are asked to end. What they have saved is kept.")
+            ("Stop", "Its processes are asked to exit. Saved files are kept.")
         }
         ("stop", KIND_ENDPOINT | KIND_REPLICAS) => {
-            ("Stop", "It answers no more requests. Its models and logs are kept.")
+            ("Stop", "It stops serving requests. Its models and logs are kept.")
         }
-        ("start", Notebook::NAME) => ("Start", "JupyterLab starts with the files as they were."),
+        ("start", Notebook::NAME) => ("Start", "JupyterLab starts with your saved files."),
         ("stop", Notebook::NAME) => {
-            ("Stop", "Its files are kept. Its kernels end, and lose their variables.")
+            ("Stop", "Its files are kept. Its kernels shut down and lose their variables.")
         }
-        ("delete", Notebook::NAME) => ("Delete", "All files in its folder are deleted for good."),
+        ("delete", Notebook::NAME) => {
+            ("Delete", "All files in its folder are permanently deleted.")
+        }
         ("stop", _) => ("Stop", "Everything that it has started is stopped, too."),
         ("resume", KIND_JOB | KIND_COMMAND) => ("Resume", "It continues from its last checkpoint."),
         ("deploy", KIND_MODEL | KIND_LOGGED_MODEL) => (
             "Deploy",
-            "An endpoint will serve it. If the endpoint exists, it changes to this model.",
+            "An endpoint will serve it. If the endpoint exists, it switches to this model.",
         ),
         ("approve", KIND_MODEL) => {
             ("Approve", "It can then be deployed. Your name and the time are recorded.")
         }
         ("reject", KIND_MODEL) => (
             "Reject",
-            "It cannot be deployed any more. Endpoints that serve it go on until you roll them back.",
+            "It cannot be deployed any more. Endpoints that serve it keep running until you roll them back.",
         ),
         ("rollback", KIND_ENDPOINT) => (
             "Roll back",
             "It returns to the model that it served before. Rejected and deleted ones are skipped.",
         ),
-        ("run", Monitor::NAME) => ("Run", "It checks its requests now, besides its regular times."),
+        ("run", Monitor::NAME) => {
+            ("Run", "It checks its requests now, in addition to its schedule.")
+        }
         ("delete", KIND_JOB | KIND_COMMAND) => (
             "Delete",
-            "Its checkpoints, logs, metrics and artifacts are deleted for good. Its models are kept.",
+            "Its checkpoints, logs, metrics and artifacts are permanently deleted. Its models are kept.",
         ),
         ("delete", ApiKey::NAME) => (
             "Revoke",
-            "It stops working at once, also for its sessions and links. Open connections to a notebook stay.",
+            "It stops working immediately, as do its sessions and links. Open notebook connections stay open.",
         ),
         ("delete", User::NAME) => {
-            ("Remove", "Its keys and sessions end. What it has created is kept.")
+            ("Remove", "The user's keys and sessions are revoked. Resources they created are kept.")
         }
         ("delete", Project::NAME) => {
             ("Delete", "It is only deleted if it has no records and no users.")
@@ -163,10 +167,10 @@ fn confirmation_page(
         ("delete", "flow") => ("Delete", "Its runs and their tables are kept."),
         ("delete", KIND_EXPERIMENT) => ("Delete", "It is only deleted if it has no runs."),
         ("delete", KIND_MODEL) => {
-            ("Delete", "Its files are deleted for good, unless another version shares them.")
+            ("Delete", "Its files are permanently deleted, unless another version shares them.")
         }
         ("delete", _) => {
-            ("Delete", "It is deleted for good, with everything that it has started or stored.")
+            ("Delete", "It is permanently deleted, with everything that it has started or stored.")
         }
         _ => {
             return Err(PageError::not_found(format!(
@@ -189,8 +193,8 @@ fn confirmation_page(
                 label { "Name of the endpoint"
                     input name="name" required value=(form.get("name").unwrap_or(entry.envelope.name.as_str()));
                 }
-                label { "Replicas: a number, or MIN..MAX to follow the load"
-                    input name="replicas" placeholder="1 for a new endpoint, else unchanged" value=[form.get("replicas")];
+                label { "Replicas: a number, or MIN..MAX to autoscale"
+                    input name="replicas" placeholder="1 for a new endpoint, otherwise unchanged" value=[form.get("replicas")];
                 }
             }
             .row {

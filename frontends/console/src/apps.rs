@@ -112,7 +112,7 @@ async fn query_leader(options: &ConsoleOptions, name: &str) -> Result<AppLocatio
     let state = format!("{}: {}", status.phase, status.reason);
     match status.app {
         _ if status.phase.is_terminal() => {
-            Err(AppError::Gone(format!("`{name}` has ended ({state})")))
+            Err(AppError::Gone(format!("`{name}` has finished ({state})")))
         }
         None => Err(AppError::Starting(format!("`{name}` is not ready yet ({state})"))),
         Some(address) => {

@@ -17,7 +17,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
     let user = query.get("user");
     let outcome = query.get("outcome").map(|name| {
         AuditOutcome::from_name(name)
-            .ok_or_else(|| PageError::invalid("the outcome is `changed` or `refused`"))
+            .ok_or_else(|| PageError::invalid("the outcome must be `changed` or `refused`"))
     });
     let outcome = outcome.transpose()?;
     let before = query.get("before").map(str::parse).transpose();
@@ -26,7 +26,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
         text: text.unwrap_or_default().to_owned(),
         user: user.unwrap_or_default().to_owned(),
         outcome,
-        before: before.map_err(|_| PageError::invalid("`before` is the number of an entry"))?,
+        before: before.map_err(|_| PageError::invalid("`before` must be an entry number"))?,
         limit: ENTRIES_PER_PAGE + 1,
         ..AuditFilter::default()
     };

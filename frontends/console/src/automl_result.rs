@@ -34,7 +34,7 @@ const MAX_CLASSES: usize = 6;
 /// Maps the `cluster train` flags that appear in job messages to the form's labels.
 const FIELD_LABELS: [(&str, &str); 7] = [
     ("--keep", "Keep"),
-    ("--ignore", "Leave out"),
+    ("--ignore", "Exclude"),
     ("--split-time", "Split by time"),
     ("--horizon", "Horizon"),
     ("--time-column", "Time column"),
@@ -170,10 +170,10 @@ impl AutoMlResult {
             section #report {
                 h2 { "Quality" }
                 .figures {
-                    (stat_tile(&format!("Test {name}"), format_score(&report.test, metric), &format!("on {} that it has not seen", rows("test"))))
+                    (stat_tile(&format!("Test {name}"), format_score(&report.test, metric), &format!("on {} held out from training", rows("test"))))
                     (stat_tile(&format!("Baseline {name}"), format_score(&baseline.test, metric), &truncate(&baseline.name, 80)))
-                    (stat_tile(&format!("Validation {name}"), format_score(&report.validation, metric), &format!("on parts of the {} for training", rows("train"))))
-                    (stat_tile("Candidates", report.trials, &format!("in {}; the model has {ensemble_size}", parts::format_duration((report.seconds * 1e3) as u64))))
+                    (stat_tile(&format!("Validation {name}"), format_score(&report.validation, metric), &format!("on splits of the {} used for training", rows("train"))))
+                    (stat_tile("Candidates", report.trials, &format!("in {}; the model has {ensemble_size} of them in its ensemble", parts::format_duration((report.seconds * 1e3) as u64))))
                 }
                 p.muted {
                     @if report.problem == "forecast" { "The model forecasts " } @else { "The model predicts " }
@@ -239,15 +239,15 @@ impl AutoMlResult {
                 @if !notes.is_empty() { (card("Notes", html! { @for note in notes.iter().take(MAX_LIST_ITEMS) { p { (render_message(&truncate(note, 1_000))) } } })) }
             }
             section.card #candidates {
-                h2 { "Candidates in the model" }
-                (table("Candidates in the model", &ensemble))
+                h2 { "Candidates in the ensemble" }
+                (table("Candidates in the ensemble", &ensemble))
                 @if !other_candidates.is_empty() {
                     details { summary { "The best of the other " (other_candidates.len()) } (table("Other candidates", &other_candidates)) }
                 }
             }
             @if !self.flow.is_empty() {
                 details.card #flow {
-                    summary { "The flow that prepares the table" }
+                    summary { "Data preparation flow" }
                     pre tabindex="0" { code { (self.flow) } }
                     @if context.may_create() {
                         form method="post" action="/flows" {
@@ -328,9 +328,9 @@ fn render_progress_or_error(context: &RequestContext, run: &Run, spec: &Pipeline
         return html! {
             p.notice #progress {
                 @match best_score {
-                    Some((name, value)) => { "It searches for the best model. The validation " (truncate(name, 30)) " so far is " (display::format_metric(value)) ". " },
-                    None if run.phase == Phase::Queued => "The job waits for a worker. ",
-                    None => "It reads and checks the table. The first job on a worker also installs Python packages. ",
+                    Some((name, value)) => { "Searching for the best model. The validation " (truncate(name, 30)) " so far is " (display::format_metric(value)) ". " },
+                    None if run.phase == Phase::Queued => "The job is waiting for a worker. ",
+                    None => "Reading and checking the table. The first job on a worker also installs Python packages. ",
                 }
                 (log)
             }

@@ -29,7 +29,7 @@ pub(crate) async fn list(context: RequestContext) -> Page {
     let body = html! {
         p.lead { "Pretrained models from the Hugging Face hub, to deploy or to fine-tune." }
         form.row role="search" {
-            input.grow type="search" name="search" aria-label="Words" value=[search_text] placeholder="Words in any field";
+            input.grow type="search" name="search" aria-label="Words" value=[search_text] placeholder="Search all fields";
             select name="task" aria-label="Task" {
                 option value="" { "All tasks" }
                 @for name in catalogue.tasks() { option selected[task == Some(name)] { (name) } }
@@ -64,7 +64,7 @@ pub(crate) async fn show(context: RequestContext, Path(id): Path<String>) -> Res
         (card("About", parts::definition_list(facts)))
         @if let Some(job) = entry.fine_tune_job_file() {
             (card("Fine-tune", html! {
-                p.muted { "Save this as " code { "job.toml" } ", name your data, and run " code { "cluster submit job.toml" } "." }
+                p.muted { "Save this as " code { "job.toml" } ", specify your data, and run " code { "cluster submit job.toml" } "." }
                 pre tabindex="0" { code { (job) } }
             }))
         }

@@ -49,7 +49,7 @@ fn selection_query(fields: &FormFields) -> Result<Query> {
 
 fn too_many_runs_error() -> PageError {
     PageError::invalid(format!(
-        "more than {MAX_RUNS} runs are chosen: narrow the filter, or tick the runs to compare"
+        "more than {MAX_RUNS} runs are selected: narrow the filter, or select the runs to compare"
     ))
 }
 
@@ -115,7 +115,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
     let selects_all = fields.get("all").is_some();
     let ids = selected_ids(fields);
     if !selects_all && ids.is_empty() {
-        let body = html! { p.card { "Tick runs in the " a href="/runs" { "table of runs" } " to compare them." } };
+        let body = html! { p.card { "Select runs in the " a href="/runs" { "table of runs" } " to compare them." } };
         return Ok(
             Page::new("Compare", body).with_section_and_command("/runs", ["compare", "--help"])
         );
@@ -160,11 +160,11 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
     let curves_query = fields.select(&["run", "all", "experiment", "state", "filter", "group"]);
     let body = html! {
         @if !selects_all && !missing_ids.is_empty() {
-            p.notice.warning { "Left out, because there is no such run: " (missing_ids.join(", ")) }
+            p.notice.warning { "Skipped runs that do not exist: " (missing_ids.join(", ")) }
         }
         (charts::for_runs(&context, &curves_query, group_selector(&attributes, fields.get("group"))))
         (parallel::parallel_card(&runs, &labels, &attributes, fields))
-        section.card #differences { h2 { "What differs" } (differences_table(&runs, &labels, &attributes, fields)) }
+        section.card #differences { h2 { "Differences" } (differences_table(&runs, &labels, &attributes, fields)) }
     };
 
     let command =
@@ -234,7 +234,7 @@ fn differences_table(
     };
 
     html! {
-        .scroll.differences tabindex="0" role="group" aria-label="What differs" {
+        .scroll.differences tabindex="0" role="group" aria-label="Differences" {
             @if runs.len() <= MAX_SIDE_BY_SIDE_RUNS {
                 table.beside {
                     thead { tr { td {} @for index in 0..runs.len() { th scope="col" { (run_link(index)) } } } }
@@ -263,7 +263,7 @@ fn differences_table(
             }
         }
         @if runs.len() > 1 && attributes.iter().all(|attribute| attribute.section != AttributeSection::Parameters) { p.muted { "No parameter differs." } }
-        @if !omissions.is_empty() { p.muted { "Not shown: " (omissions.join(", ")) ". The command below lists all that differ." } }
+        @if !omissions.is_empty() { p.muted { "Not shown: " (omissions.join(", ")) ". The command below lists all differences." } }
     }
 }
 

@@ -51,7 +51,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
     let header =
         report.group_by.iter().map(String::as_str).chain(SpendingLine::HEADER).map(capitalize);
     let cost_table = html! {
-        @if report.lines.is_empty() { p.muted { "Nothing has run in this time." } }
+        @if report.lines.is_empty() { p.muted { "Nothing has run in this period." } }
         @else { (parts::table("Spent", header, cost_rows)) }
         @if report.lines.len() > MAX_ROWS {
             p.muted { (parts::render_message(&format!("`cluster cost` lists all {}.", report.lines.len()))) }

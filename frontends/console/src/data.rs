@@ -114,7 +114,7 @@ async fn file_page(context: &RequestContext, file: &DataUri) -> Result<Page> {
                     h2 { "First rows" }
                     p.muted {
                         @if table.is_complete { (format_count(table.rows_read, "row")) " and " (format_count(table.columns.len(), "column")) "." }
-                        @else { (format_count(table.columns.len(), "column")) ". The types are those of the first " (format_count(table.rows_read, "row")) "; a job reads all." }
+                        @else { (format_count(table.columns.len(), "column")) ". Types are inferred from the first " (format_count(table.rows_read, "row")) "; a job reads all rows." }
                         @if columns.len() < table.columns.len() { " These are the first " (MAX_COLUMNS) " columns." }
                     }
                     (parts::table_preview(&columns, &table.rows))
@@ -161,7 +161,7 @@ pub(crate) async fn confirm_delete(context: RequestContext) -> Result<Page> {
     let body = html! {
         form.card.narrow method="post" {
             p { code { (file.uri()) } " (" (display::format_bytes(bytes)) ")" }
-            p { "It is deleted for good. Models that were trained on it are kept, but flows, pipelines and monitors that read it will fail." }
+            p { "It is permanently deleted. Models that were trained on it are kept, but flows, pipelines and monitors that read it will fail." }
             .row { button.danger { "Delete" } a.button href=(file.link_to(DATA_PATH)) { "Cancel" } }
         }
     };

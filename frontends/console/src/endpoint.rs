@@ -152,7 +152,7 @@ pub(crate) async fn fill_page(
     page.is_live &= context.query.get(call::EXAMPLE_PARAMETER).is_none();
     page.body = html! {
         @if let Some(host) = endpoint.spec.host_id() { p { "An inference component of " a href=(record_path(KIND_ENDPOINT, host)) { (host) } "." } }
-        @if let Some(failure) = &status.failure { p.notice.warning { "The last failure: " (parts::render_message(failure)) } }
+        @if let Some(failure) = &status.failure { p.notice.warning { "Last failure: " (parts::render_message(failure)) } }
         (call::section(context, &endpoint, is_ready).await?)
         (card("Variants", parts::table("Variants", header, html! { @for row in rows { (row) } })))
         (changes::section(context, &endpoint).await?)
@@ -203,7 +203,7 @@ fn request_form(encoded_name: &str, extra_fields: &Markup) -> Markup {
                     }
                     p { button.primary { "Send" } }
                 }
-                div { p.muted #answer-status role="status" { "The answer appears here." } p.notice.warning #answer-notes hidden {} pre #answer tabindex="0" hidden {} }
+                div { p.muted #answer-status role="status" { "The response appears here." } p.notice.warning #answer-notes hidden {} pre #answer tabindex="0" hidden {} }
             }
         }
     }
@@ -246,11 +246,11 @@ pub(crate) async fn try_request(
 
     let text = match to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await {
         Ok(bytes) => str::from_utf8(&bytes).map_or_else(
-            |_| format!("({} that are no text)", api::format_count(bytes.len(), "byte")),
+            |_| format!("({} of binary data)", api::format_count(bytes.len(), "byte")),
             str::to_owned,
         ),
         Err(error) => format!(
-            "(cannot show the answer: {error}; `cluster predict` prints answers of any size)"
+            "(cannot show the response: {error}; `cluster predict` prints responses of any size)"
         ),
     };
 

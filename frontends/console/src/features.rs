@@ -69,7 +69,7 @@ pub(crate) async fn fill_page(
     let features = html! {
         @if spec.online {
             form.row role="search" {
-                input.grow type="search" name="id" aria-label="Id of a record" value=[id] placeholder={ "Show the record with this " (spec.identifier) };
+                input.grow type="search" name="id" aria-label="Record id" value=[id] placeholder={ "Show the record with this " (spec.identifier) };
                 button { "Look up" }
             }
         }
@@ -84,7 +84,7 @@ pub(crate) async fn fill_page(
     if let Some(uri) = &group.status.offline_uri {
         facts.extend([("Offline files", uri.clone()), ("Table in Athena", table_name(&group))]);
         if let Ok(backlog) = context.client.feature_backlog(name).await {
-            facts.push(("Rows that wait for a file", backlog.rows.to_string()));
+            facts.push(("Rows waiting to be written", backlog.rows.to_string()));
             backlog_problem = backlog.problem;
         }
     }
@@ -123,7 +123,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
 
     let body = html! {
         form.row role="search" {
-            input.grow type="search" name="words" aria-label="Words" value=[search_text] placeholder="Words in names, descriptions, parameters or tags";
+            input.grow type="search" name="words" aria-label="Words" value=[search_text] placeholder="Search names, descriptions, parameters or tags";
             button { "Search" }
         }
         @if matches.is_empty() { p.muted { "Nothing matches." } }

@@ -49,12 +49,12 @@ fn new_page(form: &FormFields, error: Option<&str>) -> Page {
             (parts::idempotency_field())
             p { "A flow prepares a table for training, step by step. You see the data after each step." }
             label { "Name" input name="name" required value=[form.get("name")]; }
-            label { "Data: a file or folder of the workers, or an address"
+            label { "Data: a file or folder on the workers, or a URI"
                 input name="uri" placeholder="/data/rows.csv, s3://bucket/key or postgresql://user@host/database" value=[form.get("uri")];
             }
             details open[form.get("file").is_some()] {
                 summary { "Or begin with a flow file" }
-                label { "Text of the file" textarea name="file" rows="12" spellcheck="false" { (form.get("file").unwrap_or_default()) } }
+                label { "File contents" textarea name="file" rows="12" spellcheck="false" { (form.get("file").unwrap_or_default()) } }
             }
             p.row { button.primary { "Create" } a.button href=(LIST_PATH) { "Cancel" } }
         }
@@ -156,7 +156,7 @@ async fn apply_form(
         return Err(PageError {
             status: axum::http::StatusCode::CONFLICT,
             message:
-                "the flow was changed meanwhile, so nothing was done; this is its present state"
+                "the flow was changed in the meantime, so your edit was not applied; this is its current state"
                     .into(),
         });
     }
@@ -236,7 +236,7 @@ async fn render(
                 form.card #edit method="post" { (revision_field) (form::render(draft, &part, shown_preview, submitted_form)) }
                 @match &preview_state {
                     PreviewState::Ready(preview) => (data::render(preview, &draft.flow)),
-                    PreviewState::Starting(reason) => p.notice role="status" { "The preview starts: " (parts::render_message(reason)) },
+                    PreviewState::Starting(reason) => p.notice role="status" { "The preview is starting: " (parts::render_message(reason)) },
                     PreviewState::Failed(reason) => (parts::error_notice(&format!("There is no preview: {reason}"))),
                 }
             }
@@ -253,7 +253,7 @@ async fn render(
             form.row method="post" {
                 (revision_field)
                 button.primary name="action" value="run" { "Run" }
-                button name="action" value="reload" { "Read the data again" }
+                button name="action" value="reload" { "Reload data" }
             }
         }
         a.button href={ (editor_path(name.as_str())) "/file" } { "Download" }

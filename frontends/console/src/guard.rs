@@ -81,7 +81,7 @@ fn host_or_origin_error(
     };
     if !host_name(host).is_some_and(is_known) {
         return Some(format!(
-            "the console does not answer under the name `{host:.100}`: use an IP address or the name of a coordinator, \
+            "the console does not respond under the name `{host:.100}`: use an IP address or the name of a coordinator, \
              or add the name to http.hosts in cluster.toml"
         ));
     }
@@ -96,8 +96,8 @@ fn host_or_origin_error(
             None
         }
         _ => Some(format!(
-            "the request comes from `{:.100}`, expected a page at `{host}`; nothing was changed. A proxy \
-             must pass on the header Host",
+            "the request comes from `{:.100}`, expected a page at `{host}`; nothing was changed. \
+             A proxy must forward the Host header",
             origin.unwrap_or("no origin")
         )),
     }

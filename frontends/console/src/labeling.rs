@@ -25,7 +25,7 @@ pub(crate) async fn fill_page(
             "Classes",
             html! { @for (index, class) in spec.classes.iter().enumerate() { @if index > 0 { ", " } code { (class) } } },
         ),
-        ("People for each item", html! { (spec.labelers_per_item) }),
+        ("Labelers per item", html! { (spec.labelers_per_item) }),
         ("Data", html! { (spec.data) }),
         ("Output", html! { (spec.manifest_uri(&name)) }),
     ];
@@ -37,7 +37,7 @@ pub(crate) async fn fill_page(
         @if is_editor_open {
             p.notice {
                 code { "cluster label --link " (id) " --person NAME" }
-                " makes a link for a person who should see only the editor."
+                " creates a link for a person who should see only the editor."
             }
         } @else if status.is_editor_submitted && matches!(status.phase, Phase::Stopped | Phase::Failed) {
             p.notice { "The answers so far are saved. " code { "cluster resume " (id) } " continues with the rest." }
@@ -69,7 +69,7 @@ fn progress_figures(spec: &LabelingSpec, status: &LabelingStatus) -> Markup {
         accuracy,
         ..
     } = *status;
-    let progress_bar = html! { progress aria-label="Items that are labelled" value=(status.labelled_count()) max=(items) {} " " (status.labelled_count()) };
+    let progress_bar = html! { progress aria-label="Labelled items" value=(status.labelled_count()) max=(items) {} " " (status.labelled_count()) };
     let accuracy_note = accuracy.map(|share| format!("measured accuracy {:.1} %", share * 100.0));
 
     html! {

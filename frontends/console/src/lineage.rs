@@ -97,10 +97,10 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
         is_label_shown: false,
     });
     let body = html! {
-        @if lineage.is_truncated { p.notice.warning { "There is more than is shown. Open the lineage of one of these to go on." } }
+        @if lineage.is_truncated { p.notice.warning { "The graph is truncated. Open the lineage of one of these nodes to see more." } }
         section.card { (graph::draw("Lineage", &nodes, &graph_edges.collect::<Vec<_>>())) }
-        @if edges.is_empty() { p.muted { "The cluster has recorded nothing that it was made from, and nothing that has used it." } }
-        @else { (card("Links", parts::table("Links", ["From", "To", "Role", "Digest of the data"], rows))) }
+        @if edges.is_empty() { p.muted { "No upstream or downstream lineage has been recorded." } }
+        @else { (card("Links", parts::table("Links", ["From", "To", "Role", "Data digest"], rows))) }
     };
 
     let mut page = Page::new(format!("Lineage of {}", api::display::truncate(id, 120)), body)

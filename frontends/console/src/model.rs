@@ -61,7 +61,7 @@ pub(crate) async fn fill_page(
             Some(model::source_uri(&version)).filter(|it| !it.is_empty()).map(|it| html! { (it) }),
         ),
         (
-            "Made by",
+            "Created by",
             Some(match (&spec.job, spec.annotations.run.as_str()) {
                 (Some(job), _) => record_link(KIND_JOB, job.as_str()),
                 (None, "") if chain.is_some() && spec.source.is_none() => {
@@ -104,7 +104,7 @@ pub(crate) async fn fill_page(
     page.command = vec!["models".into(), version.id.clone()];
     page.body = html! {
         @if approval == Approval::Rejected && !serving_endpoints.is_empty() {
-            p.notice.warning { "It was rejected, but still gets the requests of " (endpoint_links(&serving_endpoints)) "." }
+            p.notice.warning { "It was rejected, but still receives requests from " (endpoint_links(&serving_endpoints)) "." }
         }
         @if !spec.annotations.description.is_empty() { p { (spec.annotations.description) } }
         .columns {

@@ -68,7 +68,7 @@ fn checks_table(title: &str, failed_checks: &[Violation]) -> Markup {
             tr { th scope="row" { (parts::render_truncated(&violation.name, 60)) } td { code { (violation.check) } } td.prose { (violation.description) } }
         }
     };
-    parts::table(title, ["Of", "Check", "What was found"], rows)
+    parts::table(title, ["Of", "Check", "Finding"], rows)
 }
 
 fn violations_table(findings: &Findings) -> Markup {
@@ -136,7 +136,7 @@ pub(crate) async fn fill_monitor_page(
         ("When", html! { (spec.describe_schedule()) }),
         (
             "Window",
-            html! { @match spec.offsets { Some(it) => { "from " (it.start) " to " (it.end) " before each run" }, None => "what is new since the last run" } },
+            html! { @match spec.offsets { Some(it) => { "from " (it.start) " to " (it.end) " before each run" }, None => "new data since the last run" } },
         ),
         (
             "Alarm",
@@ -203,7 +203,7 @@ fn runs_table(runs: &[AnalysisRecord]) -> Markup {
 /// Renders one coloured marker per run, oldest first.
 fn outcome_strip(runs: &[AnalysisRecord]) -> Markup {
     html! {
-        ol.strip aria-label="The outcomes, the oldest first" {
+        ol.strip aria-label="Outcomes, oldest first" {
             @for run in runs.iter().rev() {
                 @let text = format!("{}: {}", parts::timestamp(run_time_ms(run)).strftime("%F %R UTC"), display::truncate(&run.status.reason, 200));
                 li { a class={ "state " (outcome_class(run.status.outcome())) } href=(record_path(Analysis::NAME, &run.id)) title=(text) aria-label=(text) {} }

@@ -25,7 +25,7 @@ pub(crate) async fn show_new_form(_: RequestContext) -> Page {
 fn new_page(form: &FormFields, error: Option<&str>) -> Page {
     // Each entry is (field name, input type, label, placeholder).
     let settings = [
-        ("cpus", "number", "Processor cores", "no limit"),
+        ("cpus", "number", "CPU cores", "no limit"),
         ("memory", "text", "Memory, such as 8GiB", "no limit"),
         ("gpus", "number", "GPUs", "0"),
         ("idle", "text", "Stop after this time without activity; 0s never stops it", "1h"),
@@ -99,7 +99,7 @@ pub(crate) async fn fill_page(
         .map_or("never".to_owned(), |time| format!("after {time} without activity"));
     let files = html! { "kept when it stops; " code { "cluster download " (id) } " copies them" };
     page.body = html! {
-        (card("Notebook", parts::definition_list([("Stops by itself", html! { (idle_policy) }), ("Files", files)])))
+        (card("Notebook", parts::definition_list([("Auto-stop", html! { (idle_policy) }), ("Files", files)])))
         @if let Some(script) = &spec.start_script {
             details.card { summary { "Start script" } pre tabindex="0" { code { (script) } } }
         }

@@ -35,7 +35,7 @@ pub(crate) async fn show(context: RequestContext, Path(id): Path<String>) -> Res
     let workload = context.client.workload(KIND_WORKLOAD, &format!("@{id}")).await?;
     let not_found_error = || {
         PageError::not_found(format!(
-            "`{}` has left no page of a notebook; its log says why, and its artifacts have the cells that have run",
+            "`{}` produced no rendered notebook; see its log for the cause, and its artifacts for the cells that ran",
             workload.id
         ))
     };

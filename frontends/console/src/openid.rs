@@ -82,7 +82,7 @@ pub(crate) async fn start_sign_in(
     let callback_uri = redirect_uri(&options, &request);
     if config.issuer.is_empty() {
         return Err(PageError::not_found(
-            "this cluster has no provider: see `[openid]` in cluster.toml",
+            "this cluster has no OpenID provider: see `[openid]` in cluster.toml",
         ));
     }
 
@@ -138,7 +138,7 @@ pub(crate) async fn finish_sign_in(
     };
     let caller = authentication
         .await
-        .map_err(|reason| auth_context.reject(&format!("The sign-in has failed: {reason}.")));
+        .map_err(|reason| auth_context.reject(&format!("Sign-in failed: {reason}.")));
 
     let mut response = auth_context.sign_in(caller, options.openid.session.0.as_secs()).await;
     if let Ok(expired_cookie) = HeaderValue::from_str(&session::format_cookie(
@@ -166,17 +166,17 @@ async fn identify(
     let attempt =
         seeds.iter().map(|seed| SignInAttempt::from_seed(options, seed)).find(matches_state);
     let attempt =
-        attempt.ok_or("it was not begun in this browser, or took more than 15 minutes")?;
+        attempt.ok_or("it was not started in this browser, or took more than 15 minutes")?;
 
     if let Some(error) = query.get("error") {
         let description = query.get("error_description").unwrap_or("no description");
-        return Err(format!("the provider says `{error:.100}` ({description:.300})"));
+        return Err(format!("the provider returned `{error:.100}` ({description:.300})"));
     }
     if let Some(issuer) = query.get("iss").filter(|issuer| *issuer != config.issuer) {
-        return Err(format!("the answer is from `{issuer:.200}`, expected `{}`", config.issuer));
+        return Err(format!("the response is from `{issuer:.200}`, expected `{}`", config.issuer));
     }
 
-    let code = query.get("code").ok_or("the provider has sent no code")?;
+    let code = query.get("code").ok_or("the provider sent no authorization code")?;
     let provider = ProviderClient::discover(config).await?;
     let tokens = provider.exchange_code(code, &attempt.verifier, redirect_uri).await?;
     let keys = provider.fetch_keys().await?;
@@ -192,7 +192,7 @@ async fn identify(
     if !OpenIdIdentity::has_required_claims(&claims, config) {
         let mut user_info = provider.fetch_user_info(&tokens.access_token).await?;
         if !user_info.is_empty() && user_info.get("sub") != claims.get("sub") {
-            return Err("the provider's user information is about another person".into());
+            return Err("the provider's user information is for a different user".into());
         }
         // Verification claims about a different email address do not apply to the one in the ID
         // token.

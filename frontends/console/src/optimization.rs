@@ -55,7 +55,7 @@ fn render_summary(spec: &OptimizationSpec, status: &OptimizationStatus) -> Marku
     html! {
         .figures {
             @if let Some(speedup) = metric("speedup") { (parts::stat_tile("Speed", format!("{speedup:.1} ×"), &speed_note)) }
-            (parts::stat_tile("Same answers", percent(metric("agreement")), &agreement_note))
+            (parts::stat_tile("Matching predictions", percent(metric("agreement")), &agreement_note))
             @if let Some(difference) = metric("difference") { (parts::stat_tile("Largest difference", format!("{difference:.1e}"), &tolerance_note)) }
         }
     }

@@ -172,7 +172,7 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
     let price_note = match prices.len() {
         0 => format!("on {}", format_count(workers.len(), "worker")),
         priced_workers => format!(
-            "{} an hour for {}",
+            "{} per hour for {}",
             display::format_money(prices.iter().sum()),
             format_count(priced_workers, "worker")
         ),
@@ -188,7 +188,7 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
         }
         @if !lost_workers.is_empty() {
             p.notice.warning #lost { (parts::render_message(&format!(
-                "{} lost. The table of workers says when. `cluster workers --forget NAME` removes one that will not return.",
+                "{} lost. The workers table shows when. `cluster workers --forget NAME` removes one that will not return.",
                 if lost_workers.len() == 1 { "A worker is".to_owned() } else { format!("{} workers are", lost_workers.len()) }
             ))) }
         }
@@ -207,7 +207,7 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
                 }
             }
             (parts::empty_state(
-                "Nothing has run lately",
+                "No recent runs",
                 "Train an example, run a program of your own, or log from MLflow after `eval \"$(cluster env)\"`.",
                 "cluster example digits\ncluster submit digits/job.toml\ncluster run -- python train.py",
             ))
@@ -286,12 +286,12 @@ fn render_cost(group: &RunGroup) -> Markup {
     };
 
     match rank_ms - priced_ms.min(rank_ms) {
-        _ if priced_ms == 0 => stat_tile("Cost in time of ranks", format_duration(rank_ms), &note),
+        _ if priced_ms == 0 => stat_tile("Cost (rank time)", format_duration(rank_ms), &note),
         0 => stat_tile("Cost", display::format_money(amount), &note),
         unpriced_ms => stat_tile(
             "Cost",
             display::format_money(amount),
-            &format!("{note}; {} of ranks have no price", format_duration(unpriced_ms)),
+            &format!("{note}; {} of rank time has no price", format_duration(unpriced_ms)),
         ),
     }
 }
@@ -329,7 +329,7 @@ fn render_workers(mut workers: Vec<WorkerView>) -> Markup {
                     }
                     @if resources.gpus.is_empty() { span.muted { "none" } }
                 }
-                td { (worker.price.market) @if let Some(price) = worker.price.price { ", " (display::format_money(price)) " an hour" } }
+                td { (worker.price.market) @if let Some(price) = worker.price.price { ", " (display::format_money(price)) " per hour" } }
             }
         }
     };

@@ -245,8 +245,8 @@ impl IntoResponse for PageError {
         let title = match self.status {
             StatusCode::NOT_FOUND => "Not found",
             StatusCode::FORBIDDEN => "Not allowed",
-            status if status.is_client_error() => "That is not possible",
-            _ => "The cluster cannot answer",
+            status if status.is_client_error() => "Invalid request",
+            _ => "The cluster cannot respond",
         };
 
         let body = html! {

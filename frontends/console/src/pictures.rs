@@ -65,7 +65,7 @@ pub(crate) async fn serve_image(
     let jpeg = encoded_jpeg
         .and_then(|encoded_jpeg| base64::prelude::BASE64_STANDARD.decode(encoded_jpeg).ok());
     let jpeg =
-        jpeg.ok_or_else(|| PageError::not_found(format!("picture {number} has no image")))?;
+        jpeg.ok_or_else(|| PageError::not_found(format!("visualization {number} has no image")))?;
     Ok(([(header::CONTENT_TYPE, "image/jpeg")], jpeg).into_response())
 }
 
@@ -95,11 +95,13 @@ async fn read_plots(store: &Store, model_key: &str) -> Result<Vec<Value>> {
             serde_json::from_slice(&json?).map(|descriptor: ModelDescriptor| descriptor.pictures)
         }
     };
-    result.map_err(|error| PageError::invalid(format!("expected a list of them in JSON: {error}")))
+    result.map_err(|error| {
+        PageError::invalid(format!("expected a list of visualizations in JSON: {error}"))
+    })
 }
 
 fn render_read_error(reason: &str) -> Markup {
-    html! { p.notice.warning { "The model's pictures cannot be read: " (truncate(reason, 300)) } }
+    html! { p.notice.warning { "The model's visualizations cannot be read: " (truncate(reason, 300)) } }
 }
 
 /// Draws the plots. Their images are served at `path`, followed by the plot's index.
@@ -112,7 +114,7 @@ pub(crate) fn draw_all(plot_values: Vec<Value>, path: &str) -> Markup {
                 @for (number, plot) in plot_values.into_iter().take(MAX_PLOTS).enumerate() {
                     @match parse_plot(plot) {
                         Ok(plot) => (draw_plot(&plot, &format!("{path}/{number}"))),
-                        Err(error) => p.notice.warning { "Picture " (number + 1) " cannot be drawn: " (truncate(&error.to_string(), 200)) },
+                        Err(error) => p.notice.warning { "Visualization " (number + 1) " cannot be drawn: " (truncate(&error.to_string(), 200)) },
                     }
                 }
             }

@@ -193,7 +193,7 @@ async fn fill_run_page(
     page.body = html! {
         @for (step, token) in waiting_steps.filter_map(|it| Some((it, it.status.token.as_ref()?))) {
             form.notice.warning.row method="post" action=(form_action) {
-                span.grow { "The step " code { (step.name) } " waits for an answer. " @if !step.status.arguments.is_null() { (render_value(&step.status.arguments)) } }
+                span.grow { "The step " code { (step.name) } " is waiting for an answer. " @if !step.status.arguments.is_null() { (render_value(&step.status.arguments)) } }
                 (parts::idempotency_field())
                 input type="hidden" name="token" value=(token);
                 @if may_change {

@@ -39,13 +39,13 @@ pub(crate) async fn show_queue(context: RequestContext) -> Result<Page> {
 
     let header = ["Place", "Name", "Project", "User", "Priority", "Waited", "Why"];
     let waiting_table = html! {
-        @if queue.waiting.is_empty() { p.muted { "Nothing waits." } } @else { .stacked { (parts::table("Waiting", header, waiting_rows)) } }
+        @if queue.waiting.is_empty() { p.muted { "Nothing is waiting." } } @else { .stacked { (parts::table("Waiting", header, waiting_rows)) } }
         @if queue.waiting.len() > MAX_SHOWN_WORKLOADS {
             p.muted { (parts::render_message(&format!("`cluster queue` lists all {}.", queue.waiting.len()))) }
         }
     };
 
-    let header = ["Project", "Running", "Waiting", "GPUs", "Processors", "Quota"];
+    let header = ["Project", "Running", "Waiting", "GPUs", "CPUs", "Quota"];
     let body = html! {
         (card("Waiting", waiting_table))
         @if !queue.projects.is_empty() { (card("Projects", parts::table("Projects", header, project_rows))) }

@@ -28,9 +28,9 @@ pub(crate) async fn fill_page(
 
     page.body = html! {
         @if let Some(best) = status.best.and_then(|best| status.tests.get(best)) {
-            p.notice { "The cheapest setting that is good enough: " code { "cluster deploy " (spec.model) " " (best.setting.deploy_options()) } }
+            p.notice { "The cheapest configuration that meets the targets: " code { "cluster deploy " (spec.model) " " (best.setting.deploy_options()) } }
         }
-        (card("99th percentile of the latency, in ms", render_chart(&spec, &status)))
+        (card("p99 latency (ms)", render_chart(&spec, &status)))
         (card("Tests", parts::table("Tests", LoadTestResult::HEADER, rows)))
     };
     page.assets.push("tuning.css");
@@ -68,6 +68,6 @@ fn render_chart(spec: &RecommendationSpec, status: &RecommendationStatus) -> Mar
 
     html! {
         (scatter.draw("Latency against cost; the table of tests has the same values", unit, marks))
-        p.muted { "Rings are not good enough, and the large dot is recommended." @if latency_limit.is_some() { " The line is the limit." } }
+        p.muted { "Hollow dots miss the targets, and the large dot is recommended." @if latency_limit.is_some() { " The line is the limit." } }
     }
 }

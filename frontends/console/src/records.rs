@@ -360,7 +360,7 @@ pub(crate) async fn show_record(
             (card("Details", parts::definition_list(details)))
             @if !tags.is_empty() { (card("Tags", parts::definition_list(tags))) }
         }
-        details.card { summary { "The whole record" } pre tabindex="0" { code { (format!("{record:#}")) } } }
+        details.card { summary { "Full record" } pre tabindex="0" { code { (format!("{record:#}")) } } }
     };
     Ok(page.into_response())
 }

@@ -86,7 +86,7 @@ async fn render_page(context: &RequestContext, id: &str, tab: &str) -> Result<Pa
     let path = record_path(run.kind, id);
     page.body = html! {
         p.lead { (parts::render_message(&run.reason)) }
-        nav.tabs #tabs aria-label="Pages of the run" {
+        nav.tabs #tabs aria-label="Run tabs" {
             @for (path_suffix, name, _) in TABS.iter().filter(|(.., is_for_all_runs)| *is_for_all_runs || run.workload.is_some()) {
                 a href={ (path) (path_suffix) } aria-current=[(*path_suffix == tab).then_some("page")] { (name) }
             }
@@ -123,7 +123,7 @@ async fn fill_artifacts_tab(context: &RequestContext, run: &Run, page: &mut Page
         @if browser.is_none() && checkpoint_records.is_empty() {
             (parts::empty_state(
                 "No artifacts yet",
-                "The files that a run saves and its model appear here, and what it logs with MLflow:",
+                "A run's saved files and model appear here, along with anything it logs with MLflow:",
                 "mlflow.log_artifact(\"confusion.png\")",
             ))
         }

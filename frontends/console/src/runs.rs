@@ -201,7 +201,7 @@ impl RunsTable {
             form #runs action="/compare" {
                 .card.flush { .scroll tabindex="0" role="group" aria-label="Runs" { table.runs {
                     thead { tr {
-                        td { input #tick-page type="checkbox" aria-label="Tick all runs of this page"; }
+                        td { input #tick-page type="checkbox" aria-label="Select all runs on this page"; }
                         (heading("title", ("Name", None)))
                         (heading("state", ("State", None)))
                         @if self.shows_quality_column { th scope="col" { "Quality" } }
@@ -370,7 +370,7 @@ pub(crate) async fn show_runs(context: RequestContext) -> Result<Page> {
                 (Ok(_), None) => p.card.muted { "No run matches. " a href=(PATH) { "Show all runs" } },
                 (Err(error), _) => {
                     (parts::error_notice(&error.message))
-                    p.muted { @if fields.get("filter").is_some() { "To search for signs such as < or =, put the text in quotes. " } a href=(PATH) { "Show all runs" } }
+                    p.muted { @if fields.get("filter").is_some() { "To search for symbols such as < or =, put the text in quotes. " } a href=(PATH) { "Show all runs" } }
                 }
             }
         }

@@ -181,7 +181,7 @@ impl UnauthenticatedRequest {
             section.card.narrow {
                 p { (parts::render_message(&rejection.message)) }
                 (openid::sign_in_button(&self.options))
-                p { "In a terminal that can use the cluster, run:" }
+                p { "In a terminal with access to the cluster, run:" }
                 pre { code { "cluster console" } }
                 p.muted { "It opens a browser. " code { "cluster console --print" } " prints a link for a browser on another machine." }
             }
@@ -280,7 +280,7 @@ pub(crate) async fn sign_in_with_key(incoming: UnauthenticatedRequest, form: Byt
         .gate
         .identify_caller(form.get("key").unwrap_or_default().trim_matches(is_stray_pasted_char));
     let claimed_caller = claimed_caller.ok_or_else(|| {
-        incoming.reject("This is not a whole key of this cluster: expected the line that `cluster key create` prints.")
+        incoming.reject("This is not a complete key for this cluster: expected the line that `cluster key create` prints.")
     });
     incoming.sign_in(claimed_caller, SESSION_SECONDS).await
 }

@@ -63,7 +63,7 @@ fn check_path_exists(context: &RequestContext, key: &str, uri: &str) -> Result<(
         context.is_single_host_cluster() && context.authorization.permissions().is_administrator;
     match uri.strip_prefix("file://").filter(|path| may_check_files && !Path::new(path).exists()) {
         Some(path) => Err(PageError::invalid(format!(
-            "{key}: `{path}` does not exist: expected a file or folder of the workers, or `s3://bucket/key`"
+            "{key}: `{path}` does not exist: expected a file or folder on the workers, or `s3://bucket/key`"
         ))),
         None => Ok(()),
     }

@@ -26,7 +26,7 @@ pub(crate) async fn fill_schedule_page(
     let RecordOf::<Schedule> { id, spec, status, .. } = entry.record()?;
     let mut settings = vec![("When", html! { (spec.timing()) })];
     settings.extend(describe_target(&spec.run, &spec.bindings, spec.overlap));
-    settings.push(("Missed times", html! { (format!("{:?}", spec.missed).to_lowercase()) }));
+    settings.push(("Missed runs", html! { (format!("{:?}", spec.missed).to_lowercase()) }));
 
     let timetable = spec.parse_schedule().ok();
     let upcoming_times = timetable.iter().flat_map(|timetable| {
@@ -38,14 +38,14 @@ pub(crate) async fn fill_schedule_page(
     page.body = html! {
         .figures {
             (stat_tile("Runs", status.runs.started_count, &format!("{} running", status.runs.running.len())))
-            (stat_tile("Missed", status.missed_count, "the cluster did not run"))
-            (stat_tile("Left out", status.runs.overlap_skips, "the last run had not ended"))
+            (stat_tile("Missed", status.missed_count, "the cluster was not running"))
+            (stat_tile("Skipped", status.runs.overlap_skips, "the previous run had not finished"))
             (stat_tile("Refused", status.runs.rejected_count, "the run could not start"))
         }
         @if let Some(last_run) = status.runs.last.as_ref().filter(|last_run| last_run.id.is_none()) { (parts::error_notice(&last_run.reason)) }
         .columns {
             (card("What it does", parts::definition_list(settings)))
-            @if status.next_ms.is_some() { (card("Next times", html! { ul { @for time in upcoming_times { li { code { (time) } } } } })) }
+            @if status.next_ms.is_some() { (card("Next runs", html! { ul { @for time in upcoming_times { li { code { (time) } } } } })) }
         }
         (render_recent_runs(context, &spec.run, SCHEDULE_TAG, &id, ("Scheduled for", TIME_TAG)).await?)
     };
@@ -82,7 +82,7 @@ pub(crate) async fn fill_trigger_page(
         .last
         .as_ref()
         .map(|it| format!("the last {} {}", it.phase, api::display::format_ago(it.ended_ms)));
-    let retries = status.retries.values().map(|retry| ("tried again", retry));
+    let retries = status.retries.values().map(|retry| ("retried", retry));
     let failures = html! {
         @for (state, failure) in retries.chain(status.failures.iter().map(|failure| ("given up", failure))) {
             tr { th scope="row" { (parts::render_truncated(&failure.event, 80)) } td { (failure.attempts) } td { (state) } td.prose { (parts::render_message(&failure.reason)) } }
@@ -91,12 +91,12 @@ pub(crate) async fn fill_trigger_page(
 
     page.body = html! {
         @if let TriggerSource::Topic(_) = spec.source {
-            p.muted { "The page of each endpoint shows its notifications that are not delivered yet." }
+            p.muted { "Each endpoint's page shows its undelivered notifications." }
         } @else {
             .figures {
                 (stat_tile(count_label, status.runs.started_count, &last_run_note.unwrap_or_default()))
                 (stat_tile("Waiting", status.queued_events, "events"))
-                (stat_tile("Left out", status.runs.overlap_skips, "the last run had not ended"))
+                (stat_tile("Skipped", status.runs.overlap_skips, "the previous run had not finished"))
                 (stat_tile("Failed", status.runs.rejected_count + status.dropped_events, "given up or lost"))
             }
         }

@@ -88,7 +88,7 @@ fn project_selector(context: &RequestContext, names: &[&str]) -> Markup {
     html! {
         @if names.len() > 1 {
             form.row method="post" action="/team/choice" {
-                label { "Show only, and create in "
+                label { "Filter by and create in "
                     select name="project" {
                         option value="" { "all projects" }
                         @for name in names { option selected[*name == selected_project] { (name) } }
@@ -144,7 +144,7 @@ pub(crate) async fn fill_project_page(
 
     page.body = html! {
         @if let Some(text) = &status.warning { p.notice.warning { (parts::render_message(text)) } }
-        (card("What it may use", parts::definition_list(facts)))
+        (card("Resources and limits", parts::definition_list(facts)))
     };
     Ok(())
 }
@@ -186,13 +186,13 @@ fn key_form(permissions: &Permissions, users: &[RecordOf<User>]) -> Markup {
             h2 { "New key" }
             label { "Label" input name="label" required placeholder="laptop"; }
             @if permissions.is_administrator {
-                label { "Its user"
+                label { "User"
                     select name="user" { @for user in users { option selected[user.id == permissions.caller.user] { (user.id) } } }
                 }
             }
             label { "Expires after" input name="expires" placeholder="90d"; }
             label { "Only for this endpoint" input name="endpoint" placeholder="no limit"; }
-            label { "Most requests per second" input name="rate" type="number" min="1" placeholder="no limit"; }
+            label { "Max requests per second" input name="rate" type="number" min="1" placeholder="no limit"; }
             button.primary { "Create key" }
         }
     }
@@ -207,13 +207,13 @@ fn user_form(context: &RequestContext, projects: &[&str]) -> Markup {
                 select name="role" {
                     @for role in [Role::Viewer, Role::Member, Role::Approver] { option { (role) } }
                     option value="none" { "none" }
-                    option value="administrator" { "administrator of the cluster" }
+                    option value="administrator" { "cluster administrator" }
                     option value="no-administrator" { "no longer administrator" }
                 }
             }
             label { "In the project" select name="project" { @for name in projects { option { (name) } } } }
             @if !context.options.openid.roles.is_empty() {
-                p.muted { "Users who sign in with OpenID Connect get the roles of their groups again at each sign-in." }
+                p.muted { "Users who sign in with OpenID Connect have their roles reset from their groups at each sign-in." }
             }
             button { "Save user" }
         }
@@ -224,7 +224,7 @@ fn project_form() -> Markup {
     html! {
         form.card method="post" action="/team/projects" {
             h2 { "New project" }
-            label { "Name of the project" input name="name" required; }
+            label { "Project name" input name="name" required; }
             label { "Description" input name="description"; }
             p.muted { code { "cluster project set" } " gives it folders, buckets, quotas and a budget." }
             button { "Create project" }

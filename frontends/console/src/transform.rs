@@ -51,7 +51,7 @@ fn render_stats(status: &TransformStatus, command_status: &JobStatus) -> Markup 
         Phase::Succeeded => 100,
         _ => (u128::from(bytes) * 100 / u128::from(total_bytes.max(1))).min(99),
     };
-    let progress_bar = html! { progress aria-label="Data that are answered" value=(percent) max="100" {} " " (percent) " %" };
+    let progress_bar = html! { progress aria-label="Data processed" value=(percent) max="100" {} " " (percent) " %" };
     let size_note = format!(
         "of {} in {}",
         display::format_bytes(total_bytes),

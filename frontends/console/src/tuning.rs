@@ -121,7 +121,7 @@ fn render_stats(search: &RecordOf<Tuning>) -> Markup {
         states.iter().filter(|it| it.0 > 0).map(|(count, state)| format!("{count} {state}"));
     let progress_bar = html! {
         (counts.finished_count()) " of " (total) " "
-        progress aria-label="Trials that have ended" value=(counts.finished_count()) max=(total.max(1)) {}
+        progress aria-label="Finished trials" value=(counts.finished_count()) max=(total.max(1)) {}
     };
 
     let value = |trial: &Trial| trial.value().map(display::format_metric).unwrap_or_default();
@@ -196,7 +196,7 @@ fn render_results_chart(spec: &TuningSpec, trials: &[Trial]) -> Markup {
         (scatter.draw("The value of each trial; the table of trials has the same values", "trial", marks))
         p.muted {
             "The line is the best value so far."
-            @if scored_trials.iter().any(|(trial, _)| trial.was_stopped_early) { " Rings are trials that were stopped early." }
+            @if scored_trials.iter().any(|(trial, _)| trial.was_stopped_early) { " Hollow dots are trials that were stopped early." }
         }
     }
 }
@@ -224,7 +224,7 @@ fn render_importance(
     html! {
         (parts::table("Importance", ["Parameter", "Range", "Share"], rows))
         p.muted { @if importances.is_empty() { "There are too few results to tell." } @else {
-            "How much of the differences between the results each parameter explains."
+            "How much of the variation in results each parameter explains."
         } }
     }
 }

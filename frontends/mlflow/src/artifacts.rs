@@ -111,7 +111,7 @@ impl ArtifactLocation {
         let record = caller.client.record::<Model>(&format!("{name}:{number}")).await?;
         let model::ModelState::Ready(files) = model::state(&record) else {
             return Err(MlflowError::not_found(format!(
-                "The cluster has no files of the model '{}'.",
+                "The cluster has no files for the model '{}'.",
                 record.id
             )));
         };

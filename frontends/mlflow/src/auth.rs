@@ -55,15 +55,15 @@ impl FromRequestParts<MlflowOptions> for MlflowCaller {
         let auth_header =
             auth_header.ok_or_else(|| reject("The request has no credentials"))?.to_str();
         let (scheme, value) = auth_header.unwrap_or_default().split_once(' ').unwrap_or_default();
-        let unknown_credentials = "The credentials are not those of this cluster, or a job has not sent them to its \
-                       MLFLOW_TRACKING_URI";
+        let unknown_credentials = "The credentials are not valid for this cluster, or a job did not send them \
+                       to its MLFLOW_TRACKING_URI";
         let (credential, failure_message) = match scheme.to_ascii_lowercase().as_str() {
             "bearer" => (value.trim().to_owned(), unknown_credentials),
             // MLflow's client sends a configured password instead of the token, so a leftover
             // password gets its own hint.
             "basic" => (
                 parse_basic_password(value).unwrap_or_default(),
-                "The password is not one of this cluster. Remove MLFLOW_TRACKING_PASSWORD or \
+                "The password is not valid for this cluster. Remove MLFLOW_TRACKING_PASSWORD or \
                  ~/.mlflow/credentials",
             ),
             _ => (String::new(), unknown_credentials),

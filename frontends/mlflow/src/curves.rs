@@ -40,7 +40,7 @@ async fn get_history(caller: MlflowCaller, fields: RequestFields) -> Result<Resp
     let key = fields.required("metric_key")?;
     let limit = fields.max_results(usize::MAX, usize::MAX)?;
     let invalid_token =
-        |_| MlflowError::invalid("Invalid page token: expected the one of the former page.");
+        |_| MlflowError::invalid("Invalid page token: expected the token from the previous page.");
     let offset: usize =
         fields.string("page_token")?.unwrap_or("0").parse().map_err(invalid_token)?;
 

@@ -82,8 +82,8 @@ async fn server_info() -> Json<Value> {
 
 async fn unsupported_endpoint(method: Method, uri: Uri) -> MlflowError {
     let message = format!(
-        "Cohort does not offer {method} {}. It has MLflow's experiments, runs, artifacts, logged models and model \
-         registry, but no traces, webhooks or gateway.",
+        "Cohort does not support {method} {}. It has MLflow's experiments, runs, artifacts, \
+         logged models and model registry, but no traces, webhooks or gateway.",
         sanitize_for_message(uri.path())
     );
     MlflowError::new(ErrorCode::EndpointNotFound, message)

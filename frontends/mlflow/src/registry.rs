@@ -75,7 +75,7 @@ fn parse_model_name<'a>(fields: &'a RequestFields, name: &str) -> Result<&'a str
 fn parse_tags(fields: &RequestFields) -> Result<BTreeMap<String, String>> {
     let pairs = fields.pairs("tags")?;
     if pairs.iter().any(|(key, value)| *key == PROMPT_TAG && value.eq_ignore_ascii_case("true")) {
-        return Err(MlflowError::invalid("Cohort's registry keeps models, but no prompts."));
+        return Err(MlflowError::invalid("Cohort's registry stores models, but not prompts."));
     }
 
     let validate = |(key, value): (&str, &str)| {

@@ -74,7 +74,7 @@ async fn read_body(body: Body) -> Result<Vec<u8>> {
         && let Some(chunk) = chunks.next().await
     {
         let truncated_body = |error| {
-            MlflowError::new(ErrorCode::BadRequest, format!("The body is cut off: {error}"))
+            MlflowError::new(ErrorCode::BadRequest, format!("The body is truncated: {error}"))
         };
         let chunk = chunk.map_err(truncated_body)?;
         size += chunk.len();
@@ -161,7 +161,7 @@ impl<O: Borrow<JsonObject>> RequestFields<O> {
     }
 
     pub(crate) fn integer(&self, name: &str) -> Result<Option<i64>> {
-        self.get_as(name, "an integer of 64 bits", |value| {
+        self.get_as(name, "a 64-bit integer", |value| {
             let is_whole = |number: &f64| number.fract() == 0.0 && number.abs() < i64::MAX as f64;
             let from_float = || value.as_f64().filter(is_whole).map(|number| number as i64);
             value.as_i64().or_else(from_float).or_else(|| value.as_str()?.parse().ok())

@@ -47,7 +47,9 @@ pub(crate) fn check_tag<'a>(name: &str, value: &'a str) -> Result<&'a str> {
 /// Truncates a long value, as MLflow does. Rejecting it would break scripts that work with MLflow.
 fn truncate<'a>(name: &str, value: &'a str, limit: usize) -> &'a str {
     let Some((end, _)) = value.char_indices().nth(limit) else { return value };
-    tracing::warn!("the value of `{name}` from an MLflow client was cut to {limit} characters");
+    tracing::warn!(
+        "the value of `{name}` from an MLflow client was truncated to {limit} characters"
+    );
     &value[..end]
 }
 

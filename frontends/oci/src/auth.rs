@@ -18,7 +18,7 @@ pub(crate) async fn authenticate(
 ) -> Result<AuthorizedRequest> {
     // Reject browsers, which would prompt for a password and then attach it to any page's requests.
     if ["origin", "sec-fetch-site"].iter().any(|name| head.headers.contains_key(*name)) {
-        let message = "the registry answers no browsers: use a client such as podman or skopeo";
+        let message = "the registry does not serve browsers: use a client such as podman or skopeo";
         return Err(RegistryError::new(StatusCode::FORBIDDEN, "DENIED", message));
     }
 
@@ -42,7 +42,7 @@ pub(crate) async fn authenticate(
 
     let password = parse_password(head);
     let Some(mut caller) = password.clone().and_then(identify) else {
-        let message = "the registry needs the cluster's token or a key as the password: use `podman login` or its like; Triton's routes are below /endpoints/NAME";
+        let message = "the registry needs the cluster's token or a key as the password: use `podman login` or similar; Triton's routes are under /endpoints/NAME";
         return Err(match (password, head.uri.path()) {
             // Every client starts with this anonymous probe, so leave it out of the audit log.
             (None, "/v2/") => RegistryError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", message),

@@ -77,15 +77,15 @@ pub(crate) fn body_stream(body: Body, max_bytes: u64) -> ByteStream {
     let next = move |(mut body, received_bytes): (axum::body::BodyDataStream, u64)| async move {
         let client_error = |message: String| StoreError::InvalidAddress(message);
         let bytes = tokio::time::timeout(STALL_TIMEOUT, body.try_next()).await;
-        let bytes = bytes
-            .map_err(|_| client_error(format!("nothing has arrived for {STALL_TIMEOUT:?}")))?;
+        let bytes =
+            bytes.map_err(|_| client_error(format!("no data received for {STALL_TIMEOUT:?}")))?;
         let bytes =
             bytes.map_err(|error| client_error(format!("the request was cut off: {error}")))?;
         let Some(bytes) = bytes else { return Ok(None) };
 
         match received_bytes + bytes.len() as u64 {
             received_bytes if received_bytes > max_bytes => Err(client_error(format!(
-                "it is too large: a blob can have {} GiB, and a manifest {} MiB",
+                "it is too large: a blob can be at most {} GiB, and a manifest {} MiB",
                 MAX_BLOB_BYTES >> 30,
                 MAX_MANIFEST_BYTES >> 20
             ))),
@@ -189,7 +189,8 @@ impl BlobStore {
     /// Appends a chunk atomically.
     pub(crate) async fn append(&self, upload: BlobUpload, body: Body) -> Result<BlobUpload> {
         if upload.chunks.len() >= MAX_CHUNKS {
-            let message = format!("an upload can have {MAX_CHUNKS} chunks: send larger ones");
+            let message =
+                format!("an upload can have at most {MAX_CHUNKS} chunks: send larger ones");
             return Err(RegistryError::new(StatusCode::PAYLOAD_TOO_LARGE, "SIZE_INVALID", message));
         }
 

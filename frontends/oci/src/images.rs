@@ -49,7 +49,7 @@ impl RawManifest {
 
         if !MANIFEST_TYPES.contains(&media_type) || manifest.config.is_some() == is_index {
             return Err(invalid_manifest(
-                "expected an image or an index of the OCI, or of Docker's schema 2",
+                "expected an image or index in OCI or Docker schema 2 format",
             ));
         }
         Ok(Self { digest: digest_of(&content), media_type: media_type.to_owned(), content })
@@ -57,7 +57,7 @@ impl RawManifest {
 }
 
 fn invalid_manifest(reason: impl std::fmt::Display) -> RegistryError {
-    RegistryError::invalid("MANIFEST_INVALID", format!("the manifest is refused: {reason}"))
+    RegistryError::invalid("MANIFEST_INVALID", format!("the manifest was rejected: {reason}"))
 }
 
 fn parse_manifest(content: &[u8]) -> Result<Manifest> {
@@ -220,8 +220,9 @@ impl ProjectImages {
                 // A foreign layer is downloaded from its own URLs, so it need not be stored.
                 None if descriptor.is_some_and(|it| it.urls.is_some()) => {}
                 None => {
-                    let message =
-                        format!("the project lacks the blob {blob_digest}: push the image again");
+                    let message = format!(
+                        "the project is missing the blob {blob_digest}: push the image again"
+                    );
                     return Err(RegistryError::invalid("MANIFEST_BLOB_UNKNOWN", message));
                 }
             }

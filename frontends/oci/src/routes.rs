@@ -110,7 +110,7 @@ async fn route(options: &RegistryOptions, head: &Parts, body: Body) -> Result<Re
         }
         (&Method::GET | &Method::HEAD, "blobs", digest) => request.get_blob(digest).await,
         (&Method::DELETE, "blobs", _) => {
-            let message = "delete the image instead: its blobs are then deleted by themselves";
+            let message = "delete the image instead: its blobs are then deleted automatically";
             Err(RegistryError::new(StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", message))
         }
         (&Method::POST, "blobs/uploads", "") => request.start_upload(body).await,

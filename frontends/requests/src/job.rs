@@ -21,7 +21,7 @@ pub type BaseModel = (String, ModelDescriptor);
 pub fn explain_parse_error(error: JobError) -> RequestError {
     // Serde's message when a hyperparameter's value is a list or a table.
     let serde_message = "data did not match any variant of untagged enum HyperparameterValue";
-    let friendly_message = "a hyperparameter is a number, true, false or a text: write a list as one text, such as \"q_proj,v_proj\"";
+    let friendly_message = "a hyperparameter must be a number, true, false or a string: write a list as one string, such as \"q_proj,v_proj\"";
     RequestError::usage(error.to_string().replace(serde_message, friendly_message))
 }
 
@@ -79,7 +79,7 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
         |name: &String| name.ends_with("batch_size") && schema.engine == Engine::Network;
     let has_batch_size = spec.hyperparameters.keys().any(is_batch_size);
     spec.resolve(&schema).map_err(RequestError::from).map_err(|error| match has_batch_size {
-        true => error.with_hint("the samples of a step are `global` in the table [batch]"),
+        true => error.with_hint("set the batch size with `global` in the table [batch]"),
         false => error,
     })
 }

@@ -115,7 +115,9 @@ pub fn build_request(
             None,
             MonitorSubject::Quality | MonitorSubject::Bias | MonitorSubject::Attributions,
         ) => {
-            return Err(RequestError::usage("of batch transforms, only the data can be watched"));
+            return Err(RequestError::usage(
+                "for batch transforms, only the data can be monitored",
+            ));
         }
         (Some(name), ..) | (_, Some(name), MonitorSubject::Data) => name.clone(),
         (_, Some(endpoint), _) => format!("{endpoint}-{}", subject.name()).parse()?,

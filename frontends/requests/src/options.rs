@@ -26,6 +26,6 @@ pub fn absolute_uri(name: &str, text: &str) -> Result<String> {
 /// Generates a name from the start of `stem`, `infix` and a random hex suffix.
 pub fn name_with_random_suffix(stem: &str, infix: &str) -> Result<Name> {
     let suffix = api::random::random_hex::<3>();
-    let suffix = suffix.map_err(|error| RequestError::internal("cannot choose a name", error))?;
+    let suffix = suffix.map_err(|error| RequestError::internal("cannot generate a name", error))?;
     Ok(format!("{}{infix}{suffix}", format!("{stem:.40}").trim_end_matches('-')).parse()?)
 }

@@ -159,7 +159,7 @@ async fn check_base_model_exists(client: &ClusterClient, job: &JobSpec) -> Resul
     }
 
     let message =
-        format!("the job has started from the model `{}`, whose files are gone", model.from);
+        format!("the job started from the model `{}`, whose files no longer exist", model.from);
     Err(RequestError::new(ExitClass::NotFound, message)
         .with_hint("if it was deleted, import it again, and add --set model.from=NAME"))
 }

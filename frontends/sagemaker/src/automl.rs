@@ -120,7 +120,7 @@ async fn create(call: OperationCall<'_>) -> Result<Value> {
     let name = get_str(request, NAME_FIELD);
     let spec = request::build_workload(api, caller, request).await?;
     if jobs::find_api_job(&api.for_name_check(), spec.name()).await?.is_some() {
-        let message = format!("A job with the name {name} exists already: choose another name.");
+        let message = format!("A job with the name {name} already exists: choose another name.");
         return Err(ApiError::new(IN_USE, message));
     }
 

@@ -90,7 +90,7 @@ pub(crate) async fn build_job(
     spec.resources.ranks = RankCount::Fixed(ranks);
     if ranks.get() < instance_count {
         notes.push(format!(
-            "a batch has {ranks} parts, so only {ranks} of {instance_count} instances are used"
+            "each batch is split into {ranks} parts, so only {ranks} of {instance_count} instances are used"
         ));
     }
 
@@ -103,7 +103,7 @@ pub(crate) async fn build_job(
             let algorithm = &schema.name;
             let instance_type = &instance.name;
             notes.push(format!(
-                "{algorithm} computes on the processor: the accelerators of {instance_type} are not used"
+                "{algorithm} runs on the CPU: the accelerators of {instance_type} are not used"
             ));
         }
     }
@@ -156,7 +156,7 @@ fn reject_unsupported(schema: &AlgorithmSchema, request: &Value) -> Result<()> {
     if has_entry_point(request) {
         let name = &schema.name;
         return Err(validation_error(format!(
-            "the built-in algorithm `{name}` runs no script: leave out the entry point"
+            "the built-in algorithm `{name}` does not run a script: remove the entry point"
         )));
     }
 

@@ -72,6 +72,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 
     if operation == "ListModelCards" {
         let mut listing = CARD.listing();
+        // SageMaker's card status is stored as `approval`, and queried as the `review` column.
         listing.filter.extend(status.map(|it| Condition::new("review", Operator::Equal, it)));
         let to_summary =
             |card: CardRecord| summarize(caller, &card, &card.status.latest, card.created_ms);

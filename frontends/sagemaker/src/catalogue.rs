@@ -87,7 +87,9 @@ fn default_instance_type() -> String {
 
 /// Returns the error message for deploying a model whose [`CatalogueEntry::deploy`] is false.
 pub fn untrained_model_message(model: &str) -> String {
-    format!("`{model}` knows no classes yet, so its answers would be random: fine-tune it first")
+    format!(
+        "`{model}` has no trained classes yet, so its predictions would be random: fine-tune it first"
+    )
 }
 
 /// Shortens an id of the form `framework-task-name` to `name`, for use as a job or endpoint name.
@@ -115,7 +117,7 @@ impl CatalogueEntry {
             )
         } else if !instances::type_names().any(|it| it == self.instance_type) {
             format!(
-                "found the instance_type {:?}, expected such as ml.g5.xlarge",
+                "found instance_type {:?}, expected a type such as ml.g5.xlarge",
                 self.instance_type
             )
         } else if !self.deploy && !self.fine_tune {

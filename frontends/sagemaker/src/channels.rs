@@ -33,8 +33,8 @@ pub(crate) fn check_image_attributes(channel: &Value) -> Result<()> {
     match attribute_names(&channel["DataSource"]["S3DataSource"])[..] {
         [image, _] if image.ends_with(REFERENCE_SUFFIX) => Ok(()),
         ref names => Err(ApiError::validation(format!(
-            "the AttributeNames of the channel {} are {names:?}, expected those of the image and of its label, such as \
-             [\"source-ref\", \"animal\"]",
+            "the AttributeNames of the channel {} are {names:?}, expected the image and label \
+             attributes, such as [\"source-ref\", \"animal\"]",
             get_str(channel, "ChannelName")
         ))),
     }

@@ -31,7 +31,7 @@ pub(crate) async fn answer(call: OperationCall<'_>) -> Result<Value> {
         "CreateProject" => {
             if request["source"]["type"] != "S3" || !request["source"]["buildspec"].is_null() {
                 return Err(invalid_input(
-                    "expected the source that `sm-docker build` puts into S3",
+                    "expected the source that `sm-docker build` uploads to S3",
                 ));
             }
 
@@ -79,7 +79,7 @@ pub(crate) async fn answer(call: OperationCall<'_>) -> Result<Value> {
         }
         other => Err(ApiError::new(
             "UnknownOperationException",
-            format!("the operation `{other:.80}` of CodeBuild is not available here"),
+            format!("the CodeBuild operation `{other:.80}` is not available here"),
         )),
     }
 }

@@ -58,7 +58,7 @@ pub(crate) async fn handle_operation(
 
     match operation {
         "CreateRepository" if get_str(request, "imageTagMutability").starts_with("IMMUTABLE") => {
-            let message = "tags can always be moved here: name an image by its digest";
+            let message = "tags are always mutable here: pin an image by its digest";
             Err(ApiError::new("InvalidParameterException", message))
         }
         "CreateRepository" => {
@@ -104,7 +104,7 @@ pub(crate) async fn handle_operation(
                     Some((digest, _))
                         if id["imageDigest"].as_str().is_some_and(|it| it != digest) =>
                     {
-                        ("ImageTagDoesNotMatchDigest", "The tag is that of another image")
+                        ("ImageTagDoesNotMatchDigest", "The tag belongs to a different image")
                     }
                     Some((digest, _)) => {
                         deleted_ids.push(image_id(digest, id["imageTag"].as_str()));
@@ -118,7 +118,9 @@ pub(crate) async fn handle_operation(
             Ok(json!({ "imageIds": deleted_ids, "failures": failures }))
         }
         _ => {
-            let message = format!("ECR lacks `{operation:.80}` here; see docs/reference/images.md");
+            let message = format!(
+                "ECR does not support `{operation:.80}` here; see docs/reference/images.md"
+            );
             Err(ApiError::new("UnknownOperationException", message))
         }
     }

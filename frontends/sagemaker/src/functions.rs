@@ -196,7 +196,7 @@ async fn create_function(api: &ApiContext, request: Value) -> Result<FunctionRec
 /// Merges the request into `settings` and validates the result.
 fn apply_settings(settings: &mut Value, request: &Value) -> Result<()> {
     values::reject_if_used(&[
-        ("a function in an image", request["PackageType"] == "Image"),
+        ("a container image function", request["PackageType"] == "Image"),
         ("Layers", !request["Layers"][0].is_null()),
         ("FileSystemConfigs", !request["FileSystemConfigs"][0].is_null()),
     ])?;
@@ -270,7 +270,7 @@ async fn store_code(api: &ApiContext, code_location: &Value) -> Result<FunctionS
 
     // Every zip archive starts with `PK`.
     if !archive.starts_with(b"PK") {
-        return Err(invalid_parameter("the code is no zip archive: pack it with `zip -r`"));
+        return Err(invalid_parameter("the code is not a zip archive: pack it with `zip -r`"));
     }
 
     let digest = BASE64_STANDARD.encode(Sha256::digest(&archive));

@@ -389,7 +389,7 @@ async fn import_native_model(
         serde_json::from_slice::<Value>(&json).unwrap_or_default()["algorithm"].clone();
     if model_algorithm != algorithm {
         return Err(ApiError::validation(format!(
-            "model.json names the algorithm {:.80}, but the image is that of `{algorithm}`: use the image that has trained it",
+            "model.json specifies the algorithm {:.80}, but the image is for `{algorithm}`: use the image that trained it",
             model_algorithm.to_string()
         )));
     }
@@ -407,7 +407,7 @@ pub(crate) fn parse_containers(request: &Value) -> Result<Vec<&Value>> {
     for container in &model_containers {
         validate_multi_model(container)?;
         if !container["Image"].is_string() && !container["ModelPackageName"].is_string() {
-            let message = "the model names neither an Image nor a ModelPackageName";
+            let message = "the model specifies neither an Image nor a ModelPackageName";
             return Err(ApiError::validation(message));
         }
     }

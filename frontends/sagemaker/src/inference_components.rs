@@ -129,7 +129,7 @@ async fn create_or_update(call: OperationCall<'_>) -> Result<Value> {
     let requested_spec = &request[SPECIFICATION_FIELD];
     if !requested_spec["BaseInferenceComponentName"].is_null() {
         return Err(ApiError::validation(
-            "an adapter cannot be a component here: add it to the model with `cluster adapt`, and name it in each request as `adapter_id`",
+            "an adapter cannot be a component here: add it to the model with `cluster adapt`, and specify it in each request as `adapter_id`",
         ));
     }
 
@@ -217,7 +217,7 @@ fn instance_for_copy(pool: &ComponentPool, requirements: &Value) -> Result<Optio
             || (gpus > size.gpus && size.accelerator.is_none()))
     {
         return Err(ApiError::validation(format!(
-            "a copy needs {cpus} cores, {memory} and {gpus} accelerators, but {name} has {}, {} and {}: ask for less",
+            "a copy needs {cpus} cores, {memory} and {gpus} accelerators, but {name} has {}, {} and {}: request fewer resources",
             size.cpus, size.memory, size.gpus
         )));
     }

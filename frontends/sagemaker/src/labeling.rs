@@ -117,7 +117,7 @@ fn parse_task_type(task_config: &Value) -> Result<LabelingTask> {
         && !consolidation_arn.ends_with(&format!(":function:ACS-{name}"))
     {
         return Err(ApiError::validation(format!(
-            "AnnotationConsolidationLambdaArn is `{consolidation_arn}`, expected the function ACS-{name}: a labelling job calls no function of yours"
+            "AnnotationConsolidationLambdaArn is `{consolidation_arn}`, expected the function ACS-{name}: a labelling job cannot call custom functions"
         )));
     }
     Ok(task)
@@ -135,7 +135,7 @@ async fn read_classes(api: &ApiContext, uri: &str) -> Result<Vec<String>> {
         .materialize(uri, download_dir.path())
         .await?
         .filter(|path| path.is_file());
-    let path = path.ok_or_else(|| invalid_file("names no object"))?;
+    let path = path.ok_or_else(|| invalid_file("does not point to an object"))?;
     if path.metadata()?.len() > MAX_CATEGORY_FILE_BYTES {
         return Err(invalid_file(&format!("has more than {MAX_CATEGORY_FILE_BYTES} bytes")));
     }
@@ -144,7 +144,7 @@ async fn read_classes(api: &ApiContext, uri: &str) -> Result<Vec<String>> {
     // Skip a UTF-8 byte order mark.
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes);
     let file: Value = serde_json::from_slice(bytes)
-        .map_err(|error| invalid_file(&format!("is not JSON in UTF-8: {error}")))?;
+        .map_err(|error| invalid_file(&format!("is not valid UTF-8 JSON: {error}")))?;
 
     let label_name = |entry: &Value| entry["label"].as_str().map(str::to_owned);
     let names: Option<Vec<String>> =

@@ -288,7 +288,7 @@ pub(crate) async fn handle_operation(
 }
 
 fn not_found(name: &str) -> ApiError {
-    ApiError::new("ResourceNotFound", format!("The lineage has nothing with the name '{name}'."))
+    ApiError::new("ResourceNotFound", format!("No lineage entity is named '{name}'."))
 }
 
 async fn list_entities(

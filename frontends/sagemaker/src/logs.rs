@@ -35,7 +35,7 @@ pub(crate) async fn handle_operation(
         "FilterLogEvents" => filter_log_events(api, request).await,
         other => Err(ApiError::new(
             "UnknownOperationException",
-            format!("the operation `{other}` of CloudWatch Logs is not available here"),
+            format!("the CloudWatch Logs operation `{other}` is not available here"),
         )),
     }
 }

@@ -179,7 +179,7 @@ pub(crate) fn validate_containers(api: &ApiContext, request: &Value) -> Result<(
         hosting::check_text_generation(container)?;
         if let Some(name) = names.replace(hosting::container_hostname(container, index)) {
             return Err(ApiError::validation(format!(
-                "Two containers have the ContainerHostname {name}: give each its own."
+                "Two containers have the ContainerHostname {name}: give each a unique name."
             )));
         }
     }
@@ -199,7 +199,8 @@ pub(crate) async fn build_model_apply(
         && containers[0].is_object()
         && (containers[0] != *primary_container || containers[1].is_object())
     {
-        let message = "A model cannot have both a PrimaryContainer and Containers: give only one.";
+        let message =
+            "A model cannot have both a PrimaryContainer and Containers: specify only one.";
         return Err(ApiError::validation(message));
     }
 
@@ -207,7 +208,7 @@ pub(crate) async fn build_model_apply(
         && container["ModelPackageName"].is_string()
     {
         values::reject_if_used(&[(
-            "The mode Direct for a model package",
+            "Direct mode for a model package",
             hosting::is_direct_mode(request),
         )])?;
         (spec_from_package(api, caller, container).await?, Some(String::new()))
@@ -266,7 +267,7 @@ async fn spec_from_package(
     registry::ensure_servable(api, &record)?;
     let id = current_model(&api.client, &api.options.buckets, record).await?.id;
     let importing_message =
-        format!("the data of model `{id}` are still being imported: try again later");
+        format!("the data of model `{id}` is still being imported: try again later");
     let package = wait_for_import(api, &id)
         .await
         .ok_or_else(|| ApiError::unavailable(&importing_message))??;

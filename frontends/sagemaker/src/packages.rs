@@ -78,7 +78,7 @@ pub(crate) fn write_environment(
 /// Fails if the image has no replacement environment or the folder cannot be written.
 pub fn write_image_environment(name: &str, output_dir: &Path) -> io::Result<PathBuf> {
     let unknown_image_message =
-        "expected an image of AWS that packages replace, such as pytorch-training:2.6.0";
+        "expected an AWS image that Cohort replaces with packages, such as pytorch-training:2.6.0";
     write_environment(
         output_dir,
         &images::find_environment(name).ok_or_else(|| io::Error::other(unknown_image_message))?,

@@ -179,7 +179,7 @@ fn build_test_settings(
             ),
             ("InferenceSpecificationName", !config["InferenceSpecificationName"].is_null()),
             (
-                "a range of another variable than OMP_NUM_THREADS",
+                "a range for any variable other than OMP_NUM_THREADS",
                 ranges().any(|it| it["Name"] != THREADS_VARIABLE),
             ),
         ])?;

@@ -114,7 +114,8 @@ fn rename_header(headers: &mut HeaderMap, from: &HeaderName, to: HeaderName) {
 /// Builds the response for `InvokeEndpointWithResponseStream`.
 fn into_event_stream(response: Response) -> Response {
     let (mut parts, body) = response.into_parts();
-    let error_prefix = format!("The answer from {} has broken off", container_name(&parts.headers));
+    let error_prefix =
+        format!("The response from {} was interrupted", container_name(&parts.headers));
     rename_header(&mut parts.headers, &header::CONTENT_TYPE, STREAM_CONTENT_TYPE);
     parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(events::CONTENT_TYPE));
     parts.headers.remove(header::CONTENT_LENGTH);
@@ -135,7 +136,7 @@ async fn buffer_response(caller: &ApiCaller, name: &str, response: Response) -> 
         match chunks.next().await {
             Some(Ok(chunk)) => buffer.extend_from_slice(&chunk),
             Some(Err(error)) => {
-                let message = format!("the answer has broken off: {error}");
+                let message = format!("the response was interrupted: {error}");
                 let status = StatusCode::INTERNAL_SERVER_ERROR;
                 return model_error(caller, name, &parts.headers, status, &message);
             }
@@ -206,7 +207,7 @@ pub(crate) fn endpoint_not_found(name: &str) -> ApiError {
 
 fn body_too_large(reason: &str) -> ApiError {
     let message = format!(
-        "Request has oversized body: {reason}. An asynchronous endpoint takes larger ones."
+        "Request has oversized body: {reason}. An asynchronous endpoint accepts larger requests."
     );
     ApiError { status: StatusCode::PAYLOAD_TOO_LARGE, ..invalid_request(message) }
 }

@@ -90,7 +90,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
         | "DeleteScheduledAction" => update_scaling(call).await,
         other => Err(ApiError::new(
             "UnknownOperationException",
-            format!("the operation `{other}` of Application Auto Scaling is not available here"),
+            format!("the Application Auto Scaling operation `{other}` is not available here"),
         )),
     }
 }

@@ -72,7 +72,7 @@ pub(crate) async fn handle_request(
     let has_valid_chars = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
     if !has_valid_chars || name.len() > 64 {
         return Err(ApiError::validation(
-            "the name of a schedule has 1 to 64 letters, digits, `-`, `_` and `.`",
+            "a schedule name must consist of 1 to 64 letters, digits, `-`, `_` and `.`",
         ));
     }
 
@@ -288,7 +288,7 @@ async fn build_run_template(
     {
         let name = get_str(unsupported_parameter, "Name");
         return Err(ApiError::validation(format!(
-            "the parameter `{name:.80}` has a context attribute: only a whole value {SCHEDULED_TIME_PLACEHOLDER} is available here"
+            "the parameter `{name:.80}` has a context attribute: only {SCHEDULED_TIME_PLACEHOLDER} is supported, and it must be the entire value"
         )));
     }
 

@@ -447,7 +447,7 @@ impl<'a> Search<'a> {
     async fn collect_matches(&mut self, mut batch: Vec<SearchDocument>) -> Result<()> {
         if self.started_at.elapsed() > SEARCH_TIMEOUT {
             return Err(ApiError::validation(format!(
-                "The search takes more than {} seconds: name an experiment, a tag or a CreationTime in it.",
+                "The search takes more than {} seconds: filter by an experiment, a tag or a CreationTime.",
                 SEARCH_TIMEOUT.as_secs()
             )));
         }

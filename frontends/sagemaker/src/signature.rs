@@ -96,7 +96,7 @@ impl<'a> RequestSignature<'a> {
         // cause a lot of work.
         let mut signed_headers = HashSet::new();
         if !self.signed_headers.split(';').all(|name| signed_headers.insert(name)) {
-            return Err(invalid_signature("SignedHeaders names a header twice"));
+            return Err(invalid_signature("SignedHeaders lists a header twice"));
         }
 
         let is_signed = |name: &str| signed_headers.contains(name);
@@ -115,10 +115,10 @@ impl<'a> RequestSignature<'a> {
         let timestamp =
             timestamp.ok_or_else(|| invalid_signature("The request has no x-amz-date"))?;
         let time = NaiveDateTime::parse_from_str(timestamp, "%Y%m%dT%H%M%SZ")
-            .map_err(|_| invalid_signature("x-amz-date has another format"))?;
+            .map_err(|_| invalid_signature("x-amz-date has an invalid format"))?;
         if (now - time.and_utc()).num_minutes().abs() > MAX_CLOCK_SKEW_MINUTES {
             return Err(invalid_signature(
-                "Signature expired: the clocks of client and server differ too much",
+                "Signature expired: the client and server clocks differ too much",
             ));
         }
 

@@ -78,8 +78,8 @@ fn check_limits(body: &[u8], long_fields: &[&str]) -> Result<()> {
 
         if value_count > MAX_VALUES || last_string.len() > max_string_bytes {
             return Err(ApiError::validation(format!(
-                "`{}` is too long: a request has at most {MAX_VALUES} values, and a text at most \
-                 {MAX_STRING_BYTES} bytes",
+                "`{}` is too long: a request can have at most {MAX_VALUES} values, and a string \
+                 at most {MAX_STRING_BYTES} bytes",
                 truncate_for_display(&String::from_utf8_lossy(current_field))
             )));
         }

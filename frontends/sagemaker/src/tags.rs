@@ -32,7 +32,7 @@ pub(crate) async fn handle_operation(
             if tags.len() + new_tags.keys().filter(|key| !tags.contains_key(*key)).count()
                 > MAX_TAGS
             {
-                let message = format!("A resource has at most {MAX_TAGS} tags.");
+                let message = format!("A resource can have at most {MAX_TAGS} tags.");
                 return Err(ApiError::validation(message));
             }
             tags = api.client.tag(record_kind, &id, new_tags, Vec::new()).await?.tags;

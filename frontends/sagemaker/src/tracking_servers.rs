@@ -61,7 +61,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
             let user = api.client.caller();
             if matches!(user.auth_method, AuthMethod::Job(_)) {
                 let message =
-                    "a job cannot sign in to the console: ask for the URL with your own key";
+                    "a job cannot sign in to the console: request the URL with your own key";
                 return Err(ApiError::denied("AccessDeniedException", message));
             }
 

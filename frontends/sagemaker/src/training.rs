@@ -99,7 +99,7 @@ async fn delete_job(api: &ApiContext, name: &str) -> Result<()> {
     if !jobs::reported_phase(&job).is_terminal() {
         let status = jobs::job_status(&job);
         let message = format!(
-            "Training job {name} is {status}, expected Completed, Failed or Stopped: stop it, or wait for its end."
+            "Training job {name} is {status}, expected Completed, Failed or Stopped: stop it, or wait for it to finish."
         );
         return Err(ApiError::new(IN_USE, message));
     }
@@ -118,7 +118,7 @@ pub(crate) async fn build_workload(
     let output = get_str(&request["OutputDataConfig"], "S3OutputPath");
     if !api.options.buckets.can_write_to(output) {
         let message = format!(
-            "S3OutputPath {output}: there is no such bucket here, or an object is in the way"
+            "S3OutputPath {output}: there is no such bucket here, or an existing object conflicts with the path"
         );
         return Err(ApiError::validation(message));
     }

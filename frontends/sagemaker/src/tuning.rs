@@ -39,7 +39,7 @@ pub(crate) const JOB: ApiResource<Tuning> = ApiResource {
     not_found_error: (NOT_FOUND, "There is no tuning job {name}."),
     name_taken_error: Some((
         IN_USE,
-        "A tuning job with the name {name} already exists, or has existed: choose another name.",
+        "A tuning job with the name {name} already exists, or existed before: choose another name.",
     )),
     is_visible: |tuning_job| !tuning_job.tags.contains_key(DELETED_TAG),
     ..ApiResource::new(FIELD_PREFIX, RESOURCE_TYPE, "HyperParameterTuningJobSummaries")

@@ -32,7 +32,7 @@ def open_initial_model(job: Job, config_name: str = "config.json") -> Iterator[P
         configs = [path for path in files if path.name == config_name]
         if len(configs) != 1:
             raise InputError(
-                f"channel model: found {len(configs)} files named {config_name}, expected one beside the "
+                f"channel model: found {len(configs)} files named {config_name}, expected one next to the "
                 "weights, as in a model of this algorithm or a download from the hub"
             )
         yield configs[0].parent

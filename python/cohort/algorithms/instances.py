@@ -30,7 +30,7 @@ def parse_instances(body: bytes, content_type: str) -> list[Any]:
             rows = json.loads(body)
             rows = rows.get("instances", [rows]) if isinstance(rows, dict) else rows
     except (ValueError, RecursionError) as error:
-        raise RequestError(400, f"the body is no {media_type}: {error}") from None
+        raise RequestError(400, f"the body is not valid {media_type}: {error}") from None
 
     if not rows or not isinstance(rows, list):
         raise RequestError(400, 'the request has no rows, expected {"instances": [...]}')

@@ -74,7 +74,9 @@ class Checkpoint:
             dist.broadcast_object_list(checkpoint)
 
         if checkpoint[0] and checkpoint[0]["identity"] != self.identity:
-            self.job.log("the checkpoint is of other data or settings, so training starts anew")
+            self.job.log(
+                "the checkpoint has different data or settings, so training starts from scratch"
+            )
         elif checkpoint[0]:
             for name, component in self.parts.items():
                 component.load_state_dict(checkpoint[0][name])
@@ -183,7 +185,7 @@ class TrainingLoop:
         """Saves the best model. `build_charts` receives the step number for a final report."""
         job, state, best = self.job, self.state, self.state["best"]
         if best and best["at"] != state["reported"]:
-            job.log(f"the model is the best one, that of [{best['at']}]; its metrics follow")
+            job.log(f"keeping the best model, from [{best['at']}]; its metrics follow")
             job.report(state["reported"] + 1, best["metrics"])
 
         if best:
@@ -205,7 +207,7 @@ def main(package: str | None, train: Callable[[Job], None], is_parallel: bool = 
     torch.manual_seed(job.seed)
 
     if job.gpus and device().type == "cpu":
-        job.log("warning: PyTorch finds no GPU, so it trains on the processor; check the driver")
+        job.log("warning: PyTorch finds no GPU, so it trains on the CPU; check the driver")
     elif job.gpus > 1:
         advice = "; use more instances" * is_parallel
         job.log(f"only one of the {job.gpus} GPUs of an instance is used{advice}")
@@ -213,7 +215,9 @@ def main(package: str | None, train: Callable[[Job], None], is_parallel: bool = 
     try:
         job.check_channels()
         if job.count > 1 and not is_parallel:
-            raise InputError(f"found {job.count} instances, but {job.schema['name']} trains on one")
+            raise InputError(
+                f"found {job.count} instances, but {job.schema['name']} supports only one"
+            )
         train(job)
     except InputError as error:
         sys.exit(str(error))

@@ -44,7 +44,7 @@ class Peers:
             # Another instance has exited. Wait to be terminated instead of failing now, so that the cluster reports
             # that instance's failure as the cause.
             signal.sigtimedwait([signal.SIGTERM], 60)
-            raise SystemExit("another instance has ended")
+            raise SystemExit("another instance has exited")
         return list(map(json.loads, lines))
 
     def gather(self, value: object) -> list[Any]:

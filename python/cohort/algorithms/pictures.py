@@ -61,6 +61,11 @@ def bar_chart(title: str, values: Sequence[tuple[str, float]]) -> dict[str, Any]
     return {"title": title + suffix, "type": "bars", "bars": list(values[:MAX_BARS])}
 
 
+def importance_chart(noun: str, shares: Sequence[tuple[str, float]]) -> dict[str, Any]:
+    """Builds the importance chart. Its title is part of the stored format: the CLI finds the chart by its first word."""
+    return bar_chart(f"Importance of the {noun}", shares)
+
+
 def residuals_chart(channel: str, truth: ArrayLike, predictions: ArrayLike) -> dict[str, Any]:
     points = numpy.column_stack([predictions, truth])
     points = points[numpy.isfinite(points).all(axis=1)]

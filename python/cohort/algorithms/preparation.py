@@ -89,7 +89,7 @@ class Preparation:
             lambda name: (folder / name).read_bytes() if (folder / name).exists() else None
         )
         if not preparation:
-            raise FileNotFoundError(f"the model lacks its file {PREPARATION_FILE}")
+            raise FileNotFoundError(f"the model is missing the file {PREPARATION_FILE}")
         return preparation
 
     def save(self, folder: Path) -> None:

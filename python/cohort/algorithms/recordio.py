@@ -78,14 +78,16 @@ def read(data: bytes, name: str) -> Iterator[Record]:
             )
         if end > len(data):
             raise InputError(
-                f"{location} is cut off: the end of the data is missing; copy them again"
+                f"{location} is cut off: the end of the data is missing; copy it again"
             )
 
         try:
             proto = RecordMessage.FromString(data[offset + 8 : end])
             record = Record(parse_tensors(proto.features), parse_tensors(proto.label))
         except (message.DecodeError, ValueError, LookupError):
-            raise InputError(f"{location} is no protobuf `Record`; write the data again") from None
+            raise InputError(
+                f"{location} is not a protobuf `Record`; write the data again"
+            ) from None
 
         yield record
         # Records are padded to a multiple of 4 bytes.

@@ -139,7 +139,7 @@ def report(
 def report_importances(job: Job, gains: Sequence[tuple[str, float]]) -> list[dict[str, Any]]:
     """Logs the normalized feature importances and returns their chart, or no chart if the trees have no splits."""
     if not (total := sum(gain for _, gain in gains)):
-        job.log("warning: the model uses no feature, so all rows get the same answer")
+        job.log("warning: the model uses no features, so all rows get the same prediction")
         return []
 
     shares = sorted(((name, float(gain / total)) for name, gain in gains), key=lambda it: -it[1])
@@ -150,4 +150,4 @@ def report_importances(job: Job, gains: Sequence[tuple[str, float]]) -> list[dic
         len(shares) > MAX_LOGGED_IMPORTANCES
     )
     job.log(f"importances: {top_features}{suffix}")
-    return [pictures.bar_chart("Importance of the features", shares)]
+    return [pictures.importance_chart("features", shares)]

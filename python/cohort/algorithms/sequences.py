@@ -33,7 +33,7 @@ def read_vocabulary(path: Path) -> dict[str, int]:
     if not isinstance(id_by_word, dict) or not all(
         type(it) is int and it >= 0 for it in id_by_word.values()
     ):
-        raise InputError(f'{path.name}: expected words with their numbers, such as {{"the": 4}}')
+        raise InputError(f'{path.name}: expected a mapping of words to ids, such as {{"the": 4}}')
     return id_by_word
 
 

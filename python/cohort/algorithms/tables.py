@@ -91,7 +91,7 @@ def find_column(frame: Frame, option: str, text: str) -> int:
 
     expected = f"one of {format_list(frame.names, 20)}" if frame.names else "a header"
     raise InputError(
-        f"{option} names {format_value(text)}, expected {expected}, or a number from 1 to {width}"
+        f"{option} specifies {format_value(text)}, expected {expected}, or a number from 1 to {width}"
     )
 
 
@@ -123,7 +123,7 @@ def infer_classes(texts: Iterable[str], target: str) -> list[str] | None:
     if not 2 <= len(classes) <= MAX_CLASSES:
         raise InputError(
             f"the labels have {format_count(len(classes), 'different value')} ({format_list(classes, 3)}), "
-            f"expected 2 to {MAX_CLASSES} classes; `label` names their column"
+            f"expected 2 to {MAX_CLASSES} classes; `label` selects the label column"
         )
     return classes
 
@@ -236,7 +236,7 @@ class TableReader:
         options = {} if self.is_positional else {"root": root}
         if not options and any("=" in str(path.parent.relative_to(root)) for path in files):
             self.log(
-                f"channel {channel}: the names of folders are no columns, unless `label` is set"
+                f"channel {channel}: the names of folders are not used as columns unless `label` is set"
             )
 
         with exit_on_channel_error(channel):
@@ -318,7 +318,7 @@ class TableReader:
                 }
             elif column.get("usual"):
                 raise InputError(
-                    f"{preparation.title(index)}: {column['doubt']}; correct it, or name the column in "
+                    f"{preparation.title(index)}: {column['doubt']}; fix it, or list the column in "
                     "categorical_columns or ignored_columns; if that line is a header, set `label`"
                 )
             elif column.get("is_blank"):
@@ -356,7 +356,7 @@ class TableReader:
         for index, column in enumerate(frame.columns):
             is_index = column.get("is_index") or column["name"] in index_names
             if is_index and self.options["label"] != str(index + 1):
-                self.log(f"column {index + 1} is the index of a data frame: it is left out")
+                self.log(f"column {index + 1} is a DataFrame index: it is left out")
                 ignored.add(index)
 
         label_candidates = [
@@ -430,8 +430,8 @@ class TableReader:
                 continue
             if len(categories) > MAX_CATEGORIES:
                 raise InputError(
-                    f"{preparation.title(index)} has more than {MAX_CATEGORIES:,} different texts: "
-                    "name it in ignored_columns"
+                    f"{preparation.title(index)} has more than {MAX_CATEGORIES:,} distinct strings: "
+                    "add it to ignored_columns"
                 )
 
             columns[index]["categories"] = categories if columns[index]["type"] == "text" else None
@@ -439,11 +439,11 @@ class TableReader:
             if columns[index]["type"] in ("date", "timestamp"):
                 self.log(
                     f"warning: {preparation.title(index)} has dates, which become {len(categories):,} categories, "
-                    "so any other date counts as missing: take it apart with a flow's step "
-                    "`dates`, or leave it out with ignored_columns"
+                    "so any other date is treated as missing: split it up with the flow step "
+                    "`dates`, or exclude it with ignored_columns"
                 )
                 continue
-            advice = "; if they identify rows, name it in ignored_columns" * (
+            advice = "; if they identify rows, add the column to ignored_columns" * (
                 len(categories) > rows / 2
             )
             self.log(f"{preparation.title(index)} has {len(categories):,} categories{advice}")

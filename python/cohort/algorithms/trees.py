@@ -42,7 +42,9 @@ def categorical_columns(files: list[Path]) -> list[int]:
                 (columns,) = json.loads(path.read_bytes()).values()
                 indices += [int(str(column)) for column in columns]
             except (ValueError, TypeError, AttributeError):
-                sys.exit(f'cannot read {path.name}: expected such as {{"cat_index_list": [1, 4]}}')
+                sys.exit(
+                    f'cannot read {path.name}: expected JSON such as {{"cat_index_list": [1, 4]}}'
+                )
     return indices
 
 
@@ -64,9 +66,9 @@ class TabularProblem:
         if len(train_names := channels.keys() & {"train", "training"}) != 1:
             sys.exit("expected one channel with the name train")
         if "model" in channels:
-            job.log("the channel model has no effect here: training starts from the beginning")
+            job.log("the `model` channel has no effect here: training starts from scratch")
         if job.gpus:
-            job.log(f"{job.schema['name']} trains on the processor: the GPUs are not used")
+            job.log(f"{job.schema['name']} trains on the CPU: the GPUs are not used")
 
         train_channel = channels[train_names.pop()]
         files = {"train": train_channel.files(), "validation": []}
@@ -117,7 +119,7 @@ class TabularProblem:
             )
         if label_kind == tables.AUTO:
             problem = "classification" if self.classes else "regression"
-            job.log(f"this is taken for a {problem}; predictor_type changes that")
+            job.log(f"treating this as a {problem}; set predictor_type to override")
 
         self.validation: LabeledRows | None = None
         if "validation" in channels or any(gather(bool(files["validation"]))):
@@ -131,7 +133,7 @@ class TabularProblem:
             is_validation = numpy.zeros(len(order), dtype=bool)
             is_validation[order[: max(1, int(fraction * len(order)))]] = True
             self.train, self.validation = self.train[~is_validation], self.train[is_validation]
-            job.log(f"{fraction:.0%} of the rows are kept for validation")
+            job.log(f"{fraction:.0%} of the rows are held out for validation")
 
         def gather_rows(rows: LabeledRows, is_sharded: bool) -> LabeledRows:
             if not is_sharded or job.count == 1:

@@ -80,7 +80,7 @@ class Buildah:
                 last_line = line or last_line
 
         if child.returncode:
-            error = error.removeprefix("Error: ") or f"buildah ended with code {child.returncode}"
+            error = error.removeprefix("Error: ") or f"buildah exited with code {child.returncode}"
             raise BuildError(failure(error))
         return last_line
 
@@ -99,13 +99,13 @@ class Buildah:
 
         host = registry_host(name)
         policy = "always" if always_pull else "missing"
-        hint = "; check the name, or push such an image to the cluster"
+        hint = "; check the name, or push the image to the cluster"
         # The cluster's registry uses an ECR host name whose account id is all zeros.
         if not name or (host or "").startswith("0" * 12 + "."):
-            raise BuildError(f"{error_prefix}the cluster keeps no such image{hint}")
+            raise BuildError(f"{error_prefix}the cluster has no such image{hint}")
         # The worker sets this variable according to `api/src/offline.rs`.
         if os.environ.get("COHORT_OFFLINE") == "1" and (not host or ".amazonaws." in host):
-            raise BuildError(f"{error_prefix}the cluster keeps no such image, and is offline{hint}")
+            raise BuildError(f"{error_prefix}the cluster has no such image, and is offline{hint}")
 
         # As in Docker, a local registry does not need TLS.
         verify_tls = not re.fullmatch(r"(localhost|127\.0\.0\.1)(:\d+)?", host or "")

@@ -129,7 +129,9 @@ def stages(text: str, arguments: dict[str, str]) -> list[Stage]:
         parsed_stages[-1].steps.append(step)
 
     if not parsed_stages:
-        raise BuildError("the Dockerfile has no FROM: begin it with its base, or with FROM scratch")
+        raise BuildError(
+            "the Dockerfile has no FROM: start it with a base image, or with FROM scratch"
+        )
     return parsed_stages
 
 
@@ -137,7 +139,7 @@ def required_base_images(all_stages: list[Stage], target: str | None) -> dict[st
     """Returns the images that the target stage needs, with their line numbers."""
     names = [stage.name for stage in all_stages]
     if target and target.lower() not in names:
-        stage_names = ", ".join(filter(None, names)) or "none with a name"
+        stage_names = ", ".join(filter(None, names)) or "no named stages"
         raise BuildError(
             f"--target {target}: the Dockerfile has no such stage; it has {stage_names}"
         )

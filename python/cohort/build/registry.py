@@ -61,7 +61,7 @@ class Registry:
             reason = message[1] if message else error
             raise BuildError(f"the cluster's registry refused `{path}`: {reason}") from None
         except OSError as error:
-            raise BuildError(f"the cluster's registry does not answer: {error}") from None
+            raise BuildError(f"the cluster's registry does not respond: {error}") from None
 
     def manifest(self, reference: ImageReference, body: bytes | None = None) -> bytes | None:
         return self.request(f"{reference[0]}/manifests/{reference[1]}", body)

@@ -75,7 +75,7 @@ def run(*command: Argument, **options: Option) -> Job:
         and not os.path.exists(executable)
     ):
         raise ValueError(
-            f"there is no program {executable!r}; pass each word separately, as in "
+            f"there is no program {executable!r}; pass each argument separately, as in "
             'cohort.run("python", "train.py")'
         )
 

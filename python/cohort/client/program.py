@@ -68,7 +68,7 @@ def find() -> str:
 
 def word(value: object) -> str:
     if not isinstance(value, (str, numbers.Real, os.PathLike)):
-        raise TypeError(f"found a {type(value).__name__}, expected a text, a number or a path")
+        raise TypeError(f"found a {type(value).__name__}, expected a string, a number or a path")
     return os.fspath(value) if isinstance(value, os.PathLike) else str(value)
 
 
@@ -137,7 +137,7 @@ class Command:
             document = {}
             with suppress(ValueError, TypeError):
                 document = dict(json.loads(self.last))
-            text = text.removeprefix("error: ") or f"`cluster` has ended with the code {code}"
+            text = text.removeprefix("error: ") or f"`cluster` exited with code {code}"
             raise Error(text, code, document)
         if text:
             print(text, file=sys.stderr)

@@ -42,7 +42,7 @@ def run(task: Json, channels: dict[str, Path], output: Path) -> Json:
         except (InputError, duckdb.Error) as error:
             message = " ".join(str(error).partition("\n\nLINE")[0].split())
             if task["do"] in ("load", "join") and re.search(r"\brow \d", message):
-                message += " (rows are counted without the header and the lines above it)"
+                message += " (row numbers exclude the header and any lines above it)"
             return {"error": message}
         return {"rows": job.rows, "notes": job.notes, "details": job.details}
 

@@ -166,7 +166,7 @@ class Job:
         ):
             if not date_format:
                 hint = (
-                    "that looks like a date or a month, not like seconds since 1970: say how it "
+                    "that looks like a date or a month, not like seconds since 1970: specify how it "
                     f"is written, as in --read date_format=%Y%m, or {EPOCH_SECONDS_FORMAT} for seconds"
                 )
                 self.reject_first_match(frame, time_column, is_date, hint)
@@ -187,7 +187,7 @@ class Job:
             ):
                 day = datetime.fromtimestamp(latest_time, timezone.utc).date()
                 self.notes.append(
-                    f"{format_value(time_column)} was read as seconds since 1970, so its last time is on {day}"
+                    f"{format_value(time_column)} was read as seconds since 1970, so its latest timestamp is on {day}"
                 )
 
         self.notes += frame.notes
@@ -197,8 +197,8 @@ class Job:
         """Rejects leading zeros in numeric columns, where the ID `001` would become record 1."""
         text_frame = self.read(dict.fromkeys(names, "text"))
         hint = (
-            "the group has a number here, which has no leading zeros; "
-            "remove them, or use a feature of the type string"
+            "the feature is numeric, so it cannot keep leading zeros; "
+            "remove them, or use a string feature"
         )
         for name in names:
             has_zeros = f"regexp_full_match({text_frame.columns[name].sql}, '[-+]?0[0-9]+')"

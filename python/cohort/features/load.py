@@ -56,7 +56,7 @@ def run(job: Job) -> None:
         unknown_columns := [it for it in names if it.lower() not in features_by_name]
     ):
         raise InputError(
-            f"the group has no feature {format_list(unknown_columns)}: leave columns out with --without, "
+            f"the group has no feature {format_list(unknown_columns)}: exclude columns with --without, "
             "or add features with `cluster features change --add`"
         )
     if missing_features:
@@ -103,7 +103,7 @@ def run(job: Job) -> None:
         }
         if name == id_column and feature["type"] == "float":
             raise InputError(
-                f"the ids in {format_value(id_column)} are fractions: add --feature {feature_name}:string"
+                f"the ids in {format_value(id_column)} are not integers: add --feature {feature_name}:string"
             )
 
         if name == time_column:

@@ -57,7 +57,7 @@ def table_views(job: Job, views: list[tuple[str, str]]) -> Iterator[None]:
             unambiguous_names = [
                 it for group in matching_groups for it in group.names() if counts[it.lower()] == 1
             ]
-            hint = f": write one of {format_list(unambiguous_names)}" if unambiguous_names else ""
+            hint = f": use one of {format_list(unambiguous_names)}" if unambiguous_names else ""
             raise InputError(
                 f"several tables have the name {format_value(match[1])}{hint}"
             ) from None
@@ -83,7 +83,7 @@ def run(job: Job) -> None:
     rows = job.db.all(f"SELECT {cells} FROM cohort_result LIMIT {MAX_DISPLAYED_ROWS + 1}")
     if len(rows) > MAX_DISPLAYED_ROWS:
         job.notes.append(
-            f"these are only the first {MAX_DISPLAYED_ROWS:,} rows; --output writes all"
+            f"showing only the first {MAX_DISPLAYED_ROWS:,} rows; --output writes all rows"
         )
 
     job.details["columns"] = names

@@ -142,11 +142,11 @@ def compile_expression(table: FlowTable, text: str) -> tuple[str, str, frozenset
         )
         if is_age_today or any(map(CLOCK_FUNCTIONS.fullmatch, [function, *bare_identifiers])):
             raise InputError(
-                f"{format_value(text)} changes with the time of the run: write a date, such as DATE '2024-12-31'"
+                f"{format_value(text)} depends on when the flow runs: use a fixed date, such as DATE '2024-12-31'"
             )
         if node.get("class") in NON_ROW_LOCAL_NODES or VOLATILE_FUNCTIONS.fullmatch(function):
             raise InputError(
-                f"{format_value(text)} must depend only on its own row: use the step `sql`"
+                f"{format_value(text)} must depend only on its own row: use the `sql` step"
             )
 
         for name in node.get("column_names", ())[:1]:
@@ -158,7 +158,7 @@ def compile_expression(table: FlowTable, text: str) -> tuple[str, str, frozenset
                     local_time_sql[local_placeholder] = zones.local_time_sql(column)
                 elif (
                     column.offset
-                    and (note := f"{format_value(text)} gets {format_value(name)} in UTC")
+                    and (note := f"{format_value(text)} reads {format_value(name)} in UTC")
                     not in table.notes
                 ):
                     table.notes.append(note)
@@ -232,7 +232,7 @@ def fill(table: FlowTable, settings: Settings) -> None:
             value, has_zone = constant_sql(table, name, settings["value"])
             if column.offset and not has_zone:
                 table.notes.append(
-                    f"the value for {format_value(name)} names no zone, so it is in UTC"
+                    f"the value for {format_value(name)} has no time zone, so it is in UTC"
                 )
             is_integer = re.fullmatch(r"\s*[-+]?\d+(\.0*)?\s*", settings["value"])
             column_type = "number" if column_type == "integer" and not is_integer else column_type
@@ -366,7 +366,7 @@ def bin(table: FlowTable, settings: Settings) -> None:
         edges = sorted(set(edges))
         if len(edges) + 1 < bin_count:
             table.notes.append(
-                f"{format_value(name)} has many equal values, and so {len(edges) + 1} intervals"
+                f"{format_value(name)} has many equal values, so it gets only {len(edges) + 1} intervals"
             )
         new_columns[name] = [
             (
@@ -451,7 +451,9 @@ def outliers(table: FlowTable, settings: Settings) -> None:
         min(settings.get("deviations", 1), settings.get("ranges", 1)) <= 0
         or not 0 < settings.get("share", 0.1) < 0.5
     ):
-        raise InputError("the limits need a positive distance, or a `share` between 0 and 0.5")
+        raise InputError(
+            "the outlier limits need a positive distance, or a `share` between 0 and 0.5"
+        )
 
     stats = column_stats(table, columns) if method == "deviation" else {}
     new_columns = dict[str, list[NewColumn]]()

@@ -87,7 +87,7 @@ def convert_with_reader(table: FlowTable, name: str, settings: Settings) -> Colu
     table.notes += [rewrite_location(table, it, raw_file.name) for it in result.notes]
     if invalid_count := sum(result.misfits.values()):
         table.notes.append(
-            f"{format_count(invalid_count, 'value')} of {format_value(name)} did not fit"
+            f"{format_count(invalid_count, 'value')} of {format_value(name)} could not be converted"
         )
 
     (column_info,), column_id = result.columns, next(table.numbers)

@@ -45,7 +45,7 @@ def attribute_errors(step: int, location: str) -> Iterator[None]:
         raise StepError(step, location, format_database_error(error)) from None
     except RecursionError:
         raise StepError(
-            step, location, "it has too many levels: divide it into several steps"
+            step, location, "it has too many levels: split it into several steps"
         ) from None
 
 
@@ -77,8 +77,8 @@ def run_with_legacy_fallback(
         step, names = failure.step, format_list(failure.legacy_text_columns)
 
     note = (
-        f"step {step} does not fit the types of {names}, so the tables are read as with "
-        "`legacy = true`: amounts are text, folders give no columns, and times are in UTC; "
+        f"step {step} is incompatible with the types of {names}, so the tables are read as with "
+        "`legacy = true`: amounts are text, folder names add no columns, and times are in UTC; "
         "to avoid that, declare a column as text in `types`"
     )
     try:
@@ -96,7 +96,7 @@ def read_source(
             load_step_schema()["source"], {**settings, "uri": str(path)} if path else settings, []
         )
         if not path and not options["uri"].startswith(("postgresql://", "postgres://")):
-            raise InputError("its files are not here")
+            raise InputError("its files are missing")
 
         options["mentions"] = json.dumps(flow)
         frame = read(db, path or options["uri"], options, limit)
@@ -144,16 +144,16 @@ class StepRunner:
             settings = self.keys(self.split_steps[0], [])
             rows.split(self.table, settings)
         except InputError as error:
-            explanation = f"it is fitted on the rows for training, so it needs the split of step {self.split_steps[0]}"
-            raise InputError(f"{explanation}, which cannot be made here: {error}") from None
+            explanation = f"it is fitted on the training rows, so it needs the split of step {self.split_steps[0]}"
+            raise InputError(f"{explanation}, which cannot be applied here: {error}") from None
         self.early_split = self.number, self.column(settings)
 
     def apply(self, step_type: str, settings: Settings) -> None:
         if step_type == "split" and self.number != self.split_steps[0]:
-            raise InputError(f"step {self.split_steps[0]} has split the rows already")
+            raise InputError(f"step {self.split_steps[0]} has already split the rows")
 
         if self.early_split:
-            explanation = f"step {self.early_split[0]} is fitted on the rows for training"
+            explanation = f"step {self.early_split[0]} is fitted on the training rows"
             if step_type in ("aggregate", "sql"):
                 raise InputError(
                     f"{explanation}, but the split comes after this step: move one of them"
@@ -164,7 +164,7 @@ class StepRunner:
                         f"{explanation}, but {format_value(settings['column'])} changes later: move the split"
                     )
                 self.table.notes.append(
-                    f"the rows were divided before step {self.early_split[0]}, so that it is fitted on `train` alone"
+                    f"the rows were split before step {self.early_split[0]}, so that it is fitted on `train` only"
                 )
                 self.early_split = None
                 return

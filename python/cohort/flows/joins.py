@@ -21,7 +21,7 @@ def key_columns(
     right_names = settings.get("table_on") or settings["on"]
     pairs = []
     if len(right_names) != len(settings["on"]):
-        raise InputError("`on` and `table_on` need equally many columns")
+        raise InputError("`on` and `table_on` must have the same number of columns")
 
     for left_name, right_name in zip(settings["on"], right_names, strict=True):
         if right_name not in right_table.columns:
@@ -31,7 +31,7 @@ def key_columns(
         if left.type != right.type and not {left.type, right.type} <= set(NUMERIC_TYPES):
             raise InputError(
                 f"{format_value(left_name)} has the type {left.type}, but {format_value(right_name)} of `{name}` "
-                f"{right.type}: give them the same one with `types`"
+                f"{right.type}: give them the same type with `types`"
             )
         pairs.append((left, right))
     return pairs

@@ -184,7 +184,7 @@ def find_warnings(table: FlowTable, samples: dict[str, ColumnSample]) -> list[Se
             warn(
                 name,
                 "leak",
-                f"alone predicts the target ({score:.2f} of 1): drop it if it is known only afterwards",
+                f"alone predicts the target ({score:.2f} of 1): drop it if it is not known at prediction time",
             )
             results[-1]["score"] = score
         elif (

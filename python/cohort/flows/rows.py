@@ -38,7 +38,7 @@ def filter(table: FlowTable, settings: Settings) -> None:
         condition, sql_type, _ = compile_expression(table, settings["condition"])
         if sql_type != "BOOLEAN":
             raise InputError(
-                f"{format_value(settings['condition'])} is no condition: expected true or false"
+                f"{format_value(settings['condition'])} is not a condition: expected true or false"
             )
         return table.filter_rows(condition)
 
@@ -46,7 +46,7 @@ def filter(table: FlowTable, settings: Settings) -> None:
     raw_values = [it for it in settings.get("values", [settings.get("value")]) if it is not None]
     constants = [constant_sql(table, name, it) for it in raw_values]
     if len(has_zones := {has_zone for _, has_zone in constants}) > 1 and column.offset:
-        raise InputError("only some of the values name a zone: write all in one form")
+        raise InputError("only some of the values have a time zone: use one format for all of them")
 
     sql = column.sql if any(has_zones) else zones.local_time_sql(column)
     values = ", ".join(it for it, _ in constants)
@@ -89,7 +89,7 @@ def replace_with_query(
 
     if zoned_columns := [name for name, it in table.columns.items() if it.offset]:
         table.notes.append(
-            f"this step gets and gives the times of {format_list(zoned_columns)} in UTC"
+            f"this step reads and writes the times of {format_list(zoned_columns)} in UTC"
         )
     table.show(columns)
 
@@ -208,7 +208,7 @@ def split(table: FlowTable, settings: Settings) -> None:
         or not 0 < validation_fraction + test_fraction < 1
     ):
         raise InputError(
-            f"`validation` and `test` are {validation_fraction:g} and {test_fraction:g}: expected shares such as 0.2, with a sum between 0 and 1"
+            f"`validation` and `test` are {validation_fraction:g} and {test_fraction:g}: expected fractions such as 0.2, with a sum between 0 and 1"
         )
     if method in ("time", "group") and "column" not in settings:
         raise InputError("`column` is missing")

@@ -44,7 +44,7 @@ def unknown_name_error(noun: str, name: str, valid_names: Collection[str]) -> In
 def step_fields(step: object) -> Sequence[Settings]:
     fields_by_step = {it["name"]: it["fields"] for it in load_step_schema()["steps"]}
     if not isinstance(step, str) or step not in fields_by_step:
-        raise unknown_name_error("type of steps", str(step), fields_by_step)
+        raise unknown_name_error("step type", str(step), fields_by_step)
     fields: Sequence[Settings] = fields_by_step[step]
     return fields
 
@@ -91,7 +91,7 @@ def parse_value(field: Settings, kind: str, value: Any) -> Any:
     if kind == "choice" and text not in field["options"]:
         raise invalid_value(f"one of {format_list(field['options'], 20)}")
     if "\0" in text:
-        raise invalid_value("a text without NUL")
+        raise invalid_value("a string without NUL characters")
     return text
 
 

@@ -18,9 +18,7 @@ class ColumnStats(NamedTuple):
 
 
 def empty_column_error(name: str) -> InputError:
-    return InputError(
-        f"column {format_value(name)} has no values in the rows for training: drop it"
-    )
+    return InputError(f"column {format_value(name)} has no values in the training rows: drop it")
 
 
 def column_stats(table: FlowTable, columns: Mapping[str, Column]) -> dict[str, ColumnStats]:

@@ -88,7 +88,7 @@ class FlowTable:
             reason = f" ({found.doubt})" if found.doubt else ""
             raise InputError(
                 f"column {format_value(name)} has the type {found.type}{reason}, expected "
-                f"{' or '.join(types)}; the step `convert` changes a type"
+                f"{' or '.join(types)}; the `convert` step changes a type"
             )
         return found
 
@@ -182,7 +182,9 @@ class FlowTable:
 
     def check_name_available(self, name: str) -> None:
         if unique(name, self.columns) != name:
-            raise InputError(f"there is a column {format_value(name)} already; case does not count")
+            raise InputError(
+                f"column {format_value(name)} already exists; names are case-insensitive"
+            )
 
     def filter_rows(self, condition: str) -> None:
         """Filters the table. The serving query is unaffected, since every request row needs a response."""

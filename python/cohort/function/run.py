@@ -73,7 +73,9 @@ def convert_output(name: str, kind: str, value: Any) -> Any:
 def encode_decimal(value: object) -> float:
     if isinstance(value, Decimal):
         return float(value)
-    raise TypeError(f"the answer has a {type(value).__name__}, expected only what JSON can hold")
+    raise TypeError(
+        f"the answer has a {type(value).__name__}, expected only JSON-serialisable values"
+    )
 
 
 def report(folder: Path, kind: str, message: str, stack: list[str]) -> None:
@@ -109,7 +111,7 @@ def invoke_handler(invocation: dict[str, Any], event: str, code_dir: str, output
             response_fields = json.loads(response) if isinstance(result, dict) else {}
             output_types = {it["OutputName"]: it["OutputType"] for it in invocation["outputs"]}
             for key in output_types.keys() - response_fields.keys():
-                print(f"warning: the answer lacks the output `{key}`", file=sys.stderr)
+                print(f"warning: the response is missing the output `{key}`", file=sys.stderr)
             outputs = {
                 key: convert_output(key, output_types[key], response_fields[key])
                 for key in output_types
@@ -157,7 +159,7 @@ def main() -> None:
                 message = f"Task timed out after {timeout_seconds:.2f} seconds: raise its Timeout"
                 report(output_dir, "Sandbox.Timedout", message, [])
             elif not any((output_dir / name).exists() for name in ("answer.json", "error.json")):
-                message = f"the function has exited with {process.exitcode} before it answered"
+                message = f"the function exited with {process.exitcode} before it responded"
                 report(output_dir, "Runtime.ExitError", message, [])
 
     if (output_dir / "error.json").exists():

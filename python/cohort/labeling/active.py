@@ -152,8 +152,8 @@ class ActiveLearner:
         correct = sum(int(classes[index]) == human_labels.get(index) for index in current.guide)
         if not self.would_pass_audit(correct, len(current.guide), AUDIT_RISKS[current.failures]):
             note = (
-                f"the model has learned {len(training_labels):,} labels, and has {correct:,} of "
-                f"{len(current.guide):,} others right; people label what it is least sure of"
+                f"the model was trained on {len(training_labels):,} labels, and got {correct:,} of "
+                f"{len(current.guide):,} others right; people label the items it is least confident about"
             )
             next_items = unlabeled[: self.batch]
             current.guide = [
@@ -169,7 +169,7 @@ class ActiveLearner:
             time.time(),
         )
         return self.ask(
-            current, current.audit, "people label a random sample that measures the model"
+            current, current.audit, "people label a random sample to evaluate the model"
         )
 
     def predict(self, training_labels: Mapping[int, int]) -> tuple[Array, Array, Array]:
@@ -226,7 +226,7 @@ class ActiveLearner:
         bound = float(lower_bound(correct, sample_size, AUDIT_RISKS[current.failures]))
         note = (
             f"the model has labelled {len(labels):,} items; it agreed with people on {correct:,} of "
-            f"{sample_size:,} random ones, so with 95 % confidence at least {100 * self.wanted:g} % are right"
+            f"{sample_size:,} random items, so with 95 % confidence at least {100 * self.wanted:g} % are correct"
         )
         current.asked = current.asked + next_items
         return LabelingRound(

@@ -98,7 +98,7 @@ class AnswerLog:
 
         if orphaned_count:
             print(
-                f"not used, as their items have changed or gone: {format_count(orphaned_count, 'answer')}"
+                f"ignored, because their items have changed or been removed: {format_count(orphaned_count, 'answer')}"
             )
 
     def _apply(self, item: int, line: dict[str, Any]) -> None:

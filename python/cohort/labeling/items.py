@@ -42,7 +42,7 @@ def read(task_kind: str, path: Path, uri: str) -> list[Item]:
     if not items:
         raise InputError(f"{format_value(uri, 300)} is empty: there is nothing to label")
     if len(items) > MAX_ITEMS:
-        raise InputError(f"found more than {MAX_ITEMS:,} items: divide them among several jobs")
+        raise InputError(f"found more than {MAX_ITEMS:,} items: split them across several jobs")
     return [dataclasses.replace(item, index=index) for index, item in enumerate(items)]
 
 
@@ -50,7 +50,7 @@ def read_text(path: Path, max_bytes: int) -> str:
     with table.open_as_utf8(path, print) as stream:
         data = stream.read(max_bytes + 1)
     if len(data) > max_bytes:
-        raise InputError(f"{format_value(path.name)} has more than {max_bytes:,} bytes: divide it")
+        raise InputError(f"{format_value(path.name)} has more than {max_bytes:,} bytes: split it")
 
     try:
         text = data.decode("utf-8-sig")
@@ -116,11 +116,11 @@ def items_from_folder(media_type: str, folder: Path, uri: str) -> Iterator[Item]
     if unsupported_files and len(unsupported_files) == len(paths):
         raise InputError(
             f"{format_value(uri, 300)} has no file that ends with {extensions}, only {format_list(unsupported_files, 3)}; "
-            "for a manifest, name the file"
+            "for a manifest, specify the file itself"
         )
     if unsupported_files:
         print(
-            f"left out, because they do not end with {extensions}: {format_list(unsupported_files)}"
+            f"skipped because they do not end with {extensions}: {format_list(unsupported_files)}"
         )
 
     for path in sorted(path for path in paths if path.suffix.lower() in SUFFIXES[media_type]):

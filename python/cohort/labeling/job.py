@@ -15,7 +15,7 @@ from .answers import AnswerLog
 from .consolidate import consolidate
 from .task import Label, Task
 
-SKIPPED_REASON = "everybody who got this item has skipped it"
+SKIPPED_REASON = "everyone who was assigned this item skipped it"
 
 
 class Job:

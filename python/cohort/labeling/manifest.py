@@ -147,7 +147,7 @@ def parse_class_index(task: Task, attribute_value: Any, name: object) -> int:
     )
     number = float(attribute_value) if is_number else math.nan
     if not (number.is_integer() and 0 <= number < len(task.classes)):
-        raise ValueError(f"expected the number of a class, from 0 to {len(task.classes) - 1}")
+        raise ValueError(f"expected a class index from 0 to {len(task.classes) - 1}")
 
     expected_name = task.classes[int(number)]
     if name not in (None, expected_name):

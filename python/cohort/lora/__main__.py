@@ -24,9 +24,9 @@ def parse_json_object(text: bytes, location: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except ValueError as error:
-        raise InputError(f"{location}: expected an object of JSON: {error}") from None
+        raise InputError(f"{location}: expected a JSON object: {error}") from None
     if not isinstance(value, dict):
-        raise InputError(f"{location}: found {value!r:.40}, expected an object of JSON")
+        raise InputError(f"{location}: found {value!r:.40}, expected a JSON object")
     return value
 
 
@@ -37,7 +37,7 @@ def load_template(job: Job, channel: Channel) -> dict[str, str] | None:
 
     template = parse_json_object(path.read_bytes(), TEMPLATE_FILE)
     if not all(isinstance(template.get(key), str) for key in ("prompt", "completion")):
-        raise InputError(f"{TEMPLATE_FILE}: expected the texts `prompt` and `completion`")
+        raise InputError(f"{TEMPLATE_FILE}: expected the strings `prompt` and `completion`")
     prompt_suffix = DEMARCATION * job.settings["add_input_output_demarcation_key"]
     return {"prompt": template["prompt"] + prompt_suffix, "completion": template["completion"]}
 
@@ -147,7 +147,7 @@ def run(job: Job, work_dir: Path) -> None:
                 job.report(event["step"], event["metrics"])
 
     if process.returncode or not event.get("model"):
-        raise InputError(event.get("reason") or event.get("error") or "the training has failed")
+        raise InputError(event.get("reason") or event.get("error") or "training failed")
     shutil.copytree((work_dir / event["model"]).parent, job.model, dirs_exist_ok=True)
 
 
@@ -159,7 +159,7 @@ def train(job: Job, work_dir: Path) -> None:
     if "train" not in channels or channels.keys() - {"train", "validation", "model"}:
         channel_names = ", ".join(job.channels)
         raise InputError(
-            f"found the channels {channel_names}, expected training, and perhaps validation"
+            f"found the channels {channel_names}, expected training, and optionally validation"
         )
 
     data_channels = [name for name in channels if name != "model"]

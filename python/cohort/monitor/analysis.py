@@ -195,7 +195,7 @@ def read(
         )
 
     if not features:
-        raise InputError("the data have no feature: expected columns besides the label")
+        raise InputError("the data has no features: expected columns besides the label")
     return Data(table, features, label, predicted, key, bool(model_features), request_layout)
 
 
@@ -205,7 +205,7 @@ def with_headers(table: Table, headers: Sequence[str] | None) -> Table:
     if len(set(headers)) != len(table.columns) or len(headers) != len(table.columns):
         name_count = f"{format_count(len(set(headers)), 'different name')}"
         raise InputError(
-            f"`headers` has {name_count}, but the data have {len(table.columns)} columns"
+            f"`headers` has {name_count}, but the data has {len(table.columns)} columns"
         )
     return table.rename_columns(headers)
 

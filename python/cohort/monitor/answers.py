@@ -176,7 +176,7 @@ class ResponseParser:
             self.gives_positions |= not is_named
 
         if label is None and not scores:
-            raise ValueError("the answer has no class and no score: give --class or --score")
+            raise ValueError("the answer has no class and no score: pass --class or --score")
         return Prediction(
             payloads.to_cell(scores[0] if label is None else label), scores, label is not None
         )
@@ -196,8 +196,8 @@ class ResponseParser:
 
     def note_guess(self, text: str) -> None:
         self.job.note(
-            f"The model does not say what its answers mean, so {text}. "
-            "If that is wrong, give --class and --score."
+            f"The model does not say what its predictions mean, so {text}. "
+            "If that is wrong, pass --class and --score."
         )
 
     def infer_from_fields(self, sample: Sequence[Json]) -> FieldExtractor:
@@ -213,12 +213,14 @@ class ResponseParser:
                 )
                 return lambda it: extractor([payloads.parse_list_cell(it[key])])
             if label is None and score is None and are_probabilities(sample):
-                self.note_guess("their fields are taken as classes with their probabilities")
+                self.note_guess("their fields are interpreted as classes with their probabilities")
                 return lambda it: (None, it)
             if len(fields) > 1 and (label or score):
                 pairs = ((label, "class"), (score, "score"))
                 self.note_guess(
-                    " and ".join(f"{format_value(k)} is taken as the {v}" for k, v in pairs if k)
+                    " and ".join(
+                        f"{format_value(k)} is interpreted as the {v}" for k, v in pairs if k
+                    )
                 )
 
         return lambda it: (it.get(label), it.get(score))
@@ -239,22 +241,22 @@ class ResponseParser:
 
         if are_probabilities(rows):
             if not has_declared_classes:
-                self.note_guess(
-                    f"their {width} values are taken as the probabilities of the classes"
-                )
+                self.note_guess(f"their {width} values are interpreted as class probabilities")
             return lambda it: (None, it)
 
         if could_be_classes(first_cells):
             if not is_named:
                 self.note_guess(
-                    "their first value is taken as the class, and the rest as its scores"
+                    "their first value is interpreted as the class, and the rest as its scores"
                 )
             return lambda it: (it[0], None if self.drops_scores and width == 2 else it[1:])
         if could_be_classes(last_cells) and not self.drops_scores:
-            self.note_guess("their last value is taken as the class, and the rest as its scores")
+            self.note_guess(
+                "their last value is interpreted as the class, and the rest as its scores"
+            )
             return lambda it: (it[-1], it[:-1])
 
-        self.note_guess(f"their {width} values are taken as the scores of the classes")
+        self.note_guess(f"their {width} values are interpreted as class scores")
         return lambda it: (None, it)
 
     def infer_from_single_value(self, values: Sequence[Any]) -> FieldExtractor:

@@ -85,7 +85,9 @@ def parse_selection(
 
     if distinct_count > 10:
         value = values[0]
-        job.note(f"{format_value(name)} = {value} is one value. For a threshold, give a fraction.")
+        job.note(
+            f"{format_value(name)} = {value} is treated as an exact value. For a threshold, use a decimal number."
+        )
     return RowSelection(values)
 
 
@@ -110,14 +112,18 @@ def positive_prediction_sql(job: Job, config: Json, data: Data, positive: RowSel
         return positive.condition(prediction)
     if has_fractions or (threshold is not None and is_numeric and is_probability):
         if threshold is None and not is_probability:
-            raise InputError("the model's answers are not probabilities: set probability_threshold")
+            raise InputError(
+                "the model's predictions are not probabilities: set probability_threshold"
+            )
         names = data.classes
         negative_class, positive_class = map(literal, names if len(names) == 2 else ("0", "1"))
         above_threshold = (
             f"as_number({prediction}) > {float(0.5 if threshold is None else threshold)!r}::DOUBLE"
         )
         if not is_binary and len(names) != 2:
-            job.note(f"The model's score is taken as the probability of {format_value(positive)}.")
+            job.note(
+                f"The model's score is interpreted as the probability of {format_value(positive)}."
+            )
             return f"coalesce({above_threshold}, false)"
         prediction = f"CASE WHEN {above_threshold} THEN {positive_class} ELSE {negative_class} END"
 
@@ -126,9 +132,9 @@ def positive_prediction_sql(job: Job, config: Json, data: Data, positive: RowSel
         for side in (truth, prediction)
     )
     if len(label_classes) > 1 and not label_classes & predicted_classes:
-        mismatch = f"the labels are {format_list(sorted(label_classes), 4)}, the answers {format_list(sorted(predicted_classes), 4)}"
+        mismatch = f"the labels are {format_list(sorted(label_classes), 4)}, the predictions are {format_list(sorted(predicted_classes), 4)}"
         raise InputError(
-            f"{mismatch}: expected the same classes; label_headers names those of the model"
+            f"{mismatch}: expected the same classes; label_headers specifies the model classes"
         )
     return positive.condition(prediction)
 
@@ -144,14 +150,14 @@ def check_predictions_not_inverted(job: Job) -> None:
         return
 
     text = (
-        f"the model is far worse than a constant answer: its mean recall is {recall:.3g}, and "
-        "that of a constant is 0.5. Check the label and the order of the columns"
+        f"the model is far worse than a constant prediction: its mean recall is {recall:.3g}, and "
+        "a constant scores 0.5. Check the label and the column order"
     )
     # SageMaker jobs accept any model, so they only get a warning. They name the model in the configuration instead
     # of in this setting.
     if job.get("endpoint_name"):
         raise InputError(
-            f"{text}, or say what the answers mean with --class, --score and --positive"
+            f"{text}, or specify what the predictions mean with --class, --score and --positive"
         )
     job.note(f"On these rows, {text}.")
 
@@ -210,11 +216,13 @@ def analyze(job: Job, config: Json, data: Data, baseline: Json | None) -> Json:
 
     rows, positives = job.database.one("SELECT count(*), count(*) FILTER (truth) FROM outcomes")
     if rows < data.table.rows:
-        job.skip("the label or the answer is missing", job.source().name, data.table.rows - rows)
+        job.skip(
+            "the label or the prediction is missing", job.source().name, data.table.rows - rows
+        )
     job.expect_rows(rows)
     if not positives and baseline is None:
         raise InputError(
-            f"no row has {format_value(positive)} in {format_value(data.label)}: give the positive label"
+            f"no row has {format_value(positive)} in {format_value(data.label)}: specify the positive label"
         )
     if baseline is None and len(required_columns) > 1 and data.predicted == PREDICTED_COLUMN:
         check_predictions_not_inverted(job)
@@ -250,11 +258,9 @@ def analyze(job: Job, config: Json, data: Data, baseline: Json | None) -> Json:
             )
         # If nothing was compared, reporting "no violations" would wrongly clear an alarm.
         if not tests and not all(cards for _, cards, _ in groups):
-            raise NoData("bias needs rows in the group and outside of it")
+            raise NoData("measuring bias needs rows both inside and outside the group")
         if not tests:
-            raise InputError(
-                "the baseline has no values for these groups and metrics: make it again"
-            )
+            raise InputError("the baseline has no values for these groups and metrics: recreate it")
 
     headers = ["Metric", "Value", "Standard error", "Baseline" if baseline else ""]
     for title, cards, lines in groups:
@@ -290,7 +296,7 @@ def facet_selections(
         if not 0 < len(values) <= MAX_FACET_VALUES:
             quantity = f"more than {MAX_FACET_VALUES}" if values else "no"
             raise InputError(
-                f"the facet {format_value(name)} has {quantity} values: give one or a threshold"
+                f"the facet {format_value(name)} has {quantity} values: specify one value or a threshold"
             )
         yield from ((name, RowSelection([value])) for (value,) in values)
 
@@ -325,7 +331,7 @@ def measure(
     if not sizes.all():
         text = f"{'every' if sizes[1] else 'no'} row has {format_value(selection)} in {format_value(name)}"
         if job.get("baseline_constraints") is None:
-            raise InputError(f"{text}: bias needs rows with and without it")
+            raise InputError(f"{text}: measuring bias needs rows with and without it")
         job.note(f"Bias was not measured, because {text}.")
         return dict.fromkeys(metric_names, "One of the two groups is empty"), []
 
@@ -362,7 +368,7 @@ def flip_test(job: Job, data: Data, facet: str, in_group: str) -> Estimate | str
 
     rows = np.column_stack(list(job.database.connection.execute(query).fetchnumpy().values()))
     if not columns or np.isnan(rows).any():
-        return "The flip test needs numbers in all features"
+        return "The flip test needs all features to be numeric"
     if rows[:, 0].all() or not rows[:, 0].any():
         return "One of the two groups is empty"
     return fairness.flip_test(rows[:, 2:], rows[:, 0] > 0, rows[:, 1] > 0)

@@ -53,7 +53,7 @@ class Request:
         try:
             return payloads.split_responses(payloads.decode(self.part("endpointOutput")), row_count)
         except ValueError as error:
-            raise ValueError(f"the answer cannot be used: {error}") from None
+            raise ValueError(f"the response cannot be used: {error}") from None
 
 
 def mask_numbers(error: Exception) -> str:

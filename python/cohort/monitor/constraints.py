@@ -131,7 +131,7 @@ def check_feature(
         example = "a fraction" if current.text is None else format_value(current.text)
         text = (
             f"Data type match requirement is not met. Expected data type: {expected}. "
-            f"{current.present - matching_count:,} of {current.present:,} values have another, "
+            f"{current.present - matching_count:,} of {current.present:,} values have a different type, "
             f"such as {example}."
         )
         gap = settings["datatype_check_threshold"] - matching_count / current.present

@@ -37,7 +37,7 @@ def analyze(job: Job) -> None:
         job.counts["rows of the baseline"] = statistics["dataset"]["item_count"]
 
     if statistics is None and rules is None:
-        job.title = "Baseline of data quality"
+        job.title = "Data quality baseline"
         statistics, suggested_constraints, profiles = create_baseline(job, job.source())
         job.expect_rows(job.rows)
         add_report_sections(job, [(None, it, None) for it in profiles])
@@ -169,9 +169,9 @@ def report_malformed(description: str) -> Iterator[None]:
     try:
         yield
     except KeyError as error:
-        raise InputError(f"found no {error} in {description}: make the baseline again") from None
+        raise InputError(f"found no {error} in {description}: recreate the baseline") from None
     except (TypeError, ValueError, AttributeError, IndexError) as error:
-        raise InputError(f"cannot use {description} ({error}): make the baseline again") from None
+        raise InputError(f"cannot use {description} ({error}): recreate the baseline") from None
 
 
 def backfill_legacy_baseline(
@@ -224,7 +224,7 @@ def backfill_legacy_baseline(
 
 def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
     """Checks the current data, and returns its statistics and suggested constraints."""
-    with report_malformed("the statistics of the baseline"):
+    with report_malformed("the baseline statistics"):
         baseline_profiles = {
             str(it["name"]): ColumnProfile.from_json(it) for it in statistics["features"]
         }
@@ -234,7 +234,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
             # The statistics come from a monitoring window, not from a baseline job.
             baseline_extras = {}
 
-    with report_malformed("the constraints of the baseline"):
+    with report_malformed("the baseline constraints"):
         if rules is None:
             rules = constraints.suggest([], None)
             rules["features"] = [
@@ -276,7 +276,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
     if not mapping.guesses and mapping.label is None and mapping.misfits[width - 1] > job.rows / 2:
         raise InputError(
             f"the rows have {format_count(width - 1, 'value')}, and the baseline has {width} columns: "
-            "name the one that they lack with --label"
+            "specify the missing column with --label"
         )
 
     baseline_columns = Table("", dict.fromkeys(mapping.names, ""), 0)
@@ -314,7 +314,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
         current_profile = profile_column(all_rows, name, expected_type)
         is_score = name in mapping.answered and current_profile.integers < current_profile.numbers
         if is_score and expected_type != "Fractional":
-            job.untested[name] = "it is a label, and the model gives scores"
+            job.untested[name] = "it is a label, and the model returns scores"
             baseline_profile = feature = None
 
         column_drift = None
@@ -332,7 +332,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
                     )
                 ):
                     job.note(
-                        f"The numbers of {format_value(name)} are taken as times that advance."
+                        f"The numbers in {format_value(name)} are treated as increasing timestamps."
                     )
                     column_drift = time_drift
             if column_options["evaluate_constraints"] == "Enabled":
@@ -366,7 +366,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
     extra_checks = WindowCheck(rows, baseline_extras, reference_extras, rules, window)
     if table.rows:
         missing_response_reasons = mapping.lacks_answers.most_common(1)
-        with report_malformed("the statistics of the baseline"):
+        with report_malformed("the baseline statistics"):
             extra_checks.run(
                 constrained_features,
                 [current_profile.name for _, current_profile in untestable],
@@ -388,7 +388,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
                 if it not in {*model_features, *table.columns, *ignored_columns}
             ]
             job.untested |= dict.fromkeys(
-                unused_columns, "the model does not use it, and the requests lack it"
+                unused_columns, "the model does not use it, and the requests omit it"
             )
             required_columns = [it for it in required_columns if it not in unused_columns]
         job.violations += column_violations(
@@ -456,7 +456,9 @@ def column_violations(
         job.counts["rows with other columns"] = mapping.misfits.total()
     if mapping.unanswered - table.columns.keys():
         label = format_list(sorted(mapping.unanswered))
-        job.note(f"The rows have one value fewer than the baseline. {label} is taken as the label.")
+        job.note(
+            f"The rows have one value fewer than the baseline. {label} is assumed to be the label."
+        )
     if not table.rows:
         return
 
@@ -466,12 +468,12 @@ def column_violations(
             and name not in table.columns
             and name not in mapping.unanswered
         ):
-            text = "The baseline has this column, and the data do not."
+            text = "The baseline has this column, but the data does not."
             # The last argument is a sort weight: larger weights are listed first.
             yield violation(name, "missing_column_check", text, 2)
     for name in table.columns:
         if name not in mapping.names and name not in constrained_features:
-            text = "The data have this column, and the baseline does not."
+            text = "The data has this column, but the baseline does not."
             yield violation(name, "extra_column_check", text, 0)
 
 
@@ -528,7 +530,7 @@ def add_report_sections(job: Job, columns: list[ProfileComparison]) -> None:
             )
 
     headers = ["Column", "Type", "Missing", "Mean", "Deviation", "Minimum", "Maximum"]
-    headers += ["Mean of the baseline", "Distance", "Test"] if is_check else []
+    headers += ["Baseline mean", "Distance", "Test"] if is_check else []
     legend = charts.legend(["baseline", "current"]) if is_check else None
     job.sections += [
         report.section("Distributions", legend, report.grid(cards)),

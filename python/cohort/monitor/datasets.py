@@ -147,7 +147,9 @@ def read(job: Job, source: Path, data_format: DatasetFormat, **options: Any) -> 
     for note in result.notes:
         job.note(note)
     if result.skipped:
-        job.skip("the row has another number of cells than the others", source.name, result.skipped)
+        job.skip(
+            "the row has a different number of cells than the others", source.name, result.skipped
+        )
 
     index_columns = [it["name"] for it in result.columns if it.get("is_index")]
     is_named = result.layout["has_header"] or result.names != positional_names(len(result.names))

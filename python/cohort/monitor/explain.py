@@ -42,7 +42,7 @@ def create_scorer(predictor: Predictor, response_parser: ResponseParser) -> Mode
         ]
         if not all(row_scores) or len(set(map(len, row_scores))) > 1:
             raise InputError(
-                "explanations need the same number of scores in each answer: set `probability`"
+                "explanations need the same number of scores in each prediction: set `probability`"
             )
         return np.array(row_scores)
 
@@ -72,7 +72,7 @@ def background_rows(job: Job, config: Json, data: Data, saved_rows: Rows | None)
                 raise ValueError(f"it has more than {MAX_BASELINE_ROWS:,} rows")
             return rows
     except ValueError as error:
-        raise InputError(f"cannot use the baseline of SHAP: {error}") from None
+        raise InputError(f"cannot use the SHAP baseline: {error}") from None
 
     count = min(int(options.get("num_clusters", 0)), MAX_BASELINE_ROWS)
     rows = [
@@ -189,7 +189,7 @@ def kernel_shap(
     all_rows = enumerate(job.database.rows(data.only([*keys, *data.features])))
     rows = {index: row for index, row in all_rows if index in sampled_indices}
     if len(rows) < total_rows:
-        job.note(f"Attributions are those of a sample of {format_count(len(rows), 'row')}.")
+        job.note(f"Attributions are computed on a sample of {format_count(len(rows), 'row')}.")
 
     local_values, expected_scores = compute_attributions(
         model, reference_rows, [it[len(keys) :] for it in rows.values()], options
@@ -234,7 +234,7 @@ def kernel_shap(
             baseline_values = baseline_shap.get(name, {}).get("global_shap_values", {})
             if baseline_values.keys() != global_values.keys():
                 raise InputError(
-                    f"the baseline has no attributions of {name} for these features: make it again"
+                    f"the baseline has no attributions of {name} for these features: recreate it"
                 )
             series.insert(0, np.array([baseline_values[it] for it in global_values], float))
             tests.append(
@@ -297,14 +297,14 @@ def partial_dependence(
 ) -> list[Json]:
     options = config["methods"]["pdp"]
     table = data.only(data.features)
-    names = [resolve_column(table, it, "a feature of pdp") for it in options.get("features", ())]
+    names = [resolve_column(table, it, "a pdp feature") for it in options.get("features", ())]
     if shapley and ("top_k_features" in options or not names):
         importances = next(iter(shapley.values()))["global_shap_values"]
         names += sorted(importances, key=lambda it: -abs(importances[it]))[
             : options.get("top_k_features", 10)
         ]
     if not names:
-        raise InputError("pdp has no `features`: name some, or add the method shap")
+        raise InputError("pdp has no `features`: list some, or add the shap method")
 
     sample = list(job.database.rows(job.database.sample(table, 5000)))
     rows = sample[:: max(len(sample) // DEPENDENCE_ROWS, 1)]

@@ -280,6 +280,6 @@ def resolve_column(table: Table, name: object, description: str) -> str:
     if (column_name := table.find(name)) is None:
         columns = format_list(list(table.columns))
         raise InputError(
-            f"{description} is {format_value(name)}, but the data have only the columns {columns}"
+            f"{description} is {format_value(name)}, but the data has only the columns {columns}"
         )
     return column_name

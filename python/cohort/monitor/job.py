@@ -127,7 +127,7 @@ class Job:
         if not rows:
             raise NoData
         if rows < (min_rows := int(self.number("min_rows") or 0)):
-            raise NoData(f"only {format_count(rows, 'row')}, and {min_rows:,} are needed")
+            raise NoData(f"only {format_count(rows, 'row')}, but {min_rows:,} are needed")
 
     def run_script(self, setting: str, function: str) -> Callable[..., Any] | None:
         """Imports the user script named by a setting, and returns one of its functions."""
@@ -178,13 +178,13 @@ def warn_if_model_changed(job: Job) -> None:
     model_time = job.get("watched_model_time")
     baseline_time = job.get("baseline_time")
     if baseline_model and baseline_model != model:
-        text = f"The endpoint has {format_value(model)}, but the baseline was made with {format_value(baseline_model)}."
+        text = f"The endpoint has {format_value(model)}, but the baseline was created with {format_value(baseline_model)}."
     elif not baseline_model and model_time and baseline_time and model_time > baseline_time:
         text = f"The endpoint has {format_value(model)}, which is newer than the baseline."
     else:
         return
 
-    text += " Differences may come from the model instead of the data: make the baseline again."
+    text += " Differences may come from the model instead of the data: recreate the baseline."
     job.warnings.insert(0, Violation("(model)", "model_change_check", text, {}))
 
 
@@ -194,7 +194,7 @@ def write_violations(job: Job) -> tuple[str, str]:
     if job.violations is not None:
         if unreadable_count > MAX_UNREADABLE_FRACTION * (unreadable_count + job.rows):
             reason, _ = job.unreadable.most_common(1)[0]
-            text = f"{unreadable_count:,} of {unreadable_count + job.rows:,} rows cannot be read; mostly: {reason}."
+            text = f"{unreadable_count:,} of {unreadable_count + job.rows:,} rows cannot be read; most common reason: {reason}."
             subject = {"feature_name": "(rows)"}
             # The large weight lists this violation first.
             job.violations.append(Violation("(rows)", "unreadable_rows_check", text, subject, 9))

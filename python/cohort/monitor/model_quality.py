@@ -40,7 +40,7 @@ def analyze(job: Job) -> None:
         job.counts["rows of the baseline"] = job.rows
         job.sections.clear()
 
-    job.title = "Model quality" if baseline_constraints else "Baseline of model quality"
+    job.title = "Model quality" if baseline_constraints else "Model quality baseline"
     statistics, suggested_constraints, estimates = measure(
         job, job.source(), baseline_constraints or {}
     )
@@ -56,11 +56,11 @@ def analyze(job: Job) -> None:
     limits = (baseline_constraints or suggested_constraints).get(constraints_key)
     if limits is None:
         raise InputError(
-            f"the baseline has no `{constraints_key}`: make one for this type of problem"
+            f"the baseline has no `{constraints_key}`: create one for this problem type"
         )
 
     rows = []
-    with report_malformed("the constraints of the baseline"):
+    with report_malformed("the baseline constraints"):
         if baseline_constraints:
             job.violations = check(
                 job, limits, constraints.feature_options(baseline_constraints, {}), estimates
@@ -79,7 +79,7 @@ def analyze(job: Job) -> None:
             ]
             rows.append([report.highlight(name, name in violated_metrics), *values])
 
-    headers = ["Metric", "Value", "Standard error", "Constraint", "Best constant answer"]
+    headers = ["Metric", "Value", "Standard error", "Constraint", "Best constant prediction"]
     job.sections.insert(0, report.section("Metrics", report.table(headers, rows)))
 
 
@@ -93,7 +93,9 @@ def check(job: Job, limits: Json, options: Json, estimates: dict[str, Estimate])
                 f"the operator of {name} is {format_value(operator)}: use {format_list([*OPERATOR_SIGNS])}"
             )
         if name not in estimates or math.isnan(estimates[name].value):
-            job.note(f"{format_value(name)} was not checked, because these rows do not define it.")
+            job.note(
+                f"{format_value(name)} was not checked, because it is undefined for these rows."
+            )
             continue
 
         sign = OPERATOR_SIGNS[operator]
@@ -113,7 +115,7 @@ def check(job: Job, limits: Json, options: Json, estimates: dict[str, Estimate])
         if test.is_exceeded and test.violation not in violations
     ]:
         job.note(
-            f"Beyond the constraint, but within the noise of {job.rows:,} rows: {format_list(within_noise)}."
+            f"Outside the constraint, but within the sampling noise of {job.rows:,} rows: {format_list(within_noise)}."
         )
     return violations
 
@@ -181,7 +183,7 @@ def read(
     if not table.rows:
         return table, response_parser, None
     if label_column is None:
-        raise InputError("the column of the labels is not known: set ground_truth_attribute")
+        raise InputError("the label column is not known: set ground_truth_attribute")
     label_column = resolve_column(table, label_column.removeprefix("$."), "the label")
 
     if job.get("endpoint_name") and not any(
@@ -205,7 +207,7 @@ def read(
         return outcomes, response_parser, like_baseline(table, label_column, model_layout)
 
     if prediction_column is None and score_column is None:
-        raise InputError("the column of the answers is not known: set inference_attribute")
+        raise InputError("the prediction column is not known: set inference_attribute")
     prediction_sql, score_sql = (
         it and table.columns[resolve_column(table, it.removeprefix("$."), name)]
         for it, name in (
@@ -241,11 +243,13 @@ def map_indices_to_labels(
         return table
     if len(labels) != response_parser.width:
         raise InputError(
-            f"the answers have scores of {response_parser.width} classes, but the labels are "
-            f"{format_list(labels)}: use rows with all classes, or give --class"
+            f"the predictions have scores for {response_parser.width} classes, but the labels are "
+            f"{format_list(labels)}: use rows with all classes, or pass --class"
         )
 
-    job.note(f"The scores are taken as those of the classes {format_list(labels)}, in this order.")
+    job.note(
+        f"The scores are assumed to belong to the classes {format_list(labels)}, in this order."
+    )
     response_parser.classes = labels
     label_lookup_sql = f"[{', '.join(map(literal, labels))}][TRY_CAST({index_sql} AS INTEGER) + 1]"
     select_columns = table.columns | {index_column: f"coalesce({label_lookup_sql}, {index_sql})"}
@@ -264,9 +268,7 @@ def check_baseline(job: Job, estimates: dict[str, Estimate], matrix: Json) -> No
 
     reason = ""
     if upper_bound("r2") < -1:
-        reason = (
-            f"its squared error is {1 - estimates['r2'].value:.3g} times that of the labels' mean"
-        )
+        reason = f"its squared error is {1 - estimates['r2'].value:.3g} times that of predicting the mean label"
     elif matrix:
         accuracy, constant_model_score = (
             estimates["accuracy"].value,
@@ -290,8 +292,8 @@ def check_baseline(job: Job, estimates: dict[str, Estimate], matrix: Json) -> No
 
     if reason:
         raise InputError(
-            f"on the baseline, the model is far worse than a constant answer: {reason}. Check the "
-            "label and the order of the columns, or say what the answers mean with --class, "
+            f"on the baseline, the model is far worse than a constant prediction: {reason}. Check the "
+            "label and the column order, or specify what the predictions mean with --class, "
             "--score, --positive and --problem"
         )
 
@@ -300,7 +302,7 @@ def check_baseline(job: Job, estimates: dict[str, Estimate], matrix: Json) -> No
         constant_accuracy and upper_bound("accuracy") < constant_accuracy.value
     ):
         name = "accuracy" if constant_accuracy else "squared error"
-        job.note(f"On the baseline, a constant answer has a better {name} than the model.")
+        job.note(f"On the baseline, a constant prediction has a better {name} than the model.")
 
 
 def measure(
@@ -327,7 +329,7 @@ def measure(
     (rows,) = db.one("SELECT count(*) FROM usable")
     if rows < table.rows:
         defect = "not a number" if problem == "regression" else "missing"
-        job.skip(f"the label or the answer is {defect}", source.name, table.rows - rows)
+        job.skip(f"the label or the prediction is {defect}", source.name, table.rows - rows)
     job.expect_rows(rows)
 
     extra_statistics: Json = {}
@@ -400,7 +402,7 @@ def infer_problem_type(
     )
     if response_parser.width < 2 and (has_fractions or (is_numeric and looks_continuous)):
         name = "Regression"
-    job.note(f"The labels and answers look like {name}. If that is wrong, give --problem.")
+    job.note(f"The labels and predictions look like {name}. If that is wrong, pass --problem.")
     return PROBLEM_TYPES[name]
 
 
@@ -419,7 +421,7 @@ def compute_regression_metrics(job: Job) -> dict[str, Estimate]:
         np.ravel(db.all(f"SELECT e FROM ({errors_sql}) WHERE part < $2", mean, 1 + 1e7 / job.rows))
     )
     chart = charts.histogram([(errors, np.ones_like(errors))])
-    card = report.card("Errors", "answer minus label", chart)
+    card = report.card("Errors", "prediction minus label", chart)
     job.sections.append(report.section("Charts", report.grid([card])))
     return metrics.regression_metrics(np.array(groups, float))
 
@@ -438,7 +440,7 @@ def build_confusion_matrix(
 
     true_classes, predicted_classes = ({pair[side] for pair in counts} for side in (0, 1))
     if len(classes) > 2 and len(true_classes) > 1 and not true_classes & predicted_classes:
-        mismatch = f"the labels are {format_list(sorted(true_classes), 4)}, the answers {format_list(sorted(predicted_classes), 4)}"
+        mismatch = f"the labels are {format_list(sorted(true_classes), 4)}, the predictions are {format_list(sorted(predicted_classes), 4)}"
         raise InputError(f"{mismatch}: expected the same classes")
 
     is_small = len(classes) <= MAX_INFERRED_CLASSES
@@ -499,7 +501,7 @@ def compute_binary_metrics(
         classes = sorted({*classes, *additional_classes}, key=class_sort_key)
     if len(classes) != 2:
         raise InputError(
-            f"labels and answers have the values {format_list(classes)}: expected two classes"
+            f"labels and predictions have the values {format_list(classes)}: expected two classes"
         )
 
     # Determine which class the score is the probability of.
@@ -511,8 +513,8 @@ def compute_binary_metrics(
         (scored_class,) = configured_positive
     elif (needs_threshold or has_scores) and not are_classes_declared and classes != ["0", "1"]:
         job.note(
-            f"The score is taken as that of the class {format_value(scored_class)}. "
-            "If that is wrong, give --positive."
+            f"The score is assumed to be for class {format_value(scored_class)}. "
+            "If that is wrong, pass --positive."
         )
 
     positive = (
@@ -522,7 +524,7 @@ def compute_binary_metrics(
     )[-1]
     classes.sort(key=lambda it: it == positive)
     if not configured_positive and classes not in (["0", "1"], ["false", "true"], ["no", "yes"]):
-        job.note(f"{format_value(positive)} is taken as the positive class.")
+        job.note(f"{format_value(positive)} is treated as the positive class.")
 
     if needs_threshold:
         min_score, max_score, missing_count = db.one(
@@ -530,8 +532,8 @@ def compute_binary_metrics(
         )
         if missing_count or (threshold is None and not 0 <= min_score <= max_score <= 1):
             raise InputError(
-                "the labels have two classes, but the answers are not probabilities: say where "
-                "the class is with --class, or give --problem regression"
+                "the labels have two classes, but the predictions are not probabilities: specify where "
+                "the class is with --class, or pass --problem regression"
             )
         prediction_sql = f"CASE WHEN {score_sql} > $1 THEN $3 ELSE $2 END"
         threshold_classes = sorted(classes, key=lambda it: it == scored_class)
@@ -545,7 +547,7 @@ def compute_binary_metrics(
     else:
         counts = build_confusion_matrix(job, extra_statistics, "guess")
         if response_parser.width == 1 and not are_classes_declared and is_confidence_score(job):
-            job.note("The score is taken as the probability of the class beside it.")
+            job.note("The score is interpreted as the probability of the predicted class.")
             score_sql = f"CASE WHEN guess = {literal(positive)} THEN score ELSE 1 - score END"
             scored_class = positive
 
@@ -623,8 +625,8 @@ def compute_multiclass_metrics(job: Job, extra_statistics: Json) -> dict[str, Es
         "AND NOT bool_or(as_number(truth) % 1 != 0) FROM usable"
     )[0]:
         raise InputError(
-            "the labels are classes, but the answers have fractions: say where the class is "
-            "with --class, or give --problem regression"
+            "the labels are classes, but the predictions are not integers: specify where the class is "
+            "with --class, or pass --problem regression"
         )
 
     counts = build_confusion_matrix(job, extra_statistics, "guess")
@@ -636,7 +638,7 @@ def compute_multiclass_metrics(job: Job, extra_statistics: Json) -> dict[str, Es
     }
     worst_classes = sorted(recalls, key=recalls.__getitem__)[:15]
     chart = charts.bars(worst_classes, [[recalls[it] for it in worst_classes]], "{:.1%}")
-    card = report.card("Recall by class", "the lowest first", chart)
+    card = report.card("Recall by class", "lowest first", chart)
     job.sections.append(report.section("Charts", report.grid([card])))
 
     pairs = np.array([[class_indices[a], class_indices[b]] for a, b in counts])

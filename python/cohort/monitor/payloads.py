@@ -65,7 +65,7 @@ def parse(body: bytes, content_type: str) -> Any:
         raise ValueError(f"it is not CSV, JSON or NPY: {error}") from None
 
     for note in table.notes if len(notes) < MAX_NOTES else ():
-        notes[f"In an answer or a label: {note}"] = None
+        notes[f"In a response or a label: {note}"] = None
     rows = [[it or "" for it in row] for row in table.cells if row != [None]]
     has_header = table.layout["has_header"]
     return [dict(zip(table.names, row, strict=True)) for row in rows] if has_header else rows
@@ -84,7 +84,7 @@ def parse_csv(body: bytes, content_type: str) -> reader.Table:
             separator = table.layout["separator"]
             column_types = [it["type"] for it in table.columns]
             if separator in ";\t" and len(column_types) > 1 and "number" in column_types:
-                table.notes.append(f"{separator!r} is taken as the separator")
+                table.notes.append(f"{separator!r} is used as the separator")
                 return table
 
     table = read(separator=",", rest="text")
@@ -143,7 +143,7 @@ def split_records(document: Any) -> list[Any]:
             try:
                 return [dict(zip(table["columns"], it, strict=True)) for it in table["data"]]
             except (TypeError, ValueError):
-                raise ValueError("its `data` do not fit its `columns`") from None
+                raise ValueError("its `data` does not match its `columns`") from None
 
         for key in BATCH_KEYS:
             if isinstance(items := document.get(key), list):

@@ -134,7 +134,9 @@ class Predictor:
                     raise
                 else:
                     response = format_value(body.decode(errors="replace"), 100)
-                    raise InputError(f"cannot use the model's answer {response}: {error}") from None
+                    raise InputError(
+                        f"cannot use the model's response {response}: {error}"
+                    ) from None
         return responses
 
     def predict(
@@ -147,7 +149,7 @@ class Predictor:
                 predictions.append(response_parser.read(response))
             except ValueError as error:
                 raise InputError(
-                    f"cannot use the model's answer {format_value(response, 100)}: {error}"
+                    f"cannot use the model's response {format_value(response, 100)}: {error}"
                 ) from None
         return predictions
 
@@ -168,7 +170,7 @@ def connect(
             return
 
         if "model_name" not in config:
-            raise InputError("the analysis needs a model: give model_name or endpoint_name")
+            raise InputError("the analysis needs a model: set model_name or endpoint_name")
         prefix = config.get("endpoint_name_prefix", "sm-clarify")
         name = job.get("shadow_endpoint_name") or f"{prefix[:50]}-{uuid.uuid4().hex[:12]}"
         predictor = Predictor(api, name, config, names)
@@ -183,7 +185,7 @@ def connect(
                     api.call(f"Delete{resource_type}", {f"{resource_type}Name": name})
                 except InputError as error:
                     if "Could not find" not in str(error):
-                        print(f"warning: {name} is left: {error}", file=sys.stderr)
+                        print(f"warning: {name} could not be deleted: {error}", file=sys.stderr)
 
 
 def deploy_temporary_endpoint(api: SageMakerClient, name: str, config: Json) -> None:

@@ -43,8 +43,8 @@ def layout(job: Job) -> Json | None:
 
     if (model_layout.get("answers") or {}).get("kind") == "forecast":
         raise InputError(
-            "a monitor cannot watch a forecast, whose requests are histories that move on in time: "
-            "train it again on a schedule, and watch its test score"
+            "a monitor cannot watch a forecast, whose requests are histories that shift over time: "
+            "retrain it on a schedule, and watch its test score"
         )
     return model_layout
 

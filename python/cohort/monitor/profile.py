@@ -33,7 +33,8 @@ class ColumnProfile:
     text: str | None = None
     distinct: int = 0
     is_time: bool = False
-    # The name used in violations, if the column is a model output or a preprocessed feature.
+    # The column's display name in reports of failed checks. Set only for a model output or a
+    # preprocessed feature.
     subject: str = ""
     moments: dict[str, float] = field(default_factory=dict)
     # The sketch's points in ascending order, and the number of values that each represents.
@@ -118,7 +119,10 @@ class ColumnProfile:
 def profile(
     db: Database, source: str, column: str, name: str, like: str = "Unknown"
 ) -> ColumnProfile:
-    """Computes a column's statistics. `like` decides between numeric and categorical treatment."""
+    """Computes a column's statistics.
+
+    `like` is the expected type name. With "String", even numbers are treated as categories.
+    """
     # This is the only pass over the rows. It stores each distinct value as a number `x` or as text `t`, with its
     # count `n`.
     db.all(

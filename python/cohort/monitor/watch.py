@@ -226,7 +226,7 @@ def build_baseline(rows: MonitoredRows, unprofiled_columns: Sequence[str]) -> Js
     except InputError as error:
         statistics.pop("answers", None)
         job.note(
-            "The model cannot answer the baseline, so its answers are compared with those of "
+            "The model cannot predict on the baseline, so its predictions are compared with those of "
             f"the first window: {error}"
         )
 
@@ -234,7 +234,5 @@ def build_baseline(rows: MonitoredRows, unprofiled_columns: Sequence[str]) -> Js
         try:
             statistics["features"] = profiles_to_json(rows.features({}, False)[0])
         except InputError as error:
-            job.note(
-                f"The features of the flow are compared with those of the first window: {error}"
-            )
+            job.note(f"The flow's features are compared with the first window: {error}")
     return statistics

@@ -34,7 +34,9 @@ def load_reference_statistics(job: Job) -> Json:
         file = datasets.local_path(job, f"{uri}/statistics.json", is_required=False)
         return dict(json.loads(file.read_text())["watched"])
     except (InputError, ValueError, KeyError) as error:
-        job.note(f"The files of the first run cannot be read, so this one takes its place: {error}")
+        job.note(
+            f"The first run's files cannot be read, so this run becomes the reference: {error}"
+        )
         return {}
 
 
@@ -89,10 +91,10 @@ class WindowCheck:
         if self.baseline_profiles(section) or not profiles:
             return bool(profiles)
 
-        reason = "the baseline lacks this; make it again"
+        reason = "missing from the baseline; recreate the baseline"
         if self.job.get("end_time") and self.rows.table.rows >= MIN_REFERENCE_ROWS:
             self.job.is_reference = True
-            reason = "the baseline lacks this; later windows are compared with this one"
+            reason = "missing from the baseline; later windows are compared with this one"
         else:
             del self.found[section]
         self.job.untested |= dict.fromkeys(names, reason)
@@ -133,7 +135,7 @@ class WindowCheck:
         ):
             test.violation.description += " It is compared with the first window."
         if not self.baseline_watched:
-            test.violation.description += " For an alarm, make the baseline again."
+            test.violation.description += " To get an alarm, recreate the baseline."
 
         # Files have no request times, so their dates cannot be compared with the current time.
         can_alarm = self.baseline_watched and (section != "dates" or self.period)
@@ -209,7 +211,7 @@ class WindowCheck:
             if len(old.points) and len(new.points):
                 measured_drift, has_advanced = dates.date_drift(old, new, window_times)
                 text = dates.describe_change(old, new)
-                text += " The clock does not explain that." if self.period else ""
+                text += " Elapsed time does not account for this shift." if self.period else ""
                 old.is_time = new.is_time = True
                 self.add("dates", name, (old, new, measured_drift), column_constraints[name], text)
                 if has_advanced and measured_drift.distance <= constraints.drift_threshold(
@@ -219,7 +221,7 @@ class WindowCheck:
 
         if self.shifted_dates:
             self.job.note(
-                f"The dates of {format_list(list(self.shifted_dates))} have advanced with the clock."
+                f"The dates in {format_list(list(self.shifted_dates))} have advanced in line with elapsed time."
             )
 
     def answers(self, name: str, prediction_error: str) -> None:
@@ -229,7 +231,7 @@ class WindowCheck:
         if not new_profiles:
             self.job.untested[name] = prediction_error or "they were not captured"
         elif prediction_error:
-            self.job.note(f"Some answers were left out: {prediction_error}.")
+            self.job.note(f"Some predictions were skipped: {prediction_error}.")
         if not self.keep("answers", new_profiles, [name]):
             return
 
@@ -252,9 +254,7 @@ class WindowCheck:
         comparisons = dict(compare_profiles(new_profiles))
         if not any(it for *_, it in comparisons.values()):
             reason = (
-                "they are free text"
-                if comparisons
-                else "they have another form than for the baseline"
+                "they are free text" if comparisons else "their format differs from the baseline"
             )
             self.job.untested[name] = reason
 
@@ -283,7 +283,7 @@ class WindowCheck:
                 ):
                     exceeded_tests[
                         section
-                    ].violation.description += " That is only because time has passed."
+                    ].violation.description += " This change is only due to elapsed time."
                     self.tests.remove(exceeded_tests[section])
                     self.advice.append(exceeded_tests[section])
 
@@ -313,7 +313,9 @@ class WindowCheck:
         try:
             return backdated_rows.answers(backdated_rows.build_request_rows(sample, shifts), like)
         except InputError as error:
-            self.job.note(f"It is not known whether the dates have changed the answers: {error}")
+            self.job.note(
+                f"It is not known whether the dates have changed the predictions: {error}"
+            )
             return {}
 
     def features(self, column_constraints: dict[str, Json]) -> None:
@@ -332,7 +334,7 @@ class WindowCheck:
             return
         if missing_features := sorted(old_profiles.keys() - new_profiles.keys()):
             self.job.untested |= dict.fromkeys(
-                missing_features, "the flow no longer makes this feature"
+                missing_features, "the flow no longer produces this feature"
             )
         if time_dependent:
             self.job.note(
@@ -347,7 +349,7 @@ class WindowCheck:
                 labelled_profile = replace(new, name=f"{name} (feature)", subject=name)
                 self.add("features", name, (old, labelled_profile, measured_drift), rules)
                 if measured_drift is None and name not in column_constraints and new.present:
-                    self.job.untested[name] = "this feature of the flow is an id or free text"
+                    self.job.untested[name] = "this flow feature is an id or free text"
 
 
 def matching_profiles(

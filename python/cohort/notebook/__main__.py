@@ -44,7 +44,7 @@ def main() -> None:
     if overridden_names := [
         name for name in changed_names if name.startswith(("AWS_", "SAGEMAKER_"))
     ]:
-        print(f"cluster: `cluster env` replaces {', '.join(overridden_names)}", file=sys.stderr)
+        print(f"cluster: `cluster env` overrides {', '.join(overridden_names)}", file=sys.stderr)
     variables = environment.build_variables(venv_dir, os.environ | cluster_variables) | {
         "JUPYTER_CONFIG_DIR": str(persistent_dir / "jupyter/config"),
         "JUPYTER_DATA_DIR": str(persistent_dir / "jupyter/data"),
@@ -58,11 +58,11 @@ def main() -> None:
     created_marker = persistent_dir / "created"
     if on_create and not created_marker.exists():
         scripts.run(
-            "the script OnCreate", on_create, venv_dir / "on-create", workspace_dir, variables
+            "the OnCreate script", on_create, venv_dir / "on-create", workspace_dir, variables
         )
     created_marker.touch()
     if on_start:
-        scripts.run("the script OnStart", on_start, venv_dir / "on-start", workspace_dir, variables)
+        scripts.run("the OnStart script", on_start, venv_dir / "on-start", workspace_dir, variables)
     if start_script:
         scripts.run("the start script", start_script, venv_dir / "start", workspace_dir, variables)
 

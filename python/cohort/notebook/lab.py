@@ -94,7 +94,7 @@ def main() -> None:
         app.announce(server.port)
         print("cluster: JupyterLab is ready", file=sys.stderr)
         await activity.wait_until_idle(server, options.idle_seconds or math.inf)
-        print("cluster: stopping, because nothing is active", file=sys.stderr)
+        print("cluster: stopping, because the notebook is idle", file=sys.stderr)
         server.stop()
 
     server.io_loop.add_callback(serve)

@@ -30,7 +30,11 @@ def build_assignments(cell: str, args: list[str]) -> str:
     for raw_name, text in parse_arguments(args):
         name = raw_name.replace("-", "_")
         if name not in types:
-            hint = f"it has {format_list(list(types), 20)}" if types else "its cell sets none"
+            hint = (
+                f"it has {format_list(list(types), 20)}"
+                if types
+                else "its parameters cell defines none"
+            )
             raise InputError(
                 f"it has no parameter {format_value(raw_name)}; {hint}. "
                 "Options of `cluster run` go before the notebook"
@@ -60,7 +64,7 @@ def check_no_derived_values(statement: ast.stmt, overridden_names: set[str]) -> 
     if read_names and not (targets and targets <= overridden_names):
         line = ast.unparse(statement).partition("\n")[0]
         raise InputError(
-            f"{format_value(line)} in the cell with the parameters would use the default of "
+            f"{format_value(line)} in the parameters cell would use the default of "
             f"`{read_names[0]}`, not the given value; move it to the next cell"
         )
 
@@ -92,7 +96,7 @@ def parse_cell(cell: str) -> list[ast.stmt]:
             # Retry without IPython magics such as `%matplotlib inline`.
             return ast.parse(re.sub(r"(?m)^(\w+ *= *)?[%!].*", r"\1None", cell)).body
         except SyntaxError as error:
-            raise InputError(f"the cell with the parameters is no Python: {error}") from None
+            raise InputError(f"the parameters cell is not valid Python: {error}") from None
 
 
 def infer_declared_types(statements: list[ast.stmt]) -> dict[str, type | None]:
@@ -175,7 +179,7 @@ def code(name: str, text: str, expected_type: type | None) -> str:
     if expected_type is object:
         raise InputError(
             f"the parameter `{name}` has an annotation for which no value can be given, expected one of "
-            f"{format_list(list(PARAMETER_TYPES), 20)}; make it a text, and convert it in the next cell"
+            f"{format_list(list(PARAMETER_TYPES), 20)}; make it a string, and convert it in the next cell"
         )
 
     value = parse_literal(text)

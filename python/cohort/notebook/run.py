@@ -66,7 +66,7 @@ def read(path: Path) -> Any:
         cells = [cell for cell in notebook.cells if cell.cell_type == "code"]
     except Exception as error:  # noqa: BLE001 - nbformat has no common type for its errors.
         reason = str(error).partition("\n")[0]
-        raise InputError(f"it is no notebook that Jupyter can open: {reason}") from None
+        raise InputError(f"it is not a notebook that Jupyter can open: {reason}") from None
 
     language = notebook.metadata.get("kernelspec", {}).get("language") or "python"
     if not language.lower().startswith("python"):
@@ -168,7 +168,7 @@ def execute(notebook: NotebookNode, folder: Path, result_path: Path) -> str | No
         except DeadKernelError:
             if STOP_REQUESTED.is_set():
                 return f"{location} was stopped"
-            return f"{location} failed: its Python has crashed or run out of memory"
+            return f"{location} failed: the Python process crashed or ran out of memory"
     return None
 
 
@@ -216,7 +216,7 @@ def run(path: Path, args: list[str], output: Path) -> str | None:
     try:
         replace(result_path.with_suffix(".html"), render_html(notebook, path, failure))
     except Exception as error:  # noqa: BLE001 - A rendering error must not hide the cells' outcome.
-        print(f"cluster: the result is saved, but not as a page: {error!r}", file=sys.stderr)
+        print(f"cluster: the result is saved, but not as an HTML page: {error!r}", file=sys.stderr)
     return failure
 
 

@@ -76,7 +76,7 @@ def collect_original_responses(
             if responses[-1][0] != 200:
                 advice = "; check --label, --header and --content-type" * bool(request.content_type)
                 raise OptimizationError(
-                    f"the original answers {request.where} with {describe_response(responses[-1])}{advice}"
+                    f"the original model responds to {request.where} with {describe_response(responses[-1])}{advice}"
                 )
     return responses
 
@@ -111,7 +111,7 @@ def verify_responses(
     agreement = 1 - len(comparison.others) / request_count
     report({"rows": request_count, "agreement": agreement, "difference": comparison.difference})
     agreement_text = (
-        f"{request_count - len(comparison.others)} of {request_count} answers are the same"
+        f"{request_count - len(comparison.others)} of {request_count} responses are identical"
     )
     print(f"{agreement_text}; numbers differ by up to {comparison.difference:.2g} of their range")
 
@@ -125,7 +125,7 @@ def verify_responses(
         loss = old - new if name == "accuracy" else (new - old) / (old or 1) - args.tolerance
         if loss > args.accuracy_loss + 1e-9:
             problem = (
-                f"its {name} is {new:.4g} and that of the original {old:.4g}, expected a loss of at "
+                f"its {name} is {new:.4g} and that of the original is {old:.4g}, expected a loss of at "
                 f"most {args.accuracy_loss:g} (--accuracy-loss)"
             )
 
@@ -168,7 +168,7 @@ def verify_speedup(
         timings = measure(invokers, batches)
         old, new = (batch_size / seconds for seconds in timings.medians)
         report({"original_requests_per_second": old, "requests_per_second": new})
-        speed_text = f"with {batch_size} requests at once, it answers {new:.0f} per second instead of {old:.0f}"
+        speed_text = f"with {batch_size} concurrent requests, it handles {new:.0f} per second instead of {old:.0f}"
         print(speed_text)
         if timings.speedup < min(MIN_BATCH_SPEEDUP, args.speedup):
             return f"{speed_text}; `--speedup 0` accepts that"
@@ -180,7 +180,7 @@ def optimize(args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
     output_dir = args.to.absolute()
     if (root / optimized.OPTIMIZED_FOLDER).exists():
         raise OptimizationError(
-            "the model is optimised already: name the version from which it was made"
+            "the model is already optimised: specify the version it was created from"
         )
 
     if args.data:
@@ -192,7 +192,7 @@ def optimize(args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
         requests = RandomInputModel.requests(RANDOM_REQUESTS)
     if len(requests) < MIN_REQUESTS:
         raise OptimizationError(
-            f"the data have {len(requests)} requests, expected at least {MIN_REQUESTS}"
+            f"the data has {len(requests)} requests, expected at least {MIN_REQUESTS}"
         )
 
     # Copy the model before the user's script can modify it. An archived model omits `.cluster`, because its
@@ -211,7 +211,7 @@ def optimize(args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
         target = RandomInputModel(root, args.shapes, check_tolerance)
 
     calibration_count = min(MAX_CALIBRATION_REQUESTS, len(requests) // 4) * args.int8
-    print(f"asking the original {len(requests)} times", flush=True)
+    print(f"sending {len(requests)} requests to the original model", flush=True)
     original_responses = collect_original_responses(target, requests)[calibration_count:]
     calibration = requests[:calibration_count]
     requests = requests[calibration_count:]
@@ -222,7 +222,7 @@ def optimize(args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
         verify_responses(target, requests, original_responses, args),
         verify_speedup(target, requests, args),
     ]
-    for criterion, problem in zip(("as right", "faster"), problems, strict=True):
+    for criterion, problem in zip(("as accurate", "faster"), problems, strict=True):
         if problem:
             raise OptimizationError(f"it is not {criterion}: {problem}")
 

@@ -141,8 +141,8 @@ def extract_prediction(response: Any) -> Any:
 
     if isinstance(response, (list, dict, bytes)):
         raise OptimizationError(
-            f"found no prediction in the answer {str(response)[:80]}: expected a class, a number, "
-            f"scores or one of the keys {', '.join(PREDICTION_KEYS)}; leave out --label"
+            f"found no prediction in the response {str(response)[:80]}: expected a class, a number, "
+            f"scores or one of the keys {', '.join(PREDICTION_KEYS)}; remove --label"
         )
     return response
 
@@ -183,7 +183,7 @@ def compute_quality(
     ]
     if not accuracies[0]:
         raise OptimizationError(
-            f"no answer of the original equals its label: found {predictions[0][0]!r} for the label "
-            f"{true_labels[0]!r}; correct --label, or leave it out"
+            f"no prediction of the original model matches its label: found {predictions[0][0]!r} for the label "
+            f"{true_labels[0]!r}; fix --label, or remove it"
         )
     return "accuracy", accuracies

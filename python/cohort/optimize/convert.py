@@ -176,7 +176,7 @@ def pin_batch_size_if_needed(converted: ConvertedMethod, runner: GraphRunner) ->
     except Exception as error:  # noqa: BLE001
         print(f"{method} fails with several rows: {first_line(error)}")
 
-    print(f"only the original {method} will answer other numbers of rows than those in the data")
+    print(f"only the original {method} will handle batch sizes that do not occur in the data")
     for spec, array in zip(graph_spec.inputs, first_sample, strict=True):
         spec.shape[:1] = array.shape[:1]
 
@@ -287,7 +287,7 @@ def export_torch(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) 
     arguments, options = calls.make(graph_spec.reader, graph_spec.call, model, sample)
     if isinstance(model, torch.jit.ScriptModule):
         if options:
-            raise OptimizationError("TorchScript needs its arguments without names")
+            raise OptimizationError("TorchScript needs positional arguments")
     else:
         # Only a module can be exported, and it must own the weights.
         model = torch.nn.Module()
@@ -327,7 +327,7 @@ def export_torch(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) 
     ]
     for location in sorted({f"{it.filename}:{it.lineno}" for it in tracer_warnings}):
         print(
-            f"warning: {location} decides in Python; the graph always does what it did for one row"
+            f"warning: {location} branches in Python; the graph always takes the path traced for one row"
         )
     return onnx.load_from_string(file.getvalue())
 

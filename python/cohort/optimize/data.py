@@ -77,9 +77,7 @@ def sample_requests(data: Path, options: ReadOptions, count: int) -> list[Reques
     for build_request in reservoir:
         requests.append(build_request())
         if (total_bytes := total_bytes + len(requests[-1].body)) > MAX_SAMPLE_BYTES:
-            raise OptimizationError(
-                f"{len(requests)} requests have over 2 GiB: give a smaller --rows"
-            )
+            raise OptimizationError(f"{len(requests)} requests exceed 2 GiB: pass a smaller --rows")
     return requests
 
 
@@ -195,7 +193,7 @@ def read_arrays(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
 
     if len(arrays) != 1:
         array_names = ", ".join(arrays) or "none"
-        raise ValueError(f"expected one array besides that of --label, found {array_names}")
+        raise ValueError(f"expected one array besides the --label array, found {array_names}")
     [rows] = arrays.values()
     if not rows.ndim or (labels is not None and labels.shape[:1] != rows.shape[:1]):
         raise ValueError(f"expected rows, and a label for each; found the shape {rows.shape}")
@@ -221,7 +219,7 @@ def read_arrays(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
 def read_whole_file(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
     content_type = options.content_type or mimetypes.guess_type(path.name)[0]
     if content_type is None:
-        raise ValueError("its name does not tell its type: give --content-type")
+        raise ValueError("cannot infer its type from its name: pass --content-type")
     if options.label not in (None, FOLDER_LABEL):
         raise ValueError(f"it is one request, so only `--label {FOLDER_LABEL}` can give it a label")
 

@@ -64,6 +64,6 @@ def quantize(graph: onnx.ModelProto, feeds: list[dict[str, Any]]) -> Any:
                 )
         except Exception as error:
             raise OptimizationError(
-                f"cannot quantise it: {first_line(error)}; leave out --int8"
+                f"cannot quantise it: {first_line(error)}; remove --int8"
             ) from error
         return onnx.load(str(output_path))

@@ -24,7 +24,7 @@ from .quantize import can_quantize, quantize
 # The status, body and content type.
 Response = tuple[int, bytes, str]
 InvokeFn = Callable[[list[Request]], list[Response]]
-NOTHING_TO_QUANTIZE = "found no convolution and no matrix product to quantise: leave out --int8"
+NOTHING_TO_QUANTIZE = "found no convolution or matrix multiplication to quantise: remove --int8"
 SUPPORTED_LIBRARIES = "scikit-learn, XGBoost, PyTorch, TensorFlow or ONNX"
 
 
@@ -120,7 +120,7 @@ class HandlerModel(OptimizationTarget):
                     methods += [it for it in steps if (it.place, it.name) not in queued_methods]
 
         if not conversions:
-            no_model_message = f"found a {type(model).__name__}, expected calls of a model of {SUPPORTED_LIBRARIES}"
+            no_model_message = f"found a {type(model).__name__}, expected calls to a model from {SUPPORTED_LIBRARIES}"
             raise OptimizationError(problems[-1] if problems else no_model_message)
 
         if calibration:
@@ -157,7 +157,7 @@ class HandlerModel(OptimizationTarget):
             )
         except Exception as error:  # noqa: BLE001
             print(
-                f"replicas will not try {conversion.method} with random numbers: {first_line(error)}"
+                f"replicas will not check {conversion.method} with random inputs: {first_line(error)}"
             )
             conversion.part.slack = 0
 
@@ -195,10 +195,10 @@ class HandlerModel(OptimizationTarget):
             # `passed_on` counts the calls that fell back to the original model.
             if runner.passed_on > runner.answered:
                 raise OptimizationError(
-                    f"the graph of {name} cannot answer most calls; the log says why"
+                    f"the graph of {name} cannot handle most calls; see the log for details"
                 )
             if runner.passed_on:
-                print(f"the original {name} has answered {runner.passed_on} calls")
+                print(f"the original {name} handled {runner.passed_on} calls")
 
 
 class RandomInputModel(HandlerModel):
@@ -210,7 +210,7 @@ class RandomInputModel(HandlerModel):
         self.methods = observe.find_methods(model, [])
         if not self.methods:
             raise OptimizationError(
-                f"found a {type(model).__name__}, expected a model of {SUPPORTED_LIBRARIES}"
+                f"found a {type(model).__name__}, expected a model from {SUPPORTED_LIBRARIES}"
             )
 
     @staticmethod

@@ -48,7 +48,7 @@ def ensemble(booster: xgboost.Booster) -> tuple[dict[str, Any], str]:
     for tree_id, (tree, target) in enumerate(zip(model["trees"], model["tree_info"], strict=True)):
         if any(tree.get("split_type", ())) or int(tree["tree_param"]["size_leaf_vector"]) > 1:
             raise OptimizationError(
-                "found trees with categories or with vectors as leaves, which ONNX lacks"
+                "found trees with categorical splits or vector leaves, which ONNX does not support"
             )
         weight = booster_config["weight_drop"][tree_id] if "weight_drop" in booster_config else 1
 

@@ -41,7 +41,7 @@ def copy_sqlite(
     file, *extra_files = files
     if extra_files:
         raise InputError(
-            f"{format_list([it.name for it in files])} are not parts of one table: name one file"
+            f"{format_list([it.name for it in files])} are not parts of one table: specify one file"
         )
 
     try:

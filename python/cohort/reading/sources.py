@@ -70,7 +70,7 @@ def read(
             files = [export_file]
         elif options.get("table") or options.get("query"):
             raise InputError(
-                f"{format_value(source.name)} is no database: remove `table` and `query`"
+                f"{format_value(source.name)} is not a database: remove `table` and `query`"
             )
         else:
             root = source if source.is_dir() else source.parent
@@ -92,7 +92,7 @@ def read(
         for name in () if options.get("lenient_types") else options.get("types", ()):
             if name not in parsed_table.names:
                 raise InputError(
-                    f"`types` names {format_value(name)}, but the columns are {format_list(parsed_table.names)}"
+                    f"`types` lists {format_value(name)}, but the columns are {format_list(parsed_table.names)}"
                 )
 
         rows_sql = (
@@ -277,15 +277,15 @@ def build_frame(
     for index, column in enumerate(parsed_table.columns):
         is_index = column["is_index"] and column["type"] == "integer" and not is_legacy
         if is_index and column["name"] not in options.get("mentions", ""):
-            notes.append(
-                f"{format_value(column['name'])} is the index of a data frame, so it is left out"
-            )
+            notes.append(f"{format_value(column['name'])} is a DataFrame index, so it is left out")
             continue
 
         name = unique(column["name"], columns)
         zone = column["zone"] or ""
         if name != column["name"]:
-            notes.append(f"column {format_value(column['name'])} is named {format_value(name)}")
+            notes.append(
+                f"column {format_value(column['name'])} is renamed to {format_value(name)}"
+            )
 
         has_local_time = (
             bool(zone) and column["type"] == "timestamp" and not zones.UTC.fullmatch(zone)

@@ -58,7 +58,7 @@ def _adapt(module: ModuleType) -> None:
     except (AttributeError, ImportError) as error:
         settle()
         tell(
-            f"warning: --recover has no effect: it does not fit this version of `{module.__name__}`: {error}"
+            f"warning: --recover has no effect: it does not support this version of `{module.__name__}`: {error}"
         )
 
 

@@ -49,7 +49,7 @@ def log_supported_world_sizes(initial_layout: BatchLayout, fixed_size_reason: st
         )
         tell(
             f"--recover can keep the global batch of {global_batch} if the number of processes is "
-            f"{_format_valid_world_sizes(global_batch, initial_layout['batch'])}; any other number ends the command"
+            f"{_format_valid_world_sizes(global_batch, initial_layout['batch'])}; any other number stops the command"
         )
 
 
@@ -78,7 +78,7 @@ def compute_accumulation_steps(
     if steps != configured_steps:
         tell(
             f"--recover keeps the global batch of {global_batch} on {processes(world_size)}: "
-            f"the accumulation is {steps} instead of {configured_steps}"
+            f"gradient accumulation is {steps} instead of {configured_steps}"
         )
     return steps
 

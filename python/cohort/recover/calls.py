@@ -200,7 +200,7 @@ def _find_matching_call(
         return None
     if MODEL in changed_components:
         exit_with_error(
-            f"{checkpoint_text} is of a model with other parameters; restore the model, or start a new command"
+            f"{checkpoint_text} is from a model with different parameters; restore the model, or start a new command"
         )
     tell(f"warning: --recover uses {checkpoint_text}, although {difference_text}")
     return call

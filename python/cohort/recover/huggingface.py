@@ -235,7 +235,7 @@ class _HuggingFaceSession(Training):
         # With dispatched batches, rank 0 reads for all ranks, so the order does not depend on the world size.
         is_dispatched = any(it.__name__ == "DataLoaderDispatcher" for it in type(loader).__mro__)
         custom_sampler = None if is_dispatched else find_unreproducible_source([loader])
-        fixed_size_reason = custom_sampler and f"`{custom_sampler}` divides the data"
+        fixed_size_reason = custom_sampler and f"`{custom_sampler}` shards the data"
         if self._divided_by() not in (None, "FSDP"):
             fixed_size_reason = f"it uses {self._divided_by()}"
 

@@ -102,13 +102,13 @@ def _unsupported_reason(library: ModuleType, trainer: Any, model: Any) -> str | 
     if not is_supported_version or any(
         missing(owner, names) for owner, names in required_attributes.items()
     ):
-        return f"it does not fit Lightning {version}; use a version from 2.2 to 2.6"
+        return f"it does not support Lightning {version}; use a version from 2.2 to 2.6"
     if root() is None:
         return "CLUSTER_CHECKPOINT_DIR is not set"
 
     step = getattr(model, "training_step", None)
     if step and "dataloader_iter" in inspect.signature(step).parameters:
-        return "`training_step` takes `dataloader_iter`, so its place in the data is unknown"
+        return "`training_step` takes `dataloader_iter`, so its position in the data is unknown"
     return peers.check_trains_together(trainer._accelerator_connector.is_distributed)
 
 
@@ -289,11 +289,11 @@ class _LightningSession(Training):
         restrictions = {
             "it uses manual optimization": not trainer.lightning_module.automatic_optimization,
             "it uses DeepSpeed": self._divided_by() == "DeepSpeed",
-            "it schedules its accumulation": any(
+            "it uses a gradient accumulation schedule": any(
                 isinstance(it, scheduler) for it in trainer.callbacks
             ),
             "it has several loaders": loader_count > 1,
-            f"`{find_unreproducible_source([loader])}` divides the data": find_unreproducible_source(
+            f"`{find_unreproducible_source([loader])}` shards the data": find_unreproducible_source(
                 [loader]
             ),
             "it has no DistributedSampler": not is_sharded,
@@ -318,7 +318,7 @@ class _LightningSession(Training):
             if isinstance(batches := getattr(trainer, name), int):
                 if batches * steps % configured_steps:
                     exit_with_error(
-                        f"`{name}={batches}` is no whole number of batches on {batch.processes(world_size)}; "
+                        f"`{name}={batches}` is not a whole number of batches on {batch.processes(world_size)}; "
                         f"set --ranks to {self.shape['processes']}"
                     )
                 replace(trainer, name, batches * steps // configured_steps, self.undo)
@@ -585,7 +585,7 @@ class _LightningSession(Training):
         for _ in range(1 if skipping_sampler else batches):
             if next(fetcher, None) is None:
                 exit_with_error(
-                    f"the data have fewer than the {batches} batches that this epoch has already used"
+                    f"the data has fewer than the {batches} batches that this epoch has already used"
                 )
         fetcher.fetched += batches - 1 if skipping_sampler else 0
 

@@ -80,7 +80,7 @@ def warn_if_order_unverified(loaders: list[Any], batches: int) -> None:
     if name := find_unreproducible_source(loaders):
         tell(
             f"warning: --recover skips the first {batches} batches of `{name}`, but cannot check their order; samples "
-            "are repeated or left out unless it depends only on the epoch and on the seeds of Python, NumPy and PyTorch"
+            "are repeated or skipped unless the order depends only on the epoch and on the seeds of Python, NumPy and PyTorch"
         )
 
 

@@ -22,7 +22,11 @@ def check_trains_together(is_distributed: bool) -> str | None:
     That is unsupported, because they would all resume from one process's checkpoint.
     """
     count = os.environ.get("WORLD_SIZE", "1")
-    return None if is_distributed or count == "1" else f"each of {count} processes trains alone"
+    return (
+        None
+        if is_distributed or count == "1"
+        else f"each of {count} processes trains independently"
+    )
 
 
 def all_gather(value: T) -> list[T]:

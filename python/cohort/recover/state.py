@@ -136,7 +136,7 @@ class WeightTracker:
         deadline = time.monotonic() + 10
         while not self._step_done_event.query():
             if time.monotonic() > deadline:
-                raise TimeoutError("the GPU has not finished it")
+                raise TimeoutError("the GPU has not finished the step")
             time.sleep(0.005)
 
         with torch.cuda.stream(torch.cuda.Stream(self._step_done_event.device)):

@@ -159,7 +159,7 @@ class Training:
         )
         if any(it[0] != versions_by_rank[0][0] for it in versions_by_rank):
             exit_with_error(
-                "the hosts have different checkpoints; start all processes again with `cluster resume`"
+                "the hosts have different checkpoints; restart all processes with `cluster resume`"
             )
         if recovery_checkpoint is None:
             return None
@@ -222,11 +222,13 @@ class Training:
             self._catch_sigterm()
             if _parent_shell_exits_on_sigterm():
                 tell(
-                    "warning: --recover may have no time to save at a stop or a notice, because the shell ends first; "
-                    "start Python with `exec`, or begin the shell's script with `trap 'exit 143' TERM;`"
+                    "warning: --recover may have no time to save on a stop or a preemption notice, because the shell exits first; "
+                    "start Python with `exec`, or begin the shell script with `trap 'exit 143' TERM;`"
                 )
         else:
-            tell("warning: --recover cannot save at a stop or a notice: train in the main thread")
+            tell(
+                "warning: --recover cannot save on a stop or a preemption notice: train in the main thread"
+            )
 
     def enter(self, phase: StepPhase) -> None:
         with self._lock:
@@ -355,7 +357,7 @@ class Training:
             if newest_checkpoint and sort_key(newest_checkpoint.position) >= sort_key(position):
                 return False
             if self.weights.have_diverged():
-                raise RuntimeError("its weights have NaN, so the checkpoint before stays")
+                raise RuntimeError("its weights contain NaN, so the previous checkpoint is kept")
 
             with self._folder.create_with_cleanup(
                 position, f"{calls.attempt_id()}-r{rank()}"
@@ -373,7 +375,7 @@ class Training:
             if self.weights is None:
                 return
             if self.phase == StepPhase.UPDATING:
-                raise RuntimeError("it came in the middle of an update of the weights")
+                raise RuntimeError("it happened in the middle of updating the weights")
             if self.phase == StepPhase.UPDATED:
                 self._serial += 1
                 self._take_snapshot(False)

@@ -97,7 +97,7 @@ def accept_old_pickles() -> None:
             booster.load_model(bytearray(content))
         except xgboost.core.XGBoostError as error:
             raise Unusable(
-                f"XGBoost {xgboost.__version__} cannot load this pickle of a version before 1.0; "
+                f"XGBoost {xgboost.__version__} cannot load this pickle from a version before 1.0; "
                 f"use an older one, such as 1.7: {str(error).splitlines()[0]}"
             ) from None
 
@@ -115,8 +115,8 @@ def accept_old_pickles() -> None:
                 ("0.", "1.")
             ):
                 raise Unusable(
-                    f"XGBoost {xgboost.__version__} would answer with numbers from 0 in place of "
-                    f"the labels of this pickle; use an older one, such as 1.7"
+                    f"XGBoost {xgboost.__version__} would return zero-based indices instead of "
+                    f"the labels in this pickle; use an older version, such as 1.7"
                 )
             type(model).__init__(model)
         vars(model).update(state)
@@ -151,7 +151,7 @@ def matrix(data: Any, booster: xgboost.Booster) -> Any:
     if data.shape == (width,):
         data = data[None]
     if len(data.shape) != 2 or data.shape[1] != width:
-        raise RequestError(400, f"found data of the shape {data.shape}, expected {width} columns")
+        raise RequestError(400, f"found data with shape {data.shape}, expected {width} columns")
 
     if hasattr(data, "columns") and set(data.columns) == set(booster.feature_names or ()):
         data = data[booster.feature_names]
@@ -171,7 +171,7 @@ class Ensemble:
         self.classes = int(learners[0]["learner_model_param"]["num_class"])
         self.is_linear = learners[0]["gradient_booster"]["name"] == "gblinear"
         if len({learner["objective"]["name"] for learner in learners}) > 1:
-            raise Unusable("the model has several files with different objectives; leave one")
+            raise Unusable("the model has several files with different objectives; keep only one")
 
     def num_features(self) -> int:
         return int(self.boosters[0].num_features())

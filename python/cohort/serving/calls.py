@@ -103,7 +103,7 @@ def matrix(
     if data.get_base_margin().size or (
         validates_features and data.feature_names != model.feature_names
     ):
-        raise UnsupportedCallError("found a DMatrix with margins or with other names")
+        raise UnsupportedCallError("found a DMatrix with base margins or different feature names")
 
     sparse = data.get_data()
     dense = numpy.full(sparse.shape, numpy.nan, numpy.float32)

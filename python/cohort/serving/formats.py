@@ -153,7 +153,7 @@ def read_numeric_csv(body: bytes, content_type: str, names: Sequence[str]) -> An
     try:
         table = tables.read(body, content_type, rest="number", names=list(names))
     except RequestError as error:
-        raise RequestError(400, f"the body is no {CSV} of numbers: {error.args[1]}") from None
+        raise RequestError(400, f"the body is not numeric {CSV}: {error.args[1]}") from None
 
     data = numpy.array(table.cells, dtype=float)
     index_columns = {it["name"] for it in table.columns if it.get("is_index")} - {*names}
@@ -187,7 +187,7 @@ def read_rows(
         if mime_type == LIBSVM:
             return read_libsvm(body.decode("utf-8-sig"), width)
     except (ValueError, EOFError, RecursionError) as error:
-        raise RequestError(400, f"the body is no {mime_type}: {error}") from None
+        raise RequestError(400, f"the body is not valid {mime_type}: {error}") from None
 
     expected = f"{CSV}, {JSON}, {JSON_LINES}, {NPY} or {LIBSVM}"
     raise RequestError(415, f"content type {content_type or 'missing'}: expected {expected}")
@@ -219,7 +219,10 @@ def write_csv(value: Any) -> str:
 
     def flatten_cells(value: Any) -> list[str]:
         if isinstance(value, dict):
-            raise RequestError(406, f"the prediction has names, so it is no {CSV}; accept {JSON}")
+            raise RequestError(
+                406,
+                f"the prediction has named fields, so it cannot be returned as {CSV}; accept {JSON}",
+            )
         if hasattr(value, "detach") or hasattr(value, "iloc"):
             value = plain(value)
         if is_sequence(value):

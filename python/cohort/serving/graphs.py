@@ -94,7 +94,7 @@ class Graph:
             original = numpy.asarray(data)
             array = original.astype(dtype)
             if array.dtype.kind in "biu" and not numpy.array_equal(array, original):
-                raise ValueError("found other numbers")
+                raise ValueError("found values that this type cannot represent")
         except (TypeError, ValueError) as error:
             raise RequestError(400, f"`{name}` must have the type {dtype}: {error}") from None
 

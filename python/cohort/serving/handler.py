@@ -155,7 +155,7 @@ class Handler:
     def describe(self) -> tuple[int, Any]:
         """Returns the response to `GET /layout`."""
         if not self.layout:
-            return 404, ("the model does not know the columns of its requests", "text/plain")
+            return 404, ("the model does not know its input columns", "text/plain")
         return 200, (write_json(self.layout), JSON)
 
     def guard(
@@ -303,7 +303,7 @@ class Handler:
 
         self.remaining_checks -= 1
         if not self.is_joining:
-            text = "the model answers otherwise in a batch, so requests are no longer joined"
+            text = "the model predicts differently in a batch, so requests are no longer batched"
             print(f"cluster: {text}", file=sys.stderr)
 
 
@@ -334,9 +334,7 @@ def choose_batch_size(
     if not has_custom_functions:
         return configured_size or (DEFAULT_BATCH_SIZE if has_independent_rows else 1)
     if configured_size > 1:
-        text = (
-            "the script has functions of its own and no max_batch_size, so requests are not joined"
-        )
+        text = "the script has custom functions and no max_batch_size, so requests are not batched"
         print(f"cluster: {text}", file=sys.stderr)
     return 1
 

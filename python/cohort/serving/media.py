@@ -242,7 +242,11 @@ def local_copies(value: Any, takes_text: bool = False, needs_suffix: bool = Fals
                 download(url.strip(), file, bytes_left)
             except (OSError, ValueError, http.client.HTTPException) as error:
                 # Hide the details of protocol errors, which quote what a non-HTTP server sent.
-                reason = "no valid HTTP" if isinstance(error, http.client.HTTPException) else error
+                reason = (
+                    "invalid HTTP response"
+                    if isinstance(error, http.client.HTTPException)
+                    else error
+                )
                 text = f"cannot fetch {url!r:.80}: {reason}; send the content of the file instead"
                 raise RequestError(400, text) from None
             bytes_left -= file.tell()

@@ -48,7 +48,7 @@ def find_model_files(folder: Path, files: list[Path]) -> list[Path]:
 
 def require_single_file(files: list[Path]) -> Path:
     if len(files) != 1:
-        advice = "write an inference.py with model_fn into the model's folder, or leave one file"
+        advice = "write an inference.py with model_fn in the model folder, or keep only one file"
         raise Unusable(f"found these model files: {format_paths(files)}; {advice}")
     return files[0]
 

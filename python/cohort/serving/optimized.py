@@ -149,7 +149,7 @@ class GraphRunner:
                 if not isinstance(text, str) or not (
                     text in categories if categories else text.isascii()
                 ):
-                    raise unsupported_call("found a text unlike those that were verified")
+                    raise unsupported_call("found a string unlike those that were verified")
             return array.astype(object)
 
         if array.dtype != input_spec.dtype:
@@ -173,7 +173,7 @@ class GraphRunner:
     def run(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         call_structure, arrays = self.read(self.model, arguments, options)
         if call_structure != self.part.call:
-            raise self.calls.UnsupportedCallError("found other arguments")
+            raise self.calls.UnsupportedCallError("found different arguments")
 
         def wrap(library: str, array: numpy.ndarray) -> Any:
             if library == "torch":
@@ -197,7 +197,7 @@ class GraphRunner:
             result = original(*arguments, **options)
             if not self.passed_on:
                 name = f"{type(self.model).__name__}.{self.part.method}"
-                text = f"cluster: the original {name} answers some calls, without ONNX: {reason}"
+                text = f"cluster: the original {name} handles some calls, without ONNX: {reason}"
                 print(text, file=sys.stderr, flush=True)
             self.passed_on += 1
             return result
@@ -228,7 +228,7 @@ def load_runners(model: object, folder: Path) -> list[GraphRunner]:
         if not hasattr(owner, part.method):
             raise Unusable(
                 f"model_fn returns a {type(model).__name__}, which is not what was compiled: put "
-                "the script into the folder code of the archive, and compile that"
+                "the script into the `code` folder of the archive, and compile that"
             )
         graph_runners.append(GraphRunner(part, owner, folder / part.file))
     return graph_runners
@@ -256,8 +256,8 @@ def check(runner: GraphRunner) -> None:
             or abs(actual - reference).max() > part.slack * abs(reference).max()
         ):
             raise Unusable(
-                "model_fn returns another model than the one that was compiled, or one that is "
-                "not in the mode `eval`"
+                "model_fn returns a different model than the one that was compiled, or one that is "
+                "not in `eval` mode"
             )
 
 
@@ -290,5 +290,5 @@ def attach(model: object, root: Path) -> list[GraphRunner]:
         if runner.part.slack:
             check(runner)
         runner.attach()
-    print("cluster: computing with ONNX Runtime", file=sys.stderr)
+    print("cluster: running with ONNX Runtime", file=sys.stderr)
     return graph_runners

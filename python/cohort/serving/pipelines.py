@@ -90,7 +90,7 @@ def find(files: list[Path]) -> Path | None:
         )
     if len(model_folders) > 1 and model_folders[0] != Path():
         raise Unusable(
-            f"found several models: {format_paths(model_folders)}; leave one, or write a model_fn"
+            f"found several models: {format_paths(model_folders)}; keep only one, or write a model_fn"
         )
     return model_folders[0] if model_folders else None
 
@@ -155,8 +155,8 @@ def check_trained(pipeline: Any) -> None:
         name, output_loading_info=True, **loading_options(name)
     )
     if missing := sorted(key for key in loading_info["missing_keys"] if "pooler" not in key):
-        problem = f"the model has no weights `{missing[0]}`, so its answers would be random"
-        raise Unusable(f"{problem}: fine-tune it, or name another task than {pipeline.task}")
+        problem = f"the model has no weights `{missing[0]}`, so its predictions would be random"
+        raise Unusable(f"{problem}: fine-tune it, or specify a task other than {pipeline.task}")
 
 
 def load_from_hub() -> Any:
@@ -165,7 +165,7 @@ def load_from_hub() -> Any:
     except OSError as error:
         if "gated repo" not in str(error):
             raise
-        advice = "accept its terms on the hub, and set HF_TOKEN to a token that may read it"
+        advice = "accept its terms on the hub, and set HF_TOKEN to a token that can read it"
         raise Unusable(f"`{os.environ['HF_MODEL_ID']}` is gated: {advice}") from None
 
 
@@ -239,7 +239,7 @@ class TensorPipeline:
         try:
             tensors = {name: torch.tensor(rows) for name, rows in named_inputs.items()}
         except (TypeError, ValueError, RuntimeError):
-            message = "expected rows of numbers; for texts, save the tokenizer with the model"
+            message = "expected rows of numbers; for text input, save the tokenizer with the model"
             raise RequestError(400, message) from None
 
         tensors = {
@@ -349,7 +349,7 @@ def decode(body: bytes, content_type: str) -> Any:
                 raise ValueError("expected the header `inputs` or `question,context`, and rows")
             if any(None in row or None in row.values() for row in rows):
                 raise ValueError(
-                    "a row does not fit the header: put quotes around texts with commas"
+                    "a row does not match the header: quote strings that contain commas"
                 )
             return {"inputs": [row.get("inputs", row) for row in rows]}
         if media_type.startswith("image/"):
@@ -357,7 +357,7 @@ def decode(body: bytes, content_type: str) -> Any:
 
             return {"inputs": Image.open(io.BytesIO(body)).convert("RGB")}
     except (ValueError, OSError, csv.Error) as error:
-        raise RequestError(400, f"the body is no {media_type or JSON}: {error}") from None
+        raise RequestError(400, f"the body is not valid {media_type or JSON}: {error}") from None
 
     if media_type.startswith("audio/"):
         return {"inputs": body}
@@ -372,7 +372,7 @@ def reject_unsafe_input(value: object, opens_files: bool = False) -> None:
     """Rejects a request that would make `transformers` run code or open a file on this host."""
     if isinstance(value, dict):
         for key in value.keys() & {"custom_generate", "trust_remote_code"}:
-            raise RequestError(400, f"a request cannot set `{key}`: leave it out")
+            raise RequestError(400, f"a request cannot set `{key}`: remove it")
         value = list(value.values())
     if isinstance(value, list):
         for part in value:
@@ -407,9 +407,9 @@ def check_request_limits(inputs: Any, parameters: dict[str, Any], model: Any) ->
     if (
         pairs := input_count * len(labels.split(",") if isinstance(labels, str) else labels)
     ) > MAX_TEXT_LABEL_PAIRS:
-        problem = f"texts times `candidate_labels` are {pairs}"
+        problem = f"the number of texts times `candidate_labels` is {pairs}"
         raise RequestError(
-            400, f"{problem}, expected at most {MAX_TEXT_LABEL_PAIRS}: divide the request"
+            400, f"{problem}, expected at most {MAX_TEXT_LABEL_PAIRS}: split the request"
         )
 
     # For non-generative models, `max_length` only truncates the input.
@@ -426,7 +426,7 @@ def check_request_limits(inputs: Any, parameters: dict[str, Any], model: Any) ->
         if input_count * sequence_count * length > MAX_TOTAL_TOKENS:
             problem = f"found {input_count} inputs with {sequence_count} sequences of {length} tokens each"
             raise RequestError(
-                400, f"{problem}, expected at most {MAX_TOTAL_TOKENS} tokens: divide the request"
+                400, f"{problem}, expected at most {MAX_TOTAL_TOKENS} tokens: split the request"
             )
 
 

@@ -91,18 +91,18 @@ def find(folder: Path, variables: Mapping[str, str], is_strict: bool) -> Path | 
         return matches[0]
     if matches:
         raise Unusable(
-            f"found several scripts: {format_paths(matches)}; name one in SAGEMAKER_PROGRAM"
+            f"found several scripts: {format_paths(matches)}; specify one in SAGEMAKER_PROGRAM"
         )
     if explicit_name:
         raise Unusable(
-            f"SAGEMAKER_PROGRAM names {explicit_name}, but the model has these scripts: {format_paths(scripts)}; "
-            "pack it into the folder code, or name its archive in SAGEMAKER_SUBMIT_DIRECTORY"
+            f"SAGEMAKER_PROGRAM is set to {explicit_name}, but the model has these scripts: {format_paths(scripts)}; "
+            "pack it into the `code` folder, or specify its archive in SAGEMAKER_SUBMIT_DIRECTORY"
         )
 
     if handlers:
         message = (
             f"found functions such as model_fn in {format_paths(handlers)}, but no {DEFAULT_SCRIPT}; "
-            "rename the script, or name it in SAGEMAKER_PROGRAM"
+            "rename the script, or specify it in SAGEMAKER_PROGRAM"
         )
         if is_strict:
             raise Unusable(message)

@@ -18,7 +18,9 @@ InputSchema = dict[str, Any]
 MAX_HEADER_BYTES = 2000
 # The maximum number of unnamed columns for which a layout is synthesized.
 MAX_UNNAMED_COLUMNS = 2000
-UNKNOWN_NAMES_NOTE = "the model does not know the names in the header, so positions count"
+UNKNOWN_NAMES_NOTE = (
+    "the model does not recognise the column names in the header, so positions count"
+)
 # All printable ASCII except `%` is left unescaped.
 HEADER_SAFE_CHARS = " " + string.punctuation.replace("%", "")
 

@@ -39,7 +39,7 @@ class BufferGroup:
         current = self.read()
         if current.shape != self.initial.shape:
             raise_usage_error(
-                "a buffer of the model changed its size in the forward pass; register caches with persistent=False"
+                "a model buffer changed size in the forward pass; register caches with persistent=False"
             )
 
         if torch.equal(current, self.initial):

@@ -41,7 +41,7 @@ BYTES = "__bytes__."
 MODEL_MISMATCH_MESSAGES = {
     r"Missing key in checkpoint state_dict: (.*)\.": "it has no `{0}`",
     r"Size mismatch between saved torch.Size\((.*)\) and current: torch.Size\((.*)\) for (.*)": (
-        "`{2}` has the shape {0} there and {1} here"
+        "`{2}` has the shape {0} in the checkpoint and {1} in the script"
     ),
 }
 
@@ -85,7 +85,7 @@ def _summarize_error(error: BaseException) -> str | None:
         for pattern, template in MODEL_MISMATCH_MESSAGES.items():
             if match := re.fullmatch(pattern, str(cause)):
                 return (
-                    f"the checkpoint is of another model: {template.format(*match.groups())}; "
+                    f"the checkpoint is from a different model: {template.format(*match.groups())}; "
                     "restore the script, or start a new run"
                 )
     return None
@@ -135,7 +135,7 @@ def _reject_checkpoint_id(checkpoint_id: object) -> None:
     if checkpoint_id is not None:
         raise CheckpointError(
             f"found checkpoint_id={checkpoint_id!r}, but Cohort names checkpoints by their step; "
-            "leave it out"
+            "remove the argument"
         )
 
 
@@ -175,7 +175,7 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         if not kwargs.get("use_collectives", True):
-            raise CheckpointError("use_collectives=False is not supported; leave it out")
+            raise CheckpointError("use_collectives=False is not supported; remove the argument")
         if self._files:
             self._files.set_up_storage_writer(is_coordinator, *args, **kwargs)
 
@@ -251,7 +251,9 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
     def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
         step_attempts = {rank_results[0].storage_data for rank_results in results}
         if len(steps := sorted({step for step, _ in step_attempts})) > 1:
-            raise CheckpointError(f"the ranks save the steps {steps}, expected the same on all")
+            raise CheckpointError(
+                f"the ranks are saving the steps {steps}, expected the same step on all ranks"
+            )
         if len(step_attempts) > 1:
             raise CheckpointError(
                 f"only some ranks have saved step {self.step} before; use each step once"
@@ -326,7 +328,7 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
         if len(steps) > 1:
             raise CheckpointError(
                 f"the ranks have found checkpoints of the steps {steps}, expected the same on "
-                "all; save with wait=True before loading in the same run"
+                "all ranks; save with wait=True before loading in the same run"
             )
 
         # Warn, because PyTorch silently accepts a model with fewer layers or an optimizer without moments.

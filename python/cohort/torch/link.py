@@ -80,7 +80,7 @@ class WorkerLink:
         first_order = self._next(self._socket)
         if first_order is None:
             raise ConnectionError(
-                "the worker closed the connection before it gave this process a rank"
+                "the worker closed the connection before it assigned this process a rank"
             )
 
         if first_order["order"] == "refused":

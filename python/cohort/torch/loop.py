@@ -155,7 +155,7 @@ class TrainingLoop:
         for name, checkpoint_value, script_value in self._saver.overridden_settings:
             self._warn_on_rank_zero(
                 group,
-                f"{name} is {script_value} in the script, but the checkpoint began with {checkpoint_value} and is followed; "
+                f"{name} is {script_value} in the script, but the checkpoint was created with {checkpoint_value} and takes precedence; "
                 "to change it, start a new run",
             )
 
@@ -164,7 +164,9 @@ class TrainingLoop:
                 group, f"the checkpoint is beyond the last step, {last_step}; its weights are kept"
             )
         elif progress.ended and progress.completed < last_step:
-            self._warn_on_rank_zero(group, "run.stop() has ended this training, so no step follows")
+            self._warn_on_rank_zero(
+                group, "run.stop() has ended this training run, so no more steps will run"
+            )
 
     def _choose_microbatch_count(self, group: Group) -> int:
         progress = self._state.progress
@@ -182,7 +184,7 @@ class TrainingLoop:
                 if batch < group.size
                 else f"set microbatch={batch // group.size} or use fewer ranks"
             )
-            text = f"{group.size} ranks cannot divide a global batch of {batch} in {microbatch_count} microbatch{'es' * (microbatch_count > 1)}; {advice}"
+            text = f"{group.size} ranks cannot split a global batch of {batch} into {microbatch_count} microbatch{'es' * (microbatch_count > 1)}; {advice}"
             if progress.completed == 0:
                 raise_usage_error(text)
             # If a running job grows too large, the extra ranks simply stay idle.
@@ -314,7 +316,7 @@ class TrainingLoop:
         if name.startswith(EXTRA_STATE_PREFIX):
             self._warn_on_rank_zero(
                 group,
-                f"{text}, so a lost rank may change it; update it in the same way on every rank",
+                f"{text}, so losing a rank may change it; update it in the same way on every rank",
             )
         elif self._has_same_arithmetic:
             raise_usage_error(
@@ -324,7 +326,7 @@ class TrainingLoop:
         else:
             self._warn_on_rank_zero(
                 group,
-                f"{text}, whose hardware or PyTorch differs; rank 0's state is copied whenever that is found",
+                f"{text}, whose hardware or PyTorch differs; rank 0's state is copied whenever a difference is detected",
             )
             settle(
                 group, self._state, self._saver, build_offer(self._state, self._saver, group.device)

@@ -71,7 +71,7 @@ class Run:
     ) -> None:
         if _links:
             raise_usage_error(
-                "the script has created a second Run, but a command has only one; start a command for each"
+                "the script has created a second Run, but a command can have only one; start a command for each"
             )
 
         self._link = link = WorkerLink()
@@ -146,7 +146,7 @@ class Run:
         )
         if order.steps_per_epoch == 0:
             raise_usage_error(
-                f"drop_last leaves none of the {order.length} samples for a global batch of {global_batch}; use a smaller one"
+                f"drop_last leaves none of the {order.length} samples for a global batch of {global_batch}; use a smaller batch"
             )
 
         step_limits = [] if steps is None else [require_int("steps", steps)]
@@ -154,7 +154,7 @@ class Run:
             [] if epochs is None else [require_int("epochs", epochs) * order.steps_per_epoch]
         )
         if not step_limits:
-            raise_usage_error("run.steps() has no end; pass epochs= or steps=")
+            raise_usage_error("run.steps() has no stopping condition; pass epochs= or steps=")
 
         microbatch = None if microbatch is None else require_int("microbatch", microbatch)
         self._saver.settings = {
@@ -225,7 +225,7 @@ class Run:
         def reject_manual_step(*_: object) -> None:
             if not parts.is_updating:
                 raise_usage_error(
-                    "the script has called optimizer.step(), which step.update() does; remove that call"
+                    "the script has called optimizer.step(), which step.update() already does; remove that call"
                 )
 
         steps = loop.steps()

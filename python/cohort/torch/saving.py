@@ -121,8 +121,8 @@ class CheckpointSaver:
 
         if mismatch := difference(metadata["signature"], self._state.signature()):
             raise_usage_error(
-                f"the checkpoint of step {step} is of another model: {mismatch[0]} is {mismatch[1]} there and {mismatch[2]} "
-                "here; restore the script, or start a new run"
+                f"the checkpoint of step {step} is from a different model: {mismatch[0]} is {mismatch[1]} in the checkpoint and {mismatch[2]} "
+                "in the script; restore the script, or start a new run"
             )
         if mismatch := difference(
             *(
@@ -131,8 +131,8 @@ class CheckpointSaver:
             )
         ):
             raise_usage_error(
-                f"the checkpoint of step {step} has another order of the data: {mismatch[0]} is {mismatch[1]} there and "
-                f"{mismatch[2]} here; restore that, or start a new run"
+                f"the checkpoint of step {step} has a different data order: {mismatch[0]} is {mismatch[1]} in the checkpoint and "
+                f"{mismatch[2]} in the script; restore that setting, or start a new run"
             )
 
         script_settings = self._state.settings

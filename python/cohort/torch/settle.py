@@ -145,7 +145,7 @@ def distribute_state(
         if mismatch := difference(state.pack().digests(), expected_digests):
             raise_usage_error(
                 f"`{mismatch[0]}` on rank {group.rank} differs from what rank {up_to_date_ranks[0]} has sent; its "
-                "load_state_dict() must restore all that its state_dict() returns"
+                "load_state_dict() must restore everything that its state_dict() returns"
             )
         state.is_held = True
 

@@ -149,5 +149,5 @@ def _load_from_folder(folder: Path) -> tuple[int, dict[str, torch.Tensor]] | Non
     except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
         problem = str(error).partition("\n")[0].partition(". ")[0] or "it is empty"
         raise CheckpointError(
-            f"cannot read the checkpoint {path}: {problem}; delete it to use the one before"
+            f"cannot read the checkpoint {path}: {problem}; delete it to use the previous checkpoint"
         ) from None

@@ -167,7 +167,7 @@ class TrainingState:
         ]
         if is_scheduled and not self.schedulers and not possible_schedulers:
             raise_usage_error(
-                "the optimizer has a scheduler that Run does not know, so a new rank would start it again: pass it as "
+                "the optimizer has a scheduler that Run does not know about, so a new rank would restart it: pass it as "
                 "scheduler=, or in state= if you step it yourself"
             )
 
@@ -183,7 +183,7 @@ class TrainingState:
         if len(self._optimizer_parameters()) != len(self._optimized):
             raise_usage_error(
                 "the optimizer's parameters changed during training, and a new rank would not have them: give it all "
-                "of them at the start, and switch requires_grad instead"
+                "of them at the start, and toggle requires_grad instead"
             )
 
     def signature(self) -> dict[str, str]:
@@ -251,7 +251,7 @@ class StepRollback:
     """
 
     def __init__(self, state: TrainingState) -> None:
-        self._further = state.extra_state
+        self._extra_state = state.extra_state
         self._model = state.model
         self._weights = {"model": ""}
         self._groups = [group for optimizer in state.optimizers for group in optimizer.param_groups]
@@ -262,7 +262,7 @@ class StepRollback:
         self._before = packed(
             {
                 "settings": settings,
-                **{name: content(value) for name, value in self._further.items()},
+                **{name: content(value) for name, value in self._extra_state.items()},
             }
         )
         self._copy(lambda tensor: tensor.numel() == 1)
@@ -293,7 +293,7 @@ class StepRollback:
         }
         for group, settings in zip(self._groups, values["settings"], strict=True):
             group.update(settings)
-        for name, target in self._further.items():
+        for name, target in self._extra_state.items():
             fill(target, values[name])
 
 

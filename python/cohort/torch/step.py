@@ -356,7 +356,7 @@ class Step:
             self._rollback.apply()
             if self._rollback.has_model_changed():
                 warn(
-                    f"the script has changed the model after the interrupted step {self.number}, and that is not put back; "
+                    f"the script has changed the model after the interrupted step {self.number}, and that is not rolled back; "
                     "change it only under `if step.done:`"
                 )
             raise self._interruption

@@ -89,7 +89,7 @@ class TensorSlice(NamedTuple):
 
 def check_step(step: int) -> None:
     if not isinstance(step, int) or not 0 <= step < 1 << 63:
-        raise CheckpointError(f"the step of a checkpoint is {step!r}, expected an integer >= 0")
+        raise CheckpointError(f"the checkpoint step is {step!r}, expected an integer >= 0")
 
 
 def check_tensor(name: str, tensor: torch.Tensor) -> None:
@@ -99,9 +99,9 @@ def check_tensor(name: str, tensor: torch.Tensor) -> None:
     elif tensor.is_meta or tensor.is_nested:
         problem = "a meta tensor" if tensor.is_meta else "a nested tensor"
     elif tensor.layout != torch.strided:
-        problem = f"a tensor of the layout {tensor.layout}"
+        problem = f"a tensor with layout {tensor.layout}"
     elif tensor.dtype not in NAME_BY_DTYPE:
-        problem = f"a tensor of {tensor.dtype}"
+        problem = f"a tensor with dtype {tensor.dtype}"
     else:
         return
 
@@ -167,7 +167,7 @@ class SharedBuffer:
                 )
             memory = mmap.mmap(self.descriptor, size, mmap.MAP_SHARED | mmap.MAP_POPULATE)
         except OSError as error:
-            problem = f"the system refuses it ({error.strerror})"
+            problem = f"the system refused the allocation ({error.strerror})"
             raise _shared_memory_error(size, problem, "raise `ulimit -v`, or free memory") from None
 
         with torch.inference_mode(False):
@@ -354,8 +354,8 @@ class CheckpointClient:
         for name, dtype, _ in response["tensors"]:
             if dtype not in DTYPE_BY_NAME:
                 raise CheckpointError(
-                    f"`{name}` of the checkpoint has the type {dtype}, which PyTorch "
-                    f"{torch.__version__} lacks; use the version that saved it"
+                    f"`{name}` in the checkpoint has the type {dtype}, which PyTorch "
+                    f"{torch.__version__} does not support; use the version that saved it"
                 )
 
         pieces = [

@@ -177,7 +177,7 @@ class ImportReplayer:
         library_paths = {entry for candidate in self.stages for entry in candidate.path}
         path = [str(entry) for entry in sys.path if entry not in library_paths]
         if all(candidate.record["path"] != path for candidate in remaining_stages):
-            self.restart_cold(stage, "has another `sys.path` than before")
+            self.restart_cold(stage, "has a different `sys.path` than before")
 
     def restart_cold(self, stage: ImportStage, change: str) -> NoReturn:
         """Re-executes Python, because a preloaded library cannot be unloaded."""
@@ -187,7 +187,7 @@ class ImportReplayer:
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):
                 stream.flush()
-        wire.log(f"starting again cold, because {reason}; the lines before that run twice")
+        wire.log(f"restarting cold, because {reason}; the lines before that run twice")
 
         os.chdir(self.folder)
         variables = self.start | {"COHORT_WARM": "record {} {}".format(*self.worker)}

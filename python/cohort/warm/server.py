@@ -2,6 +2,9 @@
 
 A supervisor process sits between the server and each fork and reports the fork's exit status, so a script can
 outlive its server. A stage is one recorded import; see `record.py`.
+
+A start is one launch of the script on all ranks, numbered by `COHORT_GENERATION`. A computed variable is an
+environment variable that the script sets to a non-literal value, so it may differ between starts.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ def serve(address: str) -> None:
 
 
 def state(path: str) -> tuple[int, int] | None:
+    """Returns a file's (mtime, size) signature for detecting changes, or None if `stat` fails."""
     try:
         stats = os.stat(path)
     except OSError:
@@ -56,7 +60,7 @@ class Server:
         self.path = list(sys.path)
         self.filters = list(warnings.filters)
         self.stages: list[ImportStage] = []
-        # The initial environment of the recorded process.
+        # The environment variables that the recorded process started with.
         self.start: dict[str, str] = {}
         # The script's path and checksum.
         self.script: tuple[str, int | None] | None = None
@@ -64,13 +68,14 @@ class Server:
         self.stop_reason = ""
         self.files: dict[str, tuple[int, int] | None] = {}
         self.stage_of: dict[str, int] = {}
+        # Preloaded modules that a fork removes from `sys.modules` until the script imports them.
         self.hidden: list[str] = []
         self.packages: set[str] = set()
-        # The (stage, variable) pairs for which a second start computed the same value.
+        # The computed variables that had the same value in two starts, as (stage, variable).
         self.stable_variables: set[tuple[str, str]] = set()
 
-        # Move the variables out of the memory that /proc shows before overwriting it, because libraries hold
-        # pointers to them.
+        # Libraries keep pointers to environment variables. Copy the variables to new memory first,
+        # so that clearing /proc/self/environ does not corrupt them.
         process.replace_environment(os.environ.copy())
         process.overwrite_proc_entry("environ", [])
         self.command = os.environ.get("COHORT_JOB", "")
@@ -99,6 +104,7 @@ class Server:
             if self.listener in ready:
                 client, _ = self.listener.accept()
                 if wire.peer_credentials(client)[1] == os.geteuid() and os.fork() == 0:
+                    # The child supervises this client's script.
                     return self.keep(client)
                 client.close()
             elif ready:
@@ -133,8 +139,8 @@ class Server:
             self.start = self.start or record["start"]
             self.extend(self.allowed_stages(record["stages"], bans)[len(imported_names) :])
 
-        # A record of the same generation comes from another rank of the same start. Any other comes from a
-        # different start.
+        # All ranks that were launched together share `COHORT_GENERATION`. Use their records to
+        # compare ranks, and the records of other launches to confirm computed variables.
         generation = self.start.get("COHORT_GENERATION")
         for record in records:
             if record["start"].get("COHORT_GENERATION") == generation:
@@ -208,6 +214,7 @@ class Server:
         other_stages = {entry["name"]: entry for entry in record["stages"]}
         for index, stage in enumerate(self.stages):
             if other := other_stages.get(stage.name):
+                # "own" holds the environment variables that the script itself changed.
                 variables = stages.variables_at(record["start"], self.stages[:index], other["own"])
                 differences = stage.differences(variables)
                 differences += ["`sys.path`"] * (other["path"] != stage.record["path"])
@@ -217,7 +224,7 @@ class Server:
                     self.ban(stage.name, f"{problem} before the import of `{stage.name}`")
 
     def computed(self) -> list[tuple[ImportStage, str]]:
-        """Returns the computed variables that the next start might set to different values."""
+        """Returns the variables that the script sets to non-literal values not yet seen to repeat."""
         text = ""
         with (
             contextlib.suppress(OSError),
@@ -267,7 +274,7 @@ class Server:
 
         for search_path in {tuple(stage.record["path"]) for stage in self.stages}:
             if shadowing_file := self.find_shadowing_module(search_path):
-                return f"{shadowing_file} has the name of an imported library"
+                return f"{shadowing_file} shadows an imported library"
         return ""
 
     def find_shadowing_module(self, search_path: tuple[str, ...]) -> str:
@@ -302,6 +309,8 @@ class Server:
         client.settimeout(None)
 
         folder, user_ns, mount_ns = descriptors[3:]
+        # "facts" holds the client's process settings. Its keys are worded for the message "... has
+        # changed", so "a mount" holds all mounts.
         if request["facts"]["a mount"] != process.mounts():
             # If this fails, the check below reports the differing mounts.
             with contextlib.suppress(OSError):
@@ -349,6 +358,7 @@ class Server:
         importlib.invalidate_caches()
         filters: Any = warnings.filters
         filters[:] = self.filters
+        # `copy` is this package's module for forked processes, not the standard library's.
         copy.reset_after_fork()
         # Otherwise Python would not close the files in the script's globals at exit.
         gc.unfreeze()

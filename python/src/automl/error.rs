@@ -6,7 +6,7 @@ use crate::flow::FlowError;
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum TrainingOptionsError {
     /// A forecasting option is set without a horizon.
-    #[error("`{option}` is for a forecast: add `horizon`, the steps to forecast")]
+    #[error("`{option}` only applies to forecasts: add `horizon`, the number of steps to forecast")]
     MissingHorizon {
         /// The option's name.
         option: &'static str,
@@ -18,10 +18,10 @@ pub enum TrainingOptionsError {
         option: &'static str,
     },
     /// Both a test table and a test fraction are given.
-    #[error("with a table for the test, no rows are held out: remove `test-fraction`")]
+    #[error("with a test table, no rows are held out: remove `test-fraction`")]
     TestFractionWithTestTable,
     /// No target column is named.
-    #[error("name the column to predict with `--target COLUMN`")]
+    #[error("specify the column to predict with `--target COLUMN`")]
     MissingTarget,
     /// The flow and the options name different targets.
     #[error("the flow's target is `{flow_target}`, not `{requested}`: change it in the flow")]
@@ -41,7 +41,7 @@ pub enum TrainingOptionsError {
         option: &'static str,
     },
     /// A table of the flow has the name of a training channel.
-    #[error("the flow has a table named `{name}`: give it another name")]
+    #[error("the flow has a table named `{name}`: rename it")]
     ReservedTableName {
         /// The table's name.
         name: &'static str,

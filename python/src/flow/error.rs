@@ -16,7 +16,7 @@ pub enum FlowError {
         problem: String,
     },
     /// A table's name is malformed or reserved.
-    #[error("a table is named `{}`: expected small letters, digits and `_`, and not `source`, \
+    #[error("a table is named `{}`: expected lowercase letters, digits and `_`, and not `source`, \
          `data` or `model`", name.escape_debug())]
     InvalidTableName {
         /// The table's name.
@@ -50,7 +50,7 @@ pub enum FlowError {
         bytes: usize,
     },
     /// A table has no URI.
-    #[error("table `{name}` needs an address, as in uri = \"table.csv\"")]
+    #[error("table `{name}` needs a URI, as in uri = \"table.csv\"")]
     MissingUri {
         /// The table's name.
         name: String,

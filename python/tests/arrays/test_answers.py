@@ -84,7 +84,7 @@ def test_an_optimized_graph_is_ignored_after_the_weights_change(tmp_path, capsys
     document = {"format": optimized.FORMAT_VERSION, "parts": [], "files": files}
     (tmp_path / optimized.OPTIMIZED_FOLDER / optimized.PARTS_FILE).write_text(json.dumps(document))
 
-    for weights, message in [("old", "computing with ONNX"), ("new", "weights has changed")]:
+    for weights, message in [("old", "running with ONNX"), ("new", "weights has changed")]:
         (tmp_path / "weights").write_text(weights)
         optimized.attach(None, tmp_path)
         assert message in capsys.readouterr().err

@@ -108,9 +108,9 @@ def test_irregular_times_need_a_frequency_and_are_then_averaged():
 
     (series,), (note,) = make_points(times, 1.0 * times).series(infer_frequency([times], "D", "t"))
     assert list(series.values) == [times[times // 86_400 == it].mean() for it in range(30)]
-    assert "500 rows give 30 values" in note
+    assert "500 rows are merged into 30 values" in note
 
-    with pytest.raises(InputError, match="hardly any times"):
+    with pytest.raises(InputError, match="almost no timestamps in"):
         infer_frequency([604_800 * numpy.arange(50)], "1D", "t")
     with pytest.raises(InputError, match="between the steps"):
         make_points(3600 * numpy.arange(100)).series(DAILY)

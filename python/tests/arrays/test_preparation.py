@@ -181,8 +181,8 @@ def test_a_legacy_model_still_reads_every_request_format(kind, body):
     ("body", "words"),
     [
         ("1,a\nold,a", "column `age`: it has `old`.*line 2"),
-        ("$7,a", "earlier release reads no amounts"),
-        ("7 %;a", "earlier release reads no amounts"),
+        ("$7,a", "earlier release cannot read amounts"),
+        ("7 %;a", "earlier release cannot read amounts"),
         ("1", "found 1 columns, expected 2"),
         ("1,a\n1,2,a", "has 2 cells, expected 3"),
         ("age,city,age\n1,a,2", "two columns named `age`"),

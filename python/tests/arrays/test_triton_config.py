@@ -9,8 +9,8 @@ from cohort.serving.triton import config
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('name: "a\0"', "wrong escape or character in `name`"),
-        (r'name: "C:\Users"', "wrong escape or character in `name`"),
+        ('name: "a\0"', "an invalid escape or character in `name`"),
+        (r'name: "C:\Users"', "an invalid escape or character in `name`"),
         ("a {" * 2000, "too many levels"),
         ("max_batch_size: " + "1" * 5000, "expected a whole number"),
         ("input { data_type { } }", "expected a type"),

@@ -148,7 +148,7 @@ def test_a_table_becomes_records_in_the_order_of_their_events(do):
     [
         ("id,at,year\na,1,2\nb,1,2.5\n", ["line 3", "`year`", "`2.5`"]),
         ("id,at,year\na,1,0\nb,1,01067\n", ["row 2: `year` is `01067`", "leading zeros"]),
-        ("Title\n\nid,at\na,1\nb,\n", ["row 2: `at` is empty", "without the header"]),
+        ("Title\n\nid,at\na,1\nb,\n", ["row 2: `at` is empty", "exclude the header"]),
         ("id,at\na,2024-01-01\nb,soon\n", ["line 3", "`soon`"]),
         ("id,at\na,01/02/2024\n", ["date_format"]),
         ("id,at\na,1\n,1\n", ["row 2: `id` is empty"]),
@@ -248,7 +248,7 @@ def test_a_name_shared_by_two_groups_is_ambiguous(do, kind):
         return do(kind, history=HISTORY, twin=twin, sql=f"SELECT count(*) AS n FROM {table_name}")
 
     assert count_rows("g_1", name="G", table="g_2") == [["n"], ["2"]]
-    assert "write one of `g_1`, `g_2`" in count_rows("g", name="G", table="g_2")
+    assert "use one of `g_1`, `g_2`" in count_rows("g", name="G", table="g_2")
     assert "several tables have the name `g_1`" in count_rows("g_1", name="h")
 
 

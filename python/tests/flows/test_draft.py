@@ -74,7 +74,7 @@ def run(tmp_path):
         (["a", "b"] * 20, {"metric": "r2"}, "does not consist of numbers"),
         ([*noise(200), "lots"], {}, "does not consist of numbers.*lots"),
         ([it * 1e200 for it in noise(41)], {}, "expected numbers up to 3e"),
-        (["a", "b"] * 20, {"test": "x,y\n1,a.\n2,b.\n"}, "no row of the test has a class"),
+        (["a", "b"] * 20, {"test": "x,y\n1,a.\n2,b.\n"}, "no test row has a class"),
     ],
 )
 def test_an_unlearnable_target_is_rejected(run, values, settings, expected):

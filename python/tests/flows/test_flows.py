@@ -241,7 +241,7 @@ def test_splits_and_balance_keep_their_promises(flows):
         ([step("formula", name="a", expression="1) FROM range(3")], "no expression"),
         ([step("formula", name="a", expression="n" + " + 1" * 900)], "too many levels"),
         *(
-            ([step("formula", name="a", expression=expression)], "changes with the time")
+            ([step("formula", name="a", expression=expression)], "depends on when the flow runs")
             for expression in ("today()", "NOW()", "CURRENT_DATE", "current_timestamp", "age(d)")
         ),
         (
@@ -250,8 +250,8 @@ def test_splits_and_balance_keep_their_promises(flows):
         ),
         ([step("sql", query="SELECT 1; SELECT 2")], "expected one SELECT"),
         ([step("sql", query=f"FROM read_text('{__file__}')")], "SQL cannot read files"),
-        ([step("join", table="towns", on=["n"])], "give them the same one"),
-        ([step("split", test=20)], "expected shares such as 0.2"),
+        ([step("join", table="towns", on=["n"])], "give them the same type"),
+        ([step("split", test=20)], "expected fractions such as 0.2"),
         ([step("fill"), step("aggregate", by=["t"]), step("split")], "move one of them"),
         (
             [
@@ -259,7 +259,7 @@ def test_splits_and_balance_keep_their_promises(flows):
                 step("formula", name="g", expression="n"),
                 step("split", method="group", column="g"),
             ],
-            "cannot be made here",
+            "cannot be applied here",
         ),
     ],
 )
@@ -376,7 +376,7 @@ def test_a_fraction_is_not_rounded_where_training_had_whole_numbers(flows, flow_
 )
 def test_a_fraction_is_refused_where_a_flow_needs_whole_numbers(flows, steps, source):
     flows.run(WHOLE.replace(" %", ""), *steps, source=source)
-    with pytest.raises(RequestError, match="`n`.*give it the type `number`"):
+    with pytest.raises(RequestError, match="`n`.*set its type to `number`"):
         flows.ask("n;size\n2,5;5")
 
 

@@ -77,12 +77,12 @@ def test_a_table_is_the_same_however_it_was_saved(load, name):
         (["1"] * 600 + ["2.5"], {}, 1.0, ""),
         (["1"] * 600 + ["two"], {}, "1", "`two` (it's [1].csv, line 602)"),
         ([""] * 600 + ["2024-02-30"], {}, None, "line 602"),
-        (["2024-01-13", "14/01/2024"], {}, "2024-01-13", "forms are mixed"),
-        (["1.5", '"2,5"'], {}, "1.5", "forms are mixed"),
+        (["2024-01-13", "14/01/2024"], {}, "2024-01-13", "formats are mixed"),
+        (["1.5", '"2,5"'], {}, "1.5", "formats are mixed"),
         (["1.1", "1.10"], {}, 1.1, "`1.1` and `1.10` are the same number"),
         (["1.1", "1.20"], {}, 1.1, ""),
         (["$5"], {}, 5, "amounts in $"),
-        (["$5"], {"legacy": True}, "$5", "no known form"),
+        (["$5"], {"legacy": True}, "$5", "not a known number"),
         (["NaN", "1.5"], {}, None, ""),
         (["NA", "DE"], {"header": True}, "NA", ""),
         (["-99", "1"], {"missing": ["-99"]}, None, ""),
@@ -90,7 +90,7 @@ def test_a_table_is_the_same_however_it_was_saved(load, name):
             ["2024-01-01T01:00:00+02:00", "2024-01-01"],
             {},
             datetime.fromisoformat("2023-12-31T23:00"),
-            "counts as UTC",
+            "is treated as UTC",
         ),
         (["1/13/2024 1:05 PM"], {}, datetime.fromisoformat("2024-01-13T13:05"), ""),
     ],
@@ -112,8 +112,8 @@ def test_types_come_from_all_rows_and_nothing_is_guessed(load, cells, options, e
             {"types": {"a": "number"}},
             "column `a`: it has `x` .*line 3., expected a number",
         ),
-        ("a,b\n1,2\n", {"types": {"c": "text"}}, "`types` names `c`"),
-        ("a,b\n1,2\n", {"table": "c"}, "is no database"),
+        ("a,b\n1,2\n", {"types": {"c": "text"}}, "`types` lists `c`"),
+        ("a,b\n1,2\n", {"table": "c"}, "is not a database"),
         (b"PK\x03\x04", {}, "a workbook"),
         ('{"a": 1}\n{"a": \n', {}, "line 2"),
         ("", {}, "is empty"),
@@ -198,7 +198,9 @@ def test_sqlite_text_becomes_a_number_only_with_a_note(load, tmp_path):
     assert load(None, query=union_query)[1] == [("1.10", 2), ("1.1", 3)]
 
 
-@pytest.mark.parametrize("options", [{}, {"missing": ["-99"]}], ids=["by DuckDB", "by the reader"])
+@pytest.mark.parametrize(
+    "options", [{}, {"missing": ["-99"]}], ids=["by DuckDB", "by the table reader"]
+)
 def test_parquet_is_cleaned_and_its_folders_are_columns(tmp_path, options):
     query = (
         "SELECT ' Private' t, -99 i, 'nan'::DOUBLE n, 2023 + r AS year, 'a' k FROM range(2) s(r)"

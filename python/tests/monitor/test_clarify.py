@@ -237,8 +237,8 @@ def test_attributions_of_a_linear_model_and_their_drift(work, server):
         ({"facet": "sex"}, "`facet` in the configuration"),
         ({"facet": 3}, "`facet` in the configuration is `3`: expected a list"),
         ({"facet": [3]}, "`facet` in the configuration"),
-        ({"label_values_or_threshold": ["yes"]}, "give the positive label"),
-        ({"headers": ["a", "b"]}, "but the data have 4 columns"),
+        ({"label_values_or_threshold": ["yes"]}, "specify the positive label"),
+        ({"headers": ["a", "b"]}, "but the data has 4 columns"),
         ({"predicted_label": None}, "needs a model"),
     ],
 )

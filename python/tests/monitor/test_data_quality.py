@@ -311,9 +311,9 @@ def test_names_and_values_cannot_inject_sql_or_html(work):
     ("content", "settings", "expected"),
     [
         ("", {}, "Job inputs had no data"),
-        ("a\n1\n", {"min_rows": 5}, "only 1 row, and 5 are needed"),
+        ("a\n1\n", {"min_rows": 5}, "only 1 row, but 5 are needed"),
         ("a,a\n1,2\n", {}, "two columns named `a`"),
-        ("a\n1\n", {"label": "b"}, "the label is `b`, but the data have only the columns `a`"),
+        ("a\n1\n", {"label": "b"}, "the label is `b`, but the data has only the columns `a`"),
         ("a\n1\n", {"dataset_format": "csv"}, "dataset_format is `csv`"),
         ("a\n1\n", {"baseline_constraints": '{"features": [{}]}'}, "found no 'name'"),
         ('{"captureData": 1}', {}, "no row can be read"),
@@ -374,14 +374,14 @@ def test_responses_and_labels_are_parsed_by_the_table_reader(body, expected, enc
 def test_a_guessed_response_format_is_noted_in_the_report(work):
     baseline = work.run(analyzer, work.file("x,y\n" + "1,2\n3,4\n" * 20, "csv"))
     result = work.run(analyzer, work.lines([work.request("1,2", "cat;0,93")] * 30), baseline)
-    assert any("';' is taken as the separator" in it for it in result["summary"]["notes"])
+    assert any("';' is used as the separator" in it for it in result["summary"]["notes"])
 
 
 @pytest.mark.parametrize(
     ("baseline_model", "model", "created_at", "expected"),
     [
         ("m:1", "m:1", "2026-03-01", ""),
-        ("m:2", "m:1", "2026-01-01", "has `m:1`, but the baseline was made with `m:2`"),
+        ("m:2", "m:1", "2026-01-01", "has `m:1`, but the baseline was created with `m:2`"),
         # The baselines of earlier releases do not name their model.
         ("", "m:2", "2026-03-01", "`m:2`, which is newer than the baseline"),
         ("", "m:2", "2026-01-01", ""),

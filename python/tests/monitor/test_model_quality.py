@@ -130,12 +130,12 @@ def baseline_for_responses(work, server, labels, answers, **settings):
 @pytest.mark.parametrize(
     ("classes", "form", "settings", "guess"),
     [
-        ((1, 2), "{p}", {}, "that of the class `2`"),
+        ((1, 2), "{p}", {}, "assumed to be for class `2`"),
         ((2, 1), "{p}", {"positive_class": 1}, ""),
-        (("churn", "stay"), "{p}", {}, "that of the class `stay`"),
-        ((0, 1), "{c}.0,{p}", {}, "first value is taken as the class"),
-        ((0, 1), "{p},{c}", {}, "last value is taken as the class"),
-        ((0, 1), "{c},{sure}", {}, "probability of the class beside it"),
+        (("churn", "stay"), "{p}", {}, "assumed to be for class `stay`"),
+        ((0, 1), "{c}.0,{p}", {}, "first value is interpreted as the class"),
+        ((0, 1), "{p},{c}", {}, "last value is interpreted as the class"),
+        ((0, 1), "{c},{sure}", {}, "probability of the predicted class"),
         ((1, 2), "{q},{p}", {}, "classes `1`, `2`, in this order"),
         ((0, 1), "7,{p},{c}", {"answer_class": 2, "answer_score": 1}, ""),
         (
@@ -158,9 +158,7 @@ def test_every_response_format_gives_the_same_metrics(work, server, classes, for
         work, server, [classes[it] for it in data["y"]], responses, **settings
     )["summary"]
     assert summary["metrics"] == pytest.approx(expected, abs=0.001)
-    guesses = [
-        note for note in summary["notes"] if "taken as" in note and "positive class" not in note
-    ]
+    guesses = [it for it in summary["notes"] if "interpreted as" in it or "assumed to" in it]
     assert any(guess in note for note in guesses) if guess else not guesses
 
 

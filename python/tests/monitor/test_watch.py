@@ -220,7 +220,7 @@ def test_a_model_that_cannot_score_the_baseline_is_compared_with_the_first_windo
     server.model = lambda _: int("it takes only JSON")
     settings = {"watched_endpoint": "e", "AWS_ENDPOINT_URL": server.url, "end_time": "2026-01-01"}
     baseline = work.run(analyzer, work.csv({"x": range(200)}), **settings)
-    assert "cannot answer the baseline" in baseline["summary"]["notes"][0]
+    assert "cannot predict on the baseline" in baseline["summary"]["notes"][0]
 
     def check_window(response, **extra):
         requests = work.lines(work.request(str(it), response) for it in range(200))

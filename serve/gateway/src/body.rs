@@ -47,7 +47,7 @@ pub enum BodyReadError {
         max: u64,
     },
     /// Other bodies hold the budget.
-    #[error("the bodies of other requests take all of serve.queue_bytes: try again in a moment")]
+    #[error("other request bodies are using all of serve.queue_bytes: try again in a moment")]
     BudgetExhausted,
     /// The body did not arrive in time.
     #[error("the body did not arrive within {} seconds: send it faster", .0.as_secs())]

@@ -149,7 +149,7 @@ async fn accept_loop(
             () = sleep_until(drain_deadline.unwrap_or_else(Instant::now)), if drain_deadline.is_some() => {
                 tracing::warn!(
                     connections = connections.len(),
-                    "stopped although requests were still running: the drain time is over"
+                    "stopped while requests were still running: the drain timeout expired"
                 );
                 return;
             }

@@ -172,7 +172,7 @@ mod tests {
 
         let running = first.mark_running();
         drop(first);
-        assert!(tracker.admit(&name, Some(2)).is_none(), "the answer has not ended");
+        assert!(tracker.admit(&name, Some(2)).is_none(), "the answer has not finished");
         assert_eq!(tracker.take_report()[&name].waiting, 1);
 
         second.mark_waiting();

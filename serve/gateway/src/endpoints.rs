@@ -126,7 +126,7 @@ impl EndpointRouter {
                 ReplicaLookup::Stopped { reason } => {
                     return reject(
                         StatusCode::SERVICE_UNAVAILABLE,
-                        &format!("endpoint `{name}` does not answer: {reason}"),
+                        &format!("endpoint `{name}` does not respond: {reason}"),
                     );
                 }
                 ReplicaLookup::Unknown { nearest } => {
@@ -176,7 +176,7 @@ impl EndpointRouter {
             tracing::debug!(
                 endpoint = name,
                 obstacle = last_problem,
-                "a request is sent to another replica"
+                "retrying a request on another replica"
             );
             slot.back_off(match failure {
                 ReplicaError::Unreachable(_) | ReplicaError::WrongWorkload => LONG_BACKOFF,
@@ -316,7 +316,7 @@ fn unknown_endpoint_response(name: &str, nearest: Option<&str>) -> Response {
 
 fn unavailable_response(name: &str, waited: Duration, last_problem: &str) -> Response {
     let waited = waited.as_secs_f32();
-    let message = format!("endpoint `{name}` did not answer within {waited:.1} s: {last_problem}");
+    let message = format!("endpoint `{name}` did not respond within {waited:.1} s: {last_problem}");
     with_retry_after(reject(StatusCode::SERVICE_UNAVAILABLE, &message))
 }
 
@@ -332,8 +332,8 @@ fn throttled_response(name: &str, limit: u32) -> Response {
 
 fn replicas_failed_response(name: &str, last_problem: &str) -> Response {
     let message = format!(
-        "{MAX_REPLICA_FAILURES} replicas of endpoint `{name}` failed with this request, so it is not sent \
-         again; the last error: {last_problem}"
+        "{MAX_REPLICA_FAILURES} replicas of endpoint `{name}` failed on this request, so it is \
+         not retried; the last error: {last_problem}"
     );
     reject(StatusCode::BAD_GATEWAY, &message)
 }

@@ -108,7 +108,7 @@ pub enum ReplicaError {
     #[error("cannot be reached ({0})")]
     Unreachable(String),
     /// The connection failed, and the request may have reached the replica.
-    #[error("failed before it answered ({0})")]
+    #[error("failed before it responded ({0})")]
     Interrupted(String),
     /// The replica is stopping, or its queue is full.
     #[error("refused the request ({0})")]
@@ -245,7 +245,7 @@ impl HttpBody for ReplicaResponseBody {
                 None => return Poll::Ready(Some(Ok(frame))),
                 reason => reason,
             },
-            Some(Err(error)) => Some(format!("the connection to the replica has ended: {error}")),
+            Some(Err(error)) => Some(format!("the connection to the replica was closed: {error}")),
         };
         // Yield once, so that the data before the error is flushed first.
         context.waker().wake_by_ref();

@@ -132,7 +132,7 @@ impl ConnectionPool {
             .map_err(|error| ReplicaError::Unreachable(format!("{error}")))?;
         let stream = timeout(HANDSHAKE_TIMEOUT, self.connector.clone().oneshot(uri)).await;
         let stream = stream
-            .map_err(|_| ReplicaError::Unreachable("it does not answer".to_owned()))?
+            .map_err(|_| ReplicaError::Unreachable("it does not respond".to_owned()))?
             .map_err(|error| ReplicaError::Unreachable(root_cause_message(&*error)))?;
 
         let unreachable_error = |error| ReplicaError::Unreachable(root_cause_message(&error));

@@ -128,15 +128,11 @@ impl ResponseMetrics {
     /// Adds `PREFIX_responses_total` and `PREFIX_latency_seconds`.
     pub fn write_to(&self, prefix: &str, page: &mut MetricsPage) {
         let name = format!("{prefix}_responses_total");
-        let mut responses = page.counter(&name, "Answered requests.");
+        let mut responses = page.counter(&name, "Completed requests.");
         for (status, count) in &self.by_status {
             responses.add(&[("status", &status.to_string())], count);
         }
-        self.latencies.write_to(
-            &format!("{prefix}_latency_seconds"),
-            "Time until the answer.",
-            page,
-        );
+        self.latencies.write_to(&format!("{prefix}_latency_seconds"), "Response latency.", page);
     }
 }
 

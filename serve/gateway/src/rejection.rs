@@ -121,8 +121,8 @@ pub async fn format_openai_errors(request: Request, next: Next) -> Response {
         // The replica has written its own error body.
         None if response.headers().contains_key(header::CONTENT_TYPE) => return response,
         None => format!(
-            "{status} at `{path}`: language models answer POST /v1/chat/completions, \
-             POST /v1/completions and GET /v1/models, and models for embeddings POST /v1/embeddings"
+            "{status} at `{path}`: language models serve POST /v1/chat/completions, POST \
+             /v1/completions and GET /v1/models, and embedding models serve POST /v1/embeddings"
         ),
     };
     let code = response.extensions().get::<OpenAiErrorCode>().copied();

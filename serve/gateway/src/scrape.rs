@@ -78,7 +78,7 @@ async fn require_certificate(request: Request, next: Next) -> Response {
     {
         true => next.run(request).await,
         false => access::unauthorized(
-            "this worker has no token: show a certificate of `cluster certs --hosts`",
+            "this worker has no token: present a certificate from `cluster certs --hosts`",
         ),
     }
 }

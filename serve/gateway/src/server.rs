@@ -86,8 +86,8 @@ pub struct AppsPort(pub u16);
 pub enum GatewayError {
     /// Other hosts would send the token in plain text.
     #[error(
-        "http.listen = {0} accepts requests from other hosts, and this needs TLS: set tls.ca, \
-         tls.certificate and tls.key (`cluster certs` makes the files), or listen on 127.0.0.1"
+        "http.listen = {0} accepts requests from other hosts, which requires TLS: set tls.ca, \
+         tls.certificate and tls.key (`cluster certs` creates the files), or listen on 127.0.0.1"
     )]
     Plaintext(SocketAddr),
     /// The port is taken, or the address does not belong to this host.
@@ -217,7 +217,7 @@ async fn bind_apps(listen: SocketAddr, port: u16) -> std::io::Result<TcpListener
 
     let listener = TcpListener::bind((listen.ip(), 0)).await?;
     let actual_port = listener.local_addr()?.port();
-    tracing::warn!(%error, "apps are at port {actual_port} instead of {port}; choose one with http.apps_port");
+    tracing::warn!(%error, "apps are served on port {actual_port} instead of {port}; choose one with http.apps_port");
     Ok(listener)
 }
 

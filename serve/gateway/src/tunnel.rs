@@ -97,7 +97,7 @@ async fn proxy_connection(
         }
     }
 
-    tracing::warn!("a request of a program has failed: no coordinator answers");
+    tracing::warn!("a request from a program failed: no coordinator is responding");
 }
 
 /// Connects to a coordinator and checks that it serves HTTP.

@@ -329,7 +329,7 @@ async fn fail_request(
         Ok(Some(ticket)) => ticket,
         Ok(None) => return DispatchEvent::AttemptFinished(id, AttemptOutcome::Completed, None),
         Err(error @ StoreError::Corrupt { .. }) if cause == FailureCause::Expired => {
-            error!(%error, "a request ends without a result");
+            error!(%error, "a request finished without a result");
             let deleted = queue.store().delete(&queue.ticket_key(id)).await;
             return deleted.map_or_else(postpone, |()| DispatchEvent::Expired(id));
         }
@@ -339,14 +339,14 @@ async fn fail_request(
     let name = &ticket.endpoint;
     let reason = match cause {
         FailureCause::Expired => {
-            format!("the request has expired: it was not answered within {} s", id.ttl_seconds())
+            format!("the request has expired: it was not processed within {} s", id.ttl_seconds())
         }
         FailureCause::CrashedReplicas => format!(
-            "{MAX_REPLICA_CRASHES} replicas of endpoint `{name}` died with this request, so it is not sent again; the \
-             endpoint's logs say more"
+            "{MAX_REPLICA_CRASHES} replicas of endpoint `{name}` crashed on this request, so it \
+             is not retried; see the endpoint logs for details"
         ),
         FailureCause::Stopped => {
-            format!("endpoint `{name}` was stopped before it answered the request")
+            format!("endpoint `{name}` was stopped before it responded to the request")
         }
     };
 

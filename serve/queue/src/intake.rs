@@ -86,7 +86,7 @@ pub(crate) fn token_required(action: &str) -> Rejection {
     Rejection(
         StatusCode::FORBIDDEN,
         format!(
-            "{action} needs the cluster's token: send `Authorization: Bearer TOKEN`, or the key of a member"
+            "{action} needs the cluster's token: send `Authorization: Bearer TOKEN`, or a member's key"
         ),
     )
 }
@@ -121,13 +121,13 @@ impl RequestAdmission {
         let lookup = retry_lookup(|| self.cluster.endpoint(name)).await?;
         let Some(endpoint) = lookup.endpoint else {
             let message = format!(
-                "there is no endpoint `{name:.80}` that runs: `cluster endpoints` lists all endpoints"
+                "there is no running endpoint `{name:.80}`: `cluster endpoints` lists all endpoints"
             );
             return Err(Rejection(StatusCode::NOT_FOUND, message));
         };
         let Some(settings) = endpoint.settings.clone() else {
             return Err(bad_request(match endpoint.variants.is_empty() {
-                true => format!("endpoint `{name}` does not answer: {}", endpoint.reason),
+                true => format!("endpoint `{name}` does not respond: {}", endpoint.reason),
                 false => format!(
                     "Endpoint {} does not support this inference type: deploy it with --async or AsyncInferenceConfig.",
                     endpoint.title
@@ -135,7 +135,7 @@ impl RequestAdmission {
             }));
         };
 
-        let no_folder_error = || "the leader has not made the queue yet".to_owned();
+        let no_folder_error = || "the leader has not created the queue yet".to_owned();
         let queues_folder =
             retry_lookup(|| self.cluster.queues_folder().ok_or_else(no_folder_error)).await?;
         let queue = self.storage.queue(endpoint.queue_folder(&queues_folder));
@@ -180,7 +180,7 @@ impl RequestAdmission {
 
         if usage.pending_count >= settings.backlog_max as usize {
             return Err(unavailable(format!(
-                "the queue of endpoint `{name}` is full: {} requests or their notifications wait; try again later",
+                "the queue of endpoint `{name}` is full: {} requests or their notifications are waiting; try again later",
                 usage.pending_count
             )));
         }
@@ -231,7 +231,7 @@ impl RequestAdmission {
         if input_uri.or(output_subfolder).or(output_file_name).is_some()
             && head.extensions.get::<TrustedCaller>().is_none()
         {
-            return Err(token_required("a request that names objects"));
+            return Err(token_required("a request that references objects"));
         }
 
         let [output, failure] = result_uris(&settings, output_subfolder, output_file_name, id);
@@ -248,7 +248,7 @@ impl RequestAdmission {
         let bytes = match input_uri {
             Some(_) if bytes.is_some_and(|bytes| bytes > 0) => {
                 return Err(bad_request(
-                    "the request has a body and an InputLocation: leave out one of them".into(),
+                    "the request has both a body and an InputLocation: remove one of them".into(),
                 ));
             }
             // As in SageMaker, a missing object makes the request fail later.

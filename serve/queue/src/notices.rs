@@ -64,7 +64,7 @@ impl Notice {
         let body = has_body.then(|| match &outcome.body {
             Payload::Inline(content) => json!({ "content": content, "encoding": "BASE64" }),
             Payload::Pieces { .. } => {
-                json!({ "message": "The answer is too large for a notification." })
+                json!({ "message": "The response is too large for a notification." })
             }
         });
         let input = if let RequestInput::Location(uri) = &ticket.input { Some(uri) } else { None };
@@ -197,7 +197,7 @@ impl DeliveryRound<'_> {
                 }
                 return Ok(false);
             }
-            Some(problem) => warn!(%id, "a notification was given up after a day: {problem}"),
+            Some(problem) => warn!(%id, "gave up on a notification after a day: {problem}"),
             None => {}
         }
         self.queue.store().delete(&key).await.map(|()| true)

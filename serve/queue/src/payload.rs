@@ -51,7 +51,10 @@ impl Queue {
         };
 
         let idle_error = |_| {
-            SavePayloadError::Incomplete(format!("nothing came for {} s", idle_timeout.as_secs()))
+            SavePayloadError::Incomplete(format!(
+                "no data received for {} s",
+                idle_timeout.as_secs()
+            ))
         };
         while let Some(chunk) = timeout(idle_timeout, chunks.next()).await.map_err(idle_error)? {
             let mut chunk =

@@ -181,7 +181,7 @@ impl Queue {
             Err(error) if is_last_attempt && !error.is_retryable() => {
                 outcome = RequestOutcome::failure(format!("its result cannot be written: {error}"));
                 if let Err(error) = self.publish(ticket, &outcome).await {
-                    error!(endpoint = ticket.endpoint, %id, %error, "a request ends without a result");
+                    error!(endpoint = ticket.endpoint, %id, %error, "a request finished without a result");
                 }
             }
             result => result?,

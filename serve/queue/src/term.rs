@@ -125,7 +125,7 @@ async fn scan_loop(
                 update_count.store(0, Ordering::Relaxed);
             }
             Err(error) => {
-                warn!(%error, "cannot look for asynchronous requests");
+                warn!(%error, "cannot check for asynchronous requests");
                 // Start over, because an outcome must be observed for a whole interval before it is
                 // deleted.
                 retained_outcomes.clear();

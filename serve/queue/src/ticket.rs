@@ -57,7 +57,7 @@ impl FromStr for RequestId {
         let id = u128::from_str_radix(&text.replace('-', ""), 16).ok().map(Self);
         id.filter(|id| id.to_string() == text).ok_or_else(|| {
             format!(
-                "{:?} is not the id of a request: expected one like {}",
+                "{:?} is not a request id: expected one like {}",
                 api::display::truncate(text, 80),
                 Self(0x019b_5cf1_2a40_5460_8f3a_61c2_d07e_94b5)
             )

@@ -64,7 +64,7 @@ impl CaptureWriter {
         if timeout(FINAL_FLUSH_TIMEOUT, self.task).await.is_err() {
             let destination_uri = self.capture.settings.destination();
             eprintln!(
-                "warning: {destination_uri} does not answer, so the last captured requests are lost"
+                "warning: {destination_uri} does not respond, so the last captured requests are lost"
             );
         }
     }
@@ -94,7 +94,9 @@ async fn flush_loop(capture: Arc<DataCapture>, store: StoreSection, stop: Cancel
         let failure = failure.map(|error| error.to_string());
         match (&failure, &previous_failure) {
             (Some(error), None) => eprintln!("warning: cannot write captured requests: {error}"),
-            (None, Some(_)) => println!("captured requests are written to {destination_uri} again"),
+            (None, Some(_)) => {
+                println!("captured requests are being written to {destination_uri} again")
+            }
             _ => {}
         }
         previous_failure = failure;
@@ -141,7 +143,7 @@ fn checked_destination(settings: &Settings, store_uri: &str) -> Result<String, S
             .is_some_and(|store_bucket| !uri.starts_with(&format!("s3://{store_bucket}/")))
     {
         return Err(StoreError::InvalidAddress(format!(
-            "the store is S3, where {uri} may be a stranger's: name another place with --capture-to"
+            "the store is S3, where {uri} may belong to someone else: specify another location with --capture-to"
         )));
     }
 

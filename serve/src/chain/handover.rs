@@ -71,7 +71,7 @@ impl HandoverFormat {
         }
 
         let mismatch = format!(
-            "the model needs {}, but the flow gives {}",
+            "the model needs {}, but the flow produces {}",
             format_column_names(missing),
             format_column_names(&outputs)
         );
@@ -148,7 +148,7 @@ mod tests {
             [("a,d", false), ("d,a", true), ("a,y,d", true), ("a", true), ("c", false)]
         {
             let error = negotiate(names, is_legacy).expect_err("no fit");
-            assert!(error.contains("`b`, but the flow gives `"), "{error}");
+            assert!(error.contains("`b`, but the flow produces `"), "{error}");
         }
     }
 }

@@ -134,9 +134,9 @@ fn socket_pair() -> io::Result<(UnixStream, StdStream)> {
 /// Describes an exit. `code` is an exit code or a negated signal number.
 fn describe_exit(code: Option<i32>) -> String {
     match (code, code.and_then(|code| Signal::try_from(-code).ok())) {
-        (_, Some(signal)) => format!("its process has ended ({signal})"),
-        (Some(code), None) => format!("its process has ended (exit code {code})"),
-        (None, None) => "its process has ended".to_owned(),
+        (_, Some(signal)) => format!("its process was terminated ({signal})"),
+        (Some(code), None) => format!("its process exited (exit code {code})"),
+        (None, None) => "its process exited".to_owned(),
     }
 }
 

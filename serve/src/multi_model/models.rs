@@ -311,8 +311,9 @@ impl ModelManager {
             let [memory, budget, limit] =
                 [memory, budget, self.memory_limit].map(display::format_bytes);
             return Err(ModelLoadError::TooLarge(format!(
-                "model `{}` does not fit: it needs at least {memory} of memory, but models can have {budget} of the \
-                 replica's {limit}; raise --model-memory, or choose a larger instance type",
+                "model `{}` does not fit: it needs at least {memory} of memory, but models can \
+                 only use {budget} of the replica's {limit}; raise --model-memory, or choose a \
+                 larger instance type",
                 artifact.name
             )));
         }

@@ -184,7 +184,7 @@ impl ModelRunner {
                 let _ = timeout(Duration::from_secs(1), process.wait_for_exit()).await;
                 let exit_reason = process.kill().await;
                 let text = format!(
-                    "model `{name}` has not answered: {exit_reason}; the next request loads it again"
+                    "model `{name}` did not respond: {exit_reason}; the next request will reload it"
                 );
                 ModelLoadError::ModelFailed(text).into_response()
             }
@@ -201,7 +201,7 @@ impl ModelRunner {
                     unloaded_signal.cancel();
                     // The gateway sends the request again.
                     let text = format!(
-                        "the container answers 404 for model `{name}`, which it had loaded"
+                        "the container returned 404 for model `{name}`, which it had loaded"
                     );
                     return with_retry_after(reject(StatusCode::SERVICE_UNAVAILABLE, &text));
                 }
@@ -230,9 +230,9 @@ impl ModelInstance {
         let (token, reason) = match self {
             Self::Python(process, _) => return process.wait_for_exit().await,
             Self::InServer { unloaded_signal, .. } => {
-                (unloaded_signal, "the container has lost it")
+                (unloaded_signal, "the container no longer has it loaded")
             }
-            Self::BuiltIn(model, _) => (model.failure_signal(), "it has failed on a request"),
+            Self::BuiltIn(model, _) => (model.failure_signal(), "it failed on a request"),
         };
         token.cancelled().await;
         reason.to_owned()
@@ -322,16 +322,16 @@ async fn load_in_server(
         }
         Ok(Ok((StatusCode::INSUFFICIENT_STORAGE, text))) => {
             return Err(ModelLoadError::ContainerFull(format!(
-                "model `{}` does not fit: the container has no other model, but answers 507: {text}",
+                "model `{}` does not fit: the container has no other model loaded, but returned 507: {text}",
                 artifact.name
             )));
         }
         Ok(Ok((status, text))) => {
-            let problem = format!("the container answers POST /models with {status}: {text}");
+            let problem = format!("the container responded to POST /models with {status}: {text}");
             return Err(load_error(artifact, problem));
         }
         Ok(Err(error)) => {
-            Err(load_error(artifact, format!("the container has not answered: {error}")))
+            Err(load_error(artifact, format!("the container did not respond: {error}")))
         }
         Err(_) => Err(load_timeout_error(artifact)),
     };
@@ -352,9 +352,9 @@ async fn unload_in_server(client: &ContainerClient, path: &str) {
             Ok(Ok((status, _))) if status.is_success() || status == StatusCode::NOT_FOUND => return,
             Ok(Ok((status, text))) => format!("{status}: {text}"),
             Ok(Err(error)) => error,
-            Err(_) => format!("no answer after {} s", CALL_TIMEOUT.as_secs()),
+            Err(_) => format!("no response after {} s", CALL_TIMEOUT.as_secs()),
         };
-    eprintln!("cluster: the container may still have a model: DELETE {path}: {problem}");
+    eprintln!("cluster: the container may still have a model loaded: DELETE {path}: {problem}");
 }
 
 /// Calls the server's `/models` API, and returns the status and body. `load_request` holds the

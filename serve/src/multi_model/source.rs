@@ -52,8 +52,9 @@ pub(super) fn target_model_name(headers: &HeaderMap) -> Result<&str, ModelLoadEr
     let mut values = headers.get_all(TARGET_MODEL_HEADER).iter();
     let (Some(value), None) = (values.next(), values.next()) else {
         return Err(ModelLoadError::Invalid(
-            "Request is missing a target model header, which is required to invoke a multi-model endpoint: name one \
-             model with TargetModel, X-Amzn-SageMaker-Target-Model or --target-model."
+            "Request is missing a target model header, which is required to invoke a multi-model \
+             endpoint: specify one model with TargetModel, X-Amzn-SageMaker-Target-Model or \
+             --target-model."
                 .into(),
         ));
     };
@@ -238,7 +239,7 @@ impl ModelSource {
 /// Builds the error for a model whose files exceed the disk limit.
 pub(super) fn disk_limit_error(name: &str, limit: u64) -> ModelLoadError {
     ModelLoadError::TooLarge(format!(
-        "model `{name}` does not fit: its files have more than {}, the replica's disk for models; raise --model-disk",
+        "model `{name}` does not fit: its files take more than {}, the replica's disk limit for models; raise --model-disk",
         api::display::format_bytes(limit)
     ))
 }

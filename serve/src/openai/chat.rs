@@ -89,12 +89,12 @@ fn parse_template_variables(
     let kwargs: BTreeMap<String, Box<RawValue>> = fields.take(key)?.unwrap_or_default();
     let reserved_names = ["messages", "tools", "add_generation_prompt"];
     if let Some(name) = reserved_names.into_iter().find(|name| kwargs.contains_key(*name)) {
-        return Err(format!("`{key}` has `{name}`, which the request itself sets: leave it out"));
+        return Err(format!("`{key}` contains `{name}`, which the request itself sets: remove it"));
     }
 
     let effort: Option<String> = fields.take("reasoning_effort")?;
     if effort.as_ref().is_some_and(|effort| effort != "none") {
-        return Err("`reasoning_effort` can only be `none`: leave it out".into());
+        return Err("`reasoning_effort` can only be `none`: remove it".into());
     }
 
     let disable_reasoning = effort.map(|_| ("enable_thinking", "false"));

@@ -22,7 +22,7 @@ pub(crate) fn parse_request(
         .map(|text_prompts| Vec::from_iter(text_prompts.into_iter().map(Prompt::Text)));
     let prompts = text_prompts
         .or_else(|| Some(parse_one_or_many(&raw_prompt)?.into_iter().map(Prompt::Tokens).collect()))
-        .ok_or("`prompt` must be a text, a list of token ids, or a list of either")?;
+        .ok_or("`prompt` must be a string, a list of token ids, or a list of either")?;
 
     let (mut envelope, mut input) = ResponseEnvelope::from_request(
         &mut fields,

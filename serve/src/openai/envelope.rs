@@ -69,7 +69,7 @@ impl ResponseEnvelope {
         if let Some(best_of) =
             fields.take_u32("best_of")?.filter(|it| ![1, choices_per_prompt].contains(it))
         {
-            return Err(format!("`best_of` is {best_of}, expected the value of `n`: leave it out"));
+            return Err(format!("`best_of` is {best_of}, expected the value of `n`: remove it"));
         }
 
         let options: Value = fields.take("stream_options")?.unwrap_or_default();

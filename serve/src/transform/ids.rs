@@ -65,11 +65,11 @@ impl InferenceIds {
             }
             RecordSyntax::Json => match serde_json::from_str::<&RawValue>(record) {
                 Ok(_) => format!("\"SageMakerOutput\":{record},"),
-                Err(error) => return Err(format!("the answer is not JSON: {error}")),
+                Err(error) => return Err(format!("the response is not JSON: {error}")),
             },
             RecordSyntax::Text | RecordSyntax::Binary => {
                 let advice = "accept text/csv, application/json or application/jsonlines";
-                return Err(format!("inference ids need an answer in CSV or JSON: {advice}"));
+                return Err(format!("inference ids need a response in CSV or JSON: {advice}"));
             }
         };
 

@@ -98,8 +98,10 @@ impl FileFormat {
         let Some(content_type) =
             declared_type.or(type_from_name.map(|it| it.1)).or(batch.is_verbatim.then_some(""))
         else {
-            let advice = "name it, such as with `--content-type text/csv`, or move the file away";
-            return Err(format!("`{name}`: the name does not tell its type: {advice}"));
+            let advice = "specify it, for example with `--content-type text/csv`, or move the file elsewhere";
+            return Err(format!(
+                "`{name}`: cannot infer the content type from the file name: {advice}"
+            ));
         };
 
         let media = media_type(content_type);
@@ -272,7 +274,8 @@ impl InputReader {
         let decoded_cleanly = |text: &&str| !(self.is_converted && text.contains('\u{fffd}'));
         let text =
             str::from_utf8(record).ok().filter(decoded_cleanly).filter(|_| !record.contains(&0));
-        let text = text.ok_or("it has bytes that are no text: save the file as UTF-8")?;
+        let text =
+            text.ok_or("it contains bytes that are not valid text: save the file as UTF-8")?;
         // DOS ends a file with Ctrl-Z.
         let text = text.trim();
         Ok(text != "\x1a" && (self.keeps_blank_lines || !text.is_empty()))

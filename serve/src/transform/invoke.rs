@@ -111,7 +111,7 @@ impl ModelInvoker {
                         && lines.starts_with(b"{")
                         && batch.output.ends_with(".csv")
                     {
-                        let note = "the output has JSON lines, although it is named .csv: `--accept text/csv` asks for CSV, and `--join` adds the predictions to the rows";
+                        let note = "the output is JSON Lines, although it is named .csv: `--accept text/csv` requests CSV, and `--join` adds the predictions to the rows";
                         let notes = vec![note.to_owned()];
                         super::record_remarks(
                             &self.remarks,
@@ -141,8 +141,10 @@ impl ModelInvoker {
             // The model rejected a blank line. Write an empty line for it, so that later
             // predictions stay aligned with their input.
             Err(failure) if failure.may_be_bad_record && group.is_blank() => {
-                let note =
-                    format!("{location} is empty, and gets an empty line: {}", failure.message);
+                let note = format!(
+                    "{location} is empty, so its output is an empty line: {}",
+                    failure.message
+                );
                 super::record_remarks(
                     &self.remarks,
                     ParseNotes { notes: vec![note], ..ParseNotes::default() },
@@ -160,9 +162,9 @@ impl ModelInvoker {
         let hint = match group.format.syntax {
             _ if batch.is_verbatim => "",
             RecordSyntax::Csv if may_be_header && batch.header.is_none() => {
-                "; if these are the names of the columns, say `--header yes`"
+                "; if these are column names, pass `--header yes`"
             }
-            _ if range.len() > 1 => "; `--records 1` sends each record alone",
+            _ if range.len() > 1 => "; `--records 1` sends each record separately",
             _ => "",
         };
         Err(format!("{}: {message}{hint}", group.describe_range(&range)))
@@ -235,13 +237,12 @@ impl ModelInvoker {
         let transport_error =
             |message| InvocationError { message, is_retryable: true, may_be_bad_record: false };
         let (head, body) = match tokio::time::timeout(limit.0, exchange).await {
-            Ok(response) => {
-                response.map_err(|error| transport_error(format!("the answer is lost: {error}")))?
-            }
+            Ok(response) => response
+                .map_err(|error| transport_error(format!("the response is lost: {error}")))?,
             Err(_) => {
-                let advice = "send fewer records at once, or raise the time-out";
+                let advice = "send fewer records per request, or raise the timeout";
                 return Err(transport_error(format!(
-                    "the model has not answered within {limit}: {advice}"
+                    "the model has not responded within {limit}: {advice}"
                 )));
             }
         };
@@ -261,7 +262,7 @@ impl ModelInvoker {
         };
         Err(InvocationError {
             message: format!(
-                "{responder} answered {}: {}",
+                "{responder} returned {}: {}",
                 head.status.as_u16(),
                 extract_error_message(&body)
             ),

@@ -58,11 +58,11 @@ impl<R: BufRead> RecordReader<R> {
         }
 
         let advice = match self.split {
-            SplitType::None => "split it into records, or raise the payload",
-            _ => "raise the payload",
+            SplitType::None => "split it into records, or raise the payload limit",
+            _ => "raise the payload limit",
         };
         let limit = ByteSize(self.max_record_bytes);
-        Err(invalid_data(format!("it is larger than a request may be ({limit}): {advice}")))
+        Err(invalid_data(format!("it exceeds the maximum request size ({limit}): {advice}")))
     }
 
     fn read_line(&mut self, record: &mut Vec<u8>) -> io::Result<()> {
@@ -115,7 +115,7 @@ impl<R: BufRead> RecordReader<R> {
                 || (continuation_flag < 2) != is_first
             {
                 return Err(invalid_data(
-                    "it is no RecordIO: the beginning of a record is missing",
+                    "it is not valid RecordIO: the start of a record is missing",
                 ));
             }
 
@@ -144,7 +144,7 @@ impl<R: BufRead> RecordReader<R> {
 
         self.append_exact(12, record)?;
         if !has_valid_checksum(record) {
-            return Err(invalid_data("it is no TFRecord: the checksum of its length is wrong"));
+            return Err(invalid_data("it is not a valid TFRecord: the length checksum is wrong"));
         }
 
         self.append_exact(parse_little_endian(&record[..8]).saturating_add(4), record)?;

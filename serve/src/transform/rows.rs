@@ -11,7 +11,7 @@ use super::table::{ColumnSelector, quote_cell};
 /// The number of rows used to detect the separator and the header.
 const SAMPLE_ROWS: u64 = 200;
 const FIRST_ROW_NOTE: &str =
-    "the first row is taken for a record; if it is a header, say `--header yes`";
+    "the first row is treated as a record; if it is a header, pass `--header yes`";
 
 /// An open table.
 pub(super) struct TableReader {
@@ -75,7 +75,7 @@ impl TableReader {
                     notes.push(FIRST_ROW_NOTE.into());
                 } else if part.is_header_ambiguous {
                     return Err(format!(
-                        "{}: its first row could be a record or the names of the columns: say `--header yes` or \
+                        "{}: its first row could be a record or a header: pass `--header yes` or \
                          `--header no`",
                         source.name
                     ));
@@ -336,7 +336,7 @@ mod tests {
         for (content, expected) in [
             ("1,2\n3,4\n\n3\n", "line 4 has 1 cells, expected 2"),
             ("a;b\n1,234;2\n7;3\n", "can be read in two ways"),
-            ("id,2020\n1,5\n", "say `--header yes` or `--header no`"),
+            ("id,2020\n1,5\n", "pass `--header yes` or `--header no`"),
         ] {
             let actual = render_rows(content, json!({}), None);
             assert!(actual.contains(expected), "{actual}");

@@ -70,7 +70,7 @@ impl ModelResponse {
         let mut syntax = RecordSyntax::from_content_type(&self.content_type);
         let text = str::from_utf8(&self.body).ok().filter(|text| !text.contains('\0'));
         let text = text.ok_or_else(|| {
-            format!("the answer is `{media}`, expected text: accept text/csv or application/json")
+            format!("the response is `{media}`, expected text: accept text/csv or application/json")
         })?;
 
         // Many handlers return JSON but label it with the requested type.
@@ -104,9 +104,9 @@ impl ModelResponse {
 
         match document {
             _ if items.len() == record_count => Ok((syntax, items)),
-            Some(Err(error)) if items.len() == 1 => {
-                Err(format!("the answer is not JSON ({error}): accept text/csv if it contains NaN"))
-            }
+            Some(Err(error)) if items.len() == 1 => Err(format!(
+                "the response is not JSON ({error}): accept text/csv if it contains NaN"
+            )),
             _ => {
                 let returned_count = format_count(items.len(), "answer");
                 let sent_count = format_count(record_count, "record");
@@ -181,7 +181,7 @@ pub(super) fn column_legend(layout: &Value) -> Option<String> {
     let class = layout["answers"]["class"].as_str()?;
     let score = layout["answers"]["score"].as_str()?;
     Some(format!(
-        "the column `{PREDICTION_COLUMN}_0` is the answer's `{class}`, and its `{score}` follows"
+        "the column `{PREDICTION_COLUMN}_0` is the response's `{class}`, followed by its `{score}`"
     ))
 }
 

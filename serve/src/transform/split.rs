@@ -227,7 +227,7 @@ fn split_file(
                 let location = format.describe_range(line, line);
                 let limit = ByteSize(limits.record_bytes);
                 return Err(format!(
-                    "{location}: it is larger than a request may be ({limit}): raise the payload"
+                    "{location}: it exceeds the maximum request size ({limit}): raise the payload limit"
                 ));
             }
             // An empty error just stops the reader.

@@ -123,13 +123,13 @@ impl<'a> ColumnSelector<'a> {
                 return indices.ok_or_else(|| format!("it selects none of {width} columns"));
             }
             _ => {
-                return Err("a row of CSV has only columns: expected a filter such as $[1:]".into());
+                return Err("a CSV row has only columns: expected a filter such as $[1:]".into());
             }
         };
 
-        let names = self
-            .header_row
-            .ok_or("found no header row: say `--header yes`, or count, as in $[1:]")?;
+        let names = self.header_row.ok_or(
+            "found no header row: pass `--header yes`, or select columns by index, as in $[1:]",
+        )?;
         let names: Vec<String> = cells(names).take(width).map(unquote).collect();
         let index_of = |name: &String| {
             let mut matches = (0..names.len()).filter(|index| names[*index] == *name);
@@ -160,6 +160,9 @@ mod tests {
 
         assert_eq!(select("$[1:]"), "\"a,\"\"b\"\"\n\",5\" disk");
         assert_eq!(select("$['size','id']"), "5\" disk,007");
-        assert_eq!(select("$[3]"), "the filter `$[3]`: there is no [3] among 3, counted from 0");
+        assert_eq!(
+            select("$[3]"),
+            "the filter `$[3]`: there is no index [3] in a list of length 3, counted from 0"
+        );
     }
 }

@@ -71,7 +71,7 @@ fn label_for(request: &InferenceRequest) -> String {
             values.iter().sum::<f32>().to_string()
         }
         InferenceRequest::Image(ImageInput::Encoded(bytes)) => format!("{} bytes", bytes.len()),
-        other => panic!("no image: {other:?}"),
+        other => panic!("not an image: {other:?}"),
     }
 }
 
@@ -254,7 +254,7 @@ async fn accepts_each_format_and_rejects_invalid_bodies() {
         ("application/jsonlines", "[1,2]\n[1]\n", 400, "request 2: found 1 pixels"),
         ("application/json", r#"{"prompt":"","stream":true}"#, 400, "`prompt` is empty"),
         ("application/json", r#"{"prompt":"a","max_tokens":70000}"#, 400, "at most 65536"),
-        ("application/xml", "<a/>", 415, "not one this model reads"),
+        ("application/xml", "<a/>", 415, "not supported by this model"),
         ("text/csv", "1,x\n", 400, "row 1, column 2"),
     ] {
         let (status, response) = server.post(content_type, body).await;
@@ -314,7 +314,7 @@ async fn bodies_are_read_as_clients_send_them() {
         ("content-type: text/plain; charset=latin1", b"\xe9", 200, r#""text":"é""#),
         ("content-type: application/json", &utf16, 200, label_three),
         ("content-type: application/x-www-form-urlencoded", b"a=b", 400, "not JSON"),
-        ("content-type: application/xml", b"<a/>", 415, "not one this model reads"),
+        ("content-type: application/xml", b"<a/>", 415, "not supported by this model"),
         // Compressed.
         ("content-encoding: gzip", &gzipped, 200, label_three),
         ("content-encoding: deflate", &deflate(json), 200, label_three),
@@ -506,7 +506,10 @@ async fn generations_time_out_waiting_for_cache_space() {
     let server =
         start_server(ServeSection { cache_size, queue_wait, ..ServeSection::default() }).await;
     let (status, body) = server.post("text/plain", "a").await;
-    assert!(status == 400 && body.contains("64 tokens, but this server's holds 32"), "{body}");
+    assert!(
+        status == 400 && body.contains("64 tokens, but this server's cache holds 32"),
+        "{body}"
+    );
 
     server.gate.set_closed(true);
     let long_prompt = r#"{"prompt":"more than one page","max_tokens":4}"#;

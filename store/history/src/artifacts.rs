@@ -37,7 +37,8 @@ pub struct Artifact {
     pub path: String,
     /// The size, or `None` for a folder.
     pub bytes: Option<u64>,
-    /// True for files that the workload saved rather than logged.
+    /// True for *saved* files: output that the workload wrote to disk and its worker uploaded.
+    /// False for files logged through the artifact API.
     pub is_read_only: bool,
 }
 
@@ -160,8 +161,8 @@ impl ArtifactStore {
         let path = normalize_path(path)?;
         let key = self.object_key(&path).ok_or_else(|| {
             ArtifactError::Invalid(format!(
-                "the path of the artifact is too long: expected at most {MAX_NAME_BYTES} bytes in a name and \
-                 {MAX_PATH_BYTES} in all"
+                "the artifact path is too long: expected at most {MAX_NAME_BYTES} bytes per name \
+                 and {MAX_PATH_BYTES} in all"
             ))
         })?;
 
@@ -182,11 +183,12 @@ impl ArtifactStore {
 
         // In a local store, a leftover empty folder at this key would prevent creating the file.
         self.store.remove_empty_folders(&key);
-        // `InvalidAddress` only carries the upload's error through `put_stream`.
+        // `put_stream` needs a `StoreError`, so wrap upload errors in the unrelated
+        // `InvalidAddress` variant and unwrap them below.
         match self.store.put_stream(&key, bytes, content.map_err(StoreError::InvalidAddress)).await
         {
             Err(StoreError::InvalidAddress(reason)) => Err(ArtifactError::Invalid(format!(
-                "the artifact {path:?} has not arrived: {reason}"
+                "the artifact {path:?} was not received: {reason}"
             ))),
             result => Ok(result?),
         }

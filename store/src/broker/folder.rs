@@ -85,7 +85,9 @@ impl ObjectStore for BrokeredStore {
         let may_replace = match options.mode {
             PutMode::Overwrite => true,
             PutMode::Create => false,
-            PutMode::Update(_) => return Err(generic_error("a folder has no versions")),
+            PutMode::Update(_) => {
+                return Err(generic_error("a folder store does not support versions"));
+            }
         };
 
         let put = move |key| {
@@ -156,11 +158,11 @@ impl ObjectStore for BrokeredStore {
     }
 
     async fn list_with_delimiter(&self, _: Option<&Path>) -> Result<ListResult> {
-        Err(generic_error("a task lists no single folders"))
+        Err(generic_error("listing a single folder level is not supported in a task"))
     }
 
     async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
-        Err(generic_error("a task copies no objects"))
+        Err(generic_error("copying objects is not supported in a task"))
     }
 }
 
@@ -172,7 +174,7 @@ impl MultipartUpload for BrokeredUpload {
         let staged_object = self.staged_object.clone();
         let write = move |_| {
             let staged_object =
-                staged_object.ok_or_else(|| io::Error::other("the upload has ended"))?;
+                staged_object.ok_or_else(|| io::Error::other("the upload has already finished"))?;
             write_at(&staged_object, &data, offset)
         };
         run_for_object(self.location.clone(), write).boxed()
@@ -180,8 +182,9 @@ impl MultipartUpload for BrokeredUpload {
 
     async fn complete(&mut self) -> Result<PutResult> {
         let staged_object = self.staged_object.take().and_then(Arc::into_inner);
-        let staged_object = staged_object
-            .ok_or_else(|| generic_error("the upload has ended, or a part has not"))?;
+        let staged_object = staged_object.ok_or_else(|| {
+            generic_error("the upload has already finished, or a part is still uploading")
+        })?;
         run_for_object(self.location.clone(), move |_| staged_object.commit(None, true))
             .await
             .map(|()| empty_put_result())

@@ -185,7 +185,7 @@ impl BrokerServer {
 
     fn store_folder(&self) -> io::Result<&Path> {
         let folder = self.config.uri.strip_prefix("file://").map(Path::new);
-        folder.ok_or_else(|| io::Error::other("the store is no folder"))
+        folder.ok_or_else(|| io::Error::other("the store is not a folder"))
     }
 
     /// Checks that the task may access `key` and returns its path.
@@ -213,7 +213,7 @@ impl BrokerServer {
         let resolved_key = rest.map(|rest| PathBuf::from_iter(trusted_prefix.iter().chain(rest)));
         match resolved_key.as_deref().and_then(Path::to_str) {
             Some(resolved_key) if self.permissions.allows(resolved_key, is_write) => Ok(()),
-            _ => Err(permission_denied(&format!("what the link {key} leads to"))),
+            _ => Err(permission_denied(&format!("the target of the link {key}"))),
         }
     }
 
@@ -279,7 +279,10 @@ impl BrokerServer {
 }
 
 fn permission_denied(resource: &str) -> io::Error {
-    io::Error::new(ErrorKind::PermissionDenied, format!("this task may not use {resource}"))
+    io::Error::new(
+        ErrorKind::PermissionDenied,
+        format!("this task is not allowed to access {resource}"),
+    )
 }
 
 fn get_or_open<T>(

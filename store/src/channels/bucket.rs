@@ -141,7 +141,7 @@ impl BucketReader {
                 if objects.len() > MAX_LISTED_OBJECTS {
                     return Err(self.unusable_key_error(
                         prefix,
-                        format!("more than {MAX_LISTED_OBJECTS} objects lie below it"),
+                        format!("more than {MAX_LISTED_OBJECTS} objects are under this prefix"),
                     ));
                 }
 
@@ -226,7 +226,7 @@ impl BucketReader {
         let bytes = header(&response, "content-length").and_then(|length| length.parse().ok());
         let bytes = bytes.ok_or_else(|| {
             self.error_context("look up", key)
-                .unavailable_error("it does not tell the object's size".into(), false)
+                .unavailable_error("it does not report the object size".into(), false)
         })?;
         let etag = normalize_etag(header(&response, "etag").unwrap_or_default());
         Ok(Some(BucketObject { key: key.to_owned(), bytes, etag }))
@@ -286,7 +286,8 @@ impl BucketReader {
         if partial_range.is_some() && response.status().as_u16() != 206 {
             // The server ignored the range and is sending the whole object. Do not read it, because
             // it may not fit in memory.
-            return Err(context.rejected_error("with the whole object in place of a part".into()));
+            return Err(context
+                .rejected_error("with the whole object instead of the requested range".into()));
         }
 
         let mut body = response.into_body().bytes_stream();

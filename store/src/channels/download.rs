@@ -259,7 +259,7 @@ impl BucketReader {
         BucketObject { key, etag, .. }: &BucketObject,
     ) -> Result<(), StoreError> {
         let problem = if key.split('/').any(|part| matches!(part, "." | "..")) {
-            "keys with `.` or `..` between slashes cannot be requested: copy the object to another"
+            "keys with `.` or `..` between slashes cannot be requested: copy the object to another key"
         } else if etag.is_empty() {
             "its server provides no entity tag (ETag), which is needed to notice changes"
         } else {

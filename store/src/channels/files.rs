@@ -138,7 +138,7 @@ fn list_folder_files(folder: &Path) -> Result<Vec<(String, BucketObject)>, Store
     let to_entry = |key: String| match stat_local_object(folder, &key) {
         Some(object) => Ok((key, object)),
         None => Err(StoreError::InvalidAddress(format!(
-            "{}: found a broken link or a name that cannot be read, expected a file: fix it, or move it away",
+            "{}: found a broken link or a name that cannot be read, expected a file: fix it, or move it elsewhere",
             folder.join(key).display()
         ))),
     };

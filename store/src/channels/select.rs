@@ -340,7 +340,7 @@ async fn select_by_prefix(
 fn duplicate_path_error(uri: &str, relative_path: &Path) -> StoreError {
     let relative_path = relative_path.display();
     StoreError::InvalidAddress(format!(
-        "{uri}: two objects would be `{relative_path}` in the channel; rename one, or end a prefix with `/`"
+        "{uri}: two objects would map to `{relative_path}` in the channel; rename one, or end a prefix with `/`"
     ))
 }
 

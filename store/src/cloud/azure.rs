@@ -138,8 +138,9 @@ fn resolve_settings(
     let Some(account) = account.filter(|it| it.bytes().all(|byte| byte.is_ascii_alphanumeric()))
     else {
         return Err(StoreError::Settings(format!(
-            "`az://{name}` needs the name of its storage account, with letters and digits: set `account` \
-             under [store.azure] in cluster.toml, AZURE_STORAGE_ACCOUNT or AZURE_STORAGE_CONNECTION_STRING"
+            "`az://{name}` needs a storage account name made of letters and digits: set `account` \
+             under [store.azure] in cluster.toml, AZURE_STORAGE_ACCOUNT or \
+             AZURE_STORAGE_CONNECTION_STRING"
         )));
     };
 

@@ -110,7 +110,7 @@ impl EncryptedStore {
             Some(GetRange::Bounded(range)) => {
                 self.get_decrypted_range(location, &name, options, range).await
             }
-            Some(_) => Err(unsupported_error("ranges without an end")),
+            Some(_) => Err(unsupported_error("open-ended ranges")),
         }
     }
 

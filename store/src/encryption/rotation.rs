@@ -39,13 +39,13 @@ impl Store {
         previous_keys.push(current_key);
         if previous_keys.iter().any(|key| key.id() == new_key.id()) {
             return settings_error(format!(
-                "the last configured key, `{key_id}`, is or was the store's key: add a new one as the \
-                 last line of the key file on every host; `openssl rand -hex 32` makes one"
+                "the last configured key, `{key_id}`, is or was the store's key: add a new one as \
+                 the last line of the key file on every host; `openssl rand -hex 32` generates one"
             ));
         }
         if previous_keys.len() > MAX_PREVIOUS_KEYS {
             return settings_error(format!(
-                "the key of a store can be renewed {MAX_PREVIOUS_KEYS} times"
+                "the key of a store can be renewed at most {MAX_PREVIOUS_KEYS} times"
             ));
         }
 
@@ -55,8 +55,8 @@ impl Store {
         let claim_content = Bytes::from(key_id.clone());
         if !with_retries(|| self.put_if_absent(&claim_key, claim_content.clone())).await? {
             return settings_error(format!(
-                "another renewal has begun with the key that `{claim_key}` in the store names: make that key \
-                 the last line, and repeat this"
+                "another renewal has already started with the key named by `{claim_key}` in the \
+                 store: make that key the last line, and try again"
             ));
         }
 

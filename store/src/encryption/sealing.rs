@@ -54,7 +54,7 @@ pub(crate) type KeyId = [u8; 8];
 /// Why an object cannot be encrypted or decrypted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EncryptionError {
-    #[error("it is not encrypted, and the store is")]
+    #[error("it is not encrypted, but the store uses encryption")]
     NotEncrypted,
     #[error("it is encrypted under key `{found}`, the configured key is `{expected}`")]
     WrongKey { found: String, expected: String },
@@ -66,7 +66,7 @@ pub(crate) enum EncryptionError {
     Replaced,
     #[error("it is too large to be encrypted")]
     TooLarge,
-    #[error("the system provides no random bytes")]
+    #[error("cannot get random bytes from the OS")]
     NoRandomness,
 }
 

@@ -66,7 +66,7 @@ impl StoreKey {
                 let bytes = bytes.map_err(|error| {
                     StoreError::Settings(format!(
                         "{source} cannot be read: {error}: copy the store's key to this host, or \
-                         make one for a new store with `openssl rand -hex 32`"
+                         generate one for a new store with `openssl rand -hex 32`"
                     ))
                 })?;
                 (source, bytes)
@@ -77,8 +77,8 @@ impl StoreKey {
         let config = config.clone();
         parse_keys(&bytes).map(|keys| Some(Self { keys, config })).ok_or_else(|| {
             StoreError::Settings(format!(
-                "{source} provides {} bytes that are not a key, expected {} hexadecimal digits in each \
-                 line, or {} raw bytes: `openssl rand -hex 32` makes one",
+                "{source} provides {} bytes that are not a key, expected {} hexadecimal digits \
+                 per line, or {} raw bytes: `openssl rand -hex 32` generates one",
                 bytes.len(),
                 2 * KEY_BYTES,
                 KEY_BYTES
@@ -206,8 +206,8 @@ mod tests {
         };
 
         // This command closes its stdout and keeps running.
-        let message = run_script("exec 1>&-; exec sleep 3600").expect_err("it does not end");
-        assert!(message.contains("did not end"), "{message}");
+        let message = run_script("exec 1>&-; exec sleep 3600").expect_err("it does not exit");
+        assert!(message.contains("did not finish"), "{message}");
 
         // The command's children are killed too. One child holds a FIFO open, so the reader sees
         // the end of the file only once that child is dead.

@@ -169,8 +169,8 @@ impl BackupWriter {
         let bytes_written = self.bytes_written.load(Ordering::Relaxed) + ciphertext.len() as u64;
 
         let conflict_error = || {
-            let message = "this place has a newer backup, of another cluster or from before a restore: choose a new place with \
-                        `cluster backup-schedule set PLACE`";
+            let message = "this location has a newer backup, from another cluster or from before a \
+                        restore: choose a new location with `cluster backup-schedule set PLACE`";
             Err(StoreError::Settings(message.into()))
         };
         let newest_number = async || Ok::<_, StoreError>(repository.backup_numbers().await?.pop());

@@ -1,6 +1,6 @@
 //! S3 access for an unprivileged task, which can read neither the worker's AWS profile nor its
-//! metadata service. The task gets resolved settings from the worker, and credentials from its
-//! broker process.
+//! metadata service. The worker resolves the S3 settings and passes them to the task. Credentials
+//! come from the task's broker, a process that keeps the worker's permissions.
 
 use std::io;
 

@@ -109,7 +109,7 @@ impl S3CredentialProvider {
         match (load_result, &mut *cache) {
             (Ok(fresh), cache) => Ok(cache.insert(fresh).credentials.clone()),
             (Err(problem), Some(previous)) if is_in_future(previous.expires_at) => {
-                tracing::warn!(problem, "cannot renew the keys for S3; the old ones are used");
+                tracing::warn!(problem, "cannot renew the S3 credentials; using the old ones");
                 let next_attempt = SystemTime::now() + RELOAD_INTERVAL;
                 previous.refresh_at = Some(
                     previous
@@ -158,7 +158,7 @@ impl CredentialSource {
                     expires_at: None,
                 })
             }
-            Self::Coordinator(_) => Err("these keys are in no profile".into()),
+            Self::Coordinator(_) => Err("these credentials do not come from a profile".into()),
             Self::Files(files) => {
                 let credentials = profile_credentials(&files.read()).map_err(|problem| {
                     format!("the AWS profile `{}` {problem}: run `aws configure`", files.name)
@@ -174,7 +174,7 @@ impl CredentialSource {
                     shlex::split(command).ok_or_else(|| "a quote is not closed".to_owned());
                 command_line.and_then(|command_line| run_credential_process(&command_line)).map_err(|problem| {
                     format!(
-                        "the `credential_process` of the AWS profile `{profile}` gives no keys: {problem}"
+                        "the `credential_process` of the AWS profile `{profile}` returned no keys: {problem}"
                     )
                 })
             }

@@ -57,7 +57,7 @@ async fn list_remote_buckets(config: &StoreSection) -> Result<BTreeSet<String>, 
 
     let mut request = HttpRequest::new(HttpRequestBody::empty());
     *request.uri_mut() =
-        format!("{server}/").parse().map_err(|_| to_store_error("it is no URL".into()))?;
+        format!("{server}/").parse().map_err(|_| to_store_error("it is not a valid URL".into()))?;
     let response =
         client.execute(request).await.map_err(|error| to_store_error(error.to_string()))?;
     let status = response.status();
@@ -68,7 +68,7 @@ async fn list_remote_buckets(config: &StoreSection) -> Result<BTreeSet<String>, 
         // Report only the error code, because the rest of the body may contain credentials.
         let text = String::from_utf8_lossy(&body);
         let code = xml_element_text(&text, "Code").unwrap_or(status.as_str());
-        return Err(StoreError::Settings(format!("`{server}` has answered {code} to ListBuckets")));
+        return Err(StoreError::Settings(format!("`{server}` returned {code} for ListBuckets")));
     }
 
     let listing: ListBucketsResponse =

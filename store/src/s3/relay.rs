@@ -60,7 +60,7 @@ impl S3Relay {
         let (head, body) = response.into_parts();
         if head.status.as_u16() < 400 {
             let interrupted_error =
-                context.unavailable_error("its answer has broken off".into(), false);
+                context.unavailable_error("its response was interrupted".into(), false);
             let content = body.bytes_stream().map_err(move |_| interrupted_error.clone());
             return Ok((head.status, head.headers, content.boxed()));
         }
@@ -69,7 +69,7 @@ impl S3Relay {
         let text = String::from_utf8_lossy(&text);
         let code = xml_element_text(&text, "Code").unwrap_or("Unknown");
         let xml = format!(
-            "<Error><Code>{code}</Code><Message>the S3 server of the cluster has answered {code}</Message></Error>"
+            "<Error><Code>{code}</Code><Message>the cluster's S3 server returned {code}</Message></Error>"
         );
         Ok((head.status, HeaderMap::new(), stream::iter([Ok(Bytes::from(xml))]).boxed()))
     }

@@ -190,7 +190,7 @@ pub async fn issue_credentials(
         None if is_aws_endpoint(settings.endpoint.as_deref()) => {
             api::offline::check_host_allowed(
                 "AWS's STS",
-                "name it with `sts_endpoint` under [store.s3]",
+                "specify it with `sts_endpoint` under [store.s3]",
             )?;
             aws_endpoint(&settings.region).replace("//s3.", "//sts.")
         }
@@ -252,7 +252,7 @@ pub(super) async fn fetch_credentials(
     issuer: &CredentialIssuer,
 ) -> Result<Vec<u8>, (String, bool)> {
     let request_error = |error: reqwest::Error| {
-        (format!("no coordinator gives keys for the store: {}", root_cause(&error)), true)
+        (format!("no coordinator issued credentials for the store: {}", root_cause(&error)), true)
     };
 
     // The URL points to the worker's local tunnel to the coordinators, so no proxy or CA

@@ -45,7 +45,8 @@ impl MountedFolder {
         let Some(marker) = lock(&self.marker).clone() else { return Ok(()) };
         match self.folder.head(&Path::from(marker.as_str())).await {
             Err(Error::NotFound { .. }) => {
-                let problem = format!("it lacks the cluster's mark `{marker}`: mount it again");
+                let problem =
+                    format!("it is missing the cluster marker `{marker}`: mount it again");
                 Err(Error::Generic { store: "folder", source: io::Error::other(problem).into() })
             }
             // Ignore other errors, because a sandboxed thread may not be allowed to open the

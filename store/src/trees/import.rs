@@ -53,7 +53,7 @@ pub async fn import_model(
     if let Some(path) = tree.upload(store, folder, |_| false, &mut |_| ()).await?.first() {
         return Err(StoreError::Host {
             path: folder.join(path).display().to_string(),
-            problem: "it has changed while it was copied".to_owned(),
+            problem: "it has changed while it was being copied".to_owned(),
         });
     }
 

@@ -87,7 +87,7 @@ pub async fn save_source(
         tree.compute_keys(root, &content_prefix).await?;
     }
 
-    let problem = "it changes while it is sent; list it in .clusterignore".to_owned();
+    let problem = "it changed during the upload; add it to .clusterignore".to_owned();
     Err(StoreError::Host { path: root.join(last_changed_path).display().to_string(), problem })
 }
 

@@ -201,7 +201,7 @@ impl<'a> ColumnProfile<'a> {
         );
         let (advice, setting) = match is_number {
             true => (
-                "with a decimal mark or one between thousands: write numbers as in 1234.5",
+                "with a decimal separator or a thousands separator: write numbers as in 1234.5",
                 "decimal",
             ),
             false => {
@@ -244,7 +244,7 @@ impl<'a> ColumnProfile<'a> {
 
         if self.options.rejects_ambiguity && is_guess && is_number && model_style == Some(1) {
             return Err(format!(
-                "{ambiguity}, because the model has learnt decimal commas: write thousands without a mark, or add a zero to the fraction"
+                "{ambiguity}, because the model was trained with decimal commas: write thousands without a separator, or add a zero to the fraction"
             ));
         }
 
@@ -277,15 +277,15 @@ impl<'a> ColumnProfile<'a> {
         let model_unit = self.hints.model_column.and_then(|it| it.unit.as_ref());
         match (numbers().find(has_other_unit), model_unit.filter(|it| *it != first_unit)) {
             _ if self.hints.model_column.is_some_and(|it| it.has_no_digit_groups) => Err(format!(
-                "it has `{example}`, but a model of an earlier release reads no amounts: write numbers as in 1234.5, or train it again"
+                "it has `{example}`, but a model from an earlier release cannot read amounts: write numbers as in 1234.5, or retrain it"
             )),
             (Some(other), _) => Err(format!(
-                "it has `{example}`, but also `{}`: write all in one unit",
+                "it has `{example}`, but also `{}`: use the same unit for all values",
                 excerpt(&other.example)
             )),
-            (_, Some(model_unit)) => {
-                Err(format!("it has `{example}`, but the model has learnt amounts in {model_unit}"))
-            }
+            (_, Some(model_unit)) => Err(format!(
+                "it has `{example}`, but the model was trained on amounts in {model_unit}"
+            )),
             _ => Ok(Some(first_unit.into())),
         }
     }
@@ -315,7 +315,7 @@ impl<'a> ColumnProfile<'a> {
             counts.iter().find(|(text, _)| is_total(text)).filter(|_| column.text_reason.is_empty())
         {
             notes.push(format!(
-                "it has `{}`: remove rows of totals, if these are any",
+                "it has `{}`: remove rows of totals, if that is what these are",
                 excerpt(text)
             ));
         }
@@ -334,7 +334,7 @@ impl<'a> ColumnProfile<'a> {
                 "seems to be another spelling of"
             };
             let suffix = if pairs.len() > 1 {
-                format!(", and so for {} more", pairs.len() - 1)
+                format!(", and likewise for {} more", pairs.len() - 1)
             } else {
                 String::new()
             };
@@ -379,7 +379,7 @@ impl<'a> ColumnProfile<'a> {
         // A code is an identifier such as `007`. A column of codes stays text.
         let code_reason = self
             .find_group(CODE)
-            .map(|it| format!("{} would change as a number", describe_cell(it)));
+            .map(|it| format!("{} would change if parsed as a number", describe_cell(it)));
         let code_reason = code_reason.or(collision.clone().filter(|_| is_string)).filter(|_| {
             self.family == NUMBER && !has_expected_type && source_column.kind != ColumnType::Number
         });
@@ -389,7 +389,7 @@ impl<'a> ColumnProfile<'a> {
                 self.value_groups().all(|(_, it)| it.form & NUMBER_LIKE != 0) && !has_expected_type;
             let unparsed_reason =
                 self.value_groups().next().filter(|_| looks_numeric).map(|it| {
-                    format!("{} is no known form of numbers or dates", describe_cell(it))
+                    format!("{} is not a known number or date format", describe_cell(it))
                 });
             column.majority_type = source_column.majority_type;
             column.text_reason =
@@ -459,7 +459,7 @@ impl<'a> ColumnProfile<'a> {
                 fits(other) && other.1.form & (STYLES[0] | STYLES[1]) != STYLES[0] | STYLES[1]
             }) {
                 Some(other) if offender.1.form & self.family != 0 && !fits(&offender) => format!(
-                    "its forms are mixed: it has {}, but also {}; write all in one form",
+                    "its formats are mixed: it has {}, but also {}; use one format for all values",
                     describe_cell(offender),
                     describe_cell(other)
                 ),
@@ -492,7 +492,7 @@ impl<'a> ColumnProfile<'a> {
             .filter(|(a, b)| a.0 == b.0 && !has_expected_type && options.date_format.is_none());
         let partly_converted = partly_converted.map(|(a, b)| {
             format!(
-                "its forms are mixed: it has {}, but also {}; write all in one form",
+                "its formats are mixed: it has {}, but also {}; use one format for all values",
                 describe_cell(a),
                 describe_cell(b)
             )
@@ -554,12 +554,12 @@ impl<'a> ColumnProfile<'a> {
             self.find_group(SLASHED_DATE).zip(rule.date_format.as_ref().filter(|it| !has_field_order(it))).map(|(it, format)| format!("{} is not written as {format}, and is read with the day first", describe_cell(it))),
             (column.decimal == Some(',') && self.styles.contains(&Some(1)) && model_column.decimal != Some(',')).then(|| "its numbers have a decimal comma".into()),
             column.unit.as_ref().filter(|_| model_column.unit.is_none()).map(|unit| format!("its amounts in {unit} are read as numbers")),
-            model_column.date_format.zip(column.date_format.as_ref()).filter(|(a, b)| a != *b).map(|(a, b)| format!("its dates are read as {b}, although the model has learnt {a}")),
-            self.value_groups().find(|it| model_column.unit.as_deref() == Some("%") && column.unit.is_none() && it.1.form & ROUND == 0 && it.1.example.starts_with('0')).map(|it| format!("the model has learnt percent, so {} is less than 1 %", describe_cell(it))),
-            self.find_group(SPREADSHEET_ERROR).map(|it| format!("{} is an error of a spreadsheet, and is read as missing", describe_cell(it))),
+            model_column.date_format.zip(column.date_format.as_ref()).filter(|(a, b)| a != *b).map(|(a, b)| format!("its dates are read as {b}, although the model was trained with {a}")),
+            self.value_groups().find(|it| model_column.unit.as_deref() == Some("%") && column.unit.is_none() && it.1.form & ROUND == 0 && it.1.example.starts_with('0')).map(|it| format!("the model was trained on percentages, so {} is less than 1 %", describe_cell(it))),
+            self.find_group(SPREADSHEET_ERROR).map(|it| format!("{} is an error value from a spreadsheet, and is read as missing", describe_cell(it))),
             self.find_group(NUMBER | CONVERTIBLE).filter(|_| self.family == DATE && rule.date_format.is_none()).map(|it| format!("the number {} is read as a date", describe_cell(it))),
             self.value_groups().find(|it| rule.kind == ColumnType::Date && !is_whole(it)).map(|it| format!("only the day of {} is used", describe_cell(it))),
-            self.value_groups().find(|it| column.zone.is_some() && model_column.zone.as_ref().is_none_or(|it| it == "offset") && it.1.form & (HAS_TIME_ZONE | NUMBER) == 0).map(|it| format!("{} has no zone, unlike other times, and counts as UTC", describe_cell(it))),
+            self.value_groups().find(|it| column.zone.is_some() && model_column.zone.as_ref().is_none_or(|it| it == "offset") && it.1.form & (HAS_TIME_ZONE | NUMBER) == 0).map(|it| format!("{} has no time zone, unlike other times, and is treated as UTC", describe_cell(it))),
             collision.map(|it| format!("{it}: if they are codes, declare the column as text")),
             (is_string && !has_expected_type).then(|| "it is text in the source, and is read as numbers: if they are codes, declare the column as text".into()),
         ];

@@ -9,6 +9,18 @@ use crate::encoding::{DecodedContent, decode};
 
 const BUFFER_BYTES: u64 = 1 << 16;
 
+/// The input is binary data.
+#[derive(Debug)]
+pub(crate) struct NotTextError;
+
+impl std::fmt::Display for NotTextError {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("it is not text")
+    }
+}
+
+impl std::error::Error for NotTextError {}
+
 /// Reads text as UTF-8, without a byte order mark. Carriage returns become line feeds if the text
 /// has no line feeds. Invalid UTF-8 is passed through.
 pub struct Utf8Reader<'a> {
@@ -57,7 +69,7 @@ impl<'a> Utf8Reader<'a> {
             (Some((encoding, _)), _) | (_, DecodedContent::Text(_, encoding)) => encoding,
             (_, DecodedContent::Damaged(_)) => UTF_8,
             (_, DecodedContent::NotText) => {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not text"));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, NotTextError));
             }
         };
 

@@ -347,7 +347,7 @@ fn classify_first_row(
         () if text_above_values > 0
             && (text_above_values >= value_count || is_counting_sequence(cells.iter())) =>
         {
-            HeaderVerdict::ProbableHeader("it has texts above numbers")
+            HeaderVerdict::ProbableHeader("it has strings above numbers")
         }
         () if value_count > 0 || !line.non_empty_cells().any(|cell| is_text(cell)) => {
             HeaderVerdict::DataRow
@@ -435,13 +435,13 @@ impl TableHead {
         let description = lines[candidate].describe();
         match verdict {
             HeaderVerdict::ProbableHeader(reason) => {
-                notes.push(format!("{description} is taken for the header: {reason}"))
+                notes.push(format!("{description} is treated as the header: {reason}"))
             }
             HeaderVerdict::Years => {
-                notes.push(format!("{description} is taken for the header: its numbers are years"))
+                notes.push(format!("{description} is treated as the header: its numbers are years"))
             }
             HeaderVerdict::AllText => notes.push(format!(
-                "{description} is taken for the header, although all cells are texts"
+                "{description} is treated as the header, although all cells are strings"
             )),
             HeaderVerdict::DataRow
                 if options.header.is_none()
@@ -449,7 +449,9 @@ impl TableHead {
                     && options.model.is_none()
                     && lines[candidate].non_empty_cells().any(|it| is_text(it)) =>
             {
-                notes.push(format!("{description} is taken for a row, so the table has no header"));
+                notes.push(format!(
+                    "{description} is treated as a data row, so the table has no header"
+                ));
             }
             _ => {}
         }
@@ -463,7 +465,10 @@ impl TableHead {
             } else {
                 String::new()
             };
-            notes.push(format!("above the rows, {}{suffix} is skipped", lines[*index].describe()));
+            notes.push(format!(
+                "above the data rows, {}{suffix} is skipped",
+                lines[*index].describe()
+            ));
         }
 
         let rows = &lines[first_row..];

@@ -301,7 +301,7 @@ impl<'k> JsonConverter<'k> {
             {
                 self.note_dropped_index(
                     column_objects[0].iter().map(|it| &*it.0),
-                    "each object is taken for a column",
+                    "each object is treated as a column",
                 );
                 column_objects.iter().map(|cells| cells.iter().map(|it| it.1).collect()).collect()
             }
@@ -336,7 +336,7 @@ impl<'k> JsonConverter<'k> {
             let row = self.row_count + 1;
             let value_excerpt = excerpt(value.get());
             return Err(format!(
-                "row {row} is `{value_excerpt}`, expected an object as in the rows before"
+                "row {row} is `{value_excerpt}`, expected an object as in the previous rows"
             ));
         }
 
@@ -370,10 +370,10 @@ impl<'k> JsonConverter<'k> {
 
         match (self.has_lists, cells.len() > MAX_KEYS) {
             (true, _) => {
-                Err(format!("row {row} is an object, expected a list as in the rows before"))
+                Err(format!("row {row} is an object, expected a list as in the previous rows"))
             }
             (_, true) => Err(format!(
-                "has more than {MAX_KEYS} different keys: expected the same ones in each row"
+                "has more than {MAX_KEYS} different keys: expected the same keys in each row"
             )),
             _ => self.write_row(cells.into_iter()),
         }

@@ -90,7 +90,7 @@ fn apply_model_names(
 
     if let Some(header) = part.header.as_ref().filter(|_| model.layout.has_header) {
         notes.push(format!(
-            "none of the names {} is among the model's ({}), so positions count",
+            "none of the names {} matches the model's columns ({}), so only column positions count",
             format_names(header),
             required_names()
         ));
@@ -138,7 +138,7 @@ pub(crate) fn match_columns<'a>(
         let header = part.header.as_ref().or(header.as_ref().filter(|_| part.width == *width));
         if header.is_none() && part.width != *width && options.model.is_none() {
             return Err(format!(
-                "{reference_name} has {width} columns, but {} has {}: give all files the same ones",
+                "{reference_name} has {width} columns, but {} has {}: give all files the same columns",
                 part.name, part.width
             ));
         }
@@ -173,7 +173,7 @@ pub(crate) fn match_columns<'a>(
             if names.iter().any(|name| name.eq_ignore_ascii_case(key)) {
             } else if options.uses_legacy_rules || header.is_none() {
                 part_notes.push(format!(
-                    "the names of the folders are not read, so there is no column `{}`",
+                    "folder names are not read, so there is no column `{}`",
                     excerpt(key)
                 ));
             } else {
@@ -252,11 +252,14 @@ pub(crate) fn match_columns<'a>(
         {
             notes.add_for_file(
                 &part.name,
-                [format!("it lacks {}, which is missing in its rows", format_names(absent_names))],
+                [format!(
+                    "it lacks {}, so its rows have missing values there",
+                    format_names(absent_names)
+                )],
             );
         } else {
             return Err(format!(
-                "{} lacks the columns {}, which another file has: give all files the same ones",
+                "{} lacks the columns {}, which another file has: give all files the same columns",
                 part.name,
                 format_names(absent_names)
             ));

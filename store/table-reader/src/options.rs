@@ -141,7 +141,7 @@ impl ReadOptions {
     pub(crate) fn validate(&self) -> Result<(), String> {
         if let Some(format) = self.date_format.as_ref().filter(|it| !it.contains('%')) {
             let actual = excerpt(format);
-            return Err(format!("`date_format` is `{actual}`: expected one such as %d/%m/%Y"));
+            return Err(format!("`date_format` is `{actual}`: expected a format such as %d/%m/%Y"));
         }
 
         match (self.decimal, &self.model) {

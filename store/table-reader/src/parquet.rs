@@ -28,7 +28,7 @@ fn declared_column(file: &ParquetFile, name: &str, reader: Option<&Reader<'_>>) 
     let Some(descriptor) =
         reader.filter(|reader| reader.list_depth() == 0).map(|reader| &reader.descriptor)
     else {
-        let reason = "it holds lists or structs, expected single values".into();
+        let reason = "it contains lists or structs, expected scalar values".into();
         return Column { majority_type: Some(ColumnType::Text), text_reason: reason, ..column };
     };
 
@@ -200,7 +200,7 @@ pub(crate) fn read_blocks<'a>(
             return Ok(None);
         } else if rows_left_in_group == 0 {
             rows_left_in_group = groups.next().ok_or_else(|| {
-                corruption_message("it has only structs, or fewer rows than it says")
+                corruption_message("it has only structs, or fewer rows than it declares")
             })?;
         }
 

@@ -42,7 +42,7 @@ impl ParquetFile {
         }
 
         let metadata = catch_unwind(|| ParquetMetaDataReader::new().parse_and_finish(&file))
-            .map_err(|_| ParquetError::General("its description is damaged".into()))??;
+            .map_err(|_| ParquetError::General("its metadata is corrupt".into()))??;
         Ok(Self { file: Arc::new(file), metadata, range_index: None })
     }
 
@@ -284,7 +284,7 @@ fn read_batch<V>(
             read_typed_batch(reader, descriptor, rows, convert, |value| {
                 // The crate's error would include the whole string.
                 let field = Field::convert_byte_array(descriptor, value);
-                field.map_err(|_| ParquetError::General("a text is not UTF-8".into()))
+                field.map_err(|_| ParquetError::General("a string is not UTF-8".into()))
             })
         }
         ColumnReader::FixedLenByteArrayColumnReader(reader) => {

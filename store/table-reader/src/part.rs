@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use encoding_rs::{Encoding, UTF_8};
 
-use crate::decoded::Utf8Reader;
+use crate::decoded::{NotTextError, Utf8Reader};
 use crate::head::{SAMPLE_LINE_RANGE, TableHead};
 use crate::layout::{Column, ColumnType};
 use crate::options::ReadOptions;
@@ -20,7 +20,7 @@ const BLOCK_BYTES: usize = 1 << 18;
 const MAX_ROW_BYTES: usize = 64 << 20;
 /// (Maximum rows, maximum cells) to convert when sampling a Parquet file.
 const SAMPLE_LIMITS: (usize, usize) = (2000, 3 << 17);
-const NEEDS_FULL_SCAN: &str = "its first rows do not tell how to read it";
+const NEEDS_FULL_SCAN: &str = "its format cannot be inferred from its first rows";
 
 /// Where a file holds a column's values.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,7 +209,7 @@ impl TablePart {
             && (!declared_separator.is_ascii() || declared_separator == '"')
         {
             return Err(format!(
-                "names the separator `{declared_separator}` in its first line: save it with one such as `;` or `,`"
+                "declares the separator `{declared_separator}` in its first line: save it with one such as `;` or `,`"
             ));
         }
 
@@ -267,7 +267,7 @@ impl TablePart {
             }
             [0xd0, 0xcf, 0x11, 0xe0, ..] => {
                 return Err(
-                    "is an older workbook, or one with a password: save it as .xlsx or CSV".into(),
+                    "is a legacy or password-protected workbook: save it as .xlsx or CSV".into()
                 );
             }
             _ => {
@@ -464,7 +464,7 @@ impl TablePart {
                 if cell.text.as_bytes().first() == Some(&self.quote) {
                     let unclosed_error = || {
                         format!(
-                            "{}: a quote is not closed; write a quote inside of a cell twice, and put the cell in quotes",
+                            "{}: a quote is not closed; double any quote inside a cell, and put the cell in quotes",
                             self.describe_line(line)
                         )
                     };
@@ -523,7 +523,7 @@ fn trim_fast(text: &str) -> &str {
 }
 
 fn read_error_message(error: std::io::Error) -> String {
-    match error.to_string() == "it is not text" {
+    match error.get_ref().is_some_and(|cause| cause.is::<NotTextError>()) {
         true => "is not text: expected CSV, JSON, Parquet or .xlsx".into(),
         false => read_error(error),
     }
@@ -605,7 +605,7 @@ impl BlockReader<'_> {
                 return Ok(end);
             } else if self.buffer.len() > MAX_ROW_BYTES {
                 return Err(format!(
-                    "has no end of a row within {} MB after line {}: is a quote not closed?",
+                    "has no row terminator within {} MB after line {}: is there an unclosed quote?",
                     MAX_ROW_BYTES >> 20,
                     self.line
                 ));

@@ -333,12 +333,12 @@ impl Table {
                     }
                     RaggedRows::Fill if (2..part.min_width).contains(&cells.len()) => {
                         summary.add_note((1, 0), || {
-                            format!("the last columns of a row count as empty: {}", width_mismatch())
+                            format!("the last columns of a row are treated as empty: {}", width_mismatch())
                         });
                     }
                     _ if cells.len() > part.width => {
                         return Err(format!(
-                            "{}: put quotes around texts with the separator",
+                            "{}: put quotes around values that contain the separator",
                             width_mismatch()
                         ));
                     }
@@ -374,7 +374,7 @@ impl Table {
                     && options.types.get(&column.name) == Some(&ColumnType::Text)
                 {
                     return Err(format!(
-                        "{}: column `{}` is text, but has the number {}: send it in quotes, as the source has it",
+                        "{}: column `{}` is text, but has the number {}: send it in quotes, as in the source data",
                         part.describe_line(line),
                         excerpt(&column.name),
                         excerpt(cell)

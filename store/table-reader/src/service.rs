@@ -82,7 +82,7 @@ fn serve_requests(input: &mut dyn BufRead, output: &mut dyn Write) -> io::Result
         // An empty line reuses the previous options, which can be long when they include a model.
         if !line.trim().is_empty() {
             current_options = serde_json::from_str(&line)
-                .map_err(|error| format!("an option for the table is wrong: {error}"));
+                .map_err(|error| format!("invalid table option: {error}"));
         }
         line.clear();
 

@@ -222,7 +222,7 @@ fn scan_part(
 
     let mut tally = tally?;
     notes.extend(tally.runaway_quote_line.map(|line| {
-        format!("a quote in line {line} makes one cell of several lines that look like rows")
+        format!("a quote in line {line} merges several lines that look like rows into one cell")
     }));
     notes.extend(
         tally
@@ -234,7 +234,7 @@ fn scan_part(
         tally
             .repeated_headers
             .first()
-            .map(|line| format!("line {line} is skipped: it is the header again")),
+            .map(|line| format!("line {line} is skipped: it contains the header again")),
     );
 
     part.skipped_lines = tally.repeated_headers.iter().map(|line| *line..line + 1).collect();

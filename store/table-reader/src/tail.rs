@@ -152,7 +152,7 @@ pub(crate) fn find_data_end(
     // Spreadsheets leave several empty rows. A single one is more likely a record whose values are
     // all missing.
     let mut end = empty_lines.filter(|(first, last)| part.width > 1 && first < last).map(|it| it.0);
-    notes.extend(end.map(|line| format!("the rows without cells from line {line} on are skipped")));
+    notes.extend(end.map(|line| format!("the empty rows from line {line} onward are skipped")));
 
     while let [above @ .., last] = rows
         && !above.is_empty()
@@ -160,7 +160,7 @@ pub(crate) fn find_data_end(
         && may_skip(last, above)
     {
         notes.push(format!(
-            "below the rows, line {} (`{}`) is skipped",
+            "below the data rows, line {} (`{}`) is skipped",
             last.0,
             excerpt(&last.1[0])
         ));

@@ -24,15 +24,16 @@ fn corruption_message(reason: impl std::fmt::Display) -> String {
 /// Extracts a file from a zip archive, if it exists.
 fn read_zip_entry(zip: &[u8], name: &str) -> Result<Option<String>, String> {
     let read_integer = |offset: usize, length: usize| {
-        let bytes =
-            zip.get(offset..offset + length).ok_or_else(|| corruption_message("it is cut off"))?;
+        let bytes = zip
+            .get(offset..offset + length)
+            .ok_or_else(|| corruption_message("it is truncated"))?;
         Ok::<_, String>(bytes.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
     };
 
     let end_record = zip
         .windows(4)
         .rposition(|it| it == b"PK\x05\x06")
-        .ok_or_else(|| corruption_message("it is cut off"))?;
+        .ok_or_else(|| corruption_message("it is truncated"))?;
 
     // Walk the central directory. Field offsets in an entry: 10 compression method, 16 CRC, 20
     // compressed size, 24 size, 28 name length, 30 extra length, 32 comment length, 42 local header
@@ -51,7 +52,7 @@ fn read_zip_entry(zip: &[u8], name: &str) -> Result<Option<String>, String> {
                 + read_integer(local_header + 28, 2)?;
             let compressed = zip
                 .get(start..start + read_integer(offset + 20, 4)?)
-                .ok_or_else(|| corruption_message("it is cut off"))?;
+                .ok_or_else(|| corruption_message("it is truncated"))?;
             if read_integer(offset + 24, 4)? as u64 > MAX_BYTES {
                 return Err(format!(
                     "has more than {} MB when unpacked: save it as CSV",
@@ -217,7 +218,7 @@ pub(crate) fn convert_to_csv(
     notes: &mut Vec<String>,
 ) -> Result<CsvBuffer, String> {
     let not_a_workbook =
-        "is a zip archive, and no .xlsx workbook: unpack it, or save the table as .xlsx or CSV";
+        "is a zip archive, not an .xlsx workbook: unpack it, or save the table as .xlsx or CSV";
     let workbook_xml = read_zip_entry(zip, "xl/workbook.xml")?.ok_or(not_a_workbook)?;
     let read_entry = |name: &str| read_zip_entry(zip, name).map(Option::unwrap_or_default);
 
@@ -325,7 +326,7 @@ pub(crate) fn convert_to_csv(
             && !uncomputed_formulas.is_empty()
             && uncomputed_formulas.iter().all(|it| it.0 == position.0)
         {
-            notes.push(format!("row {} is skipped: it has the formulas of totals", position.0));
+            notes.push(format!("row {} is skipped: it contains formulas for totals", position.0));
             cells.truncate(cells.len() - last_row.len());
         } else if let Some((row, _)) = uncomputed_formulas.iter().find(|it| it.1) {
             return Err(format!(
@@ -349,7 +350,7 @@ pub(crate) fn convert_to_csv(
         });
         if lines.max(position.0).saturating_mul(last_column + 1 - first_column) > MAX_CELLS {
             return Err(format!(
-                "has more than {MAX_CELLS} cells: remove what stands far from the table, or save it as CSV"
+                "has more than {MAX_CELLS} cells: remove stray cells far outside the table, or save it as CSV"
             ));
         } else if sheets.len() > 1 && sheet_name.is_none() {
             notes.push(format!("of the sheets {sheet_names}, only `{}` is read", excerpt(name)));
@@ -376,8 +377,8 @@ pub(crate) fn convert_to_csv(
 
     Err(match sheet_name {
         Some(name) => {
-            format!("has no sheet `{}` with cells: its sheets are {sheet_names}", excerpt(name))
+            format!("has no non-empty sheet `{}`: its sheets are {sheet_names}", excerpt(name))
         }
-        None => "has no sheet with cells".into(),
+        None => "has only empty sheets".into(),
     })
 }

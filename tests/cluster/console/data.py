@@ -300,7 +300,7 @@ def check_training(page):
     expect(page.locator("h1")).to_contain_text("bookings-2")
 
     page.goto(result_url)
-    page.get_by_text("The flow that prepares the table").click()
+    page.get_by_text("Data preparation flow").click()
     press(page, "Open in the flow editor")
     expect(page.locator("#rows")).to_contain_text("400 rows and 7 columns")
 

@@ -78,7 +78,7 @@ def build_flow(page):
     page.get_by_label("Name").fill("churn")
     page.get_by_label("Data:").fill("customers.csv")
     press(page, "Create")
-    expect(page.get_by_role("alert")).to_contain_text("expected the whole path")
+    expect(page.get_by_role("alert")).to_contain_text("expected the absolute path")
 
     page.get_by_label("Data:").fill(str(DATA_PATH))
     press(page, "Create")
@@ -97,7 +97,7 @@ def build_flow(page):
     expect(leak_warning).to_have_count(0)
 
     add_step(page, "Filter", keep=">=", column="age", value="grown up")
-    expect(page.get_by_role("alert")).to_contain_text("Step 2 fails")
+    expect(page.get_by_role("alert")).to_contain_text("Step 2 failed")
     expect(page.get_by_role("textbox", name="Condition")).to_be_hidden()
     page.get_by_role("textbox", name="Value", exact=True).fill("18")
     press(page, "Apply")

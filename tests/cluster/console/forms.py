@@ -158,7 +158,7 @@ def tune(page):
 
     click_links(page, "search", "Best model", "Register")
     fill_form(page, {"group": "No group", "alias": "champion"})
-    page.get_by_label("Approve it at once").check()
+    page.get_by_label("Approve immediately").check()
     assert_form_rejected(page, "Register", "No group")
     fill_form(page, {"group": "best"})
     submit_form(page, "Register")
@@ -195,7 +195,7 @@ def monitor(page):
     expect(page.locator("#captures")).to_be_visible()
     expect(page.locator("[name=label]")).to_have_value(LABEL)
     fill_form(page, {"watch": "bias", "min_rows": "1"})
-    assert_form_rejected(page, "Create", "name the groups with Groups")
+    assert_form_rejected(page, "Create", "specify the groups with Groups")
     fill_form(page, {"watch": ""})
     submit_form(page, "Create", "running")
     expect(page.locator("main")).to_contain_text("not enough data")

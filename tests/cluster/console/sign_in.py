@@ -103,8 +103,8 @@ def roles_by_user():
 def check_sign_in_flows(browser, url, pre_roles_link):
     # This sign-in link was created before roles were turned on.
     pre_roles_page = open_page(browser, pre_roles_link)
-    expect_text(sign_in(browser, url, "3"), "openid.roles gives none to the groups guests")
-    expect_text(sign_in(browser, url, "nobody"), "the provider says access_denied")
+    expect_text(sign_in(browser, url, "3"), "openid.roles assigns no role to the groups guests")
+    expect_text(sign_in(browser, url, "nobody"), "the provider returned access_denied")
 
     # A matching user name at the provider does not grant access to an existing account.
     ada = sign_in(browser, url, "2")
@@ -122,12 +122,12 @@ def check_sign_in_flows(browser, url, pre_roles_link):
         "ada-2": {},
         "ann": {"speech": "member", "vision": "member"},
     }
-    expect_text(open_page(browser, callbacks[0]), "it was not begun in this browser")
+    expect_text(open_page(browser, callbacks[0]), "it was not started in this browser")
 
     # Ann's work goes to the project that she selects.
     press(ann, "ann", "link")
     expect_text(ann, "<b>Ann</b>")
-    ann.get_by_label("Show only").select_option("speech")
+    ann.get_by_label("Filter by").select_option("speech")
     press(ann, "Choose")
     ann.goto(f"{url}notebooks")
     ann.get_by_label("Name", exact=True).fill("lab")
@@ -190,7 +190,7 @@ def check_sign_in_flows(browser, url, pre_roles_link):
     assert any(entry.get("user") == "ann" and entry.get("target") == "session" for entry in log), (
         log
     )
-    assert any("gives none to the groups" in entry.get("detail", "") for entry in log), log
+    assert any("assigns no role to the groups" in entry.get("detail", "") for entry in log), log
     assert not any(secret in json.dumps(log) for secret in (CLIENT_SECRET, key[-64:], "code="))
 
 

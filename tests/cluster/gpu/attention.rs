@@ -39,7 +39,10 @@ fn faulty_tensor_cores_cause_a_fallback_to_plain_kernels_with_a_warning() {
     let fast_run = run(&mut TinyModel::Gpt.on_gpu(healthy_dir, &BF16_OVERRIDES)).expect_code(0);
     let kernels = ["fast_attention_64", "fast_attention_d_keys_64", "fast_attention_d_queries_64"];
     assert_eq!(launched_attention_kernels(healthy_dir), kernels);
-    assert!(!combined_output(&fast_run).contains("differs from the plain one"), "{fast_run:?}");
+    assert!(
+        !combined_output(&fast_run).contains("differs from the reference kernel"),
+        "{fast_run:?}"
+    );
 
     let fallback_run =
         run(TinyModel::Gpt.on_gpu(faulty_dir, &BF16_OVERRIDES).env(FAULTY_TENSOR_CORES_VAR, "0"))
@@ -48,11 +51,15 @@ fn faulty_tensor_cores_cause_a_fallback_to_plain_kernels_with_a_warning() {
         launched_attention_kernels(faulty_dir),
         ["attention", "attention_d_keys", "attention_d_queries"]
     );
-    let warning = "the kernel fast_attention_64 differs from the plain one (its output is off by";
+    let warning =
+        "the kernel fast_attention_64 differs from the reference kernel (its output is off by";
     let log = run(&mut build_cli_command(&faulty_dir.join("cluster"), &["logs", "tiny"])).stdout;
     assert!(log.contains(warning), "{log}");
     let status = events_of_kind(&fallback_run, "status").pop().expect("a status");
-    assert!(status["warning"].to_string().contains("differs from the plain one"), "{status}");
+    assert!(
+        status["warning"].to_string().contains("differs from the reference kernel"),
+        "{status}"
+    );
 
     // Omit the first override, so that the CPU reference runs in f32.
     let cpu_run =
@@ -96,7 +103,7 @@ fn the_check_names_a_kernel_that_differs_from_the_plain_one() {
     let failure_line =
         text.lines().find(|line| line.contains("FAILED   GPU 0, operations in bf16"));
     for kernel in ["fast_attention_64", "fast_attention_128"] {
-        let expected_message = format!("the kernel {kernel} differs from the plain one");
+        let expected_message = format!("the kernel {kernel} differs from the reference kernel");
         assert!(failure_line.is_some_and(|line| line.contains(&expected_message)), "{text}");
     }
 }

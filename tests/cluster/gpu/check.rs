@@ -103,7 +103,7 @@ fn the_check_reports_faulty_crashing_and_hanging_gpus_and_continues() {
         cuda::testing::mock_library_dir().join("..").canonicalize().expect("a folder"),
     );
     let text = run(&mut command).expect_code(1).stdout;
-    let check_label = "speed: a product of 64 x 64 in f32:";
+    let check_label = "speed: a matrix product of 64 x 64 in f32:";
     assert_contains_all(
         &text,
         &[
@@ -134,7 +134,7 @@ fn the_check_reports_faulty_crashing_and_hanging_gpus_and_continues() {
     );
     assert_contains_all(
         &report["checks"][0]["detail"].to_string(),
-        &["differ from the processor", "is off by"],
+        &["differ from the CPU", "is off by"],
     );
 
     let mut command = check_command(folder, 1, &["--only", "serving"]);
@@ -152,7 +152,7 @@ fn unsupported_checks_are_skipped_with_a_reason() {
     let mut turing_command = check_command(folder, 1, &["--only", "speed,all-reduce,training"]);
     let expected = [
         "skipped  GPU 0, speed in bf16: Stand-in GPU (sm_75) cannot multiply in bf16",
-        "skipped  all-reduce: this host has one usable GPU",
+        "skipped  all-reduce: this host has only one usable GPU",
         "passed   recovery on 1 GPU",
         "skipped  recovery on 2 GPUs",
     ];
@@ -278,7 +278,8 @@ fn a_worker_with_a_faulty_gpu_is_unhealthy() {
         let listing = invoke_cli_json(&dir, &["workers"]);
         let worker = (!listing.stdout.is_empty()).then(|| listing.last_json())?;
         assert_ne!(worker["state"], "attached", "it never takes work");
-        Some(worker["reason"].to_string()).filter(|reason| reason.contains("computes wrongly"))
+        Some(worker["reason"].to_string())
+            .filter(|reason| reason.contains("computes incorrect results"))
     });
     assert!(reason.contains("self-test of GPU 1") && !reason.contains("GPU 0"), "{reason}");
     local_cluster.stop();
@@ -297,7 +298,7 @@ fn a_faulty_gpu_fails_only_the_local_commands_that_use_it() {
     let folder = &*new_scratch_dir();
     let run_on_faulty_gpu =
         |command: &mut Command| run(with_gpus(command, folder, 1).env("STANDIN_WRONG_GPU", "0"));
-    let expected = ["computes wrongly", "CUDA_VISIBLE_DEVICES"];
+    let expected = ["computes incorrect results", "CUDA_VISIBLE_DEVICES"];
     let cpu_run =
         run_on_faulty_gpu(&mut TinyModel::Gpt.on_cpu(&folder.join("cpu"), &[])).expect_code(0);
     let gpu_run =

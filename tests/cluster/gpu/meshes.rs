@@ -62,7 +62,7 @@ fn check_training(model: TinyModel, meshes: &[&str]) {
 /// Checks the syncs and collectives in each rank's GPU trace.
 fn check_calls(folder: &Path, mesh: &str, label: &str) {
     let log = invoke_cli(&folder.join("cluster"), &["logs", "tiny"]).expect_code(0).stdout;
-    assert!(log.contains("model written") && !log.contains("on the processor"), "{label}: {log}");
+    assert!(log.contains("model written") && !log.contains("on the CPU"), "{label}: {log}");
 
     let is_update = |call: &GpuCall| call.kind == "launch" && call.name == "adamw";
     let mut rank_traces = read_traces(folder);
@@ -214,7 +214,7 @@ fn recovery_from_a_killed_rank_is_bit_identical_in_bf16() {
 }
 
 #[test]
-#[ignore = "takes many minutes"]
+#[ignore = "takes many minutes: see Longer checks in docs/reference/tests.md"]
 fn every_model_trains_on_every_mesh() {
     let schedules = ["gpipe", "1f1b", "interleaved", "zero-bubble"];
     for model in [Gpt, Llama, Cnn] {

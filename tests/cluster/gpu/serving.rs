@@ -61,11 +61,11 @@ fn text_and_image_predictions_match_the_cpu() {
     let response: Value =
         serde_json::from_slice(&std::fs::read(output).expect("read")).expect("JSON");
     assert_eq!(response, predict(&dir, "tiny:2", &["--input", prompts]));
-    wait_for_log(&dir, "all", "computes on the GPU");
+    wait_for_log(&dir, "all", "runs on the GPU");
 
     let replica_info = deploy(&dir, &["tiny:1", "--gpus", "1"]);
     assert!(replica_info["device"] == "cuda" && replica_info["gpu"].is_string(), "{replica_info}");
-    wait_for_log(&dir, "tiny", "computes on the GPU");
+    wait_for_log(&dir, "tiny", "runs on the GPU");
 
     let count_calls =
         |kind| read_traces(folder).iter().flatten().filter(|call| call.kind == kind).count();
@@ -90,7 +90,7 @@ fn text_and_image_predictions_match_the_cpu() {
         let classes = response["probabilities"].as_array().expect("a list").iter();
         classes.map(|class| class[1].as_f64().expect("a number")).collect::<Vec<_>>()
     });
-    assert_near(&actual, &expected, 1e-5, "the probabilities");
+    assert_near(&actual, &expected, 1e-5, "class probabilities");
     assert_eq!(count_calls("download") - downloads_before, 1);
 
     let predict_locally = |memory_mib: &str| {
@@ -182,7 +182,7 @@ fn weights_keep_their_format_and_sequences_share_batches_and_cache_pages() {
     let expected = predict(&dir, "bf16", &PROMPT_ARGS);
     let fallback_output = predict_on_gpu(&[("STANDIN_WRONG_TENSOR_CORES", "0")]);
     assert!(
-        fallback_output.stderr.contains("serve_product<Bf16> differs from the plain one"),
+        fallback_output.stderr.contains("serve_product<Bf16> differs from the reference kernel"),
         "{fallback_output:?}"
     );
     assert!(fallback_output.stderr.contains("import --weights f32"), "{fallback_output:?}");
@@ -199,7 +199,7 @@ fn weights_keep_their_format_and_sequences_share_batches_and_cache_pages() {
     let (_server, address) = start_server(folder, "tiny", &[("STANDIN_MEMORY_MIB", "1")]);
     let (status, rejection) = request_completions(&address, &["x".repeat(250)]);
     assert!(status == 500 && rejection.to_string().contains("out of memory"), "{rejection}");
-    assert_eq!(request_completions(&address, &prompts).0, 200, "it goes on");
+    assert_eq!(request_completions(&address, &prompts).0, 200, "it continues");
 }
 
 #[test]
@@ -209,5 +209,5 @@ fn a_replica_that_cannot_open_its_gpu_logs_why_and_falls_back_to_the_cpu() {
     submit(&TinyModel::Gpt.write_job(folder), &dir, &[]).finish().expect_code(0);
     assert_eq!(deploy(&dir, &["tiny", "--gpus", "1"])["device"], "cpu");
     assert_eq!(predict(&dir, "tiny", &PROMPT_ARGS), predict(&dir, "tiny:1", &PROMPT_ARGS));
-    wait_for_log(&dir, "tiny", "computes on the processor, not on its GPU: ");
+    wait_for_log(&dir, "tiny", "runs on the CPU, not on its GPU: ");
 }

@@ -131,5 +131,5 @@ fn an_out_of_memory_job_fails_without_retrying_and_suggests_a_fix() {
 
     let is_rank =
         |calls: &&Vec<GpuCall>| calls.iter().any(|call| call.name.contains("optimizer.cu"));
-    assert_eq!(read_traces(folder).iter().filter(is_rank).count(), 1, "it is not tried again");
+    assert_eq!(read_traces(folder).iter().filter(is_rank).count(), 1, "it is not retried");
 }

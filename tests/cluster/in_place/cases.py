@@ -346,7 +346,7 @@ def settings_overridden_by_a_checkpoint_are_reported():
 
     output = assert_succeeds(lambda: train_until(1, 0.2))
     for text in [
-        "`scheduler.T_max` is 1 in the script, but the checkpoint began with 4",
+        "`scheduler.T_max` is 1 in the script, but the checkpoint was created with 4",
         "`optimizer.group.lr` is 0.2 in the script",
         "beyond the last step, 1",
     ]:
@@ -372,7 +372,7 @@ def differences_between_ranks_are_reported():
     )
     assert_rejected(
         lambda: train_small_model(microbatch=8),
-        "2 ranks cannot divide a global batch of 8 in 1 microbatch; set microbatch=4",
+        "2 ranks cannot split a global batch of 8 into 1 microbatch; set microbatch=4",
         2,
     )
 
@@ -411,11 +411,11 @@ def an_incompatible_checkpoint_is_rejected():
     assert_succeeds(lambda: train_small_model(**checkpoint_options))
     assert_rejected(
         lambda: train_small_model(width=5, **checkpoint_options),
-        "of another model: `model.weight` is float64[4, 4] there and float64[5, 4] here",
+        "from a different model: `model.weight` is float64[4, 4] in the checkpoint and float64[5, 4] in the script",
     )
     assert_rejected(
         lambda: train_small_model(global_batch=4, **checkpoint_options),
-        "global_batch is 8 there and 4 here",
+        "global_batch is 8 in the checkpoint and 4 in the script",
     )
 
 

@@ -143,5 +143,5 @@ fn servers_log_what_they_are_waiting_for_and_when_they_are_ready() {
 
     // The worker runs in another folder, but finds the preemption notice file next to its config.
     fs::write(folder.join("leave"), "").expect("written");
-    worker.wait_for("worker leaves");
+    worker.wait_for("worker leaving");
 }

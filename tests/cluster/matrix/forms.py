@@ -237,5 +237,5 @@ def forms():
         "a row is cut": TableVariant(
             clean.replace(",Bern,", ",", 1), expected_message="line 2", is_rejected=True
         ),
-        "a picture": TableVariant(b"\x89PNG\r\n\x1a\n" + bytes(range(64)) * 9, is_rejected=True),
+        "an image": TableVariant(b"\x89PNG\r\n\x1a\n" + bytes(range(64)) * 9, is_rejected=True),
     }

@@ -202,7 +202,7 @@ fn appending_to_a_log_is_a_hit_that_lists_unchecked_inputs() {
         "\"cached\"",
         "not checked: the server of its https://",
         "what was added to",
-        "leaves out (other)",
+        "excludes (other)",
     ] {
         assert!(outcome.contains(expected), "{outcome}");
     }

@@ -189,7 +189,7 @@ def a_new_world_size_keeps_the_global_batch_or_is_rejected():
     job = SimulatedJob("model")
     job.interrupt(1, "forward 2", action="stop")
     assert job.start(1, width=5) == [2]
-    job.assert_output_contains("is of a model with other parameters")
+    job.assert_output_contains("is from a model with different parameters")
 
 
 def a_training_call_resumes_only_its_own_checkpoint():
@@ -229,7 +229,7 @@ def user_errors_are_reported_unchanged():
         "diverged", max_steps=8, rate=1e30, **{"max_grad_norm": 0} if IS_TRAINER else {}
     )
     job.interrupt(1, "forward 6", action="raise")
-    job.assert_output_contains("its weights have NaN, so the checkpoint before stays")
+    job.assert_output_contains("its weights contain NaN, so the previous checkpoint is kept")
     job.finish(1).assert_output_contains("continues after step 1\n")
 
 
@@ -241,7 +241,7 @@ def children_of_a_waiting_parent_have_time_to_save():
 
 def processes_that_train_alone_share_no_checkpoint():
     job = SimulatedJob("alone-2", devices=1, max_steps=2).finish(2)
-    job.assert_output_contains("--recover has no effect: each of 2 processes trains alone")
+    job.assert_output_contains("--recover has no effect: each of 2 processes trains independently")
     assert not list((job.folder / "checkpoints").iterdir())
 
 
@@ -259,7 +259,7 @@ def a_parent_shell_that_would_exit_first_causes_a_warning():
 
             variables = {"CLUSTER_CHECKPOINT_DIR": folder / "checkpoints"}
             assert os.waitpid(fork_rank(folder, variables, run), 0)[1] == 0
-        assert (folder / "output.txt").read_text().count("the shell ends first") == warnings
+        assert (folder / "output.txt").read_text().count("the shell exits first") == warnings
 
 
 def streams_continue_with_a_warning():

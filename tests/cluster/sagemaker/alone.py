@@ -49,7 +49,7 @@ with (
     assert get("out/second/output/output.tar.gz")
 
     log = str(cluster("logs", "second"))
-    for expected in (f"`{home_dir}/rows`", f"`{tmp_dir}/rows`", "ends with it"):
+    for expected in (f"`{home_dir}/rows`", f"`{tmp_dir}/rows`", "is discarded with it"):
         assert expected in log, log
     retained_dir = re.findall("for up to a week in `(.*?)`", log)[0]
     same(pathlib.Path(f"{retained_dir}{home_dir}/rows").read_text(), "job\n")

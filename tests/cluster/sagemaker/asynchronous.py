@@ -134,7 +134,7 @@ same(sagemaker.describe_endpoint(EndpointName="Slow")["AsyncInferenceConfig"], s
 first_request = invoke_async("one", InferenceId="mine", Accept="a/b")
 same(until(lambda: read(first_request["OutputLocation"])), ("one text/plain a/b", "text/x-answer"))
 problem = until(lambda: cluster("predict", "slow", "--backlog")[0]["problem"])
-assert "answered 500" in problem, problem
+assert "returned 500" in problem, problem
 
 WebhookReceiver.status = 204
 message = next_notification()
@@ -209,7 +209,7 @@ for request, start in (
 
 (folder / "hold").write_text("hold 2")
 timeout_args = ["predict", "slow", "--async", "-i", f"{folder}/hold", "--timeout", "1s", "--wait"]
-cluster(*timeout_args, fails_with="has not answered within 1 s")
+cluster(*timeout_args, fails_with="has not responded within 1 s")
 
 # Stopping the endpoint fails the requests that are still queued.
 running_request = enqueue("hold 3")

@@ -9,6 +9,8 @@ put("set/train/", "")
 put("list", '[{"prefix": "s3://mine/set/"}, "test", "train/1"]')
 
 manifest_channel = channel("listed", "list", kind="ManifestFile")
+# Maps channel names to S3 prefixes. "more" matches a folder and its sibling `train-2`, "part" is a
+# partial file name, and "one" is an exact key.
 keys = {"folder": "set/train/", "more": "set/train", "part": "set/te", "one": "set/test"}
 input_channels = [manifest_channel] + [channel(name, key) for name, key in keys.items()]
 script = "cd /opt/ml/input/data; grep -r . * > ../../model/files; echo changed > part/test"
@@ -22,6 +24,7 @@ start(
     OutputDataConfig=uncompressed_output,
     CheckpointConfig=checkpoint_config,
 )
+# `end` waits for the job named "selects" and returns its description.
 assert "TrainingTimeInSeconds" in end("selects")
 
 actual = dict(line.split(":") for line in get("selects/output/model/files").decode().splitlines())
@@ -41,10 +44,11 @@ same(get("set/test"), b"set/test")
 checkpoint_objects = s3.list_objects_v2(Bucket="mine", Prefix="saved/")["Contents"]
 same([entry["Key"] for entry in checkpoint_objects], ["saved/kept", "saved/new"])
 
+# Each attempt to start the job named "no" must fail with the given message.
 refused("No S3 objects", start, "no", script="true", InputDataConfig=[channel("none", "set/x")])
 put("set/train/train-2/x", "1")
 refused(
-    "two objects would be `train-2`",
+    "two objects would map to `train-2`",
     start,
     "no",
     script="true",

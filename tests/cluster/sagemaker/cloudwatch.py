@@ -87,7 +87,7 @@ query = {"Id": "a", "MetricStat": {"Metric": loss, "Period": PERIOD, "Stat": "p5
 (result,) = cloudwatch.get_metric_data(MetricDataQueries=[query], **TIME_RANGE)["MetricDataResults"]
 same(
     (result["Values"], result["Messages"][0]["Value"]),
-    ([1.0], "left out as NaN or infinite: 1 value"),
+    ([1.0], "skipped as NaN or infinite: 1 value"),
 )
 
 same(get_statistics(cpu_utilization)["Unit"], "Percent")

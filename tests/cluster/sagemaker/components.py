@@ -95,7 +95,7 @@ stream = runtime.invoke_endpoint_with_response_stream(
 )
 same(b"".join(entry["PayloadPart"]["Bytes"] for entry in stream["Body"]), b"10")
 
-refused("must name an inference component: `first`, `second`", invoke, {})
+refused("must specify an inference component: `first`, `second`", invoke, {})
 refused("third of endpoint shared not found", invoke, {"InferenceComponentName": "third"})
 refused("not found", invoke, FIRST, endpoint="second")
 same(

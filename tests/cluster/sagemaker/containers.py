@@ -101,7 +101,7 @@ refused(
     Containers=[container_a] * 16,
 )
 refused(
-    "give only one",
+    "specify only one",
     sagemaker.create_model,
     ModelName="bad",
     PrimaryContainer=container_a,
@@ -124,7 +124,7 @@ same(invoke("1", Accept="my/type"), "1|a A text/csv own/type 3|b B text/a my/typ
 assert invoke("large").startswith(f"{9 << 20}|b B text/plain"), "an answer in parts of known length"
 for number, name in enumerate("ab", 1):
     refused(f"server error (500) from container-{number} with message", invoke, f"fail {name}")
-refused("leave out TargetContainerHostname", invoke, "1", TargetContainerHostname="container-1")
+refused("remove TargetContainerHostname", invoke, "1", TargetContainerHostname="container-1")
 refused("(ValidationError)", invoke, "1", TargetModel="other.tar.gz")
 for megabytes in (9, 26):
     refused("has oversized body", invoke, b"1" * (megabytes << 20))
@@ -144,12 +144,12 @@ same(invoke("parts all"), 'one{"two": 2}\n')
 assert event["PayloadPart"]["Bytes"].endswith(b"my/type 3"), event
 
 refused("(ModelError)", invoke_stream, "fail b")
-assert "container-2 has broken off: OSError: no more" in expect_stream_error(
+assert "container-2 was interrupted: OSError: no more" in expect_stream_error(
     invoke_stream("parts break")["Body"]
 )
-refused("broken off: OSError: no more", invoke, "parts break")
+refused("was interrupted: OSError: no more", invoke, "parts break")
 output = cli_output("predict", "chain", "--input", "-", stdin_text="parts break")
-assert output.startswith("one\nerror: the answer has broken off"), output
+assert output.startswith("one\nerror: the response was interrupted"), output
 
 # When a client disconnects, the container stops streaming and can serve the next request. When a container's
 # process dies, its whole replica is replaced, and the new replica responds.
@@ -168,7 +168,7 @@ log = cli_output("logs", "chain")
 for line in (
     "[container-1] loaded a",
     "[container-2] closed endless",
-    "`container-2`: the program",
+    "`container-2`: the model's serving program",
 ):
     assert line in log, log
 cluster("stop", "chain")
@@ -210,7 +210,7 @@ cluster("stop", "chain")
 for name, definition in (("left", container_a), ("right", container_b)):
     sagemaker.create_model(ModelName=name, PrimaryContainer=definition)
 cluster("combine", "left", "left", "--name", "both", fails_with="two containers have the name")
-cluster("combine", "left", "direct", "--name", "both", fails_with="has several itself")
+cluster("combine", "left", "direct", "--name", "both", fails_with="has several containers")
 [combined_model] = cluster("combine", "right", "left", "--name", "both")
 
 put("chain-rows/1.csv", "7\n")

@@ -48,7 +48,9 @@ same((job["owner"], job["tags"]), ("ann", {"team": "a"}))
 wait_for_status("Once", "Training")
 s3.delete_bucket(Bucket="other")
 cluster("stop", "once")
-reason = "cannot write the results: s3://other/Once/output/model.tar.gz: the bucket is gone"
+reason = (
+    "cannot write the results: s3://other/Once/output/model.tar.gz: the bucket no longer exists"
+)
 same(wait_for_status("Once", "Failed")["FailureReason"], f"ClientError: {reason}")
 assert reason in cluster("job", "once")
 

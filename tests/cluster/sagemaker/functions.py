@@ -57,7 +57,9 @@ lambda_client.update_function_configuration(
 same(invoke({"a": "$é"}), (None, [{"a": "$é"}, "ann", "My_work", "red", 2]))
 assert_invocation_fails("1 / 0", "ZeroDivisionError", "by zero")
 assert_invocation_fails("os._exit(7)", "Runtime.ExitError", "exited with 7")
-assert_invocation_fails("{'a': {1}}", "TypeError", "has a set, expected only what JSON can hold")
+assert_invocation_fails(
+    "{'a': {1}}", "TypeError", "has a set, expected only JSON-serialisable values"
+)
 assert_invocation_fails("float('nan')", "ValueError", "not JSON compliant")
 
 create_client(ann, "sagemaker").create_experiment(ExperimentName="seen")
@@ -83,7 +85,9 @@ refused(
     **FUNCTION_ARGS,
     Runtime="nodejs20.x",
 )
-refused("no zip archive", lambda_client.update_function_code, **FUNCTION_ARGS, ZipFile=b"print()")
+refused(
+    "not a zip archive", lambda_client.update_function_code, **FUNCTION_ARGS, ZipFile=b"print()"
+)
 
 # A retried request gets the response of the first invocation.
 retrying_client = create_client(ann, "lambda")
@@ -91,7 +95,7 @@ retrying_client.meta.events.register(
     "before-send", lambda request, **_: request.headers.update({"amz-sdk-invocation-id": "ab-12"})
 )
 same(*(invoke({"code": "context.aws_request_id, time.time()"}, retrying_client) for _ in range(2)))
-refused("is no JSON", lambda_client.invoke, **FUNCTION_ARGS, Payload=b"{")
+refused("is not valid JSON", lambda_client.invoke, **FUNCTION_ARGS, Payload=b"{")
 refused("ResourceNotFoundException", lambda_client.get_function, FunctionName="my-work")
 
 # Another project can create its own function with the same name. A function's code must come from an S3 location

@@ -145,4 +145,4 @@ try:
     deploy("missing", {"xgboost-model": booster}, SAGEMAKER_PROGRAM="serve.py")
     raise SystemExit("an endpoint has started without its script")
 except WaiterError as error:
-    assert "names serve.py" in error.last_response["FailureReason"], error.last_response
+    assert "is set to serve.py" in error.last_response["FailureReason"], error.last_response

@@ -130,7 +130,7 @@ cluster(
 uri = ecr.create_repository(repositoryName="team/a_b")["repository"]["repositoryUri"]
 refused("RepositoryAlreadyExists", ecr.create_repository, repositoryName="team/a_b")
 expect_response(400, "POST", f"/v2/a/blobs/uploads/?digest={digest(b'a')}", b"b", "it is damaged")
-expect_response(400, "PUT", "/v2/a/manifests/1", build_image("none")[2], "lacks the blob")
+expect_response(400, "PUT", "/v2/a/manifests/1", build_image("none")[2], "is missing the blob")
 push_image("team/a_b", "latest", "first")
 assert_prints("first", "run", "--name", "first", "--image", uri)
 
@@ -148,7 +148,7 @@ same(len(ecr.describe_images(repositoryName="team/a_b")["imageDetails"]), 2)
 cluster("run", "--detach", "--name", "waits", "--ranks", "9", "--image", "team/a_b")
 ecr.batch_delete_image(repositoryName="team/a_b", imageIds=[{"imageTag": "latest"}])
 cluster("delete", "team/a_b", "--kind", "image")
-cluster("run", "--image", uri, fails_with="its project keeps no such image")
+cluster("run", "--image", uri, fails_with="its project has no such image")
 
 # New replicas use the image that their endpoint was deployed with. The image shares its name with an AWS image.
 push_image("sagemaker-xgboost", "1.7-1", "old.", "serve")
@@ -181,5 +181,5 @@ for path in ("manifests/1", f"blobs/{blob}"):
     expect_response(404, "GET", f"/v2/hers/{path}")
     expect_response(403, "GET", f"/v2/hers--in-vision/{path}")
 expect_response(202, "POST", f"/v2/his/blobs/uploads/?mount={blob}&from=hers--in-vision")
-expect_response(400, "PUT", "/v2/his/manifests/1", build_image("hers")[2], "lacks the blob")
-cluster("--project", "speech", "run", "--image", "hers:1", fails_with="keeps no such image")
+expect_response(400, "PUT", "/v2/his/manifests/1", build_image("hers")[2], "is missing the blob")
+cluster("--project", "speech", "run", "--image", "hers:1", fails_with="has no such image")

@@ -63,7 +63,7 @@ put("Done.manifest", "\r\n".join(map(json.dumps, lines[:2])).encode("utf-8-sig")
 put("gone.manifest", "\n".join(map(json.dumps, lines)).encode())
 
 refused("other tasks have no editor", start, "Done", "PRE-3DPointCloudObjectDetection")
-refused("names no object", start, "Done", classes="missing.json")
+refused("does not point to an object", start, "Done", classes="missing.json")
 refused("the class `cat` twice", start, "Done", classes="twice.json")
 arn = start("Done", Tags=[{"Key": "team", "Value": "pets"}])
 refused("ResourceInUse", start, "Done")

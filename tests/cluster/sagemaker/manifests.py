@@ -56,7 +56,7 @@ settings = {"num_classes": "2", "epochs": "20", "mini_batch_size": "8", "num_lay
 settings |= {"learning_rate": "0.01", "optimizer": "adam", "image_shape": "1,8,8"}
 job_options = {"image": IMAGE, "HyperParameters": settings}
 start("listed", InputDataConfig=data("source-ref", "time"), **job_options)
-refused("expected those of the image", start, "no", InputDataConfig=data("time"), **job_options)
+refused("expected the image", start, "no", InputDataConfig=data("time"), **job_options)
 refused("AugmentedManifestFile", start, "no", script="true", InputDataConfig=data("source-ref"))
 
 model = {"Image": IMAGE, "ModelDataUrl": end("listed")["ModelArtifacts"]["S3ModelArtifacts"]}
@@ -117,4 +117,4 @@ assert "mode is `supervised`" in run_data_check(
     text_lines, extra_settings="", algorithm="blazingtext"
 )
 run_data_check(text_lines, "source-ref,tiem", "", "has no label `tiem`", algorithm="blazingtext")
-cluster("data", "check", str(FOLDER / "out/output.manifest"), fails_with="names no image")
+cluster("data", "check", str(FOLDER / "out/output.manifest"), fails_with="lists no image")

@@ -104,7 +104,7 @@ refused("cannot load model `empty.tar`: FileNotFoundError", invoke, "empty.tar")
 
 # A crash affects only one model, which is reloaded on its next request.
 slow_process = serving_process("slow")
-refused("its process has ended (SIGABRT)", serving_process, "quick", "die")
+refused("its process was terminated (SIGABRT)", serving_process, "quick", "die")
 assert serving_process("quick") != quick_process and serving_process("slow") == slow_process
 
 # Only two of these models fit. The busy one stays although it is the oldest, and the idle one is evicted.
@@ -155,7 +155,7 @@ responses = [invoke(f"own/{name}", "1", "own") for name in ("x", "y", "x", "know
 same(responses, ["x 1", "y 2", "x 2", "known 3", "x 3", "y 4"])
 refused("client error (404)", invoke, "own/y", "404", "own")
 same([invoke("own/y", body, "own") for body in ("1", "forget", "1")], ["y 4", "", "y 5"])
-refused("has no other model, but answers 507", invoke, "own/huge", "1", "own")
+refused("has no other model loaded, but returned 507", invoke, "own/huge", "1", "own")
 same(invoke("own/x", "1", "own"), "x 6")
 put("models/own/dot.tar.gz", pack({".": b"dot"}, "w:gz"))
 same(invoke("own/dot.tar.gz", "1", "own"), "dot 7")
@@ -171,7 +171,7 @@ for name in ("north", "south"):
     )
 shutil.copytree(next(FOLDER.glob("c/**/model.safetensors")).parent, models / "text")
 
-cluster("deploy", str(FOLDER / "none"), "--many", fails_with="is no folder")
+cluster("deploy", str(FOLDER / "none"), "--many", fails_with="is not a folder")
 cluster("deploy", "small", "--model-memory", "1GiB", fails_with="is a single model")
 cluster("deploy", str(models), "--many", "--replicas", "2")
 same(len(cluster("deploy", f"{models}/", "--many")), 1)

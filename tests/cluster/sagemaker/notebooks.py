@@ -104,7 +104,7 @@ sagemaker.start_notebook_instance(**NOTEBOOK)
 try:
     wait("in_service")
 except WaiterError as error:
-    same(error.last_response["FailureReason"], "the script OnStart has failed with exit code 1")
+    same(error.last_response["FailureReason"], "the OnStart script has failed with exit code 1")
 else:
     raise AssertionError("it has started")
 

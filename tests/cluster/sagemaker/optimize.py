@@ -106,9 +106,11 @@ same(collect_responses("forest:2", bodies, True), collect_responses("forest:1", 
 # No version is registered if optimisation changes the predictions.
 create("moody", STATEFUL_SCRIPT)
 data = ["--data", "s3://mine/rows.csv"]
-cluster("optimize", "moody", *data, fails_with="not as right: only 0 of 40 answers are the same")
+cluster(
+    "optimize", "moody", *data, fails_with="not as accurate: only 0 of 40 responses are identical"
+)
 cluster("get", "model", "moody:2", fails_with="moody")
-cluster("optimize", "forest", *data, fails_with="optimised already: name `forest:1`")
+cluster("optimize", "forest", *data, fails_with="already optimised: use `forest:1`")
 
 # SageMaker's compilation job API.
 job_request = {

@@ -47,9 +47,9 @@ expected = {
     "Overtraining": ("IssuesFound", "not below its best of 2.0000"),
     "ExplodingTensor": ("NoIssuesFound", "all losses"),
     "StalledTrainingRule": ("NoIssuesFound", "output and metrics"),
-    "VanishingGradient": ("Error", "it finds no norm of the gradient"),
+    "VanishingGradient": ("Error", "it found no gradient norm"),
     "DeadRelu": ("Error", "cannot be evaluated here"),
-    "LowGPUUtilization": ("Error", "no use of a GPU was measured"),
+    "LowGPUUtilization": ("Error", "no GPU utilization was measured"),
 }
 same(list(rules), list(expected))
 for name, (status, details) in expected.items():
@@ -66,4 +66,6 @@ same(
     (job["TrainingJobStatus"], rules["ExplodingTensor"]["RuleEvaluationStatus"]),
     ("Stopped", "IssuesFound"),
 )
-assert "the rule `ExplodingTensor`" in job["SecondaryStatusTransitions"][-1]["StatusMessage"], job
+assert (
+    "violated rule `ExplodingTensor`" in job["SecondaryStatusTransitions"][-1]["StatusMessage"]
+), job

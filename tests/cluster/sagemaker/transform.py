@@ -105,13 +105,13 @@ keys = {row[2] for row in output_rows} | {document["SageMakerInferenceId"]}
 same([uuid.UUID(it).version for it in keys], [4] * 602)
 
 same(wait_for_outcome("stopped"), "Stopped")
-assert "`slow`, line 2: the model has not answered within 1s" in wait_for_outcome("hangs"), (
+assert "`slow`, line 2: the model has not responded within 1s" in wait_for_outcome("hangs"), (
     wait_for_outcome("hangs")
 )
 
 refused("ResourceInUse", start, "Large", "rows")
 refused("No S3 objects", start, "none", "nothing")
-refused("InputFilter: cannot read", start, "a", "rows", DataProcessing={"InputFilter": "$..a"})
+refused("InputFilter: cannot parse", start, "a", "rows", DataProcessing={"InputFilter": "$..a"})
 refused("at most 100MiB", start, "a", "rows", MaxPayloadInMB=60, MaxConcurrentTransforms=2)
 
 failed_jobs = sagemaker.list_transform_jobs(StatusEquals="Failed")["TransformJobSummaries"]
@@ -128,7 +128,7 @@ events = boto3.client("logs").filter_log_events(
     logGroupName="/aws/sagemaker/TransformJobs", logStreamNamePrefix="Large/"
 )["events"]
 records_per_instance = [
-    int(event["message"].split()[2]) for event in events if "cluster: answered" in event["message"]
+    int(event["message"].split()[2]) for event in events if "cluster: processed" in event["message"]
 ]
 assert (
     len(records_per_instance) == 2

@@ -92,7 +92,7 @@ for name, account in (("graph", "785573368785"), ("own", "123456789012")):
     container = {"Image": image, "ModelDataUrl": "s3://mine/graph.tar"}
     sagemaker.create_model(ModelName=name, ExecutionRoleArn=ROLE, PrimaryContainer=container)
 cluster("deploy", "graph")
-assert "Cohort's own server replaces" in str(cluster("logs", "graph"))
+assert "Cohort's built-in server instead of" in str(cluster("logs", "graph"))
 assert "COHORT_IMAGE" not in str(cluster("get", "model", "own"))
 
 # A host that has the image runs it instead of Cohort's server. This mock image serves only /ping.

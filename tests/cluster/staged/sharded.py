@@ -106,5 +106,5 @@ assert cohort.torch.StorageReader(sys.argv[1]).step is None
 dcp.save(state, storage_writer=cohort.torch.StorageWriter(step, sys.argv[1]))
 net, _, world_sizes = resume(cohort.torch.StorageReader(sys.argv[1]))
 assert_matches_unsharded(net)
-print("the same weights after", world_sizes, "ranks")
+print("identical weights after", world_sizes, "ranks")
 dist.destroy_process_group()

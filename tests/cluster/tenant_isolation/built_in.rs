@@ -232,7 +232,10 @@ fn model_servers_and_transforms_run_as_their_project() {
     let rejection =
         run(build_cli_command(&dir, &Vec::from_iter(line.split(' '))).current_dir(&project_dir));
     assert_eq!(fs::metadata(project_dir.join("empty")).expect("it stays").uid(), 0);
-    assert!(rejection.code != 0 && rejection.stderr.contains("name a new folder"), "{rejection:?}");
+    assert!(
+        rejection.code != 0 && rejection.stderr.contains("specify a new folder"),
+        "{rejection:?}"
+    );
 
     run_in_project("transform line --data rows.csv --output s3://of-a/scores");
     let ciphertext = fs::read(store.join("buckets/of-a/scores/rows.csv.out")).expect("written");

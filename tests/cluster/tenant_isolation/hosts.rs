@@ -96,7 +96,7 @@ fn a_host_that_joins_gets_no_token_and_can_do_nothing_once_it_is_revoked() {
     assert_output_contains(&run_expecting(&admin_config, "roles off", 4), "has its own identity");
     assert_output_contains(
         &join(folder, "again", "open", "w1").finish(),
-        "has an identity already",
+        "already has an identity",
     );
 
     fs::write(folder.join("word"), "sesame").expect("written");
@@ -119,7 +119,7 @@ fn a_host_that_joins_gets_no_token_and_can_do_nothing_once_it_is_revoked() {
     write_invitation(&admin_config, "unused", "invite --uses 1");
     assert_output_contains(
         &run_expecting(&admin_config, "revoke w1", 0),
-        "ended 2 open invitations",
+        "cancelled 2 open invitations",
     );
     for invitation in ["open", "unused"] {
         let join_attempt = join(folder, "again", invitation, "other").finish();
@@ -198,7 +198,7 @@ fn an_invitation_admits_a_limited_number_of_hosts() {
     run_expecting(&admin_config, "roles on --strict", 0);
     assert_output_contains(
         &join(folder, "late", "early", "late").finish().expect_code(EXIT_DENIED),
-        "would give the token",
+        "would hand out the cluster token",
     );
 }
 
@@ -275,7 +275,7 @@ fn workers_move_from_the_token_to_an_identity_and_renew_it_while_they_train_and_
 
     assert_output_contains(
         &start_worker("former", "w1").finish().expect_code(EXIT_DENIED),
-        "not the present one",
+        "not the current one",
     );
     install_worker_identity("other", "w2");
     assert_output_contains(

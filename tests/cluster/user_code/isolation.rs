@@ -176,7 +176,7 @@ fn trials_warn_if_the_host_has_no_namespaces() {
         );
     }
     let logs = run_and_check_search(NO_NAMESPACES);
-    assert!(logs.contains("this host allows no overlay of the working folder"), "{logs}");
+    assert!(logs.contains("this host does not allow an overlay of the working folder"), "{logs}");
 }
 
 /// Runs a script as sequential trials, with `$1` taken from `values`. Returns the stderr of `tune`
@@ -418,14 +418,11 @@ fn incomplete_results_are_not_passed_on() {
     let failed_run =
         run(build_cli_command(dir, &["--json", "pipeline", "run"]).current_dir(&user_dir));
     assert_eq!(failed_run.last_json()["steps"][0]["state"], "failed", "{failed_run:?}");
-    assert!(
-        failed_run.stdout.contains("`rows` in the output is a link without content"),
-        "{failed_run:?}"
-    );
+    assert!(failed_run.stdout.contains("`rows` in the output is a broken link"), "{failed_run:?}");
 
     let empty_model_run =
         invoke_cli(dir, &["run", "--", "sh", "-c", r#": > "$CLUSTER_MODEL_DIR/weights""#]);
-    assert!(empty_model_run.expect_code(0).stderr.contains("make no model"));
+    assert!(empty_model_run.expect_code(0).stderr.contains("do not count as a model"));
     assert_eq!(invoke_cli_json(dir, &["models"]).stdout, "");
 }
 

@@ -123,7 +123,7 @@ fn boto3_connects_over_tls_with_the_variables_from_cluster_env() {
         until variables=$("$0" env 2>warnings); do kill -0 $!; sleep 0.1; done
         eval "$variables"; cat warnings; echo "$AWS_ENDPOINT_URL"
         "$1" -c 'import boto3; print(boto3.client("sagemaker").list_models()["Models"])'
-        "$0" predict "$AWS_ENDPOINT_URL/endpoints/none" --text a 2>&1 | grep -o 'answered 404'"#;
+        "$0" predict "$AWS_ENDPOINT_URL/endpoints/none" --text a 2>&1 | grep -o 'returned 404'"#;
 
     // Use a separate network namespace, because the coordinator listens on all addresses.
     let mut unshare = std::process::Command::new("unshare");
@@ -143,5 +143,5 @@ fn boto3_connects_over_tls_with_the_variables_from_cluster_env() {
     if output.stderr.starts_with("unshare: ") {
         return eprintln!("SKIPPED: boto3 with TLS: {}", output.stderr);
     }
-    assert_eq!(output.expect_code(0).stdout, "https://127.0.0.1:7080\n[]\nanswered 404");
+    assert_eq!(output.expect_code(0).stdout, "https://127.0.0.1:7080\n[]\nreturned 404");
 }

@@ -102,13 +102,13 @@ fn an_instance_type_selects_gpus_and_threads_and_a_smaller_host_warns() {
         (
             "large",
             &[
-                "ml.g5.12xlarge has 48 processors, 192.0 GiB of memory and 4 GPUs",
+                "ml.g5.12xlarge has 48 CPUs, 192.0 GiB of memory and 4 GPUs",
                 "and 2 GPUs",
                 "[0,1] 2 of ml.g5.12xlarge",
             ][..],
         ),
         ("own", &["[0] 1 of ml.lab.small, 1 1", "[1] 1 of ml.lab.small, 1 1"]),
-        ("many", &["without a GPU, it computes on the processor", "[] 0 of ml.lab.small"]),
+        ("many", &["without a GPU, it runs on the CPU", "[] 0 of ml.lab.small"]),
         ("processing", &["[0] 1 of ml.lab.small, 1 1"]),
     ] {
         let log = read_log(name);

@@ -145,7 +145,7 @@ assert any(entry["Size"] >= len(large_object) for entry in stored_objects), stor
 for profile, token in (("default", "written"), ("sso", "printed")):
     session_tokens.clear()
     code, output = run_cluster(profile, "data", "check", "s3://far/set/train/none")
-    assert "nothing is at" in output, output
+    assert "nothing found at" in output, output
     assert session_tokens == {token}, session_tokens
 
 code, output = run_cluster("default", "data", "check", "s3://far/set/other")

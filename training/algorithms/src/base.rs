@@ -36,7 +36,7 @@ impl BaseModel {
             return Ok(());
         }
         Err(AlgorithmError::Adapter(
-            "the weights of `[model] from` have changed during the job: put them back, and resume it"
+            "the weights of `[model] from` have changed during the job: restore them, and resume it"
                 .into(),
         ))
     }

@@ -49,7 +49,7 @@ impl Algorithm for LearnerAlgorithm {
     ) -> Result<ExportedModel, AlgorithmError> {
         let name = &model.algorithm;
         Err(AlgorithmError::descriptor(format!(
-            "`{name}` is no neural network: use `--format files`"
+            "`{name}` is not a neural network: use `--format files`"
         )))
     }
 }
@@ -62,7 +62,7 @@ struct LearnerPredictor {
 impl LearnerPredictor {
     fn unsupported_request(&self) -> RequestError {
         let types = self.request_types.join(", ");
-        RequestError::Invalid(format!("this model takes neither images nor prompts, but {types}"))
+        RequestError::Invalid(format!("this model does not accept images or prompts, only {types}"))
     }
 }
 

@@ -84,7 +84,7 @@ impl InferenceRequest {
         match self {
             Self::Generate(input) => Ok(input),
             Self::Image(_) | Self::Body { .. } => Err(RequestError::Invalid(
-                "this model continues text, found an image: send a `prompt`".into(),
+                "this model generates text, found an image: send a `prompt`".into(),
             )),
         }
     }

@@ -15,7 +15,7 @@ use crate::error::AlgorithmError;
 pub(crate) fn optimizer_hyperparameters() -> Vec<Hyperparameter> {
     let adam_prefix = "adamw: decay rate of the running mean of";
     vec![
-        choice("optimizer", &["adamw", "sgd"], "The update rule."),
+        choice("optimizer", &["adamw", "sgd"], "The optimizer."),
         float("learning_rate", 1e-3, (1e-8, 10.0), true, "Peak learning rate."),
         float("beta1", 0.9, (0.0, 0.9999), false, &format!("{adam_prefix} gradients.")),
         float("beta2", 0.99, (0.0, 0.999_999), false, &format!("{adam_prefix} squared gradients.")),
@@ -27,11 +27,17 @@ pub(crate) fn optimizer_hyperparameters() -> Vec<Hyperparameter> {
             false,
             "Decoupled decay of weight matrices (not of biases, norms and embeddings).",
         ),
-        float("momentum", 0.9, (0.0, 0.9999), false, "sgd: share of the last update kept."),
+        float(
+            "momentum",
+            0.9,
+            (0.0, 0.9999),
+            false,
+            "sgd: fraction of the previous update that is kept.",
+        ),
         choice(
             "schedule",
             &["cosine", "linear", "constant"],
-            "How the learning rate falls after warmup, down to min_learning_rate_ratio at the end.",
+            "How the learning rate decays after warmup, down to min_learning_rate_ratio at the end.",
         ),
         integer("warmup_steps", 20, (0, 1_000_000_000), "Steps of linear warmup from 0."),
         float(
@@ -39,14 +45,14 @@ pub(crate) fn optimizer_hyperparameters() -> Vec<Hyperparameter> {
             0.1,
             (0.0, 1.0),
             false,
-            "Learning rate at the end, as a share of the peak.",
+            "Final learning rate, as a fraction of the peak.",
         ),
         float(
             "clip_norm",
             1.0,
             (0.0, 1e9),
             true,
-            "Largest norm of the whole gradient; larger ones are scaled down; 0: off.",
+            "Maximum global gradient norm; larger gradients are clipped; 0: off.",
         ),
     ]
 }
@@ -58,8 +64,8 @@ pub(crate) fn validation_fraction() -> Hyperparameter {
         0.0,
         (0.0, 0.5),
         false,
-        "Share of the training data held out for validation when there is no validation channel; \
-         0: no validation.",
+        "Fraction of the training data held out for validation when there is no validation \
+         channel; 0: no validation.",
     )
 }
 
@@ -70,7 +76,7 @@ pub(crate) fn train_and_validation_channels(
 ) -> Vec<ChannelSchema> {
     vec![
         channel("train", content_types, train_description),
-        channel("validation", content_types, "Held-out data of the same form."),
+        channel("validation", content_types, "Held-out data in the same format."),
     ]
 }
 
@@ -78,7 +84,7 @@ pub(crate) fn train_and_validation_channels(
 /// "image".
 pub(crate) fn classification_metrics(unit: &str) -> Vec<MetricSchema> {
     let loss = |scope: &str| format!("Cross-entropy per {unit} in nats, {scope}.");
-    let accuracy = |scope: &str| format!("Share of {unit}s predicted right, {scope}.");
+    let accuracy = |scope: &str| format!("Fraction of {unit}s predicted correctly, {scope}.");
     vec![
         metric("train:loss", MetricDirection::Minimize, &loss("over the last step")),
         metric("train:accuracy", MetricDirection::Maximize, &accuracy("over the last step")),

@@ -88,7 +88,7 @@ impl WeightFile {
         let mut packings: BTreeMap<String, MatrixPacking> =
             serde_json::from_str(packings.map_or("{}", String::as_str)).map_err(|error| {
                 AlgorithmError::weights(format!(
-                    "its metadata `{PACKINGS_KEY}` are damaged: {error}"
+                    "its metadata `{PACKINGS_KEY}` is damaged: {error}"
                 ))
             })?;
 
@@ -122,7 +122,7 @@ impl WeightFile {
         tensor.bytes.release_pages();
 
         match values.iter().find(|value| !value.is_finite()) {
-            Some(non_finite) => Err(tensor_error(spec)(format!("holds {non_finite}"))),
+            Some(non_finite) => Err(tensor_error(spec)(format!("contains {non_finite}"))),
             None => Ok(values),
         }
     }

@@ -84,7 +84,7 @@ impl<'a> Channel<'a> {
         });
 
         if files.is_empty() {
-            return Err(source.malformed(format!("holds no data{}", findings.format_skipped())));
+            return Err(source.malformed(format!("contains no data{}", findings.format_skipped())));
         }
         splits::select_split(&source, files, findings)
     }

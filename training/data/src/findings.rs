@@ -98,7 +98,7 @@ impl ChannelFindings {
     pub(crate) fn warn_unknown_character(&mut self, character: Option<char>) {
         if let Some(character) = character {
             self.warn(format!(
-                "characters for which the tokenizer has no token are left out, such as {character:?}"
+                "characters for which the tokenizer has no token are dropped, such as {character:?}"
             ));
         }
     }
@@ -116,7 +116,7 @@ impl ChannelFindings {
 
     /// Formats the skipped files as a suffix for a "no data found" error.
     pub fn format_skipped(&self) -> String {
-        let groups = self.report.left_out.iter().map(|group| format!("; left out: {group}"));
+        let groups = self.report.left_out.iter().map(|group| format!("; skipped: {group}"));
         groups.collect()
     }
 
@@ -199,8 +199,8 @@ impl ChannelFindings {
             None => "use --allow-skipped",
         };
         Err(source.malformed(format!(
-            "{summary} cannot be used, the first: {first_problem}; repair or remove them, or {override_hint} to go on \
-             without them"
+            "{summary} cannot be used, first error: {first_problem}; fix or remove them, or \
+             {override_hint} to continue without them"
         )))
     }
 }

@@ -186,7 +186,7 @@ impl StorageFormat {
         match self {
             Self::Tables => "not a table",
             Self::Idx => "not an idx file",
-            Self::ImageFiles => "not a picture",
+            Self::ImageFiles => "not an image",
         }
     }
 }
@@ -207,11 +207,11 @@ fn discover_files(
             .or_else(|| formats.into_iter().find(|format| format.matches_file(source.path)));
         return match format {
             Some(StorageFormat::ImageFiles) => Err(source.malformed(
-                "is one picture, expected a folder with one folder of pictures per class",
+                "is a single image, expected a folder with one folder of images per class",
             )),
             Some(format) => Ok((format, vec![source.path.to_owned()])),
             None => Err(source.malformed(format!(
-                "its name does not tell its format: set the channel's content_type to one of {}",
+                "its format cannot be inferred from its name: set the channel's content_type to one of {}",
                 IMAGE_CONTENT_TYPES.join(", ")
             ))),
         };
@@ -249,7 +249,7 @@ fn discover_files(
     let files = splits::select_split(source, files, findings)?;
     if files.is_empty() {
         return Err(source.malformed(
-            "holds no images: expected a folder of pictures per class, tables or idx files",
+            "holds no images: expected a folder of images per class, tables or idx files",
         ));
     }
     Ok((format, files))
@@ -269,7 +269,8 @@ fn skip_compressed_copies(
 
     let (copies, files): (Vec<_>, Vec<_>) = files.into_iter().partition(is_copy);
     for path in copies {
-        findings.record_skipped_file("a packed copy of another file", source.relative_name(&path));
+        findings
+            .record_skipped_file("a compressed copy of another file", source.relative_name(&path));
     }
     files
 }

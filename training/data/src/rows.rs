@@ -246,8 +246,8 @@ fn infer_shape(
     let side = value_count.isqrt();
     if side * side != value_count {
         let message = format!(
-            "{value_count} pixel values are not a square image: give the shape in the first line of a CSV \
-             file, `# 24x32x1` (height x width x channels), or write nested lists"
+            "{value_count} pixel values are not a square image: specify the shape in the first \
+             line of a CSV file, `# 24x32x1` (height x width x channels), or write nested lists"
         );
         return Err(ContentError { message, is_non_image_table: true });
     }

@@ -75,7 +75,7 @@ pub(crate) fn collect_text_files(
             if matches_extensions(&path, extensions) {
                 files.push(TextFile { path, name, is_explicit_input: false });
             } else {
-                findings.record_skipped_file("another extension", name);
+                findings.record_skipped_file("a different file extension", name);
             }
         }
     }
@@ -193,7 +193,7 @@ impl TextFile {
                     first_rows.first().map_or("", |(_, row)| row),
                 );
                 let reason = format!(
-                    "has no known rows{detail}: {ROW_FORMAT_HINT}, or rename it to .txt to learn it as plain text"
+                    "has no rows in a known format{detail}: {ROW_FORMAT_HINT}, or rename it to .txt to train on it as plain text"
                 );
                 findings.record_unusable_file(&reason, name);
             }
@@ -264,7 +264,7 @@ mod tests {
             ("a.jsonl", format!("{row}\r{row}\r"), 2, "is a separate text"),
             ("a.jsonl", format!("{row}\n{{\"text\": \"a\"}}"), 1, "line 2: has no `prompt`"),
             ("a.json", format!("[\n{pretty_json},]"), 0, "at line 6 column 2"),
-            ("a.json", format!("{{\"data\": [{row}]}}"), 0, "the keys of the first: `data`"),
+            ("a.json", format!("{{\"data\": [{row}]}}"), 0, "keys of the first row: `data`"),
             ("a.txt", row.into(), 1, "read as plain text, not as rows"),
             ("a.csv", "prompt,completion\na,b".into(), 1, "read as plain text, not as rows"),
         ] {
@@ -374,7 +374,7 @@ mod tests {
         let expected_skipped = [
             "a.jsonl line 4: has no text",
             "a.jsonl line 5: has no text",
-            "a.jsonl line 6: the text has a zero byte",
+            "a.jsonl line 6: the text contains a NUL byte",
         ];
         assert_eq!(report.left_out[0].names, expected_skipped);
         let error = error.expect("refused");

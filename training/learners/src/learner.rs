@@ -192,7 +192,7 @@ impl<'a> SavedModel<'a> {
         let (words, _) = view.data().as_chunks::<4>();
         let values: Vec<f32> = words.iter().map(|&word| f32::from_le_bytes(word)).collect();
         match values.iter().find(|value| !value.is_finite()) {
-            Some(non_finite) => Err(tensor_error(format!("holds {non_finite}")).into()),
+            Some(non_finite) => Err(tensor_error(format!("contains {non_finite}")).into()),
             None => Ok(values),
         }
     }

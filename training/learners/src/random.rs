@@ -71,7 +71,7 @@ impl RandomPermutation {
     /// Panics if `position` is not below `len`.
     #[inline]
     pub fn item_at(&self, position: u64) -> u64 {
-        assert!(position < self.len, "a position of the order");
+        assert!(position < self.len, "the position is in range");
 
         let mask = (1 << self.half_bits) - 1;
         let mut item = position;

@@ -96,8 +96,8 @@ fn to_gib(bytes: f64) -> f64 {
 pub enum PlanError {
     /// The sizes of the model are not known.
     #[error(
-        "cannot plan a job with algorithm = `{0}`: the sizes of its model depend on the data. Such \
-         models are small; use only data-parallel ranks, which is the default"
+        "cannot plan a job with algorithm = `{0}`: the size of its model depends on the data. \
+         Such models are small; use only data-parallel ranks, which is the default"
     )]
     UnsupportedAlgorithm(String),
     /// The job's hyperparameters are inconsistent.
@@ -114,7 +114,7 @@ pub enum PlanError {
     ElasticRanks(RankCount),
     /// No plan is possible.
     #[error(
-        "no plan is possible; the nearest one: {0}. Use more ranks, more batch.lanes or a smaller \
+        "no plan is possible; the closest one: {0}. Use more ranks, more batch.lanes or a smaller \
          batch.microbatch"
     )]
     NoFeasiblePlan(String),
@@ -122,8 +122,8 @@ pub enum PlanError {
     #[error(
         "a rank needs about {:.1} GiB, but resources.memory = {limit}. {}",
         to_gib(*.needed),
-        suggested_settings.as_ref().map_or("No other way to divide the job among its ranks fits: use more ranks, or \
-            raise the limit".into(), |settings| format!("These settings of [parallel] fit: {settings}"))
+        suggested_settings.as_ref().map_or("No other way to shard the job across its ranks fits in memory: use more ranks, or \
+            raise the limit".into(), |settings| format!("These [parallel] settings fit: {settings}"))
     )]
     MemoryLimitExceeded {
         /// Bytes required per rank.
@@ -380,8 +380,9 @@ pub fn resolve_auto_plan(spec: &mut JobSpec) -> Result<Option<String>, PlanError
 
     Ok((!cluster.device.is_cpu).then(|| {
         format!(
-            "parallel.plan = \"auto\" assumes GPUs of type {ASSUMED_GPU} with {}, and its plan needs about {:.2} GiB of each. \
-             If yours have less, choose the settings with `cluster plan`",
+            "parallel.plan = \"auto\" assumes GPUs of type {ASSUMED_GPU} with {}, and its plan \
+             needs about {:.2} GiB per GPU. If yours have less, choose the settings with `cluster \
+             plan`",
             cluster.device.memory,
             to_gib(plan.memory.total())
         )

@@ -46,7 +46,7 @@ pub struct Timeline {
 
 /// The deadlocked stages, each with the action that cannot start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("these stages wait for each other: {0:?}")]
+#[error("these stages are waiting for each other: {0:?}")]
 pub struct Deadlock(pub Vec<(usize, StageAction)>);
 
 /// Simulates the action lists of all stages.

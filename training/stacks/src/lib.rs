@@ -58,8 +58,8 @@ pub fn dump() -> (Vec<(u32, Vec<StackFrame>)>, String) {
 
     let warning = match captured.unresponsive_threads {
         0 => String::new(),
-        1 => "the stack of one thread is missing: it did not answer".to_owned(),
-        count => format!("the stacks of {count} threads are missing: they did not answer"),
+        1 => "the stack of one thread is missing: it did not respond".to_owned(),
+        count => format!("the stacks of {count} threads are missing: they did not respond"),
     };
     (stacks, warning)
 }

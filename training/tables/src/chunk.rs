@@ -197,7 +197,7 @@ impl<'a> ChunkBuilder<'a> {
     /// Returns advice for a string found in a numeric column.
     pub(crate) fn non_numeric_hint(&self) -> &'static str {
         match self.plan.is_training() && self.plan.count_columns(ColumnKind::Number) > 0 {
-            true => " (a column of text belongs in `categorical_columns` or `ignored_columns`)",
+            true => " (a text column belongs in `categorical_columns` or `ignored_columns`)",
             false => "",
         }
     }
@@ -386,7 +386,7 @@ impl<'a> ChunkBuilder<'a> {
             }
             (Some(feature_count), _) => Some(format!("expected {feature_count} as in training")),
             (_, Some(feature_count)) => {
-                Some(format!("expected {feature_count} as in the rows before"))
+                Some(format!("expected {feature_count} as in the previous rows"))
             }
             _ if (1..=MAX_FEATURES as u64).contains(&length) => None,
             _ => Some(format!("expected 1 to {MAX_FEATURES}")),

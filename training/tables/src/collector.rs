@@ -151,7 +151,7 @@ impl RowCollector {
         {
             let location = locate(chunk.row_positions.first().copied().unwrap_or(0));
             return Err(format!(
-                "{location}: has {actual} features, expected {expected} as in the rows before"
+                "{location}: has {actual} features, expected {expected} as in the previous rows"
             ));
         }
 

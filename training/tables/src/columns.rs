@@ -152,12 +152,12 @@ impl ColumnSchema {
                     true => format!("the columns are {}", format_name_list(names())),
                     false => {
                         format!(
-                            "the table has no header: give a number from 1 to {}",
+                            "the table has no header: specify a column number from 1 to {}",
                             self.list.len()
                         )
                     }
                 };
-                format!("`{key}` names the column `{}`, but {hint}", excerpt(name))
+                format!("`{key}` refers to the column `{}`, but {hint}", excerpt(name))
             },
         )
     }

@@ -173,9 +173,7 @@ fn detect_vector_format(
             if !prefix.is_empty() =>
         {
             let declared_format = declared_format.content_type();
-            return Err(format!(
-                "does not begin as {declared_format} does: correct the content type"
-            ));
+            return Err(format!("does not look like {declared_format}: correct the content type"));
         }
         _ => {}
     }

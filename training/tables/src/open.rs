@@ -24,8 +24,9 @@ const TABLE_EXTENSIONS: &[&str] = &[
     "xlsx",
 ];
 
-const IMPLIED_LABEL_WARNING: &str = "column 1 is not learned: `feature_dim` is one less than the number of columns, so it is a \
-    label, as in SageMaker. If it is a feature, correct `feature_dim`; if not, add `;label_size=1` to the content type";
+const IMPLIED_LABEL_WARNING: &str = "column 1 is not used as a feature: `feature_dim` is one less than the number of columns, so \
+    it is a label, as in SageMaker. If it is a feature, correct `feature_dim`; if not, add \
+    `;label_size=1` to the content type";
 
 impl Table {
     /// Reads the training data.
@@ -91,13 +92,13 @@ impl Table {
         {
             let class = excerpt(class);
             collector.findings.warn(format!(
-                "`{class}` is a class: if it stands for a missing label, leave these cells empty"
+                "`{class}` is treated as a class: if it means a missing label, leave these cells empty"
             ));
         }
         if is_training && row_count >= 20 && rows.classes.len() as u64 * 2 > row_count {
             collector
                 .findings
-                .warn("most rows have a class of their own: is the label a quantity?");
+                .warn("most rows have a unique class: is the label a continuous quantity?");
         }
 
         let description = match features {
@@ -294,7 +295,7 @@ fn report_column_roles(preprocessor: &Preprocessor, findings: &mut ChannelFindin
 
     for (column, values) in columns.of_kind(ColumnKind::Category).zip(categories) {
         let name = format!("`{}` ({})", excerpt(&column.name), values.values().len());
-        findings.note_file("columns of categories, with a feature for each", &name);
+        findings.note_file("categorical columns, with one feature per category", &name);
     }
 
     for (index, column) in
@@ -332,7 +333,7 @@ fn report_missing_and_unknown_values(
 ) {
     let text = match preprocessor.means.is_empty() {
         true => "empty cells are read as 0",
-        false => "empty cells get the mean of their column in training",
+        false => "empty cells are filled with the mean of their column in training",
     };
     let names: Vec<_> = preprocessor.columns.of_kind(ColumnKind::Number).collect();
     for (slot, count) in &collector.missing_counts {
@@ -347,9 +348,9 @@ fn report_missing_and_unknown_values(
         if unknown_count * 2 > rows.store.rows {
             collector
                 .findings
-                .warn(format!("most rows of column `{name}` have categories that training lacks"));
+                .warn(format!("most rows of column `{name}` have categories not seen in training"));
         } else {
-            let text = "rows with a category that training lacks, which sets no feature";
+            let text = "rows with a category not seen in training, which sets no feature";
             collector.findings.note_file(text, &format!("`{name}` ({unknown_count})"));
         }
     }

@@ -38,22 +38,22 @@ pub fn hyperparameters() -> Vec<Hyperparameter> {
         "feature_dim",
         1,
         (1, MAX_FEATURES as i64),
-        "The number of features. It is found in the data, and checked if you set it.",
+        "The number of features. It is inferred from the data, and checked if you set it.",
     );
     vec![
         text(
             "label",
             "",
-            "The name of the label's column, or its number from 1. By default it is the column named \
-             `label`, or the first one without a header.",
+            "The label column, by name or 1-based index. Defaults to the column named `label`, or \
+             to the first column if there is no header.",
         )
         .auto(),
         Hyperparameter { tunable: false, ..feature_dim.auto() },
-        text("ignored_columns", "", "Columns to leave out: names or numbers, separated by commas."),
+        text("ignored_columns", "", "Columns to ignore: names or numbers, separated by commas."),
         text(
             "categorical_columns",
             "",
-            "Columns whose numbers stand for categories, or that have more than 1000 different texts.",
+            "Columns whose numbers represent categories, or that have more than 1000 distinct strings.",
         ),
         ignored("force_dense", "The values decide whether rows are dense or sparse."),
     ]

@@ -156,9 +156,11 @@ impl<'a> ParsePlan<'a> {
         let TableOptions { ignored_columns, categorical_columns, .. } = self.options;
         if self.columns.is_none() {
             if !ignored_columns.is_empty() || !categorical_columns.is_empty() {
-                return Err("holds vectors, which have no columns: remove `ignored_columns` and \
+                return Err(
+                    "contains vectors, which have no columns: remove `ignored_columns` and \
                             `categorical_columns`"
-                    .into());
+                        .into(),
+                );
             }
             self.columns = Some(Cow::default());
             self.numeric_count = self.options.feature_dim;
@@ -180,8 +182,8 @@ impl<'a> ParsePlan<'a> {
             used_columns.find(|it| it.0.majority_type == Some(ColumnType::Text))
         {
             return Err(format!(
-                "column `{}` holds lists or structs: name it in `ignored_columns`, or make a list of numbers \
-                 the only column besides the label",
+                "column `{}` contains lists or structs: add it to `ignored_columns`, or make a \
+                 list of numbers the only column besides the label",
                 excerpt(&column.name)
             ));
         }

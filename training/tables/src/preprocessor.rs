@@ -120,7 +120,8 @@ impl Preprocessor {
     }
 
     /// Fits a preprocessor to the training data. Drops string columns that do not look categorical.
-    /// It sets `is_full` on their dictionaries, which tells `EncodedRows` to skip them.
+    /// To make `EncodedRows` skip a dropped column, this sets the column's `is_full` flag, which
+    /// otherwise means that its dictionary overflowed.
     pub(crate) fn fit(plan: &ParsePlan<'_>, collector: &mut RowCollector) -> Result<Self, String> {
         let mut columns = plan.columns.as_deref().cloned().unwrap_or_default();
         let numeric_count = plan
@@ -147,14 +148,14 @@ impl Preprocessor {
             let reason = match (dictionary.is_full, is_inferred) {
                 (true, false) => {
                     return Err(format!(
-                        "column `{name}` has more than {MAX_CATEGORIES} categories: name it in `ignored_columns`"
+                        "column `{name}` has more than {MAX_CATEGORIES} categories: add it to `ignored_columns`"
                     ));
                 }
                 (true, true) => {
-                    format!("it has more than {MAX_INFERRED_CATEGORIES} different texts")
+                    format!("it has more than {MAX_INFERRED_CATEGORIES} distinct strings")
                 }
                 (false, true) if count >= 20 && count as u64 * 10 > rows * 9 => {
-                    "nearly every row has another text".into()
+                    "nearly every row has a different value".into()
                 }
                 _ => {
                     let values = match is_inferred {
@@ -173,8 +174,8 @@ impl Preprocessor {
                         && values.iter().filter(is_numeric).count() * 2 > count
                     {
                         collector.findings.warn(format!(
-                            "column `{name}` is read as {count} categories: if it holds dates or numbers \
-                             with units, such as `{}`, write plain numbers",
+                            "column `{name}` is read as {count} categories: if it contains dates \
+                             or numbers with units, such as `{}`, write plain numbers",
                             excerpt(&values[count / 2])
                         ));
                     }
@@ -186,7 +187,7 @@ impl Preprocessor {
             column.kind = ColumnKind::Ignored;
             dictionary.is_full = true;
             collector.findings.warn(format!(
-                "column `{name}` is left out: {reason}; name it in `categorical_columns` to use it"
+                "column `{name}` is not used: {reason}; add it to `categorical_columns` to use it"
             ));
         }
 
@@ -229,8 +230,8 @@ impl Preprocessor {
 
         match expected.filter(|expected| ![features, columns].contains(expected)) {
             Some(expected) if expected + 1 == columns && !self.had_labels => Err(format!(
-                "has {columns} features, but `feature_dim` is {expected}: correct or remove it, or name \
-                 the column that is no feature in `label` or `ignored_columns`"
+                "has {columns} features, but `feature_dim` is {expected}: correct or remove it, \
+                 or specify the non-feature column in `label` or `ignored_columns`"
             )),
             Some(expected) => Err(format!(
                 "has {columns} features{label_note}, but `feature_dim` is {expected}: correct or remove it"
@@ -239,14 +240,15 @@ impl Preprocessor {
         }
     }
 
-    /// Maps each of a table's class codes to its training class index.
+    /// Maps class codes to the model's class indices. A class code is a label's position in this
+    /// table's own dictionary, so the same label can have a different code in each table.
     pub(crate) fn class_indices(&self, collector: &RowCollector) -> Result<Vec<u32>, String> {
         let vocabulary = KnownCategories::from(self.classes.clone());
         let class_index = |(code, text): (usize, &str)| {
             vocabulary.find(text).map(|index| index as u32).ok_or_else(|| {
                 let classes = format_name_list(&self.classes);
                 format!(
-                    "{} is not among the classes of training: {classes}",
+                    "{} is not among the classes seen in training: {classes}",
                     describe_label(collector, code, text)
                 )
             })

@@ -123,8 +123,7 @@ impl InferenceRequest<'_> {
             }
         }
 
-        let body =
-            encode_body(format, list_key, &fields).expect("memory takes all that is written");
+        let body = encode_body(format, list_key, &fields).expect("writing to memory cannot fail");
         let parse_notes = self.parse_notes.get().cloned().unwrap_or_default();
         Ok(EncodedResponse { parse_notes, ..EncodedResponse::new(format, body) })
     }

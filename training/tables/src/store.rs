@@ -150,7 +150,7 @@ impl RowStore {
 pub(crate) fn spool_error_message(error: &io::Error) -> String {
     let dir = std::env::temp_dir();
     format!(
-        "cannot keep the rows in a temporary file in `{}`: {error}; make room there, or set TMPDIR",
+        "cannot store the rows in a temporary file in `{}`: {error}; free some space there, or set TMPDIR",
         dir.display()
     )
 }

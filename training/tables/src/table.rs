@@ -201,8 +201,8 @@ impl EncodedRows {
         let features = preprocessor.features();
         if (rows as u64).saturating_mul(features as u64) > MAX_DENSE_VALUES {
             return Err(format!(
-                "{rows} rows of {features} features are too many to hold at once: use fewer rows at a time, \
-                 or fewer features"
+                "{rows} rows of {features} features are too many to hold in memory: use fewer \
+                 rows at a time, or fewer features"
             ));
         }
 

@@ -74,7 +74,7 @@ fn strings_are_one_hot_encoded_and_empty_cells_use_the_mean() {
         (all_rows(&held_out).values, all_rows(&held_out).labels),
         (vec![7., 65.875, 0., 0.], vec![1.])
     );
-    assert!(held_out.report().warnings[0].contains("categories that training lacks"));
+    assert!(held_out.report().warnings[0].contains("categories not seen in training"));
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn column_types_are_inferred_from_all_rows() {
         table.read_dense(&[1199, 0]).expect("rows").values,
         [0., 0., 1., 0., 0., 1., 1., 0., 0., 1., 0., 0.]
     );
-    assert!(table.report().warnings[0].contains("`name` is left out"));
+    assert!(table.report().warnings[0].contains("`name` is not used"));
 }
 
 #[test]
@@ -293,7 +293,7 @@ fn unsupervised_features_exclude_the_label() {
         (all_rows(&implicit_label).values, explicit_label.report().warnings.len()),
         (vec![2., 7.], 0)
     );
-    assert!(implicit_label.report().warnings[0].starts_with("column 1 is not learned"));
+    assert!(implicit_label.report().warnings[0].starts_with("column 1 is not used as a feature"));
 
     let train = open_table("5,2\n", TargetKind::None).expect("a table");
     for text in ["1,6,3\n", "a,b,label\n6,3,1\n", "c,a,b,__index_level_0__\n1,6,3,9\n"] {

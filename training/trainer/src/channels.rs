@@ -108,7 +108,7 @@ fn fetch_channel(
 fn channel_error(channel: &str, uri: &str, error: &StoreError) -> TrainError {
     let message = match error {
         StoreError::NotFound { location, .. } => {
-            format!("channels.{channel}: nothing is at `{uri}` ({location})")
+            format!("channels.{channel}: nothing found at `{uri}` ({location})")
         }
         _ => format!("channels.{channel}: {error}"),
     };

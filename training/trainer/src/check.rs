@@ -161,7 +161,7 @@ fn read_input<T: DeserializeOwned>() -> CheckResult<T> {
 
 fn emit_event(event: &CheckEvent) {
     // Start on a new line, because a library may have printed a partial one.
-    println!("\n{}", serde_json::to_string(event).expect("its keys are texts"));
+    println!("\n{}", serde_json::to_string(event).expect("all keys are strings"));
 }
 
 /// Returns the precisions that the GPU supports, and reports the others as skipped.
@@ -282,7 +282,7 @@ fn check_operations(gpu: Gpu) -> CheckResult {
                 true => {
                     format!("{} is off by {max_error:.1e} (allowed: {tolerance:.0e})", case.name)
                 }
-                false => format!("{} ran on the processor", case.name),
+                false => format!("{} ran on the CPU", case.name),
             });
             // JSON has no infinity.
             let distance =

@@ -20,7 +20,7 @@ pub enum TrainError {
     /// The loss or the gradient is NaN or infinite.
     #[error(
         "the {what} is {value} at step {step}{}: training diverged{origin}; lower \
-         `learning_rate`, set `clip_norm`, or look at the data",
+         `learning_rate`, set `clip_norm`, or check the data",
         format_skipped_steps(*skipped)
     )]
     Diverged {
@@ -36,7 +36,7 @@ pub enum TrainError {
         skipped: u32,
     },
     /// A pass over the data did not see every sample exactly once.
-    #[error("the samples of a pass over the data are wrong: {0}")]
+    #[error("the samples of an epoch are wrong: {0}")]
     SampleLedger(String),
     /// The GPU is missing, has failed, or has no memory left.
     #[error(transparent)]
@@ -64,7 +64,7 @@ pub enum TrainError {
 }
 
 fn format_skipped_steps(skipped: u32) -> String {
-    if skipped == 0 { String::new() } else { format!(", after {skipped} skipped ones in a row") }
+    if skipped == 0 { String::new() } else { format!(", after {skipped} skipped steps in a row") }
 }
 
 impl TrainError {
@@ -84,7 +84,7 @@ impl TrainError {
             remedies.iter().filter(|remedy| remedy.0).map(|remedy| remedy.1).collect();
 
         Self::Job(format!(
-            "{error}; {remedies}divide the model among more GPUs with parallel.zero, parallel.pipeline or parallel.tensor"
+            "{error}; {remedies}shard the model across more GPUs with parallel.zero, parallel.pipeline or parallel.tensor"
         ))
     }
 
@@ -133,7 +133,7 @@ impl From<checkpoint::SaveError> for TrainError {
             // A wait for the store is abandoned only when the process group is aborted, so report
             // the abort.
             checkpoint::SaveError::Abandoned => {
-                let reason = "the wait for the store was abandoned: its group is broken off".into();
+                let reason = "stopped waiting for the store: the process group was aborted".into();
                 Self::Collective(collective::CollectiveError::Aborted { reason })
             }
             error => Self::Save(error),

@@ -81,7 +81,7 @@ fn run(
     let RankOrder::Assignment { assignment, store, data, access_scope, .. } =
         orders.next(ASSIGNMENT_TIMEOUT)?
     else {
-        return Err(protocol_error("the first order is not an assignment"));
+        return Err(protocol_error("the first control message is not an assignment"));
     };
     let Assignment::Train(assignment) = *assignment else {
         return Err(protocol_error("this assignment is not for a rank"));
@@ -258,7 +258,7 @@ mod tests {
             rayon::scope(|scope| scope.spawn(|_| failure.clone().raise()));
             Ok(())
         };
-        let error = catch_gpu_failure(work).expect_err("it has failed");
+        let error = catch_gpu_failure(work).expect_err("it failed");
         assert!(error.is_retryable());
         assert_eq!(error.to_string(), failure.to_string());
     }

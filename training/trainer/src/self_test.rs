@@ -53,7 +53,7 @@ pub fn run_self_test(should_test_gpu: bool) -> ExitCode {
 
     let results = [
         ("memory", test_memory()),
-        ("the processor", test_arithmetic(matmul_with_loops)),
+        ("the CPU", test_arithmetic(matmul_with_loops)),
         ("device cpu", test_arithmetic(matmul_with_tensors)),
     ];
 
@@ -94,7 +94,9 @@ fn test_gpu_arithmetic(gpu: Gpu) -> Result<(), String> {
     let mut sum = FlatBuffer::from(gpu.upload(&multiples(3)));
     sum.accumulate(gpu.upload(&multiples(4)).into());
     if *sum.read() != multiples(7) {
-        return Err("a sum of two buffers differs from the processor's: it computes wrongly".into());
+        return Err(
+            "a sum of two buffers differs from the CPU's: it computes incorrect results".into()
+        );
     }
 
     for (precision, name) in
@@ -173,8 +175,8 @@ fn test_arithmetic(
     });
     if checksum != PRODUCT_CHECKSUM {
         return Err(format!(
-            "a matrix product has the checksum {checksum:016x}, expected {PRODUCT_CHECKSUM:016x}: it \
-             computes wrongly"
+            "a matrix product has the checksum {checksum:016x}, expected {PRODUCT_CHECKSUM:016x}: \
+             it computes incorrect results"
         ));
     }
     Ok(())
@@ -219,6 +221,6 @@ mod tests {
             Ok(product)
         };
         let error = test_arithmetic(faulty_product).expect_err("it is wrong");
-        assert!(error.ends_with("it computes wrongly"), "{error}");
+        assert!(error.ends_with("it computes incorrect results"), "{error}");
     }
 }

@@ -201,7 +201,7 @@ impl Trainer {
                     self.checkpoints.unfinished_step().filter(|_| self.is_rank_zero())
                 {
                     println!(
-                        "step {}: pausing before the checkpoint at step {} is complete: it is dropped",
+                        "step {}: pausing before the checkpoint at step {} is complete: that checkpoint is dropped",
                         rank_state.step().0,
                         dropped_step.0
                     );
@@ -239,7 +239,10 @@ impl Trainer {
         }
         if self.checkpoints.should_skip() {
             if self.is_rank_zero() {
-                println!("step {}: no checkpoint, the one before is still being written", step.0);
+                println!(
+                    "step {}: checkpoint skipped, the previous one is still being written",
+                    step.0
+                );
             }
             return Ok(0.0);
         }
@@ -409,14 +412,14 @@ fn warn_of_fallback(step: u64) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         println!(
-            "step {step}: an operation without a GPU kernel ran on the processor: the results are right, but steps are slower"
+            "step {step}: an operation without a GPU kernel ran on the CPU: the results are correct, but steps are slower"
         );
     });
 }
 
 /// Returns the error for a group that was aborted while this rank was computing.
 fn interrupted_error() -> TrainError {
-    let reason = "the step was abandoned: its group is broken off".to_owned();
+    let reason = "the step was abandoned: its process group was aborted".to_owned();
     collective::CollectiveError::Aborted { reason }.into()
 }
 

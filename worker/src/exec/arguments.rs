@@ -30,7 +30,10 @@ pub(super) fn expand_folder_variables(
 
     for name in unknown_names(argv, &paths) {
         let known_names: Vec<&str> = paths.keys().map(String::as_str).collect();
-        eprintln!("cluster: ${name} stays as it is; the folders are {}", known_names.join(", "));
+        eprintln!(
+            "cluster: ${name} is not expanded; the folder variables are {}",
+            known_names.join(", ")
+        );
     }
     expand(argv, &paths)
 }

@@ -226,7 +226,7 @@ impl HostCache {
                     }
                     Err(error) => {
                         eprintln!(
-                            "cluster: warning: using the unverified copy that an earlier release has cached: {error}"
+                            "cluster: warning: using the unverified copy cached by an earlier release: {error}"
                         );
                         fs::rename(&backup, &entry.folder).map_err(folder_error)
                     }

@@ -135,10 +135,10 @@ impl Container {
         let (argv, folder) = self.start_mode.command_line(argv, &image.config, &find);
         if argv.is_empty() {
             let advice = match self.start_mode {
-                StartMode::Command => "write one after `--`",
-                _ => "give it an ENTRYPOINT or CMD, or the job a ContainerEntrypoint",
+                StartMode::Command => "specify one after `--`",
+                _ => "give it an ENTRYPOINT or CMD, or give the job a ContainerEntrypoint",
             };
-            return Err(image_error(format!("it names no program: {advice}")));
+            return Err(image_error(format!("it specifies no program to run: {advice}")));
         }
 
         Ok(ContainerLaunch { argv, folder, environment, image: image.id })

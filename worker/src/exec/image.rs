@@ -32,7 +32,7 @@ use super::{ExecError, file_error};
 
 /// These tools have the same image commands.
 const CONTAINER_TOOLS: [&str; 2] = ["podman", "docker"];
-const NOT_IN_PROJECT: &str = "its project keeps no such image (`cluster get image` lists them)";
+const NOT_IN_PROJECT: &str = "its project has no such image (`cluster get image` lists them)";
 /// The size limit for an image's manifest or config.
 const MAX_JSON_BYTES: u64 = 16 << 20;
 /// The maximum nesting depth of image indexes.
@@ -205,8 +205,8 @@ impl Image {
 
     /// In offline mode, rejects a public registry that the user did not explicitly choose.
     fn check_external_access(&self) -> Result<(), String> {
-        let remedy = "push the image to the cluster, put a registry of yours into the name, or name a file \
-                      that `podman save` or `docker save` has written";
+        let remedy = "push the image to the cluster, include your own registry in the image name, \
+                      or specify a file written by `podman save` or `docker save`";
         let result = implied_registry(&self.name)
             .map(|registry| api::offline::check_host_allowed(registry, remedy));
         result.unwrap_or(Ok(())).map_err(|error| error.to_string())
@@ -219,7 +219,7 @@ impl Image {
         let is_installed = |tool: &&str| Command::new(tool).arg("--version").output().is_ok();
 
         CONTAINER_TOOLS.into_iter().filter(is_installed).find_map(|tool| {
-            eprintln!("cluster: getting the image {name} with {tool}");
+            eprintln!("cluster: fetching the image {name} with {tool}");
             let mut pull = Command::new(tool);
             pull.args(["pull", &name]);
             run(pull).ok().and_then(|()| find_local_image(tool, &name))
@@ -252,7 +252,7 @@ fn implied_registry(name: &str) -> Option<&'static str> {
     if qualified_name(name) != name {
         Some("Docker Hub")
     } else {
-        is_at_aws.then_some("the registry of AWS")
+        is_at_aws.then_some("the AWS registry")
     }
 }
 
@@ -410,7 +410,7 @@ impl BlobSource {
         let expected_layer_count = document.rootfs.diff_ids.len();
         if expected_layer_count != layer_count {
             let text = format!(
-                "its description lists {expected_layer_count} layers, but its manifest {layer_count}"
+                "its config lists {expected_layer_count} layers, but its manifest lists {layer_count}"
             );
             return Err(io::Error::other(text));
         }
@@ -439,8 +439,9 @@ impl BlobSource {
 }
 
 fn parse_json<T: DeserializeOwned>(text: &[u8]) -> io::Result<T> {
-    serde_json::from_slice(text)
-        .map_err(|error| io::Error::other(format!("its description cannot be read: {error}")))
+    serde_json::from_slice(text).map_err(|error| {
+        io::Error::other(format!("its manifest or config cannot be read: {error}"))
+    })
 }
 
 /// Returns this host's CPU architecture, as images name it.
@@ -474,7 +475,7 @@ mod tests {
         for (name, expected) in [
             ("python:3.12", Some("Docker Hub")),
             ("vllm/vllm-openai", Some("Docker Hub")),
-            ("1.dkr.ecr.us-east-1.amazonaws.com/a:1", Some("the registry of AWS")),
+            ("1.dkr.ecr.us-east-1.amazonaws.com/a:1", Some("the AWS registry")),
             ("registry.example:5000/a", None),
             ("localhost/a", None),
         ] {

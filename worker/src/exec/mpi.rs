@@ -107,7 +107,7 @@ impl MpiGroup {
 
         match Command::new(LAUNCHERS[0]).arg("--version").envs(environment).output() {
             Ok(output) if String::from_utf8_lossy(&output.stdout).contains("Open MPI") => Ok(()),
-            Ok(_) => Err("`mpirun --version` on this host does not name it"),
+            Ok(_) => Err("`mpirun --version` on this host does not report Open MPI"),
             Err(_) => Err("this host has no `mpirun`"),
         }
     }
@@ -351,8 +351,8 @@ pub fn start_on_host(config_path: &Path, args: &[String]) -> io::Result<u8> {
     let mut args = args.iter().skip_while(|word| word.starts_with('-'));
     let host = args.next().map(String::as_str).unwrap_or_default();
     let address = config.addresses.get(host);
-    let address =
-        address.ok_or_else(|| io::Error::other(format!("`{host}` is no host of this command")))?;
+    let address = address
+        .ok_or_else(|| io::Error::other(format!("`{host}` is not a host of this command")))?;
 
     let command_line = args.map(String::as_str).collect::<Vec<_>>().join(" ");
     let mut connection = TcpStream::connect(address)?;

@@ -270,7 +270,7 @@ impl PreparedOptMl<'_> {
             Err(error) => {
                 let fallback_dir = spec.folder.display();
                 eprintln!(
-                    "cluster: this host allows no private {OPT_ML} ({error}); using {fallback_dir}"
+                    "cluster: this host does not allow a private {OPT_ML} ({error}); using {fallback_dir}"
                 );
                 &spec.folder
             }
@@ -314,7 +314,7 @@ impl PreparedOptMl<'_> {
                 can_mount && namespace::overlay(path, &spec.changes_dir.join(name), path).is_ok();
             if !has_overlay && name == "python" && !spec.is_replica {
                 eprintln!(
-                    "cluster: no overlay here, so later jobs find the packages that this one installs"
+                    "cluster: overlay mounts are unavailable, so later jobs will see the packages that this job installs"
                 );
             }
         }

@@ -235,7 +235,7 @@ impl ResolvedEnvironment {
                 // Do not pick one of several versions, since some of the pickle files may be unused
                 // leftovers.
                 eprintln!(
-                    "cluster: warning: {pickle_note}, and runs with {installed_version}, so its answers may be wrong"
+                    "cluster: warning: {pickle_note}, but runs with {installed_version}, so its predictions may be wrong"
                 );
                 return None;
             }
@@ -255,15 +255,15 @@ impl ResolvedEnvironment {
         let advice = match pickle_environment {
             Some(Ok(folder)) => {
                 eprintln!(
-                    "cluster: {pickle_note}, so it gets that version instead of {installed_version}"
+                    "cluster: {pickle_note}, so it uses that version instead of {installed_version}"
                 );
                 return Some(folder);
             }
             Some(Err(error)) => error.to_string(),
-            None => "train it again, or name that version in its requirements".to_owned(),
+            None => "retrain it, or pin that version in its requirements".to_owned(),
         };
         eprintln!(
-            "cluster: warning: {pickle_note}, but runs with {installed_version}, so its answers may be wrong: {advice}"
+            "cluster: warning: {pickle_note}, but runs with {installed_version}, so its predictions may be wrong: {advice}"
         );
         None
     }

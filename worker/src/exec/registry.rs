@@ -162,7 +162,7 @@ impl RegistryClient {
         // A proxy may have responded with an HTML page.
         if read_json(&file).is_null() {
             return Err(io::Error::other(format!(
-                "{} has sent no JSON for `{tag_or_digest}`",
+                "{} did not return JSON for `{tag_or_digest}`",
                 self.host
             )));
         }
@@ -237,7 +237,7 @@ impl RegistryClient {
 
     fn corrupt_data_error(&self, detail: &str) -> io::Error {
         let text = format!(
-            "{} has sent data with {detail}: the image is damaged there, so have it replaced",
+            "{} sent data with {detail}: the image is damaged in the registry and must be replaced",
             self.host
         );
         io::Error::new(ErrorKind::InvalidData, text)
@@ -247,7 +247,7 @@ impl RegistryClient {
         self.runtime.block_on(future).map_err(|error| {
             let causes = std::iter::successors(error.source(), |&cause| cause.source());
             let cause = causes.last().unwrap_or(&error);
-            io::Error::new(TRANSIENT_ERROR, format!("no answer from {}: {cause}", self.host))
+            io::Error::new(TRANSIENT_ERROR, format!("no response from {}: {cause}", self.host))
         })
     }
 
@@ -285,7 +285,7 @@ impl RegistryClient {
         let message =
             body["errors"][0]["message"].as_str().map(|it| it.replace(char::is_control, " "));
         let detail = message.map(|it| format!(" ({it:.200})")).unwrap_or_default();
-        Err(io::Error::new(kind, format!("{} answers {status}{detail}{hint}", self.host)))
+        Err(io::Error::new(kind, format!("{} returned {status}{detail}{hint}", self.host)))
     }
 
     /// Authenticates later requests with the user's password, or exchanges it for a token if the
@@ -305,7 +305,7 @@ impl RegistryClient {
         };
         if url.scheme() != "https" && !(is_loopback(url.as_str()) && self.url.starts_with("http:"))
         {
-            return Err(io::Error::other(format!("{host} asks for a login at {url}, without TLS")));
+            return Err(io::Error::other(format!("{host} requires a login at {url}, without TLS")));
         }
 
         url.query_pairs_mut().append_pair("scope", &format!("repository:{repository}:pull"));

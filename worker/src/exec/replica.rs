@@ -67,8 +67,9 @@ impl ReplicaLauncher for ReplicaSettings {
                     let (port, port_lock) =
                         claim_port(SAGEMAKER_PORT).or_else(|_| claim_port(0))?;
                     eprintln!(
-                        "cluster: this host cannot give the server ports of its own ({error}); it must listen on \
-                         $SAGEMAKER_BIND_TO_PORT, which is {port}, and other hosts may reach it there"
+                        "cluster: this host cannot give the server its own ports ({error}); it \
+                         must listen on $SAGEMAKER_BIND_TO_PORT, which is {port}, and other hosts \
+                         may reach it there"
                     );
                     (port, port, Some(port_lock))
                 }

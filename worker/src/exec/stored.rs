@@ -90,7 +90,7 @@ impl StoredData {
 
             if let Some(error) = error {
                 eprintln!(
-                    "cluster: this host allows no overlay ({error}), so `{display_path}` {outcome}"
+                    "cluster: this host does not allow overlay mounts ({error}), so `{display_path}` {outcome}"
                 );
             }
         }

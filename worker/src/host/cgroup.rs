@@ -126,7 +126,10 @@ impl ControlGroups {
 
             let hint = "set Delegate=yes in the systemd service of the worker";
             if parents.memory.is_none() {
-                warn!(hint, "no control group limits the memory of tasks: the worker checks it");
+                warn!(
+                    hint,
+                    "no control group limits the memory of tasks: the worker monitors it instead"
+                );
             }
             if parents.cpu.is_none() {
                 warn!(hint, "the CPU time of tasks is not limited: there is no control group");

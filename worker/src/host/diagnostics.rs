@@ -53,7 +53,7 @@ impl HostInspector {
                     .into(),
             ),
             Ok(Err(error)) => Some(error.to_string()),
-            Err(_) => Some(format!("no answer within {} s", STORE_TEST_TIMEOUT.as_secs())),
+            Err(_) => Some(format!("no response within {} s", STORE_TEST_TIMEOUT.as_secs())),
         };
 
         let gather_facts = move || {
@@ -72,7 +72,9 @@ impl HostInspector {
                 let seconds = STORE_TEST_TIMEOUT.as_secs();
                 (
                     Vec::new(),
-                    vec![format!("its Pythons have not answered within {seconds} s: check again")],
+                    vec![format!(
+                        "its Python interpreters did not respond within {seconds} s: check again"
+                    )],
                 )
             }
         };

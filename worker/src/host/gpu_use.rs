@@ -89,8 +89,8 @@ impl IdleGpuWatcher {
         let runtime = self.started_at?.elapsed();
         (!self.is_done && runtime >= threshold).then(|| {
             format!(
-                "cluster: the program has not used its GPU in {} s, only the processor; check that it selects the GPU, and \
-                 that its packages are built for CUDA",
+                "cluster: the program has not used its GPU in {} s, only the CPU; check that it \
+                 selects the GPU, and that its packages are built for CUDA",
                 runtime.as_secs()
             )
         })

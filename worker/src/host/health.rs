@@ -115,10 +115,10 @@ impl HealthCheckRunner {
         if !failures.is_empty() {
             warn!(
                 failed = failures,
-                "the host gets no work until its GPUs pass: run `cluster check gpu`, or start the worker with {}=1",
+                "the host gets no work until its GPUs pass the check: run `cluster check gpu`, or start the worker with {}=1",
                 gpus::SKIP_VARIABLE
             );
-            self.ledger.set_unhealthy(Some("its GPUs did not pass at its start".into()));
+            self.ledger.set_unhealthy(Some("its GPUs did not pass the check at startup".into()));
         }
     }
 
@@ -129,8 +129,8 @@ impl HealthCheckRunner {
             return;
         }
 
-        info!(reason, "the host is checked");
-        self.ledger.set_unhealthy(Some(format!("its check was not done: {reason}")));
+        info!(reason, "checking the host");
+        self.ledger.set_unhealthy(Some(format!("its health check has not completed: {reason}")));
 
         let check = Arc::clone(&self.check);
         let ledger = Arc::clone(&self.ledger);
@@ -168,7 +168,7 @@ impl BlockingCheck {
     async fn run(&self, time_limit: Duration) -> Result<(), String> {
         let name = self.name;
         if self.is_busy.swap(true, Ordering::AcqRel) {
-            return Err(format!("{name}: the last check still hangs"));
+            return Err(format!("{name}: the previous check is still hanging"));
         }
 
         let (sender, receiver) = oneshot::channel();
@@ -188,7 +188,7 @@ impl BlockingCheck {
         match timeout(time_limit, receiver).await {
             Ok(Ok(result)) => result.map_err(|problem| format!("{name}: {problem}")),
             Ok(Err(_)) => Err(format!("{name}: the check crashed")),
-            Err(_) => Err(format!("{name}: no answer within {} s", time_limit.as_secs())),
+            Err(_) => Err(format!("{name}: no response within {} s", time_limit.as_secs())),
         }
     }
 }
@@ -209,11 +209,11 @@ mod tests {
 
         assert_eq!(
             blocking_check.run(time_limit).await,
-            Err("the disk: no answer within 0 s".into())
+            Err("the disk: no response within 0 s".into())
         );
         assert_eq!(
             blocking_check.run(time_limit).await,
-            Err("the disk: the last check still hangs".into())
+            Err("the disk: the previous check is still hanging".into())
         );
 
         unblock.send(()).expect("it waits");

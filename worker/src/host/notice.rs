@@ -191,9 +191,9 @@ impl NoticeWatcher {
     pub(crate) async fn acknowledge_departure(&self) {
         let Some(event) = self.current().and_then(|notice| notice.azure_event_id) else { return };
         match azure::acknowledge(&self.endpoint, self.timing, &event).await {
-            Ok(()) => info!(event, "acknowledged the event of Azure"),
+            Ok(()) => info!(event, "acknowledged the Azure event"),
             Err(error) => {
-                warn!(event, %error, "cannot acknowledge the event of Azure: it begins as planned");
+                warn!(event, %error, "cannot acknowledge the Azure event: it will start as scheduled");
             }
         }
     }
@@ -214,7 +214,7 @@ async fn watch_source<S: NoticePoller>(
         match source.poll().await {
             Ok(notice) => {
                 if std::mem::take(&mut is_failing) {
-                    info!(source = name, "this source of notices works again");
+                    info!(source = name, "this notice source has recovered");
                 }
                 if notice != last_sent {
                     last_sent.clone_from(&notice);

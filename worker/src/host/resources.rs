@@ -117,7 +117,7 @@ pub(crate) async fn query_gpus(nvidia_smi: &Path, fields: &str) -> Option<String
         .kill_on_drop(true)
         .output();
     let Ok(output) = timeout(SMI_TIMEOUT, output).await else {
-        warn!("nvidia-smi did not answer within {} s", SMI_TIMEOUT.as_secs());
+        warn!("nvidia-smi did not respond within {} s", SMI_TIMEOUT.as_secs());
         return None;
     };
 

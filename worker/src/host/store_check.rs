@@ -69,7 +69,7 @@ impl StoreCheck {
 
         let Ok(result) = timeout(time_limit, self.find_marker(&marker)).await else {
             return Err(format!(
-                "{} has not answered within {} s",
+                "{} has not responded within {} s",
                 store.location(),
                 time_limit.as_secs()
             ));
@@ -102,8 +102,8 @@ impl StoreCheck {
 
     fn missing_marker_message(&self) -> String {
         format!(
-            "{} lacks this cluster's mark: mount it, or correct store.uri; if it was emptied on purpose, restart the \
-             coordinators",
+            "{} is missing this cluster's marker: mount it, or correct store.uri; if it was \
+             emptied on purpose, restart the coordinators",
             self.stores.worker_store().location()
         )
     }

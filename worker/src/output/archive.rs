@@ -372,12 +372,12 @@ impl Uploader {
                 // One workload's missing permissions must not block the others.
                 Err(UploadError::Denied(error)) if self.stores.has_scoped_keys() => {
                     if uploads.denied_at.replace(Instant::now()).is_none() {
-                        warn!(%task, error, "cannot upload the output of a task: it waits on disk");
+                        warn!(%task, error, "cannot upload a task's output: keeping it on disk for now");
                     }
                 }
                 Err(UploadError::Store(error) | UploadError::Denied(error)) => {
                     if !self.is_store_down {
-                        warn!(%task, error, "cannot upload the output of tasks: it waits on disk");
+                        warn!(%task, error, "cannot upload task output: keeping it on disk for now");
                     }
                     return false;
                 }
@@ -386,7 +386,7 @@ impl Uploader {
 
         self.has_backlog = has_backlog;
         if self.is_store_down {
-            info!("the output of tasks is uploaded again");
+            info!("task output uploads have resumed");
         }
 
         for task in drained_tasks {
@@ -403,14 +403,14 @@ impl Uploader {
         while self.finished_tasks.len() > MAX_WAITING_FOLDERS {
             let Some(task) = self.finished_tasks.pop_front() else { break };
             self.uploads.remove(&task);
-            warn!(%task, "the output of an ended task is lost: the store was down for too long");
+            warn!(%task, "the output of a finished task is lost: the store was down for too long");
         }
 
         let logs_dir = self.logs_dir.clone();
         let live_tasks = self.uploads.keys().cloned().collect::<Vec<_>>();
         let prune_result = tokio::task::spawn_blocking(move || prune(&logs_dir, &live_tasks)).await;
         if let Err(error) = prune_result {
-            warn!(%error, "cannot remove old output of tasks");
+            warn!(%error, "cannot remove old task output");
         }
     }
 }
@@ -494,7 +494,7 @@ async fn upload_stream(
             Ok(Err(error)) => return Err(UploadError::Store(error.to_string())),
             Err(_) => {
                 return Err(UploadError::Store(format!(
-                    "no answer within {} s",
+                    "no response within {} s",
                     time_limit.as_secs()
                 )));
             }

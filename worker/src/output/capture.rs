@@ -144,8 +144,8 @@ impl OutputCapture {
         }
 
         if pipes_open.0 || pipes_open.1 {
-            let text = "the task has ended, but a process that it detached still has its output open: \
-                        what that process writes is not kept";
+            let text = "the task has finished, but a process that it detached still has its \
+                        output open: what that process writes is not kept";
             self.add_line(LogStream::Gap, text.into());
         }
         Ok(std::mem::take(&mut self.last_error))

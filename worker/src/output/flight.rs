@@ -46,7 +46,7 @@ impl DiagnosticsWriter {
         let json = match serde_json::to_vec(document) {
             Ok(json) => json,
             Err(error) => {
-                return warn!(key, %error, "cannot write a diagnosis file: it has no JSON form");
+                return warn!(key, %error, "cannot write a diagnosis file: it cannot be serialized to JSON");
             }
         };
 
@@ -55,7 +55,7 @@ impl DiagnosticsWriter {
             match timeout(PUT_TIMEOUT, store.put(&key, json.into())).await {
                 Ok(Ok(())) => debug!(key, "wrote a diagnosis file"),
                 Ok(Err(error)) => warn!(key, %error, "cannot write a diagnosis file"),
-                Err(_) => warn!(key, "cannot write a diagnosis file: the store does not answer"),
+                Err(_) => warn!(key, "cannot write a diagnosis file: the store does not respond"),
             }
         });
     }

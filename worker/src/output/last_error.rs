@@ -90,7 +90,7 @@ fn is_exception(line: &str) -> bool {
 
 /// Returns whether a line only reports how a Python process was started.
 fn is_startup_message(line: &str) -> bool {
-    let prefixes = ["cluster: warm start", "cluster: cold start", "cluster: starting again cold"];
+    let prefixes = ["cluster: warm start", "cluster: cold start", "cluster: restarting cold"];
     prefixes.iter().any(|prefix| line.starts_with(prefix))
 }
 

@@ -130,7 +130,7 @@ impl MetricsCollector {
             if is_final && !is_complete {
                 self.recorder.warn_once("unread", || {
                     format!(
-                        "the last metrics are not kept: reading them took more than {} s; write fewer",
+                        "the last metrics were dropped: reading them took more than {} s; log fewer metrics",
                         FINAL_READ_TIMEOUT.as_secs()
                     )
                 });

@@ -383,30 +383,30 @@ impl RuleEvaluator {
             ((Some(primary), None), _) => format!("`{primary}`"),
             (_, RuleCheck::NotFinite) => "all losses".into(),
             (_, RuleCheck::Stall) => "output and metrics".into(),
-            (_, RuleCheck::IdleCpu) => "the use of the processors".into(),
-            _ => "the use of the GPUs".into(),
+            (_, RuleCheck::IdleCpu) => "CPU utilization".into(),
+            _ => "GPU utilization".into(),
         };
 
         match comparison {
-            _ if !is_final => format!("it watches {subject}"),
+            _ if !is_final => format!("it is monitoring {subject}"),
             Some(comparison)
                 if comparison.margin
                     < (comparison.previous_mean - comparison.recent_mean).abs() =>
             {
-                format!("it has watched {subject}: {}", describe_means(*comparison))
+                format!("it monitored {subject}: {}", describe_means(*comparison))
             }
             Some(comparison) => {
                 format!(
-                    "it has watched {subject}: {}, which is within the noise",
+                    "it monitored {subject}: {}, which is within the noise",
                     describe_means(*comparison)
                 )
             }
             None if *values == 0 || self.check == RuleCheck::Stall => {
-                format!("it has watched {subject}")
+                format!("it monitored {subject}")
             }
             None => {
                 let values = format_count(values, "value");
-                format!("it has watched {subject}: {values}, the last one {}", shown(*last_value))
+                format!("it monitored {subject}: {values}, the last one {}", shown(*last_value))
             }
         }
     }
@@ -417,10 +417,10 @@ impl RuleEvaluator {
         let reported_names = names.describe();
         let missing = match (&self.metric_pair, self.check) {
             (_, RuleCheck::IdleGpu) if self.history.usage.is_empty() => {
-                return "no use of a GPU was measured".into();
+                return "no GPU utilization was measured".into();
             }
             (_, RuleCheck::IdleCpu | RuleCheck::IdleGpu) => {
-                return format!("it needs measurements of {}", self.time_window);
+                return format!("it needs measurements covering {}", self.time_window);
             }
             ((None, _), RuleCheck::Stall) => return "the program has not started".into(),
             ((Some(primary), _), _) if value_count == 0 => {
@@ -433,7 +433,7 @@ impl RuleEvaluator {
             }
             ((Some(primary), None), _) if self.is_paired() => {
                 return format!(
-                    "it finds no training loss for `{primary}`: set `train_metric`; {reported_names}"
+                    "it found no training loss for `{primary}`: set `train_metric`; {reported_names}"
                 );
             }
             ((primary, _), _) if value_count > 0 => {
@@ -449,9 +449,9 @@ impl RuleEvaluator {
             (_, RuleCheck::Overfitting | RuleCheck::ValidationGap) => {
                 "pair of training and validation loss"
             }
-            _ => "norm of the gradient",
+            _ => "gradient norm",
         };
-        format!("it finds no {missing}; {reported_names}")
+        format!("it found no {missing}; {reported_names}")
     }
 }
 
@@ -484,7 +484,7 @@ fn describe_means(
     let window = format_count(window, "value");
     let now = shown(now);
     let before = shown(before);
-    format!("the mean of its last {window} is {now}, that of those before {before}")
+    format!("the mean of its last {window} is {now}, and the previous mean was {before}")
 }
 
 fn streak_suffix(patience: u64) -> String {

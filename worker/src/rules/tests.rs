@@ -116,7 +116,7 @@ fn each_check_reports_its_evidence() {
     ];
 
     let expected = "\
-`loss` at step 20 has not fallen by more than 1 %: the mean of its last 10 values is 2.0000, that of those before 2.0000
+`loss` at step 20 has not fallen by more than 1 %: the mean of its last 10 values is 2.0000, and the previous mean was 2.0000
 `loss` at step 3 is NaN (2 times in a row)
 `val_loss` at step 13 is 0.9900, more than 10 % above its best mean of 0.5200, while the training loss has fallen from 0.1250 to 0.0769 (5 times in a row)
 `val_loss` at step 9 is 0.5900, not below its best of 0.5000 (3 times in a row)
@@ -140,11 +140,11 @@ fn a_rule_that_lacks_values_says_which() {
     for (rule, expected) in [
         ("loss-not-decreasing", "it needs more than 3 values of `loss`".to_owned()),
         ("not-finite:metric=los", format!("`los` has not appeared; {reported}")),
-        ("overfitting", format!("it finds no pair of training and validation loss; {reported}")),
+        ("overfitting", format!("it found no pair of training and validation loss; {reported}")),
         ("overfitting:train_metric=x", format!("`x` has not appeared; {reported}")),
-        ("vanishing-gradient", format!("it finds no norm of the gradient; {reported}")),
+        ("vanishing-gradient", format!("it found no gradient norm; {reported}")),
         ("stall", "the program has not started".into()),
-        ("idle-gpu", "no use of a GPU was measured".into()),
+        ("idle-gpu", "no GPU utilization was measured".into()),
     ] {
         let names = ["loss_scale", "accuracy", "val_error", "loss"];
         let run = names

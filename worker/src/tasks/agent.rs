@@ -25,7 +25,7 @@ use crate::tasks::task::{Task, TaskHandle};
 
 /// Explains why a task's flight log (its recent collective operations) and stacks are unavailable.
 const NOT_RUNNING_REASON: &str =
-    "it is not on its worker: it waits to be started, or has just ended";
+    "it is not on its worker: it is waiting to start, or has just finished";
 
 /// The leader's request to start a task.
 struct StartRequest {
@@ -333,7 +333,7 @@ impl TaskManager {
 
         match order {
             RankOrder::Stop { reason, .. } => self.handle_missing_task(&task, &reason),
-            _ => self.handle_missing_task(&task, "it does not run on this worker"),
+            _ => self.handle_missing_task(&task, "it is not running on this worker"),
         }
     }
 
@@ -368,8 +368,8 @@ impl TaskManager {
         };
         handle.suspended_pid().map(|pid| {
             format!(
-                "its process {pid} is stopped by a signal or a debugger; `kill -CONT {pid}` on its \
-                 host continues it"
+                "its process {pid} is stopped by a signal or a debugger; `kill -CONT {pid}` on \
+                 its host resumes it"
             )
         })
     }

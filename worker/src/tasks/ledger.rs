@@ -176,7 +176,7 @@ impl LedgerState {
         {
             self.facts_sent -= usize::from(index < self.facts_sent);
             let task = &fact.task;
-            warn!(%task, kept = MAX_FACTS, "dropped a report: too many wait for a coordinator");
+            warn!(%task, kept = MAX_FACTS, "dropped a report: too many are waiting for a coordinator");
         }
     }
 

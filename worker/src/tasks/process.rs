@@ -92,7 +92,7 @@ impl Spawner {
 
     pub(crate) async fn spawn(&self, launch: LaunchSpec) -> io::Result<SpawnedProcess> {
         let (reply, response) = oneshot::channel();
-        let spawner_gone = || io::Error::other("the thread that starts processes has ended");
+        let spawner_gone = || io::Error::other("the thread that starts processes has exited");
         self.requests.send((launch, reply)).await.map_err(|_| spawner_gone())?;
         response.await.map_err(|_| spawner_gone())?
     }

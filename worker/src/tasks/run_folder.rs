@@ -364,7 +364,7 @@ impl RunFolders {
         if let Err(error) = move_result.and_then(|()| force_remove_dir(&trash_dir))
             && error.kind() != io::ErrorKind::NotFound
         {
-            warn!(%command, %error, "cannot remove the folder of an ended command");
+            warn!(%command, %error, "cannot remove the folder of a finished command");
         }
     }
 

@@ -424,7 +424,7 @@ impl SavedFiles {
     fn report_losses(&self, incomplete: &[String]) {
         for path in incomplete {
             self.notes.add(format!(
-                "the last change of `{path}` is not saved: the program may have ended while it wrote it"
+                "the last change to `{path}` is not saved: the program may have exited while writing it"
             ));
         }
 

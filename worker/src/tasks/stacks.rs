@@ -100,9 +100,9 @@ pub(crate) async fn collect_stacks(
             Ok(dump)
         }
         // A later request replaced this one, or the socket closed.
-        Ok(Err(_)) => dump_from_kernel(process, "it did not answer"),
+        Ok(Err(_)) => dump_from_kernel(process, "it did not respond"),
         Err(_) => {
-            let reason = format!("it did not answer within {} s", RESPONSE_TIMEOUT.as_secs());
+            let reason = format!("it did not respond within {} s", RESPONSE_TIMEOUT.as_secs());
             dump_from_kernel(process, &reason)
         }
     }

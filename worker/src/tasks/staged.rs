@@ -106,7 +106,7 @@ impl StagedCheckpoints {
         let task = self.0.clone();
         let Ok(permit) = task.connection_permits.clone().try_acquire_owned() else {
             return task.notes.add(format!(
-                "a connection for checkpoints is closed, because {MAX_CONNECTIONS} are open: keep fewer readers"
+                "a checkpoint connection is closed, because {MAX_CONNECTIONS} are already open: use fewer readers"
             ));
         };
 
@@ -230,7 +230,7 @@ impl StagingContext {
             Ok(checkpoint_info) => {
                 if first_failure_at.is_some() {
                     self.log_warning(format!(
-                        "the store has taken the checkpoint of step {step} now"
+                        "the store has accepted the checkpoint of step {step} now"
                     ));
                 }
                 checkpoint_info

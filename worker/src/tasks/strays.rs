@@ -125,7 +125,7 @@ impl RankRecord {
 fn log_kill_error(result: nix::Result<()>, pid: i32) {
     match result {
         Ok(()) | Err(Errno::ESRCH) => {}
-        Err(errno) => warn!(pid, %errno, "cannot kill a process of a former worker"),
+        Err(errno) => warn!(pid, %errno, "cannot kill a process of a previous worker"),
     }
 }
 
@@ -162,7 +162,7 @@ pub(crate) fn kill_stray_processes(folder: &WorkerFolder) -> Result<(), WorkerEr
     for (_, record) in &records {
         let processes = record.live_pids();
         if !processes.is_empty() {
-            info!(task = %record.task, ?processes, "killing processes of a former worker");
+            info!(task = %record.task, ?processes, "killing processes of a previous worker");
         }
     }
 

@@ -62,7 +62,7 @@ use crate::tasks::memory;
 use crate::tasks::process::{ProcessGroup, SpawnedProcess};
 use crate::tasks::program::TaskProgram;
 use crate::tasks::run_folder::{FolderRole, METRICS_FILE_VARIABLE};
-use crate::tasks::stacks::{self};
+use crate::tasks::stacks;
 use crate::tasks::staged::StagedCheckpoints;
 use crate::tasks::stopped::SuspensionWatcher;
 use crate::tasks::strays::RankRecord;
@@ -656,7 +656,7 @@ impl Task {
                 let text = format!("cannot write {file}: {error}");
                 return Err(io::Error::new(error.kind(), text));
             }
-            warn!(%file, "a task waits until there is room on the disk");
+            warn!(%file, "a task is waiting for free space on the disk");
         }
     }
 

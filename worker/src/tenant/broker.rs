@@ -64,7 +64,8 @@ impl BrokerConfig {
         if let ForkResult::Child = unsafe { fork() }? {
             drop(client_socket);
             let result = self.serve(&broker_socket);
-            let result = result.inspect_err(|error| eprintln!("error: the broker ends: {error}"));
+            let result =
+                result.inspect_err(|error| eprintln!("error: the broker is exiting: {error}"));
             std::process::exit(result.is_err().into());
         }
 
@@ -135,7 +136,7 @@ fn errno_of(error: &io::Error) -> Option<i32> {
 
 fn send_request(request: &BrokerRequest, files: &[RawFd]) -> io::Result<BrokerResponse> {
     let broker_gone_error =
-        || io::Error::new(ErrorKind::BrokenPipe, "the broker of this task does not answer");
+        || io::Error::new(ErrorKind::BrokenPipe, "the broker of this task does not respond");
     let (mut client_socket, broker_socket) = UnixStream::pair()?;
     send(
         BROKER_SOCKET.get().ok_or_else(broker_gone_error)?,

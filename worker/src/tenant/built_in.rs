@@ -222,7 +222,7 @@ impl ConfinementPlan {
         let is_unwritable = |it: &&Path| access(*it, AccessFlags::W_OK) == Err(Errno::EACCES);
         if let Some(output) = self.output.as_deref().filter(is_unwritable) {
             return Err(io::Error::other(format!(
-                "`{}` exists, and the user `{}` (id {}) may not write to it: name a new folder as the output",
+                "`{}` exists, and the user `{}` (id {}) cannot write to it: specify a new folder as the output",
                 output.display(),
                 user.name,
                 user.id

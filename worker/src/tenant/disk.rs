@@ -427,8 +427,8 @@ fn find_violations(
         && let Some((project, usage)) = large_projects.pop()
     {
         let reason = format!(
-            "the disk of worker `{worker}` is nearly full, and its project has {} there: write less, or give the worker a \
-             larger disk",
+            "the disk of worker `{worker}` is nearly full, and its project uses {} there: write \
+             less, or give the worker a larger disk",
             format_bytes(usage)
         );
         over_limit.push((project, QuotaViolation { limit: usage - min_free, reason }));
@@ -441,15 +441,20 @@ fn format_rejection(project: &Path, usage: &ProjectUsage, reason: &str, worker: 
     let jobs_note = match usage.total() - usage.home_bytes {
         0 => String::new(),
         job_bytes => {
-            format!(". Its jobs have {} there, which deleting them frees", format_bytes(job_bytes))
+            format!(
+                ". Its jobs use {} there; delete them to free that space",
+                format_bytes(job_bytes)
+            )
         }
     };
 
     // The folder has a suffix if an earlier project had the same name.
     let name = project.file_prefix().unwrap_or_default().display();
     format!(
-        "{reason}{jobs_note}. Its home has {}, and until it has less only `du`, `ls` and `rm` start there: in an empty folder, run \
-         `cluster run --project {name} --host-label {WORKER_LABEL}={worker} -- du -ahd1 {}`, and then `rm -r PATH` in the same way",
+        "{reason}{jobs_note}. Its home folder uses {}, and until that shrinks, only `du`, `ls` \
+         and `rm` can run there: in an empty folder, run `cluster run --project {name} \
+         --host-label {WORKER_LABEL}={worker} -- du -ahd1 {}`, and then `rm -r PATH` in the same \
+         way",
         format_bytes(usage.home_bytes),
         project.join("home").display()
     )

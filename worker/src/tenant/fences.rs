@@ -113,7 +113,7 @@ impl ProjectFences {
         let bytes = self.settings.project_shm.map_or(default_bytes.max(MIN_SHM_BYTES), |it| it.0);
         SharedMemoryLease::new(&jail.shm_name(), bytes).map_err(|error| {
             io::Error::other(format!(
-                "cannot give the project its own /dev/shm: {error}; a worker that is root needs the capability SYS_ADMIN"
+                "cannot give the project its own /dev/shm: {error}; a worker running as root needs the capability SYS_ADMIN"
             ))
         })
     }

@@ -305,7 +305,7 @@ impl Jail {
 
         match is_accessible(store_dir) {
             true => Err(io::Error::other(format!(
-                "the user `{}` can enter the store `{}`: let only the users of coordinators and workers do that",
+                "the user `{}` can access the store `{}`: restrict access to the users that run coordinators and workers",
                 self.user.name,
                 store_dir.display()
             ))),
@@ -330,8 +330,8 @@ impl Jail {
             .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none))
             .map_err(|error| {
                 io::Error::other(format!(
-                    "cannot create a mount namespace for the project: {error}; with roles on, a worker that is root \
-                     needs the capability SYS_ADMIN"
+                    "cannot create a mount namespace for the project: {error}; with roles on, a \
+                     worker running as root needs the capability SYS_ADMIN"
                 ))
             })?;
         umask(Mode::from_bits_truncate(0o022));

@@ -65,7 +65,7 @@ pub(super) fn check_tree(access_scope: &AccessScope, path: &Path) -> io::Result<
             let link = link.display();
             let denied_path = denied_path.trim_start_matches("file://");
             let message = format!(
-                "`{link}` contains the cluster's own `{denied_path}`: name a folder with only the data"
+                "`{link}` contains the cluster's own `{denied_path}`: specify a folder that contains only the data"
             );
             return Err(io::Error::other(message));
         }

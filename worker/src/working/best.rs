@@ -71,14 +71,14 @@ impl fmt::Display for ContestedFile {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "several trials have replaced `{}`", self.path)?;
         match &self.owner {
-            Some(owner) => write!(formatter, ": it now has the version of `{owner}`")?,
-            None => write!(formatter, " or begun it anew, so it need not be that of the best one")?,
+            Some(owner) => write!(formatter, ": it now has the version from `{owner}`")?,
+            None => write!(formatter, " or recreated it, so it may not be from the best trial")?,
         }
 
         if self.was_read_before_rewrite && self.owner.is_some() {
             write!(
                 formatter,
-                ", which need not be the best trial, because trials have read the file before rewriting it"
+                ", which may not be the best trial, because trials have read the file before rewriting it"
             )?;
         }
         if let Some(names) = summarize_paths(&self.other_versions) {

@@ -147,8 +147,8 @@ impl<'a> Merger<'a> {
                     continue;
                 }
                 self.notes.add(format!(
-                    "warning: this run has copied or moved only a link from `{0}` to `{1}`, so what it has written to \
-                     `{1}` has changed `{0}`; copy with `cp -L`, or use --shared-folder",
+                    "warning: this run has copied or moved only a link from `{0}` to `{1}`, so \
+                     writing to `{1}` has changed `{0}`; copy with `cp -L`, or use --shared-folder",
                     original.display(),
                     path.display()
                 ));
@@ -292,8 +292,8 @@ impl<'a> Merger<'a> {
             ))
         } else if is_linked && !may_delete || user_metadata.is_dir() && is_shared {
             Err(io::Error::other(
-                "this run had only a link to it, which leads nowhere if it was moved out of the folder; \
-                 delete it yourself, or use --shared-folder",
+                "this run had only a link to it, which is broken if it was moved out of the \
+                 folder; delete it yourself, or use --shared-folder",
             ))
         } else if user_metadata.is_dir() {
             for entry in fs::read_dir(&user_path).into_iter().flatten().flatten() {
@@ -307,7 +307,9 @@ impl<'a> Merger<'a> {
         } else if change_time(&user_metadata) >= cutoff
             && !self.is_unchanged_since_start(path, &user_metadata)
         {
-            Err(io::Error::other("it has changed meanwhile, and this run may not have seen that"))
+            Err(io::Error::other(
+                "it has changed in the meantime, and this run may not have seen the change",
+            ))
         } else if is_linked {
             self.back_up_database(path)
         } else if is_shared {

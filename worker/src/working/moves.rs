@@ -132,7 +132,7 @@ impl WorkingFolder {
                 return to_errno(error);
             }
             notes.add(format!(
-                "this run has a working folder of its own, so it cannot rename `{}` to `{}`: {error}; use --shared-folder",
+                "this run has its own working folder, so it cannot rename `{}` to `{}`: {error}; use --shared-folder",
                 process_paths[0].display(),
                 process_paths[1].display()
             ));
@@ -165,9 +165,9 @@ impl WorkingFolder {
             // Prefer a hard link, so that processes with the file open keep writing to it.
             return fs::hard_link(from, to).or_else(|_| copy_file(from, to));
         } else if !metadata.is_dir() {
-            return reject("it has a socket or a pipe");
+            return reject("it contains a socket or a pipe");
         } else if Some(metadata.dev()) != device {
-            return reject("it has a mounted disk or a folder of the cluster");
+            return reject("it contains a mounted disk or a cluster folder");
         }
 
         fs::create_dir(to)?;

@@ -39,7 +39,8 @@ impl WorkingFolder {
                 return merge::publish(self, &start, notes);
             }
 
-            let view = view.ok_or_else(|| io::Error::other("the worker may not enter it"))?;
+            let view =
+                view.ok_or_else(|| io::Error::other("the worker has no permission to access it"))?;
             let mut synced = SyncState::read(&self.run_dir);
             let refresh_result = self.refresh(&start, view, &mut synced, notes);
             refresh_result.and(synced.write(&self.run_dir)).map(|()| Vec::new())
@@ -111,7 +112,7 @@ impl WorkingFolder {
                 }
             } else if run_metadata.is_some() {
                 notes.add(format!(
-                    "this run does not see what its job has written to `{}` while that is open for writing",
+                    "this run does not see what its job has written to `{}` while that file is open for writing",
                     path.display()
                 ));
             }

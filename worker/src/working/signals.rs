@@ -393,8 +393,8 @@ impl<'a> SignalReceiver<'a> {
         {
             self.has_logged_hidden_files = true;
             self.notes.add(format!(
-                "others have created {names}, which this run does not see; if it waits for such a file in vain, it \
-                 needs --shared-folder"
+                "others have created {names}, which this run does not see; if it is stuck waiting \
+                 for such a file, use --shared-folder"
             ));
         }
     }

@@ -104,7 +104,10 @@ fn version_unseen_by_the_run_is_backed_up() {
         assert_eq!(finish_run(first_run), "");
 
         let log = finish_run(second_run);
-        assert!(log.contains("warning: this run has replaced") && log.contains("of `a`"), "{log}");
+        assert!(
+            log.contains("warning: this run has replaced") && log.contains("from `a`"),
+            "{log}"
+        );
         assert_eq!(
             fixture.run_in_user_folder("cat table .cohort/working/*/kept/b/table"),
             "head b head a"

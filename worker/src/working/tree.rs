@@ -77,20 +77,22 @@ impl WorkingFolder {
             passthrough_dirs.filter(|it| it.file_name().is_some()).collect();
         let mut entries = self.scan_entries(&hidden_paths, &passthrough_dirs);
 
-        let mount_result =
-            match self.overlay_obstacle(&entries) {
-                Some(reason) => Err(reason),
-                None => self.mount_overlay(&entries, &hidden_paths, &passthrough_dirs).map_err(
-                    |error| format!("this host allows no overlay of the working folder ({error})"),
-                ),
-            };
+        let mount_result = match self.overlay_obstacle(&entries) {
+            Some(reason) => Err(reason),
+            None => {
+                self.mount_overlay(&entries, &hidden_paths, &passthrough_dirs).map_err(|error| {
+                    format!("this host does not allow an overlay of the working folder ({error})")
+                })
+            }
+        };
 
         let mut copies = BTreeMap::new();
         if let Err(reason) = &mount_result {
             copies = self.fill_copy(&mut entries)?;
             eprintln!(
-                "cluster: {reason}, so it runs in the copy `{}`; it shares with other runs what it reaches by absolute paths, \
-                 and the large files and folders, which are links there",
+                "cluster: {reason}, so it runs in the copy `{}`; files accessed by absolute path \
+                 are shared with other runs, as are large files and folders, which are links in \
+                 the copy",
                 self.copy_dir().display()
             );
         }
@@ -101,8 +103,8 @@ impl WorkingFolder {
         };
         if let Some(names) = summarize_paths(entries.iter().filter(is_link).map(|it| &it.path)) {
             eprintln!(
-                "cluster: this run sees links to what all runs share: {names}; an archive gets only the link, so use \
-                 `tar -h` or --shared-folder"
+                "cluster: this run sees links to files that all runs share: {names}; an archive \
+                 gets only the link, so use `tar -h` or --shared-folder"
             );
         }
 

@@ -154,7 +154,7 @@ async fn host_is_avoided_while_at_risk() {
     metadata_service.update_state(|state| state.rebalance = Some(notice.into()));
     let (scope, cause, remaining_ms) = expect_leaving(&mut session).await;
     assert_eq!((scope, remaining_ms), (LeaveScope::Cordon, None));
-    assert_eq!(cause, "AWS recommends since 08:22:00Z to rebalance");
+    assert_eq!(cause, "AWS has been recommending since 08:22:00Z to rebalance");
 
     // Running tasks continue, and the leader can still start others.
     session.unblock_rank(&rank).await;

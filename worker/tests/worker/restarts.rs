@@ -28,7 +28,7 @@ async fn worker_process() {
         .parse()
         .expect("an address");
     let result = Worker::run(options(&folder, &[address]), CancellationToken::new()).await;
-    panic!("the worker ended by itself: {result:?}");
+    panic!("the worker exited unexpectedly: {result:?}");
 }
 
 /// A process that is killed when this is dropped.

@@ -109,7 +109,7 @@ async fn invalid_options_are_rejected() {
     let host = TestHost::new("");
     let message =
         TestWorker::start(host.options(&[])).join().await.expect_err("refused").to_string();
-    assert!(message.contains("no coordinator's address"), "{message}");
+    assert!(message.contains("no coordinator address"), "{message}");
 
     let mut options = host.options(&["127.0.0.1:1".parse().expect("an address")]);
     options.slots = 0;

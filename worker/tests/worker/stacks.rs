@@ -60,7 +60,7 @@ async fn stacks_come_from_the_rank_or_else_from_the_kernel() {
     let stacks = request_stacks(&mut session, &unresponsive_rank, true).await.expect("it runs");
     assert_eq!(
         (stacks.pid, stacks.missing_reason.as_str()),
-        (pid as u32, "it did not answer within 2 s")
+        (pid as u32, "it did not respond within 2 s")
     );
     assert_eq!((stacks.threads.len(), stacks.threads[0].state.as_str()), (1, "sleeping"));
     assert!(stacks.threads[0].frames.is_empty());

@@ -386,7 +386,7 @@ async fn shutdown_requests_a_stop_before_killing() {
 
     worker.shut_down();
     let deadline_ms = None;
-    let cause = "its process was told to end".to_owned();
+    let cause = "its process was told to terminate".to_owned();
     let leaving = WorkerMessage::Leaving { deadline_ms, cause, scope: LeaveScope::Exit };
     assert_eq!(session.next_message().await, leaving, "before all that follows from it");
     let (sender, event) = session.next_task_event().await;

@@ -28,7 +28,7 @@ impl JobSpec {
         }
         if self.resources.precision == Precision::Tf32 && self.resources.device != DeviceKind::Cuda
         {
-            return fail("resources.precision = \"tf32\" needs resources.device = \"cuda\"; the processor has \"f32\" and \"bf16\"".into());
+            return fail("resources.precision = \"tf32\" needs resources.device = \"cuda\"; the CPU supports \"f32\" and \"bf16\"".into());
         }
 
         let global_batch = self.batch.global.get();
@@ -43,8 +43,9 @@ impl JobSpec {
         if ranks / model_parallel_size > lanes && self.parallel.plan == PlanningMode::Manual {
             let max_ranks = lanes * model_parallel_size;
             return fail(format!(
-                "resources.ranks = {ranks} is too much for batch.lanes = {lanes}: ranks that compute \
-                 different samples need at least one lane each. Use at most {max_ranks} ranks, or more lanes"
+                "resources.ranks = {ranks} is too high for batch.lanes = {lanes}: ranks that \
+                 compute different samples need at least one lane each. Use at most {max_ranks} \
+                 ranks, or more lanes"
             ));
         }
 
@@ -96,8 +97,8 @@ impl JobSpec {
         }
         if let Some(wait) = self.stop.max_wait.filter(|wait| *wait < SHORTEST_MAX_WAIT) {
             return fail(format!(
-                "stop.max_wait = {wait}: expected at least {SHORTEST_MAX_WAIT}, such as \"2h\", because it \
-                 takes some time to start a job. Remove the line for a job that waits without a limit"
+                "stop.max_wait = {wait}: expected at least {SHORTEST_MAX_WAIT}, such as \"2h\", \
+                 because it takes some time to start a job. Remove the line to wait indefinitely"
             ));
         }
 
@@ -156,8 +157,8 @@ impl JobSpec {
 
         match network_only_settings.into_iter().find(|(_, is_set)| *is_set) {
             Some((key, _)) => Err(format!(
-                "`{name}` does not use {key}: remove it. `cluster algorithms {name}` lists its hyperparameters, \
-                 which also set the batch and the epochs"
+                "`{name}` does not use {key}: remove it. `cluster algorithms {name}` lists its \
+                 hyperparameters, which also set the batch size and epochs"
             )),
             None => Ok(()),
         }

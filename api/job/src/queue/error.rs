@@ -12,7 +12,9 @@ pub enum QueueError {
         priority: i32,
     },
     /// The GPU kind is too long, empty or has illegal characters.
-    #[error("`{kind}` is not a kind of GPU: expected words of its name, such as H200 or A100-80GB")]
+    #[error(
+        "`{kind}` is not a valid GPU type: expected words from the GPU name, such as H200 or A100-80GB"
+    )]
     InvalidGpuKind {
         /// The GPU kind, escaped and shortened.
         kind: String,

@@ -31,7 +31,7 @@ pub enum RuleError {
     InvalidName,
     /// The rule's name is not that of a built-in check, and its `check` setting is missing.
     #[error(
-        "{}; a rule with a name of your own needs `check`",
+        "{}; a rule with a custom name needs `check`",
         unknown_name_message("rule", name, &RuleCheck::ALL.map(|(_, check_name, _)| check_name))
     )]
     UnknownRule {
@@ -56,7 +56,7 @@ pub enum RuleError {
         time: TimeSpan,
     },
     /// A setting does not apply to the check.
-    #[error("{check} has no `{key}` (it has: {})", allowed_keys.join(", "))]
+    #[error("{check} has no setting `{key}` (valid: {})", allowed_keys.join(", "))]
     UnsupportedSetting {
         /// The rule's check.
         check: RuleCheck,

@@ -42,7 +42,7 @@ impl fmt::Display for RuleVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = match self.state {
             RuleState::Waiting => "waits",
-            RuleState::Unjudged => "could not judge",
+            RuleState::Unjudged => "could not be evaluated",
             RuleState::Watching => "has found nothing so far",
             RuleState::Passed => "found nothing",
             RuleState::Found => "found a problem",

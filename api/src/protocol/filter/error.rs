@@ -5,7 +5,7 @@
 pub enum FilterSyntaxError {
     /// Conditions are joined with `or`.
     #[error(
-        "there is no `or` (character {position}): for several values write `state in (failed, \
+        "there is no `or` (character {position}): to match several values, use `state in (failed, \
          stopped)`"
     )]
     UnsupportedOr {
@@ -23,7 +23,7 @@ pub enum FilterSyntaxError {
         expected: &'static str,
     },
     /// The text ends within a condition.
-    #[error("it ends too early: expected {expected}")]
+    #[error("unexpected end of input: expected {expected}")]
     UnexpectedEnd {
         /// A description of what may come here.
         expected: &'static str,

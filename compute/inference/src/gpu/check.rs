@@ -19,9 +19,7 @@ pub const CHECKED_FORMATS: [WeightFormat; 5] = [
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum FormatCheckError {
     /// The GPU's logits are too far from the CPU's.
-    #[error(
-        "the logits differ from the processor's by {error:.1e}, expected at most {tolerance:.0e}"
-    )]
+    #[error("the logits differ from the CPU's by {error:.1e}, expected at most {tolerance:.0e}")]
     CpuMismatch {
         /// The largest difference, relative to the RMS of the CPU's logits.
         error: f32,
@@ -29,7 +27,7 @@ pub enum FormatCheckError {
         tolerance: f32,
     },
     /// Batching changed a sequence's logits.
-    #[error("a text has other logits in a batch than alone")]
+    #[error("a sequence gives different logits in a batch than alone")]
     BatchMismatch,
 }
 

@@ -6,7 +6,7 @@ use crate::format::{EncodeError, WeightFormat};
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum MatrixError {
     /// A row does not fill a whole number of blocks.
-    #[error("{format} needs rows of a multiple of {block_size} numbers, found {inputs}")]
+    #[error("{format} needs each row to have a multiple of {block_size} numbers, found {inputs}")]
     PartialBlock {
         /// The matrix's format.
         format: WeightFormat,
@@ -22,7 +22,7 @@ pub enum MatrixError {
         shape: [usize; 2],
     },
     /// The data's length does not match the shape.
-    #[error("a matrix of shape {shape:?} in {format} has {expected} bytes, found {found}")]
+    #[error("a matrix of shape {shape:?} in {format} needs {expected} bytes, found {found}")]
     LengthMismatch {
         /// The matrix's format.
         format: WeightFormat,

@@ -235,13 +235,13 @@ fn invalid_shapes_and_out_of_range_weights_are_rejected() {
     ];
 
     let expected = [
-        "q4_k needs rows of a multiple of 256 numbers, found 576",
+        "q4_k needs each row to have a multiple of 256 numbers, found 576",
         "a matrix cannot have the shape [0, 5]",
-        "a matrix of shape [1, 32] in q4_0 has 288 bytes, found 18",
-        "a matrix of shape [3, 2] in f32 has 24 bytes, found 25",
-        "the weight 1e5 does not fit f16, which ends at 6.5504e4",
-        "the weight NaN does not fit q4_0, which ends at 5.24032e5",
-        "q5_0 can only be read: use f32, f16, bf16, q8_0 or q4_0",
+        "a matrix of shape [1, 32] in q4_0 needs 288 bytes, found 18",
+        "a matrix of shape [3, 2] in f32 needs 24 bytes, found 25",
+        "the weight 1e5 does not fit f16, whose maximum is 6.5504e4",
+        "the weight NaN does not fit q4_0, whose maximum is 5.24032e5",
+        "q5_0 is read-only: use f32, f16, bf16, q8_0 or q4_0",
     ];
     assert_eq!(errors, expected);
     assert!(Matrix::packed_size(WeightFormat::F32, [usize::MAX, 2]).is_err());

@@ -137,7 +137,7 @@ impl GpuAttention {
         let qkv = self.ensure_aligned(qkv);
         let rows = self.sequences.total_rows();
         let heads = self.heads;
-        assert_eq!(qkv.len(), rows * heads.qkv_width(), "the sequences have all rows");
+        assert_eq!(qkv.len(), rows * heads.qkv_width(), "the sequences must cover all rows");
         let out = qkv.uninit_like(rows * heads.query_width());
         let log_sum_exp: Buffer = self.gpu.alloc_uninit(rows * heads.query_heads);
         self.launch(self.kernels.forward, heads.query_heads, &[&out, &log_sum_exp, &qkv]);

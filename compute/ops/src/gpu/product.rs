@@ -73,6 +73,6 @@ pub(super) fn matmul_into<T: Element>(
         (GpuValues::Bf16(a), GpuValues::Bf16(b)) => {
             out.gpu().matmul([&left.to_matrix(a), &right.to_matrix(b)], out, accumulate);
         }
-        _ => panic!("the precision stays the same during a pass"),
+        _ => panic!("the precision must not change during a pass"),
     }
 }

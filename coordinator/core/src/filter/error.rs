@@ -16,7 +16,7 @@ pub enum FilterError {
         known: Vec<&'static str>,
     },
     /// The list of kinds is empty.
-    #[error("no kind is named: expected {}", known.join(", "))]
+    #[error("no kind was specified: expected {}", known.join(", "))]
     NoKind {
         /// The names of all kinds.
         known: Vec<&'static str>,

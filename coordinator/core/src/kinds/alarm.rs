@@ -235,7 +235,7 @@ impl Kind for Alarm {
         view: &ReconcileView<'_>,
     ) -> Result<(), Rejection> {
         if previous.is_none() && view.records().count(Self::NAME) >= MAX_ALARMS {
-            let text = format!("there are {MAX_ALARMS} alarms already: delete some of them");
+            let text = format!("there are already {MAX_ALARMS} alarms: delete some");
             return Err(Rejection::Invalid(text));
         }
 
@@ -361,7 +361,7 @@ fn validate_spec(name: &Name, spec: &AlarmSpec) -> Result<(), String> {
         {
             let quoted_title = quoted(title);
             return Err(format!(
-                "{quoted_title} is no name: expected 1 to {MAX_TITLE_CHARS} printable characters"
+                "{quoted_title} is not a valid name: expected 1 to {MAX_TITLE_CHARS} printable characters"
             ));
         }
         if !crate::full_name::is_same_name(name_from_title(title), name) {
@@ -375,7 +375,7 @@ fn validate_spec(name: &Name, spec: &AlarmSpec) -> Result<(), String> {
 
     let action_lists = [&spec.actions.alarm, &spec.actions.ok, &spec.actions.insufficient_data];
     if action_lists.iter().any(|list| list.len() > MAX_ACTIONS) {
-        return Err(format!("a state can have {MAX_ACTIONS} actions"));
+        return Err(format!("a state can have at most {MAX_ACTIONS} actions"));
     }
 
     let mut texts = action_lists.into_iter().flatten().chain([&spec.description]);

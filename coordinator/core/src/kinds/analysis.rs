@@ -144,7 +144,7 @@ impl Kind for Analysis {
         let has_cursor =
             record.spec.window.as_ref().is_some_and(|it| it.selection != FileSelection::Hours);
         if has_cursor && record.parent.as_ref().is_none_or(|it| it.kind != "monitor") {
-            let message = "only a monitor can select the files that are new: select `hours`";
+            let message = "only a monitor can select new files: select `hours`";
             return Err(Rejection::Invalid(message.into()));
         }
 

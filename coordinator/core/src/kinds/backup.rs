@@ -168,7 +168,7 @@ impl BackupStatus {
         let (number, error) =
             self.backups.iter().find_map(|it| Some((it.number, it.damage.as_ref()?)))?;
         let advice = format!(
-            "repair it, or delete `backups/{number:010}` in its place, and run `cluster backup-schedule run`; until then, no piece that it may need is deleted"
+            "repair it, or delete `backups/{number:010}` at the backup destination, and run `cluster backup-schedule run`; until then, no chunk that it may need is deleted"
         );
         Some((format!("backup {number} cannot be read: {error}"), advice))
     }
@@ -207,7 +207,7 @@ impl Kind for BackupSchedule {
     const COLUMNS: &'static [&'static str] = &["place", "newest", "kept", "next"];
     const IS_FOR_ADMINISTRATORS: bool = true;
     const EMPTY_LIST_HELP: [&'static str; 2] = [
-        "A backup schedule makes an encrypted, incremental backup of the cluster every night.",
+        "A backup schedule creates an encrypted, incremental backup of the cluster every night.",
         "openssl rand -hex 32 > backup.key\ncluster backup-schedule set /backups/nightly --key-file backup.key",
     ];
     type Spec = BackupSpec;
@@ -231,8 +231,8 @@ impl Kind for BackupSchedule {
         }
         if !(destination.starts_with('/') || api::spec::buckets::is_object_uri(destination)) {
             let expected =
-                "expected an absolute folder, or an address such as s3://backups/nightly";
-            return reject(format!("found the place {}, {expected}", quoted(destination)));
+                "expected an absolute folder path, or a URI such as s3://backups/nightly";
+            return reject(format!("found the destination {}, {expected}", quoted(destination)));
         }
         if keep.last == 0
             || keep.last.max(keep.daily).max(keep.weekly).max(keep.monthly) > MAX_RETAINED
@@ -249,7 +249,7 @@ impl Kind for BackupSchedule {
             let id = &other.id;
             let destination = quoted(destination);
             return reject(format!(
-                "backup schedule `{id}` uses {destination}: choose another place"
+                "backup schedule `{id}` uses {destination}: choose another destination"
             ));
         }
 
@@ -268,9 +268,11 @@ impl Kind for BackupSchedule {
         let status = &record.status;
         let (phase, reason) = match (record.desired_state, &status.failure, status.running) {
             (DesiredState::Running, Some(error), _) => (Phase::Running, format!("failed: {error}")),
-            (DesiredState::Running, None, Some(_)) => (Phase::Running, "making a backup".into()),
-            (DesiredState::Running, None, None) => (Phase::Running, "waiting for its time".into()),
-            _ => (Phase::Stopped, "`cluster backup-schedule run` continues it".into()),
+            (DesiredState::Running, None, Some(_)) => (Phase::Running, "creating a backup".into()),
+            (DesiredState::Running, None, None) => {
+                (Phase::Running, "waiting for the next scheduled time".into())
+            }
+            _ => (Phase::Stopped, "`cluster backup-schedule run` resumes it".into()),
         };
 
         let times = [

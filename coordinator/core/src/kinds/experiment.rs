@@ -104,7 +104,7 @@ impl Kind for ExperimentKind {
         _: &ReconcileView<'_>,
     ) -> Result<(), Rejection> {
         Err(Rejection::Invalid(
-            "an experiment is changed by the command `experiment`, not applied".into(),
+            "an experiment must be changed with the `experiment` command, not applied".into(),
         ))
     }
 
@@ -198,7 +198,7 @@ pub(crate) fn check_title(title: &str) -> Result<(), Rejection> {
     match title.chars().count() {
         1..=MAX_TITLE_CHARS => Ok(()),
         length => Err(Rejection::Invalid(format!(
-            "the name of the experiment has {length} characters, expected 1 to {MAX_TITLE_CHARS}"
+            "the experiment name has {length} characters, expected 1 to {MAX_TITLE_CHARS}"
         ))),
     }
 }
@@ -233,7 +233,7 @@ fn release_title(
     records.check_archive_reads()?;
     if let Some(RecordKey { kind, id }) = members.first() {
         return Err(Rejection::Conflict(format!(
-            "experiment {} is not empty, it has the {kind} `{id}`: delete what belongs to it first",
+            "experiment {} is not empty, it has the {kind} `{id}`: delete its contents first",
             quoted(title)
         )));
     }
@@ -254,7 +254,7 @@ fn release_title(
 
 pub(crate) fn cannot_delete_default_error() -> Rejection {
     Rejection::Conflict(
-        "the default experiment cannot be deleted: it takes the runs that name none".into(),
+        "the default experiment cannot be deleted: it holds runs that specify no experiment".into(),
     )
 }
 

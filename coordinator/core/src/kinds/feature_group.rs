@@ -252,7 +252,7 @@ impl Kind for FeatureGroup {
             (DesiredState::Running, _) => {
                 (Phase::Running, format_count(spec.features.len(), "feature"))
             }
-            (DesiredState::Stopped, _) => (Phase::Stopped, "it takes no writes".to_owned()),
+            (DesiredState::Stopped, _) => (Phase::Stopped, "it does not accept writes".to_owned()),
             (DesiredState::Deleted, None) => (Phase::Running, "it is being deleted".to_owned()),
             (DesiredState::Deleted, Some(error)) => {
                 (Phase::Running, format!("cannot delete it: {error}"))
@@ -307,7 +307,7 @@ fn validate_group(group: &FeatureGroupRecord) -> Result<(), String> {
     let is_name_char = |letter: u8| letter.is_ascii_alphanumeric() || b"-_".contains(&letter);
     if !(1..=MAX_TITLE_BYTES).contains(&title.len()) || !title.bytes().all(is_name_char) {
         return Err(format!(
-            "{} is no name: expected 1 to {MAX_TITLE_BYTES} letters, digits, `-` and `_`",
+            "{} is not a valid name: expected 1 to {MAX_TITLE_BYTES} letters, digits, `-` and `_`",
             quoted(title)
         ));
     }
@@ -382,7 +382,7 @@ fn check_feature(feature: &Feature, seen_names: &mut BTreeSet<String>) -> Result
         return Err("the offline store has a column of this name: choose another one".into());
     }
     if !seen_names.insert(name) {
-        return Err("another feature has this name, perhaps with other capitals".into());
+        return Err("another feature has this name, perhaps with different capitalization".into());
     }
 
     if let Some(CollectionType::Vector(size)) = feature.collection
@@ -426,7 +426,7 @@ fn check_change(previous: &FeatureGroupSpec, spec: &FeatureGroupSpec) -> Result<
         };
         if !spec.features.get(index).is_some_and(is_same) {
             return Err(format!(
-                "feature {} must keep its place and its type: features can only be added at the end",
+                "feature {} must keep its position and type: features can only be added at the end",
                 quoted(&old.name)
             ));
         }

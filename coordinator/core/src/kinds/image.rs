@@ -211,7 +211,7 @@ impl Kind for Image {
     const COLUMNS: &'static [&'static str] = &["repository", "tagged", "images", "bytes"];
     const IS_RECONCILED: bool = false;
     const EMPTY_LIST_HELP: [&'static str; 2] = [
-        "The cluster keeps container images, and runs them on every worker. Push one, or build it with:",
+        "The cluster stores container images, and runs them on every worker. Push one, or build it with:",
         "cluster build . -t trainer",
     ];
     type Spec = RepositorySpec;

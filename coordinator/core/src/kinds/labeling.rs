@@ -66,7 +66,7 @@ impl Kind for Labeling {
     const NAME: &'static str = KIND_LABELING;
     const COLUMNS: &'static [&'static str] = &["task", "done", "total"];
     const EMPTY_LIST_HELP: [&'static str; 2] = [
-        "In a labeling job, people label texts, images or videos. A model can take over the easy ones.",
+        "In a labeling job, annotators label text, images or videos. A model can take over the easy ones.",
         "cluster label photos --task image-classes --classes cat,dog --output labels",
     ];
     const PLURAL: Option<&'static str> = Some("labeling jobs");
@@ -224,7 +224,7 @@ impl LabelingStatus {
             text += &format!(", {} of them by a model", self.machine_labelled);
         }
         if self.skipped > 0 {
-            text += &format!("; people have skipped {}", self.skipped);
+            text += &format!("; annotators skipped {}", self.skipped);
         }
         text
     }

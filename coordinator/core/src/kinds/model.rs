@@ -54,7 +54,7 @@ pub const HIDDEN_TAG: &str = "deleted-in-sagemaker";
 pub const HIDDEN_COLUMNS: [&str; 6] =
     ["reviewer", "reviewed", "registered", "updated", "served", "uri"];
 const REASON_DATA_NOT_SEEN: &str =
-    "its data have not been seen in S3 yet; each deployment looks for them";
+    "its data has not been found in S3 yet; each deployment checks again";
 const REASON_DATA_CHANGED: &str =
     "its data in S3 changed before they were copied: register them again";
 const REASON_NO_FILES: &str = "it was registered without files that the cluster can serve";
@@ -360,7 +360,7 @@ fn in_use_message(view: &ReconcileView<'_>, id: &ModelId) -> Option<String> {
     let used_by_record = KINDS.iter().find_map(|kind| {
         let name = (kind.hooks().find_model_dependent)(view, id)?;
         let kind = kind.name();
-        Some(format!("{kind} `{name}` uses model `{id}`: stop it, or wait for its end"))
+        Some(format!("{kind} `{name}` uses model `{id}`: stop it, or wait for it to finish"))
     });
     used_by_record.or_else(|| {
         let name = endpoint_using(view, id)?;
@@ -414,7 +414,7 @@ impl Kind for Model {
         "metadata.",
     ];
     const EMPTY_LIST_HELP: [&'static str; 2] = [
-        "Every job that succeeds leaves a model.",
+        "Every successful job produces a model.",
         "cluster example digits\ncluster submit digits/job.toml",
     ];
     const HOOKS: &'static KindHooks = &KindHooks {
@@ -472,7 +472,7 @@ impl Kind for Model {
                 (Phase::Stopping, "deleted, but an endpoint still uses it", None)
             }
             ModelState::Ready(_) => (Phase::Succeeded, "ready", ended_ms),
-            ModelState::Importing => (Phase::Running, "its data are being imported", None),
+            ModelState::Importing => (Phase::Running, "its data is being imported", None),
             ModelState::Failed(REASON_NO_FILES) => (Phase::Succeeded, REASON_NO_FILES, ended_ms),
             ModelState::Failed(REASON_DATA_NOT_SEEN) => (Phase::Queued, REASON_DATA_NOT_SEEN, None),
             ModelState::Failed(failure) => (Phase::Failed, failure, ended_ms),

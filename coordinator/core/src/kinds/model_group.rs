@@ -69,7 +69,7 @@ impl Kind for ModelGroup {
     const NAME: &'static str = "model-group";
     const COLUMNS: &'static [&'static str] = &["title", "updated", "requires-approval", "aliases."];
     const EMPTY_LIST_HELP: [&'static str; 2] = [
-        "A group has the versions of a model, with their approvals and aliases.",
+        "A model group holds the versions of a model, with their approvals and aliases.",
         "cluster register MODEL --group NAME",
     ];
     const HOOKS: &'static KindHooks = &KindHooks {
@@ -133,7 +133,7 @@ fn check_no_registered_versions(records: &Records, group: &str) -> Result<(), Re
 
     record.map_or(Ok(()), |record| {
         Err(Rejection::Conflict(format!(
-            "model-group `{group}` still has versions: delete them first, as with `cluster delete {}`",
+            "model-group `{group}` still has versions: delete them first, for example with `cluster delete {}`",
             record.id
         )))
     })

@@ -84,7 +84,7 @@ impl Kind for Monitor {
 
         if previous_spec.is_none() && view.get::<AlarmRecord>(Alarm::NAME, name.as_str()).is_some()
         {
-            return Err(invalid("an alarm has this name: choose another one".into()));
+            return Err(invalid("an alarm already has this name: choose another one".into()));
         }
         // Validate only on change, so that a monitor whose pipeline was deleted can still be
         // paused.
@@ -94,7 +94,7 @@ impl Kind for Monitor {
             starter::check_template(run, &ParameterBindings::new(), |_| Ok(()), view)?;
             let trigger = view.get::<Envelope>(Trigger::NAME, name.as_str());
             if trigger.is_some_and(|it| it.parent.is_none_or(|parent| parent.kind != Self::NAME)) {
-                return Err(invalid("a trigger has this name: choose another one".into()));
+                return Err(invalid("a trigger already has this name: choose another one".into()));
             }
         }
 
@@ -117,7 +117,7 @@ impl Kind for Monitor {
         if previous_spec.is_none_or(|it| it.timing() != spec.timing()) || status.next_ms.is_none() {
             status.next_ms = times.as_ref().and_then(|times| times.next_after(now));
             if times.is_some() && status.next_ms.is_none() {
-                return Err(invalid(format!("{} is never in the future", spec.timing())));
+                return Err(invalid(format!("{} has no future run time", spec.timing())));
             }
         }
 
@@ -193,13 +193,13 @@ fn validate_spec(spec: &MonitorSpec) -> Result<(), String> {
 
     if batch_uri.is_some() && spec.labels.is_some() && spec.request.is_none() {
         return Err(
-            "labels for batch transforms need SageMaker's API, which gives their records ids"
+            "labels for batch transforms need SageMaker's API, which assigns ids to their records"
                 .into(),
         );
     }
     if batch_uri.is_some() && spec.queries_model {
         return Err(
-            "the attributions of batch transforms need SageMaker's API, which names their model"
+            "attributions for batch transforms need SageMaker's API, which specifies their model"
                 .into(),
         );
     }

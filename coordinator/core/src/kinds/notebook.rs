@@ -134,7 +134,7 @@ fn check_script(script: &str) -> Result<(), String> {
         return Err(format!("a script has {bytes} bytes, expected at most {MAX_SCRIPT_BYTES}"));
     }
     if script.contains('\0') {
-        return Err("a script contains zero bytes: save it as UTF-8".into());
+        return Err("a script contains NUL bytes: save it as UTF-8".into());
     }
     Ok(())
 }
@@ -222,7 +222,7 @@ impl Kind for Notebook {
             && command_status.is_some_and(|command_status| command_status.phase == Phase::Stopping);
 
         let (phase, reason) = match command_status {
-            _ if must_wait_for_stop => (Phase::Queued, "waiting until it has stopped".to_owned()),
+            _ if must_wait_for_stop => (Phase::Queued, "waiting for it to stop".to_owned()),
             _ if start_requested && has_exited => {
                 match view
                     .rejection

@@ -66,11 +66,11 @@ impl OptimizationStatus {
     /// Returns `(label, original value, optimised value)` for each metric measured on both models.
     pub fn metric_comparisons(&self) -> impl Iterator<Item = (&'static str, f64, f64)> {
         let metric_labels = [
-            ("Milliseconds for a request", "latency_ms"),
-            ("Their 99th percentile", "p99_ms"),
-            ("Requests per second, in batches", "requests_per_second"),
+            ("Latency per request (ms)", "latency_ms"),
+            ("p99 latency (ms)", "p99_ms"),
+            ("Requests per second (batched)", "requests_per_second"),
             ("Accuracy", "accuracy"),
-            ("Root of the mean squared error", "rmse"),
+            ("Root mean squared error", "rmse"),
         ];
         metric_labels.into_iter().filter_map(|(label, name)| {
             Some((label, *self.metrics.get(&format!("original_{name}"))?, *self.metrics.get(name)?))
@@ -81,7 +81,7 @@ impl OptimizationStatus {
     pub fn describe_agreement(&self) -> Option<String> {
         let rows = self.metrics.get("rows")?;
         let share = self.metrics.get("agreement")?;
-        Some(format!("{:.0} of {rows} answers are the same", rows * share))
+        Some(format!("{:.0} of {rows} responses are identical", rows * share))
     }
 }
 
@@ -101,7 +101,7 @@ impl Kind for Optimization {
     const COLUMNS: &'static [&'static str] =
         &["model", "precision", "result", "speedup", "command", "request", "metrics."];
     const EMPTY_LIST_HELP: [&'static str; 2] = [
-        "An optimisation makes a faster version of a model, if its answers stay the same.",
+        "An optimisation creates a faster version of a model, if its predictions stay the same.",
         "cluster optimize MODEL --data rows.csv",
     ];
     const HOOKS: &'static KindHooks =
@@ -132,7 +132,9 @@ impl Kind for Optimization {
 
         if spec.compilation.is_some() {
             let has_no_model = spec.model.is_empty() && spec.group.is_none();
-            return has_no_model.then_some(()).ok_or(invalid("a compilation has no model".into()));
+            return has_no_model
+                .then_some(())
+                .ok_or(invalid("a compilation takes no model".into()));
         }
 
         let model_record = model::find(view.records(), &spec.model)?;
@@ -140,7 +142,7 @@ impl Kind for Optimization {
             model::state(&model_record),
             model_record.spec.annotations.metadata.get(ORIGINAL_MODEL_KEY),
         ) {
-            (_, Some(original)) => Some(format!("it is optimised already: name `{original}`")),
+            (_, Some(original)) => Some(format!("it is already optimised: use `{original}`")),
             (ModelState::Failed(reason), _) => Some(format!("it has no files: {reason}")),
             (ModelState::Ready(files), _) => spec::unsupported_reason(files),
             (ModelState::Importing, _) => None,

@@ -113,7 +113,7 @@ impl Kind for PipelineCopy {
         _: Option<&RecordOf<Self>>,
         _: &ReconcileView<'_>,
     ) -> Result<(), Rejection> {
-        let rejection = || Rejection::Invalid("only a run copies its pipeline".into());
+        let rejection = || Rejection::Invalid("only a run can copy its pipeline".into());
         // A copy must have a parent, which is its run.
         record.parent.as_ref().map(drop).ok_or_else(rejection)
     }

@@ -352,9 +352,9 @@ fn advance(
             }
             test.failure =
                 Some(truncate_for_record(&match (test.lacks_slots, replica_status.gang.len()) {
-                    (true, 0) => format!("no room: {}", replica_status.reason),
+                    (true, 0) => format!("no capacity: {}", replica_status.reason),
                     (true, placed) => {
-                        format!("no room for more than {}", format_count(placed, "replica"))
+                        format!("no capacity for more than {}", format_count(placed, "replica"))
                     }
                     (false, _) => format!("not ready in time: {}", replica_status.reason),
                 }));

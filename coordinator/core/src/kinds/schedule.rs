@@ -138,7 +138,7 @@ impl Kind for Schedule {
     const NAME: &'static str = "schedule";
     const COLUMNS: &'static [&'static str] = &["next", "runs", "last"];
     const EMPTY_LIST_HELP: [&'static str; 2] = [
-        "A schedule starts a job, a command or a pipeline at regular times.",
+        "A schedule starts a job, a command or a pipeline periodically.",
         "cluster schedule submit job.toml --cron @daily",
     ];
     type Spec = ScheduleSpec;
@@ -166,7 +166,7 @@ impl Kind for Schedule {
         }
         if (spec.missed, spec.overlap) == (MissedRunPolicy::All, OverlapPolicy::Replace) {
             return reject(
-                "the runs for missed times would replace each other: change one of the two rules",
+                "the runs for missed times would replace each other: change the missed-run or overlap policy",
             );
         }
 
@@ -186,7 +186,7 @@ impl Kind for Schedule {
                 (Some(cron), None) => {
                     format!("the cron expression `{cron:.80}` matches no time in the future")
                 }
-                _ => format!("the schedule {timing} has no time in the future"),
+                _ => format!("the schedule {timing} has no future run time"),
             });
         }
         Ok(())
@@ -271,13 +271,13 @@ impl Kind for Schedule {
             None if is_idle => {
                 let completion_action =
                     spec.request.as_ref().map(|request| &request["ActionAfterCompletion"]);
-                let plan = finish(status, Phase::Succeeded, "it has no more times".into(), now);
+                let plan = finish(status, Phase::Succeeded, "no scheduled runs remain".into(), now);
                 return ReconcilePlan {
                     remove_record: completion_action.is_some_and(|it| it == "DELETE"),
                     ..plan
                 };
             }
-            None => "it has no more times".into(),
+            None => "no scheduled runs remain".into(),
         };
 
         status.phase = Phase::Running;

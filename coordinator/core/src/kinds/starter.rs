@@ -153,7 +153,7 @@ pub(super) fn check_template(
         let actual = quoted(template.kind());
         let expected = STARTABLE_KINDS.join(", ");
         return Err(invalid(format!(
-            "a run cannot be of the kind {actual}: expected one of {expected}; a pipeline can have it as a step"
+            "a run cannot be of the kind {actual}: expected one of {expected}; a pipeline can run it as a step"
         )));
     }
 
@@ -294,7 +294,10 @@ fn bind_parameter(
         ChildSpec::Workload(WorkloadSpec::Command(command)) => {
             let is_valid_variable = name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
             if !is_valid_variable || name.is_empty() {
-                return Err(format!("{} is no channel, and no name of a variable", quoted(name)));
+                return Err(format!(
+                    "{} is neither a channel nor a valid variable name",
+                    quoted(name)
+                ));
             }
             // An environment variable cannot contain NUL.
             command.environment.insert(name.to_owned(), to_plain_string(value).replace('\0', " "));

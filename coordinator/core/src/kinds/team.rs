@@ -105,7 +105,7 @@ impl Kind for Bucket {
     const NAME: &'static str = "bucket";
     const IS_RECONCILED: bool = false;
     const EMPTY_LIST_HELP: [&'static str; 2] = [
-        "This list has only the buckets that a project has claimed. The store can have others, such as `cohort`.",
+        "This list shows only the buckets that a project has claimed. The store can have others, such as `cohort`.",
         "eval \"$(cluster env)\"\naws s3 ls",
     ];
     const HOOKS: &'static KindHooks = &KindHooks {
@@ -133,7 +133,7 @@ impl Kind for Bucket {
             || !bare_name.bytes().all(is_bucket_char)
         {
             return Err(Rejection::Invalid(format!(
-                "{} is no name of a bucket: expected up to 63 letters, digits, `.`, `-` and `_`",
+                "{} is not a valid bucket name: expected up to 63 letters, digits, `.`, `-` and `_`",
                 quoted(name)
             )));
         }
@@ -142,7 +142,7 @@ impl Kind for Bucket {
         // may then claim it, which confirms that it is the project's own bucket.
         if name == BUILT_IN_BUCKET && !view.store_uri.starts_with("s3://") {
             return Err(Rejection::Invalid(format!(
-                "the bucket `{name}` is the cluster's own: each project has `s3://{name}/projects/PROJECT/` in it"
+                "the bucket `{name}` is reserved for the cluster: each project has `s3://{name}/projects/PROJECT/` in it"
             )));
         }
         Ok(name.clone())

@@ -142,7 +142,7 @@ impl TransformSpec {
         let instances = self.instances.unwrap_or(RankCount::Fixed(NonZeroU32::MIN));
         for (label, actual, max) in [
             ("instances", instances.max(), MAX_INSTANCES),
-            ("requests at once", concurrent_requests, MAX_CONCURRENCY),
+            ("concurrent requests", concurrent_requests, MAX_CONCURRENCY),
             ("retries", retries.unwrap_or(0), MAX_RETRIES),
         ] {
             if actual > max {
@@ -244,7 +244,7 @@ impl Kind for Transform {
     const COLUMNS: &'static [&'static str] =
         &["model", "data", "output", "records", "done", "total", "command"];
     const EMPTY_LIST_HELP: [&'static str; 2] = [
-        "In a batch transform, a model answers all records of some files.",
+        "A batch transform runs a model on every record in a set of files.",
         "cluster transform MODEL --data rows.csv --output scores.csv",
     ];
     const HOOKS: &'static KindHooks =
@@ -427,11 +427,11 @@ impl TransformStatus {
             .filter(|it| it.generation == command_status.generation);
         self.reason =
             match (command_status.phase, current_attempt_failure.map(|failure| &failure.cause)) {
-                (Phase::Succeeded, _) => format!("answered {records} in {files}"),
+                (Phase::Succeeded, _) => format!("processed {records} in {files}"),
                 (Phase::Running, None) if command_status.progress.is_empty() => {
                     "loading the model".to_owned()
                 }
-                (Phase::Running, None) => format!("answered {records} so far"),
+                (Phase::Running, None) => format!("processed {records} so far"),
                 (Phase::Failed, Some(ExitCause::Code { message, .. })) if !message.is_empty() => {
                     message.clone()
                 }

@@ -149,10 +149,10 @@ impl TriggerSource {
     pub fn describe(&self) -> String {
         match self {
             Self::Objects(ObjectWatch { uri, suffix, .. }) if suffix.is_empty() => {
-                format!("new objects below {}", quoted(uri))
+                format!("new objects under {}", quoted(uri))
             }
             Self::Objects(ObjectWatch { uri, suffix, .. }) => {
-                format!("new objects below {} that end with {}", quoted(uri), quoted(suffix))
+                format!("new objects under {} that end with {}", quoted(uri), quoted(suffix))
             }
             Self::Records(RecordWatch { kinds, filter, changes }) => {
                 let filter = filter.as_deref().map(|it| format!(" with {}", quoted(it)));
@@ -160,7 +160,7 @@ impl TriggerSource {
                 let kinds = kinds.join(" or ");
                 format!("a change of {changes} in any {kinds}{}", filter.unwrap_or_default())
             }
-            Self::Topic(topic) => format!("notifications of the topic {}", quoted(topic)),
+            Self::Topic(topic) => format!("notifications on topic {}", quoted(topic)),
         }
     }
 
@@ -169,7 +169,7 @@ impl TriggerSource {
             _ if event::COMMON_FIELDS.contains(&field) => Ok(()),
             Self::Objects(objects) => objects.check_event_field(field),
             Self::Records(watch) => watch.check_event_field(field),
-            Self::Topic(_) => Err(format!("a notification has no fact {}", quoted(field))),
+            Self::Topic(_) => Err(format!("a notification has no field {}", quoted(field))),
         }
     }
 }
@@ -211,7 +211,7 @@ impl Kind for Trigger {
         let status = &mut record.status;
         let previous = previous.map(|it| &it.spec);
         if previous.is_none() && view.records().count(Self::NAME) >= MAX_TRIGGERS {
-            let text = format!("there are {MAX_TRIGGERS} triggers already: delete some of them");
+            let text = format!("there are already {MAX_TRIGGERS} triggers: delete some");
             return Err(Rejection::Invalid(text));
         }
 
@@ -219,7 +219,8 @@ impl Kind for Trigger {
             TriggerSource::Objects(objects) => objects.validate(),
             TriggerSource::Records(watch) => watch.validate(),
             TriggerSource::Topic(_) if matches!(spec.target, TriggerTarget::Start { .. }) => {
-                Err("a topic can only call a webhook: to start runs, wait for new objects among the outputs".into())
+                Err("a topic can only call a webhook: to start runs, trigger on new output objects"
+                    .into())
             }
             TriggerSource::Topic(topic) => check_topic(topic).map_err(String::from),
         }
@@ -303,7 +304,8 @@ impl Kind for Trigger {
             }
         };
         if status.dropped_events > 0 {
-            status.reason += &format!("; {} lost, because too many waited", status.dropped_events);
+            status.reason +=
+                &format!("; {} lost because too many were queued", status.dropped_events);
         }
         plan
     }
@@ -326,9 +328,11 @@ fn check_url(url: &str, view: &ReconcileView<'_>) -> Result<(), String> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     let host = rest.and_then(|rest| rest.split(['/', '?', '#']).next()).unwrap_or_default();
     if host.contains('@') {
-        return Err("the address of a webhook has a user or a password, which everybody could read: the receiver \
-                    should check the signature instead"
-            .into());
+        return Err(
+            "the address of a webhook contains a username or password, which anyone could \
+                    read: the receiver should check the signature instead"
+                .into(),
+        );
     }
 
     let has_valid_chars = url.bytes().all(|byte| byte.is_ascii_graphic());

@@ -109,8 +109,9 @@ pub(super) fn served_model_key(spec: &WorkloadSpec) -> Option<RecordKey> {
     Some(RecordKey::new(KIND_MODEL, spec.model.to_string()))
 }
 
-/// Returns the records that an active workload needs, apart from its checkpoints. The job name
-/// record is always included, because it counts model versions for every kind of workload.
+/// Returns the records that an active workload needs, apart from its checkpoints. Every kind of
+/// workload needs the `KIND_JOB` name record, because that record also stores the model version
+/// counter for the name.
 pub(super) fn required_record_keys(spec: &WorkloadSpec) -> impl Iterator<Item = RecordKey> + use<> {
     let name_keys =
         [spec.kind(), KIND_JOB].map(|kind| names::name_record_key(kind, spec.name().as_str()));
@@ -124,6 +125,7 @@ pub(super) fn restore_from_archive(
     keys: impl IntoIterator<Item = RecordKey>,
 ) {
     for key in keys {
+        // `entry` reads only the Raft state, while `get` also reads the archive.
         if records.entry(&key.kind, &key.id).is_none()
             && let Some(entry) = records.get(&key.kind, &key.id)
             && !draft.has_written(&key)

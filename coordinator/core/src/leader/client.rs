@@ -353,8 +353,8 @@ impl Leader {
 
         if records.count(kind) >= MAX_RECORDS_PER_KIND {
             let message = format!(
-                "{MAX_RECORDS_PER_KIND} {kind}s are recorded and not archived: the leader's log says why they do not \
-                 move to the store"
+                "{MAX_RECORDS_PER_KIND} {kind}s are recorded and not archived: the leader's log \
+                 says why they are not being moved to the store"
             );
             return Err(Rejection::Conflict(message));
         }
@@ -433,7 +433,9 @@ impl Leader {
             Phase::Succeeded if spec.is_some() => {}
             Phase::Succeeded => {
                 let hint = match kind {
-                    KIND_JOB => "; `--set stop.max_steps=N` trains it further",
+                    KIND_JOB => {
+                        "; `--set stop.max_steps=N` trains it further, if the step limit ended it"
+                    }
                     _ => "",
                 };
                 return reject(format!("{kind} `{name}` has already succeeded{hint}"));
@@ -444,7 +446,9 @@ impl Leader {
                 ));
             }
             phase @ (Phase::Queued | Phase::Starting | Phase::Running) => {
-                return reject(format!("{kind} `{name}` need not be resumed: it is {phase}"));
+                return reject(format!(
+                    "{kind} `{name}` does not need to be resumed: it is {phase}"
+                ));
             }
         }
 
@@ -452,7 +456,7 @@ impl Leader {
             self.find_live_workload(records, workload.spec.kind(), &workload.name)
         {
             return reject(format!(
-                "`{}`, a newer {kind} of the same name, is {}: stop it first, or wait for its end",
+                "`{}`, a newer {kind} of the same name, is {}: stop it first, or wait for it to finish",
                 newer_workload.id,
                 newer_workload.phase()
             ));
@@ -491,7 +495,7 @@ impl Leader {
                 address::collect_addresses(&spec)
             })?;
             if (spec.kind(), spec.name()) != (kind, &workload.name) {
-                return Err(Rejection::Invalid("the changed job has another name".into()));
+                return Err(Rejection::Invalid("the updated job has a different name".into()));
             }
 
             let trained_steps =
@@ -499,7 +503,7 @@ impl Leader {
             if let WorkloadSpec::Job(job) = &spec {
                 if let Some(steps) = job.stop.max_steps.filter(|steps| *steps <= trained_steps) {
                     return reject(format!(
-                        "`{name}` has trained {trained_steps} steps already: stop.max_steps = {steps} is not more"
+                        "`{name}` has trained {trained_steps} steps already: stop.max_steps = {steps} must be higher"
                     ));
                 }
 
@@ -514,8 +518,9 @@ impl Leader {
                         && record.status.phase != Phase::Failed
                     {
                         return reject(format!(
-                            "`{name}` began with another resources.device or resources.precision, so the result would not \
-                             be bit-identical: keep them, or set parallel.determinism = \"relaxed\""
+                            "`{name}` started with a different resources.device or \
+                             resources.precision, so the result would not be bit-identical: keep \
+                             them, or set parallel.determinism = \"relaxed\""
                         ));
                     }
 
@@ -604,7 +609,7 @@ impl Leader {
 
         if workload.has_results_to_publish() {
             let message = format!(
-                "{kind} `{name}` is still publishing its results: try again later; `cluster stop {name}` ends its wait for the store"
+                "{kind} `{name}` is still publishing its results: try again later; `cluster stop {name}` cancels the wait for the store"
             );
             return Err(Rejection::Conflict(message));
         }
@@ -669,10 +674,10 @@ pub(super) fn find_servable_model(
         ModelState::Ready(ModelFiles { algorithm, artifact })
             if algorithm.is_empty() && artifact.program.is_none() =>
         {
-            "it was made in a container image, or by an older version"
+            "it was created in a container image, or by an older version"
         }
         ModelState::Ready(_) => return Ok(model::to_flat_record(&record)),
-        ModelState::Importing => "its data are still being imported",
+        ModelState::Importing => "its data is still being imported",
         ModelState::Failed(reason) => reason,
     };
     Err(Rejection::Invalid(format!("model `{}` cannot be served: {reason}", record.id)))

@@ -270,7 +270,7 @@ impl<'a> SchedulingCycle<'a> {
             && quota_limit >= min_tasks
             && self.try_reserve(request, min_tasks, occupancy)
         {
-            let message = "waits for other workloads to save their state and end".to_owned();
+            let message = "waiting for other workloads to save their state and exit".to_owned();
             let wait_reason = WaitReason {
                 is_recorded: true,
                 blocks_queue: false,
@@ -283,7 +283,7 @@ impl<'a> SchedulingCycle<'a> {
             let total = leader.task_capacity_if_empty(request);
             let worker_count = format_count(self.free_now.len(), "worker");
             let reserved_note = if self.has_reservations && available_tasks >= min_tasks {
-                ", but kept for others"
+                ", but reserved for other workloads"
             } else {
                 ""
             };
@@ -346,7 +346,7 @@ impl<'a> SchedulingCycle<'a> {
             }
             // This workload may preempt once the earlier preemptors have started.
             return SchedulingAction::Wait(WaitReason::transient(
-                "waits for other preemptions to end".into(),
+                "waiting for other preemptions to finish".into(),
             ));
         }
 
@@ -461,7 +461,7 @@ impl Leader {
             TaskId { workload: workload.id.clone(), generation: Generation(0), rank: Rank(0) };
         let leftover_message = self.workers.iter().find_map(|(worker, state)| {
             let (task, _) = state.tasks.range(&first_task_id..).next()?;
-            let message = || format!("waiting for rank {} on `{worker}` to end", task.rank.0);
+            let message = || format!("waiting for rank {} on `{worker}` to exit", task.rank.0);
             (task.workload == workload.id).then(message)
         });
 
@@ -473,7 +473,7 @@ impl Leader {
                 gang.and_then(|gang| gang.awaiting_cleanup_since).unwrap_or(now);
             let message = leftover_message.unwrap_or_else(|| match is_searching_checkpoints {
                 true => "searching the store for unrecorded checkpoints".into(),
-                false => "waiting for its last tasks to end".into(),
+                false => "waiting for its last tasks to exit".into(),
             });
 
             // A preempted workload must not block the queue to hold on to its resources.
@@ -528,12 +528,13 @@ impl SchedulingCycle<'_> {
         let min_tasks = workload.task_count_range().0;
         let reason = match leader.task_capacity_if_empty(request) {
             0 if !request.hosts.matches_any_host() => {
-                "but the cluster has none: compare with `cluster workers`, or add workers".into()
+                "but the cluster has none: check `cluster workers`, or add workers".into()
             }
             total if min_tasks > total => format!("but the cluster has only {total}: add workers"),
             total if leader.takes_endpoint_slots(workload) => format!(
-                "but endpoints and notebooks use {} of the cluster's {total}, and the other slots are kept for jobs: stop \
-                 one, or start `cluster up` with more --workers or with --slots",
+                "but endpoints and notebooks use {} of the cluster's {total}, and the other slots \
+                 are reserved for jobs: stop one, or start `cluster up` with more --workers or \
+                 with --slots",
                 total - leader.task_capacity_excluding_endpoints(request)
             ),
             total => format!(

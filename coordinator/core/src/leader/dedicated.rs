@@ -44,7 +44,7 @@ impl Leader {
             .filter(|(_, worker)| !worker.is_lost && !self.worker_can_run(worker, workload));
         match ineligible_workers.next() {
             Some((name, worker)) if worker.feature_level < workload.min_worker_level() => {
-                format!("; `{name}` has an earlier release, which cannot run it: upgrade it")
+                format!("; `{name}` runs an earlier release, which cannot run it: upgrade it")
             }
             Some((name, worker)) => {
                 format!("; `{name}` {}", worker.isolation.describe_restriction())

@@ -307,7 +307,8 @@ impl Leader {
                     self.update_status(draft, workload, |status| {
                         status.stop_requested = true;
                         status.reason =
-                            "the ranks reconnect to save a checkpoint, then stop".into();
+                            "the ranks are reconnecting to save a checkpoint before stopping"
+                                .into();
                     });
                 }
             }
@@ -343,7 +344,7 @@ impl Leader {
         if is_publishing && !workload.status.stop_requested {
             let mut record = workload.to_record();
             record.status.stop_requested = true;
-            draft.explain_decision(format!("`{}` no longer waits for the store", workload.id));
+            draft.explain_decision(format!("`{}` is no longer waiting for the store", workload.id));
             self.write_workload_without_event(draft, record);
         }
     }

@@ -79,15 +79,16 @@ impl Leader {
         let workload = entry.workload;
         if entry.is_blocked() {
             let (cause, message) = entry.blocking_reason(self);
-            let blocker =
-                entry.queued_behind.map(|blocker| format!("; `{}` is before it", blocker.name));
+            let blocker = entry
+                .queued_behind
+                .map(|blocker| format!("; `{}` is ahead of it in the queue", blocker.name));
             return (cause, message + &blocker.unwrap_or_default());
         }
 
         let wait_reason = match cycle.next_action(entry, now) {
             SchedulingAction::Start(..) => return (WaitCause::Soon, "it is about to start".into()),
             SchedulingAction::Preempt(_) => {
-                return (WaitCause::Soon, "others are being preempted for it".into());
+                return (WaitCause::Soon, "other workloads are being preempted for it".into());
             }
             SchedulingAction::Wait(wait_reason) => Some(wait_reason),
             SchedulingAction::WaitBehindOthers => {

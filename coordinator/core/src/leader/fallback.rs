@@ -76,7 +76,7 @@ impl Leader {
                 self.find_restoring_rank(job, failure.rank, now).filter(|_| is_within_timeout)
             {
                 let message = format!(
-                    "{description}; waiting whether rank {} can restore the checkpoint",
+                    "{description}; waiting to see whether rank {} can restore the checkpoint",
                     restoring_rank.0
                 );
                 draft.explain_wait(&job.id, &message);
@@ -98,7 +98,7 @@ impl Leader {
                     .for_each(|record| set_checkpoint_damage(draft, record, damage_reason.clone()));
                 let older_step = older_record.fact.step.0;
                 let reason =
-                    format!("{description}; going back to the checkpoint at step {older_step}");
+                    format!("{description}; falling back to the checkpoint at step {older_step}");
                 (Phase::Queued, Some(older_record.fact.clone()), reason)
             }
             None => {

@@ -179,7 +179,7 @@ pub(super) fn granted_resources(
 
 /// Describes the requirements of each slot, such as " with 1 GPU".
 pub(super) fn describe_request(request: &ResourceRequest) -> String {
-    let cpus = request.cpus.map(|cpus| format!("{cpus} processors"));
+    let cpus = request.cpus.map(|cpus| format!("{cpus} CPUs"));
     let memory = request.memory.map(|memory| memory.to_string());
     let gpus = (request.gpus > 0).then(|| format_count(request.gpus as usize, "GPU"));
     let parts: Vec<String> = [cpus, memory, gpus].into_iter().flatten().collect();

@@ -449,7 +449,7 @@ impl Gang {
                 false => {
                     let rank = primary_failure.rank.0;
                     FailureDiagnosis::Pending(format!(
-                        "rank {rank} failed; waiting for its process to end"
+                        "rank {rank} failed; waiting for its process to exit"
                     ))
                 }
             };

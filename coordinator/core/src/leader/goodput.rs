@@ -117,7 +117,7 @@ impl Leader {
             return false;
         }
 
-        draft.explain_inaction(format!("`{}`: recorded how it used its time", job.id));
+        draft.explain_inaction(format!("`{}`: recorded its time breakdown", job.id));
         let record = self.record_with_current_usage(job);
         self.write_workload_without_history(draft, record);
         true

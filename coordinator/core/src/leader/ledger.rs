@@ -217,7 +217,7 @@ pub(super) fn check_budget(records: &Records, project: &str) -> Result<(), Rejec
         Ok(()),
         |reason| {
             Err(Rejection::Conflict(format!(
-                "{reason}: ask an administrator for `cluster project set {project} --budget AMOUNT`"
+                "{reason}: ask an administrator to run `cluster project set {project} --budget AMOUNT`"
             )))
         },
     )

@@ -160,7 +160,7 @@ impl Workload {
             WorkloadSpec::Job(_) => "saving a checkpoint",
             WorkloadSpec::Command(_) if self.is_process_group() => "saving a checkpoint",
             WorkloadSpec::Replicas(_) => "finishing open requests",
-            WorkloadSpec::Command(_) => "waiting for its processes to end",
+            WorkloadSpec::Command(_) => "waiting for its processes to exit",
         }
     }
 
@@ -374,7 +374,7 @@ pub(super) fn validate_and_resolve_spec(
                 }
             } else if let Some(gpus @ 2..) = replicas_spec.gpus {
                 return Err(Rejection::Invalid(format!(
-                    "found {gpus} GPUs for each replica, but a built-in model computes on one: use --gpus 1, and more replicas"
+                    "found {gpus} GPUs per replica, but a built-in model uses only one: use --gpus 1, and more replicas"
                 )));
             }
 

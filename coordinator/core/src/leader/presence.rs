@@ -13,7 +13,7 @@ use super::index::Workload;
 use crate::decision::Millis;
 
 /// Completes the message "waiting for …" while `WorkerRegistry::is_saving` is true.
-pub(super) const PENDING_UPLOAD_REASON: &str = "its workers to store what its processes have left";
+pub(super) const PENDING_UPLOAD_REASON: &str = "its workers to upload the output of its processes";
 
 /// The placements of the current gang, grouped by the state of their tasks.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl TaskPresence {
 
 /// Returns the cause for a task whose exit no leader observed.
 pub(super) fn unobserved_exit_cause() -> ExitCause {
-    let reason = "its process ended while no coordinator was leading".into();
+    let reason = "its process exited while there was no leader".into();
     ExitCause::WorkerLost { reason }
 }
 
@@ -89,7 +89,7 @@ impl Leader {
                 None if self.workers.is_past_grace(now) => {
                     let grace = TimeSpan::millis(self.options.grace_ms);
                     let reason =
-                        format!("the worker did not connect to the new leader for {grace}");
+                        format!("the worker did not connect to the new leader within {grace}");
                     presence.lost.push(lost_entry(reason));
                 }
                 None => presence.disconnected.push(placement.clone()),
@@ -122,7 +122,7 @@ impl Leader {
         workload.gang().iter().find_map(|placement| {
             let worker = &placement.worker;
             if self.workers.task(workload, placement).is_some() {
-                return Some(format!("rank {} on `{worker}` to end", placement.rank.0));
+                return Some(format!("rank {} on `{worker}` to exit", placement.rank.0));
             }
             let is_disconnected =
                 !self.workers.contains(worker) && !self.workers.is_past_grace(now);

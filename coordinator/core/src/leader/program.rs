@@ -144,7 +144,7 @@ impl Leader {
         self.demote_to_plain_processes(
             draft,
             job,
-            format!("the training loop has ended at step {}", step.0),
+            format!("the training loop finished at step {}", step.0),
         );
     }
 
@@ -178,7 +178,7 @@ impl Leader {
             return;
         }
 
-        let reason = "some ranks had ended before the others could join them; starting again";
+        let reason = "some ranks exited before the others could join them; starting again";
         self.update_status(draft, &job, |status| {
             finish_generation(status, Phase::Queued, reason.into(), now)
         });
@@ -217,10 +217,10 @@ impl Leader {
             (true, false) => return false,
             (true, true) => self.restart_all_processes(draft, job),
             (false, false) => {
-                self.demote_to_plain_processes(draft, job, "the training loop has ended".into())
+                self.demote_to_plain_processes(draft, job, "the training loop has finished".into())
             }
             (false, true) => {
-                let message = "it ended before it had joined the other ranks".to_owned();
+                let message = "it exited before joining the other ranks".to_owned();
                 let report = FailureReport { message, ..FailureReport::default() };
                 let placement = job.gang().iter().find(|placement| placement.rank == rank);
                 if let Some((gang, placement)) = self.gangs.get_mut(&job.id).zip(placement) {

@@ -64,7 +64,7 @@ impl QueuedWorkload<'_> {
     pub(super) fn blocking_reason(&self, leader: &Leader) -> (WaitCause, String) {
         match self.quota_status {
             QuotaStatus::OverBudget(reason) => {
-                (WaitCause::Budget, format!("waits for the budget: {reason}"))
+                (WaitCause::Budget, format!("waiting for the budget: {reason}"))
             }
             _ => (
                 WaitCause::Quota,

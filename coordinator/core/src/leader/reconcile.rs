@@ -194,7 +194,7 @@ impl Leader {
                 return conflict("belongs to another project: choose another name");
             }
             (Some(previous), _) if previous.desired_state == DesiredState::Deleted => {
-                return conflict("is being deleted: try again when it is gone");
+                return conflict("is being deleted: try again once deletion finishes");
             }
             (Some(previous), _) if previous.parent != origin.parent && !is_user_editable => {
                 return conflict("belongs to another record");
@@ -206,7 +206,7 @@ impl Leader {
             (Some(previous), Precondition::Revision(expected_revision))
                 if previous.revision != expected_revision =>
             {
-                return conflict("was changed meanwhile: try again");
+                return conflict("was changed concurrently: try again");
             }
             (Some(_), _) => {}
         }
@@ -614,7 +614,7 @@ pub(super) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Rejectio
     };
 
     Err(Rejection::Invalid(format!(
-        "a record can have {MAX_TAGS} tags, each with a name and at most {MAX_TAG_BYTES} bytes, and \
-         {MAX_TOTAL_TAG_BYTES} bytes in all; found {violation}"
+        "a record can have up to {MAX_TAGS} tags, each with a name and at most {MAX_TAG_BYTES} \
+         bytes, and {MAX_TOTAL_TAG_BYTES} bytes in total; found {violation}"
     )))
 }

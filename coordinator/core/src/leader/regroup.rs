@@ -472,7 +472,7 @@ impl Leader {
         let max_ranks = job.task_count_range().1 as usize;
         let previous_size = job.gang().len();
         if leaving_worker.is_none() && previous_size < min_ranks {
-            let stop_reason = "too few ranks are left: saving the state until there are slots";
+            let stop_reason = "too few ranks are left: saving the state until slots are available";
             self.send_stop_with_reason(draft, &job, stop_reason);
             return false;
         }
@@ -498,7 +498,7 @@ impl Leader {
             && !self.remaining_ranks_hold_full_state(job, &members)
         {
             let stop_reason =
-                format!("{departure_reason}, and the other ranks may lack a part of the state");
+                format!("{departure_reason}, and the other ranks may be missing part of the state");
             self.send_stop_with_reason(draft, &job, &stop_reason);
             return false;
         }

@@ -109,11 +109,11 @@ impl Leader {
         if !is_same_model && status.failures > 0 && status.gang.iter().any(serves_new_model) {
             // This is a rollback to a model that is still being served. Keep the failure count,
             // which older clients use to detect the failed deployment.
-            status.reason = format!("returned to model `{}`", spec.model);
+            status.reason = format!("rolled back to model `{}`", spec.model);
         } else {
             status.failures = 0;
             if !is_same_model {
-                status.reason = format!("changing to model `{}`", spec.model);
+                status.reason = format!("switching to model `{}`", spec.model);
             } else if status.phase == Phase::Running {
                 status.reason = describe_unconfirmed(endpoint, &status.unconfirmed_replicas)
                     .unwrap_or_else(|| describe_readiness(&status.replicas, &spec));
@@ -287,11 +287,11 @@ impl Leader {
         let (phase, reason) = match (remaining_replicas.is_empty(), &first_failure) {
             (false, None) => (endpoint.phase(), describe_readiness(&remaining_replicas, spec)),
             (false, Some(_)) => {
-                (endpoint.phase(), format!("{description}; the other replicas go on"))
+                (endpoint.phase(), format!("{description}; the other replicas keep running"))
             }
             (true, _) if all_exited && spec.replicas() == 0 => (Phase::Running, IDLE_REASON.into()),
             (true, _) if is_fatal => {
-                (Phase::Failed, format!("{description}: trying again would end the same way"))
+                (Phase::Failed, format!("{description}: retrying would fail the same way"))
             }
             (true, _) if all_exited => (Phase::Queued, format!("{description}; starting again")),
             (true, _) => (endpoint.phase(), description),
@@ -456,7 +456,7 @@ impl Leader {
             || !outdated_replicas.iter().all(|old_replica| is_worker_suitable(old_replica))
         {
             let reason = format!(
-                "a new replica waits for a free slot{}",
+                "a new replica is waiting for a free slot{}",
                 free_resources::describe_request(endpoint.resource_request())
             );
             if endpoint.status.reason != reason {
@@ -596,11 +596,11 @@ fn select_replica_gpus(
 /// Returns a status line such as "2 of 3 replicas accept requests".
 fn describe_readiness(ready_addresses: &BTreeMap<Rank, SocketAddr>, spec: &ReplicasSpec) -> String {
     match (ready_addresses.iter().next(), spec.replicas()) {
-        (Some((_, address)), 1) if ready_addresses.len() == 1 => format!("listens on {address}"),
+        (Some((_, address)), 1) if ready_addresses.len() == 1 => format!("listening on {address}"),
         (None, 0) => IDLE_REASON.into(),
         (Some(_), 0) => "it needs no replica now".into(),
         (_, target_count) => {
-            format!("{} of {target_count} replicas accept requests", ready_addresses.len())
+            format!("{} of {target_count} replicas are accepting requests", ready_addresses.len())
         }
     }
 }

@@ -60,7 +60,7 @@ impl Leader {
             WorkerMessage::Task { task, event } => {
                 return self.handle_task_event(draft, records, worker, &task, event);
             }
-            // The worker enforces the deadline on its tasks.
+            // Ignore the message's `deadline_ms`: the worker itself stops its tasks in time.
             WorkerMessage::Leaving { cause, scope, .. } => {
                 self.handle_worker_leaving(draft, worker, scope, &cause);
             }
@@ -68,7 +68,8 @@ impl Leader {
             WorkerMessage::Checked { request, failures: failed_checks } => {
                 return self.handle_health_check_result(draft, worker, request, &failed_checks);
             }
-            // The lease was renewed already. The caller handles the rest.
+            // A heartbeat only renews the worker's liveness lease, which happened on receipt. The
+            // caller handles the other messages. `Flight` lists a rank's recent collectives.
             WorkerMessage::Heartbeat
             | WorkerMessage::Logs { .. }
             | WorkerMessage::Flight { .. }
@@ -206,8 +207,9 @@ impl Leader {
 
         let Some(rank) = self.rank_of(worker, task) else {
             self.workers.kill_unknown_task(draft, worker, task);
-            return draft
-                .explain_inaction(format!("ignored a report of {task}, which is no current task"));
+            return draft.explain_inaction(format!(
+                "ignored a report of {task}, which is not a current task"
+            ));
         };
 
         // Only training ranks are told about new generations. Other tasks keep reporting their
@@ -221,7 +223,7 @@ impl Leader {
             ReportSender { worker, task, rank, is_current: generation == current_generation };
         if !sender.is_current {
             match report {
-                // Process failures and the worker's own findings apply in any generation.
+                // Process failures and the results of training rules apply in any generation.
                 RankReport::Failed { .. } | RankReport::RulesEvaluated { .. } => {}
                 RankReport::ProvenanceDetected { .. } | RankReport::Warning { .. }
                     if command.is_some() => {}
@@ -273,6 +275,8 @@ impl Leader {
                 if let Some(command) =
                     workload.as_ref().filter(|_| fingerprint == PROGRAM_FINGERPRINT)
                 {
+                    // This fingerprint means that a user's program is listening for its peers. From
+                    // now on, manage its processes like the ranks of a training job.
                     self.promote_to_ranks(draft, command);
                 }
                 self.workers.mark_task_listening(worker, task, address, fingerprint);
@@ -351,7 +355,8 @@ impl Leader {
                     self.handle_training_loop_end(draft, job, step);
                 }
             }
-            // Ranks report their progress more precisely in other messages.
+            // `Progressed` means that a checkpoint file was saved. Only plain commands need it,
+            // because workloads managed as training jobs send more precise progress reports.
             RankReport::Progressed if job.is_some() => {}
             RankReport::Progressed => {
                 if let Some(command) = workload.as_ref().filter(|it| it.status.failures > 0) {
@@ -443,7 +448,7 @@ impl Leader {
         if let Some(newest) = job.status.checkpoint.as_ref().filter(|newest| newest.step >= step) {
             let newest = newest.step.0;
             return draft.explain_inaction(format!(
-                "ignored the checkpoint of `{job_id}` at step {}: step {newest} is recorded",
+                "ignored the checkpoint of `{job_id}` at step {}: step {newest} is already recorded",
                 step.0
             ));
         }
@@ -478,8 +483,8 @@ impl Leader {
         rank: Rank,
         model: ModelArtifact,
     ) {
-        // A job's model must come from rank 0. A command's model is reported by the last process on
-        // each host, which can be any rank.
+        // `job` is either a built-in training job or a command. For a built-in job, rank 0 reports
+        // the model. For a command, the last process on each host does, whatever its rank.
         let is_command = matches!(job.spec, WorkloadSpec::Command(_));
         if rank != Rank(0) && !is_command || model.key.len() > MAX_KEY_BYTES {
             let text =
@@ -494,8 +499,8 @@ impl Leader {
         }
 
         if is_command {
-            // A command's model is registered once all processes have succeeded. Its size is that
-            // of the largest part.
+            // A command's model is registered once all processes have succeeded. Until then, each
+            // host reports a size for the model, and the largest one is kept.
             let recorded_model = job.status.model.as_ref();
             if recorded_model.is_none_or(|recorded_model| {
                 recorded_model.key != model.key || recorded_model.bytes < model.bytes
@@ -507,7 +512,7 @@ impl Leader {
 
         let version = self.register_model_version(draft, records, job, model.clone());
         self.update_status(draft, job, |status| {
-            status.reason = "the model is saved; waiting for the processes to end".into();
+            status.reason = "the model is saved; waiting for the processes to exit".into();
             status.model = Some(model);
             status.model_version = version;
         });
@@ -532,7 +537,7 @@ impl Leader {
         let workload = self.index.get(job_id).filter(is_waiting).cloned();
         let Some(job) = &workload else {
             return draft
-                .explain_inaction(format!("`{job_id}` no longer waits for a search of the store"));
+                .explain_inaction(format!("`{job_id}` is no longer waiting for a store scan"));
         };
 
         let newest = job.status.checkpoint.as_ref().map(|checkpoint| checkpoint.step);
@@ -629,6 +634,7 @@ fn record_checkpoint(
     let key = RecordKey::new(KIND_CHECKPOINT, CheckpointRecord::id(job, checkpoint.step));
     let record = CheckpointRecord {
         job: job.clone(),
+        // The checkpoint's location and contents.
         fact: checkpoint.clone(),
         committed_ms: now.0,
         damage_reason: None,

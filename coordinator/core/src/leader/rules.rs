@@ -26,11 +26,11 @@ impl Workload {
         rule.stop && !fails_on_its_own
     }
 
-    /// Returns a reason such as "broke the rule `stall`: …" if a rule stopped the workload.
+    /// Returns a reason such as "violated rule `stall`: …" if a rule stopped the workload.
     pub(super) fn describe_broken_rule(&self) -> Option<String> {
         let name = self.status.stopped_by.as_ref()?;
         let verdict = self.status.findings().find(|verdict| verdict.rule == *name)?;
-        Some(format!("broke the rule `{name}`: {}", verdict.text))
+        Some(format!("violated rule `{name}`: {}", verdict.text))
     }
 }
 

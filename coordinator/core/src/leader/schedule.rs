@@ -159,7 +159,7 @@ impl Leader {
                     }
                     SchedulingAction::WaitBehindOthers => {
                         reason = (workload.status.wait.as_ref().is_some_and(is_wait_reason_stale))
-                            .then(|| (WaitCause::Capacity, "waits for its turn".into()));
+                            .then(|| (WaitCause::Capacity, "waiting for its turn".into()));
                         None
                     }
                 }

@@ -347,7 +347,7 @@ impl Leader {
 
         if attempts != workload.status.setup {
             draft.explain_decision(format!(
-                "`{}` may use workers again on which its setup has failed",
+                "`{}` may retry workers where its setup failed",
                 workload.id
             ));
             let mut record = self.record_with_current_usage(workload);

@@ -188,12 +188,12 @@ pub(super) fn describe_quota_wait(workload: &Workload, quota: Quota) -> String {
     let quota = Quota { cpus: quota.cpus, gpus: quota.gpus, ..Quota::default() };
     let explanation = match workload.is_preemptible() {
         _ if workload.exceeds_entire_quota(quota) => {
-            "it needs more than all of it, and cannot start unless an administrator raises it"
+            "it needs more than the entire quota, and cannot start unless an administrator raises it"
         }
         true => "the project does not borrow",
-        false => "it cannot be preempted, so it does not borrow",
+        false => "it cannot be preempted, so it cannot borrow",
     };
-    format!("waits for the quota of project `{}` ({quota}): {explanation}", workload.project())
+    format!("waiting for the quota of project `{}` ({quota}): {explanation}", workload.project())
 }
 
 impl Leader {

@@ -219,7 +219,7 @@ impl Leader {
         let backoff_seconds = gang.excluded_workers.record_failure(&spare.worker, self.now) / 1000;
         let error = spare.error.unwrap_or_else(|| cause.to_string());
         let text = format!(
-            "a spare process on `{}` failed: {error}; no other is started there for {backoff_seconds} s",
+            "a spare process on `{}` failed: {error}; no new spare will be started there for {backoff_seconds} s",
             spare.worker
         );
         draft.publish_note(&task.workload, gang.generation, None, text);

@@ -59,7 +59,7 @@ impl Leader {
 
         let reason = match job.status.stop_requested {
             true => format!("{explanation}; stopped {}", describe_stop_point(&job.status)),
-            false => format!("{explanation}; the ranks are started again"),
+            false => format!("{explanation}; the ranks are restarting"),
         };
         let now = self.now;
         self.update_status(draft, &job, |status| {
@@ -193,7 +193,7 @@ impl Leader {
         };
         let Some(placement) = presence.present.iter().find(is_hung) else { return false };
 
-        let reason = format!("it did not follow the order to reconnect for {} s", waited_ms / 1000);
+        let reason = format!("it did not reconnect as requested within {} s", waited_ms / 1000);
         if let Some(gang) = self.gangs.get_mut(&job.id) {
             gang.record_exit(placement.rank, &placement.worker, ExitCause::Killed { reason }, now);
         }
@@ -315,8 +315,9 @@ fn compare_fingerprints(job: Job<'_>, ranks: &[&TaskState]) -> FingerprintCheck 
     };
 
     let Some(difference) = find_difference(FingerprintChange::Other) else {
-        let note = find_difference(FingerprintChange::Upgrade)
-            .map(|it| format!("{it}; an upgrade has changed the last bits of the result"));
+        let note = find_difference(FingerprintChange::Upgrade).map(|it| {
+            format!("{it}; an upgrade has changed the least significant bits of the result")
+        });
         return FingerprintCheck::Accepted { fingerprint: first.to_owned(), note };
     };
 
@@ -326,8 +327,8 @@ fn compare_fingerprints(job: Job<'_>, ranks: &[&TaskState]) -> FingerprintCheck 
             note: Some(format!("{difference}; the result is no longer bit-identical")),
         },
         true => FingerprintCheck::Rejected(format!(
-            "{difference}; the result would not be bit-identical: use hosts of one kind, or set \
-             parallel.determinism = \"relaxed\""
+            "{difference}; the result would not be bit-identical: use hosts of the same type, or \
+             set parallel.determinism = \"relaxed\""
         )),
     }
 }

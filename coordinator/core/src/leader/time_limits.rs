@@ -158,7 +158,7 @@ impl Leader {
         let limit = workload.limit(TimeLimit::Queued).unwrap_or(wait_time);
 
         let availability = match free_slots.len() {
-            0 => "no worker accepts tasks".to_owned(),
+            0 => "no worker is accepting tasks".to_owned(),
             worker_count => {
                 let free_slots_text =
                     format_count(free_slots.values().sum::<u32>() as usize, "slot");
@@ -171,7 +171,7 @@ impl Leader {
         };
         let wait_description = match blocking_reason {
             Some(blocking_reason) => {
-                format!("({setting} {limit}) {}", blocking_reason.trim_start_matches("waits "))
+                format!("({setting} {limit}) {}", blocking_reason.trim_start_matches("waiting "))
             }
             None => {
                 format!(

@@ -121,7 +121,7 @@ impl Leader {
         let name = name.ok_or_else(|| {
             let quoted_id = quoted(&request.run);
             Rejection::Invalid(format!(
-                "found the run id {quoted_id}, expected 32 digits of 0-9 and a-f"
+                "found the run id {quoted_id}, expected 32 characters from 0-9 and a-f"
             ))
         })?;
 
@@ -134,7 +134,7 @@ impl Leader {
 
         if let Some(alias) = &request.alias {
             if !(1..=MAX_ALIAS_CHARS).contains(&alias.chars().count()) {
-                let message = format!("the name of a run needs 1 to {MAX_ALIAS_CHARS} characters");
+                let message = format!("a run name must have 1 to {MAX_ALIAS_CHARS} characters");
                 return Err(Rejection::Invalid(message));
             }
             names::check_reserved_suffix(records, origin.project(), KIND_RUN, alias)?;

@@ -59,7 +59,7 @@ impl Leader {
             // Ranks without state are not needed for the final checkpoint.
             let state_holders = self.surviving_ranks(job, None).state_holders;
             let regroup_cause =
-                RegroupReason::Broken("the ranks connect to save a checkpoint".into());
+                RegroupReason::Broken("the ranks are connecting to save a checkpoint".into());
             let only_some_hold_state = (1..job.gang().len()).contains(&state_holders);
             if only_some_hold_state && self.regroup_job(draft, job, regroup_cause) {
                 return;
@@ -294,7 +294,7 @@ impl Leader {
 
         // Count this as a failure, or the job could restart forever.
         let Some(placement) = job.gang().first() else { return };
-        let message = "it ended before the last step although nobody had stopped it".to_owned();
+        let message = "it exited before the last step without being stopped".to_owned();
         let failure = GenerationFailure {
             generation: job.generation(),
             rank: Some(placement.rank),
@@ -416,7 +416,7 @@ impl Leader {
         let (phase, mut reason) = if let Some(reason) = &job.status.pending_failure {
             (Phase::Failed, format!("{reason}; its state could not be saved: {description}"))
         } else if !is_retryable {
-            (Phase::Failed, format!("{description}: trying again would end the same way"))
+            (Phase::Failed, format!("{description}: retrying would fail the same way"))
         } else if failure_count > max_failures {
             (Phase::Failed, describe_too_many_failures())
         } else {

@@ -246,8 +246,8 @@ impl Leader {
             None => {
                 gang.progress_monitor.diagnosis_requested_at = Some(now);
                 let text = format!(
-                    "no step for {} s (the longest pause before was {} ms): comparing the flight logs of \
-                     the ranks",
+                    "no step for {} s (the longest previous pause was {} ms): comparing the \
+                     flight logs of the ranks",
                     silent_ms / 1000,
                     gang.progress_monitor.longest_interval_ms
                 );
@@ -349,7 +349,7 @@ impl Leader {
                 .reported_stragglers
                 .retain(|reported_rank| Some(*reported_rank) != rank);
             let text = format!(
-                "it has been as fast as the others for {STRAGGLER_MIN_STEPS} steps: it is not replaced"
+                "it has been as fast as the others for {STRAGGLER_MIN_STEPS} steps: it will not be replaced"
             );
             draft.publish_note(job_id, generation, rank, text);
         }
@@ -371,12 +371,12 @@ impl Leader {
         let worker = worker.map(|placement| placement.worker.to_string()).unwrap_or_default();
         let advice = match policy {
             StragglerPolicy::Replace => "it is replaced as soon as another process is ready",
-            _ if job.is_user_program() => "draining its worker moves it",
+            _ if job.is_user_program() => "drain its worker to move it",
             _ => "set recovery.stragglers = \"replace\" to replace such ranks",
         };
         let text = format!(
-            "rank {} on `{worker}` has been {ratio:.1} times as slow as the median of the ranks for {steps} \
-             steps: {advice}",
+            "rank {} on `{worker}` has been {ratio:.1} times as slow as the median rank for \
+             {steps} steps: {advice}",
             rank.0
         );
 
@@ -416,9 +416,10 @@ impl Leader {
         let is_exit_stalled = workload.is_some_and(|job| !job.status.completed_ranks.is_empty())
             && placements.iter().all(|placement| Some(placement.rank) != suspect);
         let (suspect, text) = match placements.first().filter(|_| is_exit_stalled) {
-            Some(stalled_placement) => {
-                (Some(stalled_placement.rank), "it does not end, and others have finished".into())
-            }
+            Some(stalled_placement) => (
+                Some(stalled_placement.rank),
+                "it is still running after other ranks have finished".into(),
+            ),
             None => (suspect, text),
         };
 
@@ -430,9 +431,8 @@ impl Leader {
         let Some(gang) =
             self.gangs.get_mut(job_id).filter(awaits_diagnosis).filter(|_| !placements.is_empty())
         else {
-            return draft.explain_inaction(format!(
-                "ignored an old comparison of flight logs of `{job_id}`"
-            ));
+            return draft
+                .explain_inaction(format!("ignored a stale flight log comparison for `{job_id}`"));
         };
 
         if is_report_only {

@@ -254,7 +254,7 @@ impl Leader {
         failed_checks: &[String],
     ) -> bool {
         if !self.workers.awaits_check(name, request_id) {
-            draft.explain_inaction(format!("ignored an old check of the host of `{name}`"));
+            draft.explain_inaction(format!("ignored a stale host check for `{name}`"));
             return false;
         }
 

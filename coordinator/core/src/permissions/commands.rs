@@ -44,7 +44,7 @@ impl Permissions {
             | Command::RecordAudit { .. }
                 if self.are_roles_on && self.caller.auth_method != AuthMethod::Token =>
             {
-                Err(AccessDenied::forbidden("only coordinators send this command").into())
+                Err(AccessDenied::forbidden("only coordinators can send this command").into())
             }
             // Without project records there is only the default project, so an administrator's
             // command needs no lookup.
@@ -241,9 +241,9 @@ impl Permissions {
         });
         let reason = match self.rate_limit {
             _ if self.is_administrator => return Ok(()),
-            Some(_) => "a key with a limited rate cannot create keys: ask an administrator",
+            Some(_) => "a rate-limited key cannot create keys: ask an administrator",
             None if outlives_caller_key => {
-                "the new key would expire after the one that you use: shorten --expires, or ask an administrator"
+                "the new key would expire after your current key: shorten --expires, or ask an administrator"
             }
             None => return Ok(()),
         };
@@ -296,7 +296,7 @@ fn check_bucket_name_unused(
 
     match is_used {
         true => Err(Rejection::Conflict(format!(
-            "another project still uses the name of its former bucket `{bucket}`: choose another name"
+            "another project still uses the name of its previous bucket `{bucket}`: choose another name"
         ))),
         false => Ok(()),
     }
@@ -361,7 +361,7 @@ pub(crate) fn check_step_allowed(records: &Records, apply: &ApplyRequest) -> Res
 
     if decides_approval || disables_approval_policy(records, apply)? {
         return Err(AccessDenied::forbidden(format!(
-            "a step cannot decide about the approval of `{name}`: a user with the role approver does that"
+            "a step cannot approve or reject `{name}`: that requires a user with the approver role"
         ))
         .into());
     }

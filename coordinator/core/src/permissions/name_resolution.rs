@@ -374,7 +374,7 @@ impl Permissions {
                 owners.find(|it| it.0 != project && self.has_role(Role::Member, &it.0))
             {
                 return Err(Rejection::Conflict(format!(
-                    "project `{other_project}` has the name `{stored_name}`, which this {} needs in project `{project}`: choose another name",
+                    "project `{other_project}` already uses the name `{stored_name}`, which this {} needs in project `{project}`: choose another name",
                     api::records::kind_display_name(kind)
                 )));
             }

@@ -246,8 +246,8 @@ impl<'a> ReferenceChecker<'a> {
                     && !stored_sources::can_read_source(records, digest, &can_read_project) =>
             {
                 Err(format!(
-                    "the source folder {} does not belong to project `{project}`: send the folder again, with this \
-                     release of `cluster`",
+                    "the source folder {} does not belong to project `{project}`: upload the \
+                     folder again with this release of `cluster`",
                     quoted(digest)
                 ))
             }
@@ -261,7 +261,7 @@ impl<'a> ReferenceChecker<'a> {
                     ) =>
             {
                 Err(format!(
-                    "no run of project `{project}` has had the packages {}",
+                    "no run of project `{project}` has used the packages {}",
                     quoted(digest)
                 ))
             }
@@ -297,7 +297,7 @@ impl<'a> ReferenceChecker<'a> {
         let normalized_uri = closed_locations::normalize_uri(uri);
         match relative_to(&normalized_uri, &self.store_uri).and_then(|key| key.split('/').next()) {
             Some("jobs" | "imported") => Err(format!(
-                "{} is among the cluster's own files: write to a bucket or a folder of project `{}`",
+                "{} is among the cluster's internal files: write to a bucket or a folder of project `{}`",
                 quoted(uri),
                 self.project
             )),
@@ -334,8 +334,8 @@ impl<'a> ReferenceChecker<'a> {
         }
         is_owned.then_some(()).ok_or_else(|| {
             format!(
-                "{} does not belong to project `{project}`: use {} or one of its buckets; an administrator adds one with \
-                 `cluster project set {project} --bucket NAME`",
+                "{} does not belong to project `{project}`: use {} or one of its buckets; an \
+                 administrator can add one with `cluster project set {project} --bucket NAME`",
                 quoted(value),
                 self.project_files_hint()
             )
@@ -456,9 +456,11 @@ impl<'a> ReferenceChecker<'a> {
         };
         match is_owned {
             true => Ok(()),
-            false => {
-                Err(format!("the files {} are no model of project `{}`", quoted(key), self.project))
-            }
+            false => Err(format!(
+                "the files {} match no model of project `{}`",
+                quoted(key),
+                self.project
+            )),
         }
     }
 

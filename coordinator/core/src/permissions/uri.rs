@@ -56,7 +56,7 @@ pub(super) fn explain_denial(
         && records.get_live(Bucket::NAME, bucket).is_none()
     {
         denied.message += &format!(
-            "; no project has this bucket, until an administrator runs `cluster project set {project} --bucket BUCKET`"
+            "; no project owns this bucket until an administrator runs `cluster project set {project} --bucket BUCKET`"
         );
     }
     denied

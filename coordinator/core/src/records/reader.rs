@@ -10,7 +10,7 @@ use crate::transaction::RecordKey;
 
 /// Archived records that are needed cannot be read at the moment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the records of what has ended cannot be read now: {0}")]
+#[error("the records of finished work cannot be read now: {0}")]
 pub struct ArchiveUnavailable(pub String);
 
 impl ArchiveUnavailable {

@@ -202,9 +202,9 @@ fn reports_a_rank_that_computes_while_others_wait() {
 #[test]
 fn a_rank_without_a_log_is_the_first_suspect() {
     assert_eq!(
-        diagnose_with_three_waiting(Err("no answer within 2 s")),
+        diagnose_with_three_waiting(Err("no response within 2 s")),
         [
-            "rank 1 has no flight log: no answer within 2 s",
+            "rank 1 has no flight log: no response within 2 s",
             "group `data`: ranks 0, 2, 3 have waited in #118 all-reduce f32 × 1024 (sum) for 3.2 \
              s; rank 1 has no flight log"
         ]

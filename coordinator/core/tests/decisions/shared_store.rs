@@ -217,5 +217,5 @@ fn only_settings_that_change_the_result_prevent_a_resume() {
         ""
     );
     assert_eq!(changes("environment", json!({ "LR": "1" })), "environment.LR has changed");
-    assert_eq!(changes("argv", json!(["b"])), r#"argv was ["a"], and is ["b"] now"#);
+    assert_eq!(changes("argv", json!(["b"])), r#"argv changed from ["a"] to ["b"]"#);
 }

@@ -40,7 +40,7 @@ impl FromStr for ValkeyAddress {
         let rest = match text.split_once("://") {
             Some(("redis" | "valkey", rest)) => rest,
             Some(("rediss" | "valkeys", _)) => {
-                return Err("TLS is not supported: use a tunnel, and a redis:// address".into());
+                return Err("TLS is not supported: use a tunnel, and a redis:// URL".into());
             }
             _ => return Err(format_error()),
         };
@@ -151,7 +151,7 @@ async fn send_command(connection: &mut Connection, arguments: &[&[u8]]) -> io::R
 }
 
 async fn read_reply(input: &mut (impl AsyncBufRead + Unpin)) -> io::Result<RespReply> {
-    let protocol_error = || io::Error::other("its answer is not in the protocol of Valkey");
+    let protocol_error = || io::Error::other("its response is not in the Valkey protocol");
     let mut reply = RespReply::new();
     let mut remaining_elements = 1_u64;
     let mut line = String::new();

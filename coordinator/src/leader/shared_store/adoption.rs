@@ -68,6 +68,7 @@ impl RunAdoption {
         }
         self.check_spec(&original)?;
 
+        // The marker identifies this cluster. Another cluster may still be running the original.
         if !original.state.is_terminal() && original.cluster != store_base.marker {
             progress.send_modify(|state| *state = Ok(AdoptProgress::Watching));
             self.check_owner_is_dead(&original).await?;
@@ -173,6 +174,8 @@ async fn usable_checkpoints(
 ) -> Result<Vec<CheckpointInfo>, StoreError> {
     let mut by_step = BTreeMap::new();
     for checkpoint in find_complete(store, &run.id, None).await? {
+        // A generation is one formation of the run's group of ranks. A checkpoint that the run does
+        // not list is valid only if it comes from `oldest_open_generation` or later.
         if checkpoint.generation >= run.oldest_open_generation && Some(checkpoint.step) > run.step()
         {
             by_step.insert(checkpoint.step, checkpoint);

@@ -132,7 +132,7 @@ impl RunDescriptionWriter {
             let was_failing = self.is_failing.swap(failure.is_some(), Ordering::Relaxed);
             if let Some(error) = failure {
                 if !was_failing {
-                    warn!(%error, "cannot describe runs in the store; trying again");
+                    warn!(%error, "cannot write run descriptions to the store; retrying");
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }

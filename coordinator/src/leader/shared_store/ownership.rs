@@ -88,13 +88,13 @@ async fn read_from_store(
 
     if !other_clusters.is_empty() || has_unowned_objects {
         let owners = match other_clusters.len() {
-            0 => "a cluster of an earlier release".to_owned(),
+            0 => "a cluster running an earlier release".to_owned(),
             1 => "another cluster".to_owned(),
             count => format!("{count} other clusters"),
         };
         warn!(
-            "the store `{uri}` has objects of {owners}, which this cluster leaves alone: `cluster store runs` lists \
-             their runs, and `cluster resume NAME` continues one"
+            "the store `{uri}` has objects from {owners}, which this cluster will not modify: \
+             `cluster store runs` lists their runs, and `cluster resume NAME` continues one"
         );
     }
 
@@ -115,7 +115,7 @@ pub(crate) async fn claim_name(store: &Store, records: &Records, name: &Name) ->
         with_timeout(CLAIM_TIMEOUT, ownership::claim_id(store, &cluster_ownership.marker, name))
             .await;
     result.unwrap_or_else(|error| {
-        warn!(%error, "cannot claim `{name}` in the store, so its id gets a number");
+        warn!(%error, "cannot claim `{name}` in the store, so its id gets a numeric suffix");
         false
     })
 }

@@ -111,7 +111,7 @@ pub(crate) async fn read_description(
     store_uri: &str,
 ) -> Result<StoredRun, StoreError> {
     let corruption_error =
-        |error| StoreError::corrupt(key, format!("it describes no run: {error}"));
+        |error| StoreError::corrupt(key, format!("it is not a valid run description: {error}"));
     let json = with_retries(|| store.get_bounded(key, MAX_DESCRIPTION_BYTES)).await?;
     let document: Value = serde_json::from_slice(&json).map_err(corruption_error)?;
     if document["format"] != StoredRun::FORMAT {

@@ -114,7 +114,7 @@ impl LeaderTerm {
         }
 
         let Some(handle) = self.sessions.get(&session) else {
-            debug!(session = session.0, "dropped an order for a closed session");
+            debug!(session = session.0, "dropped a command for a closed session");
             return Ok(());
         };
 
@@ -189,7 +189,7 @@ impl LeaderTerm {
                         let suspect = find_suspect(&report.findings);
                         let text =
                             best_evidence(&report.findings, suspect).map(ToString::to_string);
-                        let text = text.unwrap_or_else(|| "the flight logs show no reason".into());
+                        let text = text.unwrap_or_else(|| "the flight logs show no cause".into());
                         (suspect, text)
                     }
                     Err(status) => (None, format!("no flight logs: {}", status.message())),

@@ -80,7 +80,7 @@ impl StepCache {
         for file in &mut inputs.mentioned {
             let current_digest = self.named_file_digest(file).await?;
             if current_digest.is_empty() && !file.is_guess {
-                return Err(format!("the leader finds nothing at {}", file.uri));
+                return Err(format!("the leader found nothing at {}", file.uri));
             }
 
             file.is_written = current_digest != file.digest;
@@ -115,8 +115,9 @@ impl StepCache {
                 return Ok(Some(uri.to_owned()));
             }
             if !is_same {
-                cached_inputs
-                    .mark_unchecked(format!("what was added to {uri}, which it writes to itself"));
+                cached_inputs.mark_unchecked(format!(
+                    "what was added to {uri}, which the step also writes to"
+                ));
             }
         }
         Ok(None)

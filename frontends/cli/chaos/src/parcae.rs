@@ -91,7 +91,10 @@ fn check_event_time(
     match changes.last() {
         Some(previous) if at_ms <= previous.at_ms => Err(TraceError::new(
             line,
-            format!("{at_ms} ms, expected more than the {} ms of the event before", previous.at_ms),
+            format!(
+                "{at_ms} ms, expected more than the {} ms of the previous event",
+                previous.at_ms
+            ),
         )),
         _ => Ok(()),
     }

@@ -101,7 +101,7 @@ impl<'de> Visitor<'de> for NodeCountsVisitor {
     type Value = NodeCounts;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("`data` as a list of numbers of nodes, or of one such list per zone or node")
+        f.write_str("`data` as a list of node counts, or of one such list per zone or node")
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<NodeCounts, A::Error> {
@@ -122,7 +122,7 @@ impl<'de> Visitor<'de> for NodeCountsVisitor {
                 }
                 DataElement::Row(row) if row_count > 0 => {
                     let message = format!(
-                        "list {} of `data` has {} probes, expected {} as the first has",
+                        "list {} of `data` has {} probes, expected {} like the first list",
                         row_count + 1,
                         row.len(),
                         sums.len()
@@ -173,7 +173,9 @@ impl<'de> Visitor<'de> for DataElementVisitor {
         while let Some(item) = items.next_element::<DataElement>()? {
             match item {
                 DataElement::Count(count) => row.push(count),
-                DataElement::Row(_) => return Err(A::Error::custom("lists in lists of `data`")),
+                DataElement::Row(_) => {
+                    return Err(A::Error::custom("`data` has lists nested too deeply"));
+                }
             }
         }
         Ok(DataElement::Row(row))

@@ -102,7 +102,10 @@ impl Trace {
             }
         }
 
-        assert!(last_ms.is_some_and(|last| last < end_ms), "it ends after its last change");
+        assert!(
+            last_ms.is_some_and(|last| last < end_ms),
+            "the trace must end after its last change"
+        );
         Self { changes: merged_changes, end_ms }
     }
 
@@ -128,7 +131,7 @@ impl Trace {
                 line,
                 format!(
                     "found `{other}`, expected `{{` of a SkyPilot trace (one object with \
-                     metadata.gap_seconds and data) or `[` of a Parcae trace (one array a line)"
+                     metadata.gap_seconds and data) or `[` of a Parcae trace (one array per line)"
                 ),
             )),
             None => Err(TraceError::new(1, "found nothing, expected a trace")),

@@ -90,7 +90,7 @@ impl QueueFlags {
             |(key, value): &&(String, String)| queue.host_labels[key] != *value;
         if let Some((key, _)) = self.host_label.iter().find(has_conflicting_value) {
             return Err(format!(
-                "--host-label {key} has two values, but a host has one: choose it"
+                "--host-label {key} has two values, but a host can have only one: choose one"
             ));
         }
 

@@ -140,7 +140,7 @@ pub struct RunArgs {
 fn parse_time_limit(text: &str) -> Result<TimeSpan, String> {
     match text.parse::<TimeSpan>().map_err(|error| error.to_string())? {
         span if span < TimeSpan::seconds(1) => {
-            Err("expected at least 1s; leave it out for no limit".into())
+            Err("expected at least 1s; omit it for no limit".into())
         }
         span => Ok(span),
     }

@@ -60,7 +60,7 @@ pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
     let base_name = base_name
         .or(HubUri::parse(&args.model)?.and_then(|it| model_name_from_stem(it.stem()).ok()));
     let name = args.name.clone().or(base_name).ok_or_else(|| {
-        CliError::usage(format!("cannot name a model after `{}`", args.model))
+        CliError::usage(format!("cannot derive a model name from `{}`", args.model))
             .with_hint("give it a name with --name")
     })?;
 
@@ -72,11 +72,12 @@ pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
         // different model.
         match model.is_base_of(&adapter) {
             Ok(false) if !args.ignore_base => eprintln!(
-                "warning: the shapes of `{source}` fit, but nothing shows that it was trained on this model"
+                "warning: the shapes of `{source}` match, but nothing shows that it was trained on this model"
             ),
             Err(error) if !args.ignore_base => {
-                let hint = "add it to that model, or use --ignore-base if the weights are the same; \
-                            they are not after --merge, and an adapter that is merged in would be applied twice";
+                let hint = "add it to that model, or use --ignore-base if the weights are the \
+                            same; they differ after --merge, and an adapter that is merged in \
+                            would be applied twice";
                 return Err(model_error(source, &error).with_hint(hint));
             }
             _ => {}
@@ -121,7 +122,7 @@ pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
     let record =
         import::register_upload(&cluster, &store_config, name, files, staging_dir.path()).await?;
 
-    let message = format!("made `{}` ({size}) {adapter_summary}", record.id);
+    let message = format!("created `{}` ({size}) {adapter_summary}", record.id);
     output::print_result(global, &super::versions::version_to_json(&record, None), &message);
     Ok(())
 }

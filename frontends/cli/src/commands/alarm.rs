@@ -336,10 +336,7 @@ async fn show_alarm(global: &GlobalArgs, name: &str) -> Result<()> {
         let recent_values = Vec::from_iter(
             recent_values.map(|value| value.map_or("-".to_owned(), |it| metric.format_value(it))),
         );
-        output::print_line(&format!(
-            "the last periods, the oldest first: {}",
-            recent_values.join(", ")
-        ));
+        output::print_line(&format!("recent periods, oldest first: {}", recent_values.join(", ")));
     }
 
     let changes = alarm.status.history.iter().rev();

@@ -152,7 +152,7 @@ pub async fn audit(global: &GlobalArgs, args: AuditArgs) -> Result<()> {
 
     let AuditPage { mut entries, problems, .. } = client.audit(Some(filter)).await?;
     if entries.len() > limit {
-        eprintln!("older entries match, too: raise --limit, or use --until");
+        eprintln!("older entries also match: raise --limit, or use --until");
     }
     entries.truncate(limit);
     entries.reverse();
@@ -189,7 +189,7 @@ fn check_integrity(problems: &[String]) -> Result<()> {
     }
 
     let error = CliError::new(ExitClass::Corrupt, format!("the audit log is damaged: {summary}"));
-    Err(error.with_hint("compare the folder `audit` of the store with a backup, and restore it"))
+    Err(error.with_hint("compare the `audit` folder in the store with a backup, and restore it"))
 }
 
 /// Runs `cluster renew-key`.
@@ -208,8 +208,8 @@ pub async fn renew_key(global: &GlobalArgs) -> Result<()> {
     let events = vec![AuditEvent::new(actor, AuditOutcome::Changed, "renew-key", "store", &detail)];
 
     let message = format!(
-        "the store now writes under key `{new_key_id}`, and keeps key `{previous_key_id}` for what was written before; \
-         you can remove the former key from the hosts"
+        "the store now encrypts with key `{new_key_id}`, and keeps key `{previous_key_id}` for \
+         existing data; you can remove the previous key from the hosts"
     );
     output::print_result(global, &renewal, &message);
     Ok(client.execute(&Command::RecordAudit { events }).await?)

@@ -54,7 +54,7 @@ pub async fn backup(global: &GlobalArgs, args: &BackupArgs) -> Result<()> {
     let source = open_raw_store(&store_config, &access.store_uri)?;
     let folder = open_destination(&store_config, &source, &access.store_uri, &args.to)?;
     if !is_empty(&folder.root, &args.to).await? {
-        let message = format!("`{}` is not empty: each backup needs a folder of its own", args.to);
+        let message = format!("`{}` is not empty: each backup needs its own folder", args.to);
         return Err(CliError::new(ExitClass::Conflict, message));
     }
 
@@ -94,8 +94,8 @@ pub async fn backup(global: &GlobalArgs, args: &BackupArgs) -> Result<()> {
         "closed": is_restricted,
     });
     let message = format!(
-        "backup {id} in `{}`: the records and {} of the store, {}\n\
-         it does not have the token, the certificates and the store's key: keep a copy of these",
+        "backup {id} in `{}`: the records and {} from the store, {}\nit does not include the \
+         token, certificates or store key: back these up separately",
         args.to,
         output::format_count(object_count, "object"),
         output::format_bytes(bytes)
@@ -106,7 +106,7 @@ pub async fn backup(global: &GlobalArgs, args: &BackupArgs) -> Result<()> {
         return Ok(());
     }
     let message = format!("the backup lacks {}", missing.join(", "));
-    let hint = "the store lacks them too, or replaces them faster than they are copied: stop the job, and make another backup";
+    let hint = "the store lacks them too, or replaces them faster than they are copied: stop the job, and back up again";
     Err(CliError::new(ExitClass::Corrupt, message).with_hint(hint).mark_reported_in_result())
 }
 
@@ -135,14 +135,14 @@ async fn restrict_access(client: &ClusterClient, location: &str) -> Result<bool>
     };
 
     let message =
-        format!("cannot close `{location}` to the members of projects: {}", error.message());
+        format!("cannot block project members from accessing `{location}`: {}", error.message());
     if is_readable_by_projects {
-        let hint = "nothing was copied, because they could read it there: choose a folder that belongs to no project";
+        let hint = "nothing was copied, because members could read the backup there: choose a folder that belongs to no project";
         return Err(CliError::new(ExitClass::Conflict, message).with_hint(hint));
     }
 
     eprintln!(
-        "warning: {message}; before roles let a project reach it, run `cluster roles close {location}`"
+        "warning: {message}; before roles give a project access to it, run `cluster roles close {location}`"
     );
     Ok(false)
 }
@@ -172,7 +172,7 @@ fn open_destination(
     };
     if is_inside_store {
         return Err(CliError::usage(format!(
-            "`{location_name}` is inside the store: choose another place"
+            "`{location_name}` is inside the store: choose another location"
         )));
     }
 

@@ -80,7 +80,7 @@ impl BuildArgs {
         if text.len() > MAX_DOCKERFILE_BYTES || text.contains('\0') {
             let path = path.display();
             let max_bytes = MAX_DOCKERFILE_BYTES;
-            let message = format!("`{path}`: expected a text of at most {max_bytes} bytes");
+            let message = format!("`{path}`: expected a text file of at most {max_bytes} bytes");
             return Err(CliError::usage(message));
         }
         Ok(text)
@@ -112,7 +112,7 @@ async fn build_image(
     mut options: Vec<String>,
 ) -> Result<(String, String)> {
     let folder = args.folder.canonicalize().ok().filter(|folder| folder.is_dir());
-    let not_a_folder = || CliError::usage(format!("`{}` is no folder", args.folder.display()));
+    let not_a_folder = || CliError::usage(format!("`{}` is not a folder", args.folder.display()));
     let folder = folder.ok_or_else(not_a_folder)?;
     let ignore_rules = IgnoreRules::load(&folder, &args.dockerfile_path())?;
 
@@ -138,7 +138,7 @@ async fn build_image(
     ignore_rules.remove_from(&mut tree);
     let uploaded_source = source::upload_tree(global, &folder, tree, &access, &store).await?;
 
-    let suffix = api::random::random_hex::<4>().or_internal("cannot name the build")?;
+    let suffix = api::random::random_hex::<4>().or_internal("cannot generate a build name")?;
     let sanitized_name =
         primary_name.repository.replace(|it: char| !it.is_ascii_alphanumeric(), "-");
     let name = format!("build-{sanitized_name:.40}-{suffix}").replace("--", "-").parse()?;

@@ -87,14 +87,14 @@ impl CapacityArgs {
         let min = self.min.into();
         let max = self.max.into();
         let usage_error = if min > max {
-            Some(format!("--min {min} is more than --max {max}"))
+            Some(format!("--min {min} is greater than --max {max}"))
         } else if name.as_str().len() > MAX_POOL_NAME_CHARS {
             Some(format!("--pool {name}: expected at most {MAX_POOL_NAME_CHARS} characters"))
         } else if self.every < TimeSpan::millis(100) {
             Some(format!("--every {}: expected at least 100ms", self.every))
         } else if self.start_timeout <= self.every {
             Some(format!(
-                "--start-timeout {} is not longer than --every {}",
+                "--start-timeout {} must be longer than --every {}",
                 self.start_timeout, self.every
             ))
         } else {
@@ -181,7 +181,7 @@ impl CapacityArgs {
         let invocation = format!("`{program} {verb} {name}`");
         let exit_status = tokio::time::timeout(HOOK_TIMEOUT, exit_status).await;
         let exit_status = exit_status
-            .or_usage(format!("{invocation} did not end within {} s", HOOK_TIMEOUT.as_secs()))?;
+            .or_usage(format!("{invocation} did not finish within {} s", HOOK_TIMEOUT.as_secs()))?;
         match exit_status.or_usage(format!("cannot run {invocation}"))? {
             status if status.success() => {
                 let bytes = std::fs::read(stdout_file.path())
@@ -210,8 +210,10 @@ pub async fn run(global: &GlobalArgs, args: &CapacityArgs) -> Result<()> {
     let mut machines = Ok(list_machines(args, &access).await?);
     let pool = &args.pool;
     let mut last_failure = String::new();
-    let message =
-        format!("pool `{pool}` follows the queue with {} to {} machines", args.min, args.max);
+    let message = format!(
+        "pool `{pool}` autoscales with the queue from {} to {} machines",
+        args.min, args.max
+    );
     output::print_result(global, &json!({ "event": "pool", "pool": pool }), &message);
 
     loop {
@@ -285,7 +287,7 @@ async fn reconcile_pool(
                 if result.is_err() {
                     scaler.record_start_failure(name, Millis(api::now_ms()));
                 }
-                ("started", name, "work waits, or the pool is below --min", result)
+                ("started", name, "work is waiting, or the pool is below --min", result)
             }
             ScalingAction::Drain(name) => match client.drain_if_idle(name).await {
                 Err(ClientError::Conflict(_)) => continue,

@@ -56,7 +56,7 @@ pub(super) async fn resolve_model(
     let CatalogueEntry { id, model, task, deploy: is_deployable, .. } =
         find_entry(global, id).await?;
     if !is_deployable {
-        let hint = format!("`cluster catalogue {id}` says how");
+        let hint = format!("`cluster catalogue {id}` shows instructions");
         return Err(CliError::usage(untrained_model_message(&model)).with_hint(hint));
     }
 
@@ -115,8 +115,8 @@ fn describe_entry(global: &GlobalArgs, entry: &CatalogueEntry, print_job_file: b
     }
     if entry.fine_tune {
         lines.push(format!(
-            "\nFine-tune it, after you have named your data in the file:\n  \
-             cluster catalogue {id} --job > job.toml\n  cluster submit job.toml --follow"
+            "\nFine-tune it after specifying your data in the job file:\n  cluster catalogue {id} \
+             --job > job.toml\n  cluster submit job.toml --follow"
         ));
     }
 

@@ -105,7 +105,7 @@ pub async fn run(global: &GlobalArgs, CheckCommand::Gpu(args): CheckCommand) -> 
     let are_same_model = host.gpus.iter().all(|gpu| gpu.name == host.gpus[0].name);
     report.add_host(None, host, LockedMemory::raise_limit());
     let multi_gpu_skip_reason = match gpu_indices.len() {
-        0 | 1 => Some("this host has one usable GPU".to_owned()),
+        0 | 1 => Some("this host has only one usable GPU".to_owned()),
         _ => nccl_error,
     };
 
@@ -139,7 +139,7 @@ pub async fn run(global: &GlobalArgs, CheckCommand::Gpu(args): CheckCommand) -> 
                 CheckStageArg::Training => {
                     let multi_gpu_skip_reason = multi_gpu_skip_reason
                         .as_deref()
-                        .or((!are_same_model).then_some("the GPUs are of several kinds"));
+                        .or((!are_same_model).then_some("the GPUs are different models"));
                     training::check_training(
                         &mut report,
                         global,

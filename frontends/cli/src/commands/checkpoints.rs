@@ -55,8 +55,8 @@ async fn print_plain_files_hint(client: &ClusterClient, job: &str) {
         .is_ok_and(|workload| matches!(workload.spec, WorkloadSpec::Command(_)))
     {
         eprintln!(
-            "files in CLUSTER_CHECKPOINT_DIR, including those of --recover, are not listed here; \
-             `cluster download {job}` fetches them"
+            "files in CLUSTER_CHECKPOINT_DIR, including those written by --recover, are not \
+             listed here; `cluster download {job}` fetches them"
         );
     }
 }
@@ -151,8 +151,8 @@ async fn verify(global: &GlobalArgs, job: &str, step: Option<u64>) -> Result<()>
             output::format_count(damaged_count, "damaged checkpoint")
         );
         return Err(CliError::new(ExitClass::Corrupt, message).with_hint(
-            "jobs continue from the newest intact checkpoint; `cluster checkpoint export \
-             --step N` writes its weights to a file",
+            "jobs resume from the latest intact checkpoint; `cluster checkpoint export --step N` \
+             writes its weights to a file",
         ));
     }
     first_read_error.map_or(Ok(()), Err)
@@ -185,11 +185,12 @@ async fn collect_garbage(global: &GlobalArgs, job: &str, delete: bool) -> Result
     let phase = status.phase;
 
     if delete && !phase.is_terminal() {
-        let message =
-            format!("job `{job}` is {phase}: its unused files can be deleted after it has ended");
+        let message = format!(
+            "job `{job}` is {phase}: its unused files can be deleted after it has finished"
+        );
         return Err(CliError::new(ExitClass::Conflict, message).with_hint(
-            "the cluster deletes unused files itself after each checkpoint; without \
-             --delete they are listed",
+            "the cluster deletes unused files automatically after each checkpoint; without \
+             --delete they are only listed",
         ));
     }
     if delete
@@ -197,7 +198,7 @@ async fn collect_garbage(global: &GlobalArgs, job: &str, delete: bool) -> Result
     {
         let message = format!("job `{job}` is {phase}, but {active_rank} and may still write");
         return Err(CliError::new(ExitClass::Conflict, message)
-            .with_hint("try again when `cluster workers` shows that its ranks have ended"));
+            .with_hint("try again when `cluster workers` shows that its ranks have exited"));
     }
 
     let store = open_store(&store_config)?;
@@ -400,7 +401,7 @@ async fn fetch_records(client: &ClusterClient, job: &str) -> Result<(Name, Vec<C
 fn open_store(store_config: &StoreSection) -> Result<Store> {
     let folder = store_config.uri.strip_prefix("file://").map(Path::new);
     if let Some(folder) = folder.filter(|folder| folder.is_absolute() && !folder.exists()) {
-        let message = format!("the store's folder `{}` does not exist", folder.display());
+        let message = format!("the store folder `{}` does not exist", folder.display());
         let hint = "it must be mounted on this host at the same path as on the cluster's hosts";
         return Err(CliError::new(ExitClass::NotFound, message).with_hint(hint));
     }

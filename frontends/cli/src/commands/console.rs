@@ -39,7 +39,7 @@ pub async fn open(global: &GlobalArgs, args: &ConsoleArgs) -> Result<()> {
     let minutes = ::console::LINK_MINUTES;
     let message = match browser_started {
         true => format!(
-            "opening the console; if no browser shows it, open this link within {minutes} minutes:\n{link}"
+            "opening the console; if no browser opens, open this link within {minutes} minutes:\n{link}"
         ),
         false => {
             format!("open this link within {minutes} minutes to sign in to the console:\n{link}")

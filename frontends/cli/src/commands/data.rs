@@ -183,7 +183,7 @@ fn check_files(channels: &[Channel<'_>], force_rows: bool) -> Result<Vec<Channel
     };
     match data::check_channels(channels) {
         Ok(reports) if channels.iter().zip(&reports).any(lacks_images) => {
-            Err(CliError::usage("the manifest names no image that exists")
+            Err(CliError::usage("the manifest lists no image that exists")
                 .with_hint("`cluster data check JOB.toml` reads it as the job's algorithm does"))
         }
         Err(DataError::Malformed { is_non_image_table: true, .. }) => check_as_rows(),
@@ -202,7 +202,7 @@ pub fn pack(global: &GlobalArgs, args: &DataPackArgs) -> Result<()> {
         inputs.extend(find_crate_sources(lockfile_path, None, &names)?);
     }
     if inputs.is_empty() {
-        return Err(CliError::usage("nothing to pack: give files, folders or --crates"));
+        return Err(CliError::usage("nothing to pack: pass files, folders or --crates"));
     }
 
     let report = make_pack(PackOptions {

@@ -170,9 +170,9 @@ async fn delete_one(
     let kind = kind_display_name(kind);
     let message = match is_deleted {
         true => format!("deleted {kind} `{id}`{owned_data_note}"),
-        false => format!(
-            "{kind} `{id}` is deleted as soon as everything that it has started has stopped"
-        ),
+        false => {
+            format!("{kind} `{id}` will be deleted once everything it has started has stopped")
+        }
     };
     output::print_result(
         global,

@@ -55,7 +55,7 @@ pub async fn doctor(global: &GlobalArgs, args: &DoctorArgs) -> Result<()> {
         findings.iter().for_each(print_finding);
         if let Some(path) = written_bundle_path {
             output::print_line(&format!(
-                "wrote `{}`; it names your hosts and buckets",
+                "wrote `{}`; it contains your host and bucket names",
                 path.display()
             ));
         }

@@ -65,8 +65,10 @@ async fn find_cluster_pid(global: &GlobalArgs, dir: &Path) -> Result<Option<Pid>
             let is_multi_host =
                 access.as_ref().map_or(global.config.is_some(), |access| !access.is_local());
             if is_multi_host {
-                return Err(CliError::usage("`cluster down` stops only a cluster of `cluster up`")
-                    .with_hint("send SIGTERM to each `cluster worker`, then to the coordinators"));
+                return Err(CliError::usage(
+                    "`cluster down` only stops a cluster started with `cluster up`",
+                )
+                .with_hint("send SIGTERM to each `cluster worker`, then to the coordinators"));
             }
             return access.map(|_| None);
         }

@@ -96,9 +96,10 @@ pub fn parse_table(origin: &str, table: &toml::Table) -> Result<DeployArgs> {
 #[allow(clippy::unused_async, reason = "all tables have this signature")]
 pub async fn to_child_record(global: &GlobalArgs, args: &DeployArgs) -> Result<ChildSpec> {
     if args.many.many {
-        let message = "`many` cannot be a key of [deploy]";
-        return Err(CliError::usage(message)
-            .with_hint("`cluster deploy FOLDER --many` makes a model, which can be named here"));
+        let message = "`many` is not allowed in [deploy]";
+        return Err(CliError::usage(message).with_hint(
+            "`cluster deploy FOLDER --many` creates a model that you can specify here",
+        ));
     }
 
     let files_uri = crate::context::default_files_uri(global).await;
@@ -113,7 +114,7 @@ fn endpoint_name(args: &DeployArgs) -> Result<Name> {
         None if args.many.many => multi_model::endpoint_name(&args.model),
         // The model reference contains a placeholder that is filled in later.
         None if args.model.contains(['{', '$']) => Err(CliError::usage(format!(
-            "the name of the endpoint cannot be taken from the model `{}`: give a `name`",
+            "cannot derive an endpoint name from the model `{}`: set `name`",
             args.model
         ))),
         None if args.model.starts_with(SCHEME) => {
@@ -230,14 +231,14 @@ async fn wait_and_report(
         status.failure.as_deref().filter(|it| *it != ROLLOUT_ABANDONED).map(worker::strip_escapes)
     {
         return unavailable(format!(
-            "returns to `{}`, because the update has failed: {failure}",
+            "is rolling back to `{}`, because the update failed: {failure}",
             variant.spec.model
         ));
     }
 
     let shadow = status.change.as_ref().map_or(&status.shadow, |change| &change.shadow);
     if is_shadow && shadow.is_none() {
-        return unavailable("has no shadow: another command has ended it".into());
+        return unavailable("has no shadow: another command removed it".into());
     }
     let served_model = &variant.spec.model;
     let variant = shadow.as_ref().filter(|_| is_shadow).unwrap_or(variant);
@@ -269,7 +270,7 @@ async fn wait_and_report(
                 .any(|placement| variant.replicas_spec().matches_placement(placement))
     {
         return unavailable(format!(
-            "is still {} after {} s: {}; it goes on until it is ready (see `cluster logs {name}`), or until `cluster stop {name} --endpoint`",
+            "is still {} after {} s: {}; it continues until it is ready (see `cluster logs {name}`), or until `cluster stop {name} --endpoint`",
             replicas.status.phase,
             DEPLOY_TIMEOUT.as_secs(),
             replicas.status.reason
@@ -286,7 +287,7 @@ async fn wait_and_report(
     let mut message = format!("endpoint `{name}` serves `{served_model}` {location}");
     if is_shadow {
         message += &format!(
-            "\n`{}` is its shadow: `cluster shadow {name}` compares their answers",
+            "\n`{}` is its shadow: `cluster shadow {name}` compares their responses",
             variant.spec.model
         );
     }
@@ -296,7 +297,7 @@ async fn wait_and_report(
         && let Ok(version) = client.record::<Model>(&served_model.to_string()).await
         && model::to_flat_record(&version).algorithm == "transformer"
     {
-        eprintln!("note: OpenAI's clients take the base URL {base_url}");
+        eprintln!("note: OpenAI clients should use the base URL {base_url}");
     }
 
     // Ignore errors here: the endpoint is serving even if the queue cannot be read.
@@ -304,7 +305,7 @@ async fn wait_and_report(
     if let Some(entry) =
         queued_work.iter().find(|entry| entry.id == replicas.id && entry.cause == WaitCause::Quota)
     {
-        eprintln!("warning: `{name}` cannot have all its replicas, and {}", entry.reason);
+        eprintln!("warning: `{name}` cannot get all its replicas, and {}", entry.reason);
     }
     Ok(())
 }
@@ -499,7 +500,7 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
                 reason = format!("a component of `{host}`; {reason}");
             }
             if let Some(failure) = &endpoint.status.failure {
-                reason = format!("{reason}; the last failure: {failure}");
+                reason = format!("{reason}; last failure: {failure}");
             }
         }
 

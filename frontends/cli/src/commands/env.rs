@@ -38,15 +38,17 @@ pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
     let mut project = project_name(&access.project).to_owned();
     if credential.is_some() {
         if args.user.is_some() {
-            return Err(CliError::usage("--user has no effect with a key, which names its user"));
+            return Err(CliError::usage(
+                "--user has no effect with a key, which already identifies the user",
+            ));
         }
         let permissions = client.whoami().await?;
         project = permissions.project().to_owned();
         store.uri = permissions.store_uri;
     } else if project != DEFAULT_PROJECT || client.whoami().await.is_ok_and(|it| it.are_roles_on) {
-        let message = "with roles or projects, the clients of AWS and MLflow need a key, not the cluster's token";
-        let hint =
-            "COHORT_KEY=$(cluster key create --user NAME) cluster env, or first `cluster login`";
+        let message =
+            "with roles or projects, AWS and MLflow clients need a key, not the cluster's token";
+        let hint = "COHORT_KEY=$(cluster key create --user NAME) cluster env, or run `cluster login` first";
         return Err(CliError::new(ExitClass::Denied, message).with_hint(hint));
     }
 

@@ -100,7 +100,7 @@ const EXAMPLES: &[Example] = &[
     },
     Example {
         name: "flow",
-        description: "prepare a table, train on it, and serve the model with the flow in front; needs Python",
+        description: "prepare a table, train on it, and serve the model with the flow as preprocessing; needs Python",
         files: files!("flow" => "": ["flow.toml", "job.toml"], "churn" => "": ["customers.csv.gz", "customer.csv"]),
         next: &[
             UP,
@@ -170,7 +170,7 @@ const EXAMPLES: &[Example] = &[
 ];
 
 /// The command that starts a cluster, as shown in an example's instructions.
-const UP: &str = "cluster up    # unless a cluster runs already; it keeps running, so use a second terminal in this folder";
+const UP: &str = "cluster up    # unless a cluster is already running; it keeps running, so use a second terminal in this folder";
 
 /// Writes the example, or lists all of them.
 pub fn example(global: &GlobalArgs, args: &args::ExampleArgs) -> Result<()> {

@@ -67,7 +67,9 @@ pub async fn export(global: &GlobalArgs, args: &ExportArgs) -> Result<()> {
         ExportFormat::Peft => {
             ExportContents::Folder(AdapterEditor::new(&descriptor, &weights)?.to_peft()?)
         }
-        ExportFormat::Files => return Err(CliError::usage("--adapter needs another --format")),
+        ExportFormat::Files => {
+            return Err(CliError::usage("--adapter requires a different --format"));
+        }
     };
 
     let staging = StagedOutput::next_to(&destination)?;
@@ -88,7 +90,7 @@ fn report_adapters(model: &AdapterEditor, has_adapter_flag: bool) {
         eprintln!("note: the adapter `{selected_adapter}` is merged into the weights");
     } else if !names.is_empty() && !has_adapter_flag {
         eprintln!(
-            "warning: the model has no default adapter, so all are left out ({}): --adapter NAME merges one",
+            "warning: the model has no default adapter, so all adapters are omitted ({}): --adapter NAME merges one",
             names.join(", ")
         );
     }
@@ -105,11 +107,11 @@ async fn copy_files(
     let LocatedModel { id, kind, info: artifact, .. } = model;
     if artifact.chain.is_some() {
         let message = format!("model `{id}` has several containers ({kind})");
-        return Err(CliError::usage(message).with_hint("export the models that it was made of"));
+        return Err(CliError::usage(message).with_hint("export its component models instead"));
     }
     if !wants_unconverted_files {
         return Err(CliError::usage(format!(
-            "model `{id}` ({kind}) cannot be converted: `--format files` writes it as its library has saved it"
+            "model `{id}` ({kind}) cannot be converted: `--format files` writes it as its library saved it"
         )));
     }
 
@@ -291,7 +293,7 @@ fn write_error_message(destination: &Path) -> String {
 fn default_output(model: &str, format: ExportFormat) -> Result<PathBuf> {
     let name = models::model_name(Path::new(model)).ok_or_else(|| {
         CliError::usage(format!(
-            "cannot name the export after `{model}`: give a path with --output"
+            "cannot derive an export name from `{model}`: pass a path with --output"
         ))
     })?;
     Ok(match format {
@@ -310,7 +312,7 @@ fn check_output(destination: &Path) -> Result<()> {
     if destination.symlink_metadata().is_ok() {
         let message = format!("`{}` already exists", destination.display());
         return Err(CliError::new(ExitClass::Conflict, message)
-            .with_hint("delete it, or give another path with --output"));
+            .with_hint("delete it, or pass another path with --output"));
     }
     check_output_folder(destination)
 }

@@ -273,7 +273,10 @@ async fn create_group(global: &GlobalArgs, args: &CreateGroupArgs) -> Result<()>
     print_group(global, &group);
 
     let Some(loaded_table) = loaded_table else { return Ok(()) };
-    let hint = format!("the group exists: `cluster features load {} TABLE` fills it", args.group);
+    let hint = format!(
+        "the group exists: `cluster features load {} TABLE` loads data into it",
+        args.group
+    );
     let write_result =
         tables::write_records(global, &client, &args.group, group, &loaded_table, None).await;
     write_result.map_err(|error| error.with_hint(hint))
@@ -435,7 +438,7 @@ fn check_records_exist(
 
     let message = format!("feature group `{group}` has no record {}", missing_ids.join(", "));
     Err(CliError::new(ExitClass::NotFound, message)
-        .with_hint("`cluster features sql` shows those that have expired or were removed"))
+        .with_hint("`cluster features sql` shows records that have expired or were removed"))
 }
 
 /// Returns the current time in the group's event time format.
@@ -483,7 +486,7 @@ async fn remove_records(
                     "record `{id}` has the event time {record_time}, and the deletion at {event_time} is not later"
                 );
                 return Err(CliError::new(ExitClass::Conflict, message)
-                    .with_hint("nothing was removed; give a later --time"));
+                    .with_hint("nothing was removed; pass a later --time"));
             }
         }
     }
@@ -498,8 +501,9 @@ async fn remove_records(
         format!("removed {} from `{group}`", api::format_count(removed_count, "record"));
     if write_result.superseded_records > 0 {
         let count = api::format_count(write_result.superseded_records, "record");
-        message +=
-            &format!("; {count} got a later event meanwhile, which holds after the deletion");
+        message += &format!(
+            "; {count} received a later event in the meantime, which survives the deletion"
+        );
     }
     output::print_result(global, &json!({ "group": group, "records": removed_count }), &message);
     Ok(())

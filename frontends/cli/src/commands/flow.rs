@@ -108,7 +108,7 @@ pub fn args_from_submit(args: &SubmitArgs) -> FlowRunArgs {
 pub fn to_child_workload(args: &FlowRunArgs) -> Result<ChildSpec> {
     // Validation fails if the flow needs a secret that `args` lacks. A pipeline step can supply it.
     let add_pipeline_hint =
-        |error: CliError| error.with_hint("a flow can also be a step of a pipeline, with `secret`");
+        |error: CliError| error.with_hint("a flow can also be a pipeline step, with `secret`");
     Ok(ChildSpec::Workload(args.validate().map_err(add_pipeline_hint)?.command.into()))
 }
 
@@ -138,7 +138,7 @@ pub fn resolve_secrets(flow: &Flow, secret_flags: &[String]) -> Result<Vec<(Stri
     if let Some(name) = flow.secrets().into_iter().find(is_missing) {
         let name = output::sanitize(&name);
         return Err(CliError::usage(format!("the flow needs the secret `{name}`"))
-            .with_hint(format!("`--secret {name}` takes it from this shell")));
+            .with_hint(format!("`--secret {name}` reads it from your shell environment")));
     }
     Ok(secrets)
 }

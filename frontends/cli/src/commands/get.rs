@@ -127,8 +127,9 @@ impl ListLayout for RecordLayout<'_> {
             (true, _) => format!("no {kind} matches"),
             // A record of this kind only says which project owns a bucket.
             (false, "bucket") => {
-                "no project has claimed a bucket; to list the buckets of the store, such as \
-                                  `cohort`, run `eval \"$(cluster env)\"` and `aws s3 ls`"
+                "no project has claimed a bucket; to list the buckets in the \
+                                  store, such as `cohort`, run `eval \"$(cluster env)\"` and `aws \
+                                  s3 ls`"
                     .to_owned()
             }
             (false, "flow") => {

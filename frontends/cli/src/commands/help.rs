@@ -81,7 +81,7 @@ const GROUPS: &[CommandGroup] = &[
         title: "Find and clean up",
         common_commands: &[
             ("stop digits", "Stop a job or an endpoint"),
-            ("delete digits", "Delete what has ended"),
+            ("delete digits", "Delete a finished resource"),
         ],
         other_commands: "get tag cost cleanup",
         example: "get transform",
@@ -100,7 +100,7 @@ const GROUPS: &[CommandGroup] = &[
     },
     CommandGroup {
         title: "Operate a cluster",
-        common_commands: &[("doctor", "Find problems and what to do")],
+        common_commands: &[("doctor", "Find problems and suggest fixes")],
         other_commands: "status workers drain undrain renew-key token signing-key check bench chaos",
         example: "drain w1",
     },

@@ -49,7 +49,7 @@ pub async fn issue_identities(global: &GlobalArgs, args: &CertsArgs) -> Result<(
                 let message =
                     format!("worker `{worker}` has an identity, but its files are not here");
                 return Err(CliError::new(ExitClass::Conflict, message)
-                    .with_hint("--renew gives it new ones"));
+                    .with_hint("--renew issues new files"));
             }
         } else {
             let (key, key_text) = WorkerKey::create(worker).or_internal("cannot create a key")?;
@@ -112,8 +112,10 @@ fn open_cluster_authority(args: &CertsArgs, tls: &TlsSection) -> Result<Certific
     if newest_pem.is_none_or(|newest_pem| !trusted_pem.contains(newest_pem)) {
         let folder = args.output.display();
         let ca = tls.ca.display();
-        return Err(CliError::usage(format!("`{folder}` does not have the authority of `{ca}`"))
-            .with_hint("name the folder with ca.pem and ca.key in --output"));
+        return Err(CliError::usage(format!(
+            "`{folder}` does not contain the certificate authority for `{ca}`"
+        ))
+        .with_hint("set --output to the folder with ca.pem and ca.key"));
     }
     CertificateAuthority::open(&args.output)
 }
@@ -151,7 +153,7 @@ pub async fn revoke(global: &GlobalArgs, args: &WorkerNameArgs) -> Result<()> {
     let mut message = format!("revoked worker `{worker}`");
     if !cancelled_ids.is_empty() {
         message += &format!(
-            "\nended {} with which it could have joined again; hosts that are yet to join need a new one from `cluster invite`",
+            "\ncancelled {} that it could have used to rejoin; hosts that have not joined yet need a new one from `cluster invite`",
             api::format_count(cancelled_ids.len(), "open invitation")
         );
     }

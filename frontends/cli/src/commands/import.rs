@@ -151,8 +151,8 @@ impl Conversion {
 
         let descriptor =
             algorithms::ModelDescriptor { source: self.source.clone(), ..conversion_result? };
-        let json =
-            serde_json::to_vec_pretty(&descriptor).or_internal("cannot describe the model")?;
+        let json = serde_json::to_vec_pretty(&descriptor)
+            .or_internal("cannot serialize the model descriptor")?;
         let write_result = std::fs::write(output_dir.join(MODEL_DESCRIPTOR), json);
         write_result.and_then(|()| file.sync_all()).or_internal(&write_error)?;
 
@@ -161,7 +161,7 @@ impl Conversion {
             && !formats.iter().all(|it| it.is_quantised())
         {
             eprintln!(
-                "warning: matrices whose number of inputs is not a multiple of 32 keep their type"
+                "warning: matrices whose input dimension is not a multiple of 32 keep their original dtype"
             );
         }
         Ok(formats)
@@ -190,7 +190,7 @@ pub(super) async fn upload_converted_model(
     folder: &Path,
 ) -> Result<ModelFiles> {
     let weights = folder.join(MODEL_WEIGHTS);
-    let missing_error = "the converted model is gone";
+    let missing_error = "the converted model is missing";
     let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(missing_error)?;
     let algorithm = serve::read_descriptor(&json)?.algorithm;
 
@@ -238,7 +238,7 @@ pub(super) async fn register_upload(
     let store = Store::open(store_config, &store_config.uri)?;
     store::complete_import(&store, &model_info, folder).await.map_err(|error| {
         CliError::from(error)
-            .with_hint(format!("`{}` may lack files: repeat this command", record.id))
+            .with_hint(format!("`{}` may be incomplete: rerun this command", record.id))
     })?;
     Ok(record)
 }
@@ -276,7 +276,7 @@ fn model_name_from_path(path: &Path) -> Result<String> {
     let hub_path = path.to_str().and_then(|it| it.strip_prefix("https://huggingface.co/"));
     let repository =
         Vec::from_iter(hub_path.unwrap_or("ORG/NAME").split(['/', '?']).take(2)).join("/");
-    let hint = format!("a model of the Hugging Face hub is hf://{repository}");
+    let hint = format!("for a Hugging Face Hub model, use hf://{repository}");
     let absolute = absolute.map_err(|it| it.with_hint(hint))?;
 
     // The hub's cache has `models--ORG--NAME/snapshots/COMMIT`, whose files are links to `blobs/HASH`.

@@ -58,7 +58,7 @@ pub(super) fn finalize_job(mut spec: JobSpec) -> Result<JobSpec> {
         }
 
         let message = format!("channels.{name}.uri: `{}` does not exist", path.display());
-        let hint = "relative paths start in the folder of the job file";
+        let hint = "relative paths are resolved from the job file's folder";
         return Err(CliError::usage(message).with_hint(hint));
     }
 

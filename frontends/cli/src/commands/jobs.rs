@@ -63,7 +63,7 @@ pub(super) async fn note_shadowed_job(
     {
         let id = entry.envelope.id;
         eprintln!(
-            "note: `{name}` means the endpoint; for the job with this name, run `cluster {subcommand} @{id}`"
+            "note: `{name}` refers to the endpoint; for the job with this name, run `cluster {subcommand} @{id}`"
         );
     }
 }
@@ -167,7 +167,7 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
             Some(PublishOutcome { error: Some(error), .. }) => format!("failed: {error}"),
             Some(outcome) => output::format_ago(outcome.time_ms),
             None if status.phase.is_terminal() => "not yet".into(),
-            None => "when it has ended".into(),
+            None => "when it finishes".into(),
         };
         fields.push(("published", publish_status));
     }

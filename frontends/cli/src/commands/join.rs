@@ -26,7 +26,7 @@ use crate::output;
 const DEFAULT_USES: u32 = 100;
 /// The secret name under which the pre-issued certificates are encrypted.
 const CERTIFICATE_SECRET_NAME: &str = "certificate";
-const NO_RANDOMNESS_ERROR: &str = "the system provides no random bytes";
+const NO_RANDOMNESS_ERROR: &str = "cannot get random bytes from the OS";
 
 /// Prints an invitation.
 pub async fn invite(global: &GlobalArgs, args: &InviteArgs) -> Result<()> {
@@ -62,7 +62,7 @@ pub(super) fn load_authority(
     if !folder.join("ca.key").exists() {
         let message = format!("`{}` does not contain ca.key", folder.display());
         return Err(CliError::usage(message).with_hint(
-            "call this where `cluster certs` or `cluster launch` has created the certificates, with a \
+            "run this where `cluster certs` or `cluster launch` created the certificates, with a \
              cluster.toml whose tls.ca is in that folder",
         ));
     }
@@ -95,7 +95,7 @@ pub(super) async fn create_invitation(
             .map(|uses| (client, uses, permissions.are_roles_on)),
         Err(error) if uses.is_none() => {
             eprintln!(
-                "warning: the invitation gives the cluster's token, and strict roles refuse it: {}",
+                "warning: the invitation hands out the cluster's token, and strict roles reject it: {}",
                 error.message()
             );
             None
@@ -165,7 +165,7 @@ pub async fn join(global: &GlobalArgs, args: &JoinArgs) -> Result<()> {
     }
 
     if config_path.exists() {
-        eprintln!("this host has joined already: its settings are in `{}`", config_path.display());
+        eprintln!("this host has already joined: its settings are in `{}`", config_path.display());
     } else {
         if dir.join(CLIENT_FILE).exists() {
             let message = format!("`{}` belongs to another cluster", dir.display());

@@ -123,7 +123,7 @@ impl Label {
 
         let person = self.person.clone().or_else(|| std::env::var("USER").ok());
         let person = person.filter(|it| !it.trim().is_empty());
-        let person = person.ok_or(CliError::usage("name the labeler with --person NAME"))?;
+        let person = person.ok_or(CliError::usage("specify the labeler with --person NAME"))?;
 
         let valid_ms = u64::try_from(self.valid.0.as_millis()).unwrap_or(u64::MAX);
         let until_ms = api::now_ms().saturating_add(valid_ms);
@@ -172,8 +172,8 @@ pub async fn label(global: &GlobalArgs, args: &Label) -> Result<()> {
         if matches!(ready_job, Ok(Some(_))) && !global.json {
             match args.editor_link(name, &access, &client).await {
                 Ok((person, link)) => eprintln!(
-                    "\nopen this link to label as `{person}`; `cluster label --link {name} --person NAME` makes one \
-                     for another person:\n{link}"
+                    "\nopen this link to label as `{person}`; `cluster label --link {name} \
+                     --person NAME` creates one for another person:\n{link}"
                 ),
                 Err(error) => eprintln!("warning: there is no link to the editor: {error}"),
             }
@@ -227,7 +227,7 @@ pub async fn resume(
 ) -> Result<()> {
     let Record { id, name, spec, status, .. } = job;
     if !matches!(status.phase, Phase::Stopped | Phase::Failed) {
-        let message = format!("labeling job `{id}` has nothing to continue ({})", status.phase);
+        let message = format!("labeling job `{id}` has nothing to resume ({})", status.phase);
         return Err(CliError::new(ExitClass::Conflict, message));
     }
 

@@ -97,8 +97,10 @@ fn write_launch_file(file: &Path, text: &str) -> Result<()> {
     if fs::read_to_string(file)
         .is_ok_and(|contents| contents != text && !is_unmodified_old_script(&contents))
     {
-        let error = format!("`{}` exists and is different", file.display());
-        return Err(CliError::usage(error).with_hint("delete it, or choose another with --output"));
+        let error = format!("`{}` exists with different content", file.display());
+        return Err(
+            CliError::usage(error).with_hint("delete it, or choose another path with --output")
+        );
     }
 
     // Keep the file private, because the manifests contain the cluster's token.

@@ -62,7 +62,7 @@ pub async fn show(global: &GlobalArgs, args: &LineageArgs) -> Result<()> {
 
     if lineage.is_truncated {
         output::print_line(
-            "\nthere is more than is shown: begin at one of these, or use --up or --down",
+            "\noutput truncated: start from one of these nodes, or use --up or --down",
         );
     }
     Ok(())

@@ -131,7 +131,7 @@ impl ListFlags {
         layout: &impl ListLayout,
     ) -> Result<()> {
         if self.watch && !client.is_live() {
-            let error = CliError::new(ExitClass::Unavailable, "--watch needs a cluster that runs");
+            let error = CliError::new(ExitClass::Unavailable, "--watch needs a running cluster");
             return Err(error.with_hint("start it with `cluster up`"));
         }
 
@@ -162,9 +162,7 @@ impl ListFlags {
                 return Ok(());
             }
             printer.watch(version).await?;
-            eprintln!(
-                "the cluster no longer knows what has changed, so here is the whole list again"
-            );
+            eprintln!("the change history is no longer available, so the full list follows");
         }
     }
 }
@@ -222,7 +220,7 @@ impl<L: ListLayout> ListPrinter<'_, L> {
                     output::print_json(&json!({ "cursor": cursor }))
                 }
                 Some(cursor) => {
-                    eprintln!("there are more: repeat the command with --cursor {cursor}")
+                    eprintln!("more results available: rerun the command with --cursor {cursor}")
                 }
                 None => {}
             }

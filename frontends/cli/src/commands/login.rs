@@ -129,7 +129,7 @@ pub async fn save_login(
 
     if global.config.is_some() {
         eprintln!(
-            "warning: commands with --config or COHORT_CONFIG use the token of that file, not this login"
+            "warning: commands with --config or COHORT_CONFIG use the token from that file, not this login"
         );
     }
     print_identity(global, &permissions);
@@ -138,7 +138,7 @@ pub async fn save_login(
 
 fn login_dir(global: &GlobalArgs) -> Result<PathBuf> {
     let no_home_error =
-        || CliError::usage("HOME is not set: name a folder for the login with --dir");
+        || CliError::usage("HOME is not set: specify a folder for the login with --dir");
     global.dir.clone().or_else(login_folder).ok_or_else(no_home_error)
 }
 

@@ -110,7 +110,7 @@ pub async fn logs(global: &GlobalArgs, args: &LogsArgs) -> Result<()> {
         request == LogsRequest { rank: args.rank, follow: request.follow, ..Default::default() };
     match args.rank {
         _ if !is_empty => {}
-        _ if !is_unfiltered => eprintln!("`{}` has no such lines", args.name),
+        _ if !is_unfiltered => eprintln!("`{}` has no matching lines", args.name),
         // An elastic job may never have grown to this rank.
         Some(rank) => eprintln!("rank {rank} of `{}` has printed nothing", args.name),
         None => {}
@@ -178,11 +178,11 @@ async fn find_by_run_name(
     let run = super::record_lookup::find_run_or(client, name, not_found).await?;
     if run.workload.is_none() {
         let message = format!(
-            "`{}` ran outside the cluster, which has no logs of it",
+            "`{}` ran outside the cluster, so no logs were recorded",
             output::sanitize(name)
         );
         return Err(CliError::new(ExitClass::NotFound, message)
-            .with_hint("start the program with `cluster run`, and its output is kept"));
+            .with_hint("start the program with `cluster run` to keep its output"));
     }
     Ok(client.workload(KIND_WORKLOAD, &format!("@{}", run.id)).await?)
 }

@@ -48,7 +48,7 @@ pub struct NewCoordinatorArgs {
 
 fn parse_node_id(text: &str) -> Result<NodeId, &'static str> {
     let number = text.strip_prefix('n').unwrap_or(text).parse().ok().filter(|number| *number > 0);
-    number.map(NodeId).ok_or("expected a number from 1, such as 4 or n4")
+    number.map(NodeId).ok_or("expected a number of at least 1, such as 4 or n4")
 }
 
 /// Runs a `cluster coordinator` subcommand.

@@ -81,7 +81,7 @@ fn parse_points(text: &str) -> Result<CurveDetail, String> {
     match text.parse() {
         Ok(count @ MIN_THINNED_POINTS..) => Ok(CurveDetail::Thinned(count)),
         _ if text == "all" => Ok(CurveDetail::Surviving),
-        _ => Err(format!("expected `all`, or a number from {MIN_THINNED_POINTS} on")),
+        _ => Err(format!("expected `all`, or a number of at least {MIN_THINNED_POINTS}")),
     }
 }
 
@@ -220,7 +220,7 @@ fn print_warnings(run: &RunCurves, shows_replaced_points: bool) {
     if replaced_count > 0 && !shows_replaced_points {
         let points = api::format_count(replaced_count, "point");
         eprintln!(
-            "note: {name}: steps were computed again after a restart; only --csv has the earlier {points}"
+            "note: {name}: steps were recomputed after a restart; only --csv has the earlier {points}"
         );
     }
 
@@ -228,7 +228,7 @@ fn print_warnings(run: &RunCurves, shows_replaced_points: bool) {
         run.curves.iter().filter(|it| !it.has_steps && it.generation_count > 1);
     if let Some(curve) = restarted_curves.find(|curve| !charts::is_periodic(run, curve)) {
         eprintln!(
-            "note: {name}: `{}` has no steps, so work that was repeated after a restart is in its curve twice",
+            "note: {name}: `{}` has no steps, so work repeated after a restart appears in its curve twice",
             output::sanitize(&curve.metric)
         );
     }

@@ -58,7 +58,7 @@ pub async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<()> {
         if args.gpu {
             let message = format!("`{}` is an endpoint, so --gpu has no effect", args.model);
             return Err(CliError::usage(message).with_hint(
-                "use `cluster deploy --gpus 1` for the endpoint, or name the model as NAME:VERSION",
+                "use `cluster deploy --gpus 1` for the endpoint, or specify the model as NAME:VERSION",
             ));
         }
         let request = post_request(global, &args.model, &url)?;
@@ -72,7 +72,7 @@ pub async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<()> {
     }
 
     let reject_option = |option: &str| {
-        let message = format!("`{}` is no running endpoint, so it has no {option}", args.model);
+        let message = format!("`{}` is not a running endpoint, so it has no {option}", args.model);
         Err(CliError::usage(message).with_hint("`cluster endpoints` lists them"))
     };
     if args.target_model.is_some() {
@@ -191,7 +191,7 @@ fn request_body(args: &PredictArgs) -> Result<(&'static str, Vec<u8>)> {
 
     let Some(path) = &args.input else {
         return Err(CliError::usage(
-            "there is no request: give --input FILE, --text TEXT or --chat TEXT",
+            "there is no request: pass --input FILE, --text TEXT or --chat TEXT",
         ));
     };
     read_request(path)
@@ -210,7 +210,7 @@ pub(super) fn read_request(path: &Path) -> Result<(&'static str, Vec<u8>)> {
     if body.len() as u64 > MAX_INPUT_BYTES {
         let limit = output::format_bytes(MAX_INPUT_BYTES);
         let message =
-            format!("`{}` is larger than {limit}, the limit for requests", path.display());
+            format!("`{}` is larger than {limit}, the request size limit", path.display());
         return Err(CliError::usage(message));
     }
 
@@ -266,8 +266,9 @@ async fn endpoint_url(global: &GlobalArgs, name: &str) -> Result<Option<String>>
     match phase_and_id {
         Ok((phase, id)) if !phase.is_terminal() => {
             let url = http::invocations_url(&access, &client, &id).await?.ok_or_else(|| {
-                CliError::new(ExitClass::Unavailable, http::NO_HTTP_MESSAGE)
-                    .with_hint("another program may use the port of http.listen in cluster.toml")
+                CliError::new(ExitClass::Unavailable, http::NO_HTTP_MESSAGE).with_hint(
+                    "another program may be using the port set by http.listen in cluster.toml",
+                )
             });
             url.map(Some)
         }
@@ -309,7 +310,7 @@ async fn error_for_status(
         worker::strip_escapes(streaming::error_message(&error_body).unwrap_or(text.trim()));
     Err(CliError::new(
         class,
-        format!("{server_name} answered {status}: {reason}{}", request_id_note.unwrap_or_default()),
+        format!("{server_name} returned {status}: {reason}{}", request_id_note.unwrap_or_default()),
     ))
 }
 
@@ -332,7 +333,7 @@ async fn predict_with_local_server(
             local::start_program_server(model, options, args.gpu, args.trust_code).await?;
         let client = reqwest::Client::builder().no_proxy().build();
         let url = format!("http://{}/invocations", server.address());
-        let request = client.or_internal("cannot make requests")?.post(url);
+        let request = client.or_internal("cannot create an HTTP client")?.post(url);
         let server_name = format!("model `{}`", model.id);
         let request = request.header("content-type", content_type).body(body);
 

@@ -107,7 +107,7 @@ async fn wait_for_monitor(
     let message = format!("monitor `{id}`: {}", record.status.reason);
     match record.status.phase {
         Phase::Failed => Err(CliError::new(ExitClass::JobFailed, message)
-            .with_hint("`cluster monitor create …` computes the baseline again")),
+            .with_hint("`cluster monitor create …` recomputes the baseline")),
         Phase::Stopped => Err(CliError::new(ExitClass::JobStopped, message)),
         _ => Ok(record),
     }
@@ -217,15 +217,15 @@ async fn create_monitor(global: &GlobalArgs, args: &CreateMonitorArgs) -> Result
         true => Precondition::Any,
         false => requests::monitor::creation_precondition(&client, &request.name).await,
     };
-    let mut record =
-        match client.apply_request::<Monitor>(ApplyRequest { expected, ..request }).await {
-            Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) if !args.update => {
-                return Err(
-                    CliError::from(error).with_hint("--update replaces the monitor of this name")
-                );
-            }
-            result => result?,
-        };
+    let mut record = match client
+        .apply_request::<Monitor>(ApplyRequest { expected, ..request })
+        .await
+    {
+        Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) if !args.update => {
+            return Err(CliError::from(error).with_hint("--update replaces the existing monitor"));
+        }
+        result => result?,
+    };
 
     if !args.detach {
         if !global.json {

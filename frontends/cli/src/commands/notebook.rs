@@ -146,7 +146,7 @@ pub async fn notebook(global: &GlobalArgs, args: &NotebookArgs) -> Result<()> {
     let mut notice = match is_new {
         true => format!("created notebook `{name}`"),
         false => format!(
-            "notebook `{name}` keeps its own files; one with a new name starts with those of this folder"
+            "notebook `{name}` keeps its own files; use a new name to start with a copy of this folder"
         ),
     };
     if is_new
@@ -214,7 +214,7 @@ pub async fn notebook(global: &GlobalArgs, args: &NotebookArgs) -> Result<()> {
     let is_opened = !(args.print || args.detach || global.json)
         && open_in_browser(global, "notebook.html", console::forwarding_page(&link).as_bytes())?;
 
-    let instruction = if is_opened { "if no browser shows it, open" } else { "open" };
+    let instruction = if is_opened { "if no browser appears, open" } else { "open" };
     let message = format!(
         "notebook `{name}` is {phase}; {instruction} this link within {minutes} minutes:\n{link}"
     );

@@ -181,7 +181,7 @@ pub async fn watch(global: &GlobalArgs, client: &ClusterClient, name: &str) -> R
 
     follow::record_outcome(&final_entry).map_err(|error| match status.command {
         Some(_) => {
-            error.with_hint(format!("nothing was registered; `cluster logs {name}` says more"))
+            error.with_hint(format!("nothing was registered; `cluster logs {name}` shows details"))
         }
         None => error,
     })?;

@@ -48,12 +48,12 @@ pub fn download_packages(global: &GlobalArgs, args: &PackagesArgs) -> Result<()>
     let lists = select_package_lists(args, temp_dir.path())?;
     let folder = (!args.dry_run).then_some(args.folder.as_path());
     let results = worker::download_packages(folder, &lists, &args.python)
-        .or_usage(format!("cannot fill `{}`", args.folder.display()))?;
+        .or_usage(format!("cannot populate `{}`", args.folder.display()))?;
 
     let format_row = |result: &DownloadReport| {
         let state = match (&result.error, &result.skip_reason) {
             (Some(_), _) => "failed".to_owned(),
-            (None, Some(reason)) => format!("left out: {reason}"),
+            (None, Some(reason)) => format!("skipped: {reason}"),
             (None, None) => output::format_count(result.packages.len(), "package"),
         };
         vec![result.list.clone(), result.python.clone(), state]

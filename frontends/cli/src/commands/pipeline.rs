@@ -187,9 +187,7 @@ pub async fn execute(global: &GlobalArgs, command: PipelineCommand) -> Result<()
 /// Runs `cluster submit` for a pipeline file.
 pub async fn submit(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
     if args.experiment.is_some() {
-        return Err(CliError::usage(
-            "--experiment: each step of a pipeline names its own experiment",
-        ));
+        return Err(CliError::usage("--experiment: each pipeline step sets its own experiment"));
     }
 
     let pipeline = args.job.path.to_string_lossy().into();
@@ -275,7 +273,7 @@ fn warn_about_paths(file: &Path, parameters: &[String]) {
             let folder = folder.display();
             let local_path = local_path.display();
             let message = format!(
-                "paths start in the pipeline's folder `{folder}`; for the file in this folder, use -p {name}={local_path}"
+                "paths are relative to the pipeline's folder `{folder}`; for the file in this folder, use -p {name}={local_path}"
             );
             eprintln!("warning: {}", output::sanitize(&message));
         }
@@ -439,7 +437,7 @@ fn follow_hint(id: &str) -> String {
 
 /// Exits this process after Ctrl-C, while the run continues on the cluster.
 pub fn exit_leaving_run(id: &str) -> ! {
-    eprintln!("\nrun `{id}` continues: {}", follow_hint(id));
+    eprintln!("\nrun `{id}` is still running: {}", follow_hint(id));
     std::process::exit(EXIT_INTERRUPTED)
 }
 
@@ -593,11 +591,11 @@ fn callback_token(run: RecordOf<PipelineRun>, step: Option<&str>) -> Result<Stri
             let state = crate::follow::format_status(run.status.phase, &run.status.reason);
             CliError::new(
                 ExitClass::NotFound,
-                format!("no step of run `{id}` waits for an answer ({state})"),
+                format!("no step of run `{id}` is waiting for an answer ({state})"),
             )
         }
         _ => CliError::usage(format!(
-            "name one of the steps of run `{id}` that wait: {waiting_step_names}"
+            "specify one of the steps of run `{id}` that are waiting: {waiting_step_names}"
         )),
     })
 }

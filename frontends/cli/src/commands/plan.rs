@@ -78,10 +78,10 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
         print_plans(&[configured_plan], "as in the job file");
     }
     if !plans.feasible.is_empty() {
-        print_plans(&plans.feasible, "possible, the recommended plan first");
+        print_plans(&plans.feasible, "feasible, recommended plan first");
     }
     if !plans.infeasible.is_empty() {
-        let title = if recommended.is_ok() { "faster, but not possible" } else { "not possible" };
+        let title = if recommended.is_ok() { "faster, but not feasible" } else { "not feasible" };
         print_plans(&plans.infeasible, title);
     }
 
@@ -97,8 +97,9 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
     }
     if workload.sizes.adapter_params_per_layer > 0 {
         output::print_line(
-            "The memory is that of training the adapter. The times are those of training all weights: an adapter takes \
-             about a third less, and exchanges almost nothing between data ranks.\n",
+            "Memory estimates are for training the adapter. Times are for training all weights: \
+             an adapter takes about a third less, and exchanges almost nothing between \
+             data-parallel ranks.\n",
         );
     }
     if workload.lanes < cluster.ranks() {

@@ -32,7 +32,7 @@ pub async fn show(global: &GlobalArgs) -> Result<()> {
     };
     let header = ["place", "name", "project", "user", "priority", "waited", "why"];
     let empty_message =
-        "nothing waits for a slot; `cluster jobs` shows what is starting or running";
+        "nothing is waiting for a slot; `cluster jobs` shows what is starting or running";
     output::print_table(&header, queue.waiting.iter().map(format_row).collect(), empty_message);
 
     if queue.projects.iter().any(|it| it.project != DEFAULT_PROJECT || !it.quota.is_empty()) {

@@ -164,7 +164,7 @@ pub async fn watch(
     follow::record_outcome(&final_entry)?;
     if costs.iter().any(|(_, _, measurement)| measurement.requests < MIN_REQUESTS) {
         eprintln!(
-            "warning: a test had fewer than {MIN_REQUESTS} requests, so its 99th percentile is a guess: give a longer --duration"
+            "warning: a test had fewer than {MIN_REQUESTS} requests, so its 99th percentile is unreliable: set a longer --duration"
         );
     }
 
@@ -173,7 +173,7 @@ pub async fn watch(
         .ok_or_else(|| CliError::new(ExitClass::JobFailed, status.reason).with_hint(hint))?;
     if !global.json {
         output::print_line(&format!(
-            "\nThe cheapest setting that is good enough: {deploy_command}"
+            "\nThe cheapest configuration that meets the targets: {deploy_command}"
         ));
     }
     Ok(())
@@ -206,6 +206,6 @@ fn latency_chart(spec: &RecommendationSpec, tests: &[LoadTestResult], cost_unit:
         lines.push(ChartLine { label: "limit".into(), colour: lines.len(), points });
     }
 
-    let title = "99th percentile of the latency, in ms".to_owned();
+    let title = "p99 latency (ms)".to_owned();
     Chart::new(title, cost_unit.into(), (AxisScale::Linear, AxisScale::Logarithmic), lines)
 }

@@ -156,7 +156,7 @@ pub async fn review(global: &GlobalArgs, args: &ReviewArgs, approval: Approval) 
         model::serving_endpoints(&version).iter().filter(|_| approval == Approval::Rejected)
     {
         eprintln!(
-            "warning: endpoint `{endpoint}` still serves it; `cluster rollback {endpoint}` returns to the model before"
+            "warning: endpoint `{endpoint}` still serves it; `cluster rollback {endpoint}` returns to the previous model"
         );
     }
     Ok(())
@@ -174,7 +174,7 @@ pub async fn set_alias(global: &GlobalArgs, args: &AliasArgs) -> Result<()> {
     };
     if id != named_version.id && args.model != named_version.name.as_str() {
         return Err(CliError::usage(format!(
-            "`{alias_reference}` means `{id}`, not `{}`",
+            "`{alias_reference}` points to `{id}`, not `{}`",
             named_version.id
         )));
     }
@@ -184,8 +184,8 @@ pub async fn set_alias(global: &GlobalArgs, args: &AliasArgs) -> Result<()> {
     let version = client.edit_model(&id, edit).await?;
 
     let message = match args.remove {
-        true => format!("`{alias_reference}` no longer means `{id}`"),
-        false => format!("`{alias_reference}` now means `{id}`"),
+        true => format!("`{alias_reference}` no longer points to `{id}`"),
+        false => format!("`{alias_reference}` now points to `{id}`"),
     };
     print_version(global, &client, &version, &message).await
 }
@@ -193,6 +193,8 @@ pub async fn set_alias(global: &GlobalArgs, args: &AliasArgs) -> Result<()> {
 /// Runs `cluster model-group NAME`.
 pub async fn update_group(global: &GlobalArgs, args: &ModelGroupArgs) -> Result<()> {
     let client = connect(global).await?;
+    // With `for_name_check`, a name that only another project uses is "not found" rather than
+    // denied, so this project can create its own group.
     let (mut spec, precondition) =
         match client.for_name_check().model_group_by_name(&args.name).await? {
             Some(existing_group) => {

@@ -110,11 +110,11 @@ async fn run_renewal_action(
         let previous_token_file =
             coordinator::previous_token_file(&file, &store::signing::token_id(&previous_token));
         coordinator::replace_token(&file, &token, [previous_token]).or_usage(format!(
-            "the token is renewed, but cannot be saved in `{}`; copy that of a coordinator, or renew it again with --output",
+            "the token was renewed, but cannot be saved in `{}`; copy it from a coordinator, or renew it again with --output",
             file.display()
         ))?;
         saved_note = format!(
-            ", and saved in `{}`\nthe former one is in `{}`: keep it as long as the backups from its time",
+            ", and saved in `{}`\nthe previous token is in `{}`: keep it as long as you keep backups made with it",
             file.display(),
             previous_token_file.display()
         );
@@ -124,8 +124,9 @@ async fn run_renewal_action(
     let message = match action {
         RenewalAction::List => None,
         RenewalAction::Renew => Some(format!(
-            "{noun} {current_number} is in use{saved_note}\n\
-             `cluster {command} list` shows what needs a former one, and `cluster {command} retire` ends them"
+            "{noun} {current_number} is in use{saved_note}\n`cluster {command} list` shows what \
+             still needs a previous one, and `cluster {command} retire` invalidates the previous \
+             ones"
         )),
         RenewalAction::Retire | RenewalAction::ForceRetire => {
             Some(format!("only {noun} {current_number} is accepted now"))

@@ -78,9 +78,9 @@ pub async fn rerun(global: &GlobalArgs, args: &RerunArgs) -> Result<()> {
         }
         _ => {
             let name = output::sanitize(&original.name);
-            let message = format!("`{name}` ran outside the cluster, which cannot repeat it");
+            let message = format!("`{name}` ran outside the cluster, so it cannot be rerun");
             return Err(CliError::usage(message)
-                .with_hint("start the program with `cluster run`, and its runs can be repeated"));
+                .with_hint("start the program with `cluster run` to be able to rerun it"));
         }
     };
 
@@ -90,7 +90,7 @@ pub async fn rerun(global: &GlobalArgs, args: &RerunArgs) -> Result<()> {
     warnings.print_new(has_links.then(|| linked_output_warning(record.id.as_str())));
     warnings.print_new(check_data(&spec, &access, &store_config).await);
 
-    let summary = format!("`{name}` repeats `{}`", original.id);
+    let summary = format!("`{name}` is a rerun of `{}`", original.id);
     if !args.follow {
         let document = json!({
             "id": record.id, "name": name, "kind": spec.kind(), "state": "queued",

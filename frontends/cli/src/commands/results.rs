@@ -56,7 +56,7 @@ pub(super) async fn add_results(
             let fetch_result =
                 match tokio::time::timeout(STORE_TIMEOUT, fetch_chart_fields(global, key)).await {
                     Ok(result) => result.map_err(|error| error.message().to_owned()),
-                    Err(_) => Err("the store does not answer".to_owned()),
+                    Err(_) => Err("the store does not respond".to_owned()),
                 };
             fetch_result.unwrap_or_else(|reason| {
                 eprintln!("note: the model's importances and ROC curves cannot be read: {reason}");

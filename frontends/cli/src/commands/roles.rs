@@ -54,7 +54,7 @@ const KEY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// because it may respond later.
 async fn check_store_key(config: &ClusterConfig) -> Result<()> {
     let store = Store::open(&config.store, &config.store.uri)?;
-    let wait_description = format!("the store {} to answer", config.store.uri);
+    let wait_description = format!("the store {} to respond", config.store.uri);
     match tokio::time::timeout(
         KEY_CHECK_TIMEOUT,
         waiting::announce_if_slow(&wait_description, store.check_encryption_key()),
@@ -68,7 +68,7 @@ async fn check_store_key(config: &ClusterConfig) -> Result<()> {
             return Err(error.into());
         }
         Ok(Err(error)) => warn!(%error, "cannot check the encryption key of the store"),
-        Err(_) => warn!("cannot check the encryption key of the store: it does not answer"),
+        Err(_) => warn!("cannot check the encryption key of the store: it does not respond"),
     }
     Ok(())
 }
@@ -180,7 +180,7 @@ pub(super) fn worker_name(name_flag: Option<&str>, configured_name: &str) -> Res
     }
 
     let host = read_text(Path::new("/proc/sys/kernel/hostname")).map_err(|e| {
-        CliError::usage(format!("cannot read the name of this host: {e}"))
+        CliError::usage(format!("cannot read the hostname: {e}"))
             .with_hint("give the worker a name with --name")
     })?;
     let sanitized_name: String = host

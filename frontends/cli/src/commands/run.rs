@@ -391,7 +391,7 @@ pub(super) async fn follow_output(
                     std::process::exit(EXIT_INTERRUPTED);
                 }
                 if can_detach && !confirm_stop(name, signals).await {
-                    eprintln!("`{name}` continues: `cluster logs {id} -f` shows its output");
+                    eprintln!("`{name}` is still running: `cluster logs {id} -f` shows its output");
                     std::process::exit(EXIT_INTERRUPTED);
                 }
                 eprintln!("stopping `{name}`; press Ctrl-C again to exit without waiting");

@@ -180,7 +180,7 @@ impl ScaleArgs {
         let is_scheduled = self.cron.is_some() || self.at.is_some();
         if existing_scaling.is_none() && limits.is_none() && self.remove.is_none() {
             return Err(CliError::usage(format!(
-                "endpoint `{}` has no range of replicas: add one, such as --replicas 1..4",
+                "endpoint `{}` has no replica range: add one, such as --replicas 1..4",
                 endpoint.id
             )));
         }
@@ -261,7 +261,7 @@ impl ScaleArgs {
             match (&self.namespace, builtin_metrics.into_iter().find(|it| it.name() == name)) {
                 (None, Some(_)) if self.statistic.is_some() => {
                     return Err(CliError::usage(format!(
-                        "`{name}` has no statistics: leave out --statistic"
+                        "`{name}` has no statistics: omit --statistic"
                     )));
                 }
                 (None, Some(builtin_metric)) => return Ok(builtin_metric),
@@ -305,7 +305,9 @@ impl ScaleArgs {
         sorted_steps.sort_by(|a, b| a.distance.total_cmp(&b.distance));
         let is_percent = sorted_steps.iter().any(|it| it.is_percent);
         if sorted_steps.iter().any(|it| it.is_percent != is_percent) {
-            return Err(CliError::usage("--add has numbers and percentages: use only one of them"));
+            return Err(CliError::usage(
+                "--add mixes numbers and percentages: use only one of them",
+            ));
         }
 
         // Step bounds are offsets from the alarm threshold. Each step ends where the next one

@@ -211,7 +211,7 @@ async fn create_schedule(
         .await
     {
         Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
-            Err(CliError::from(error).with_hint("--update changes the schedule of this name"))
+            Err(CliError::from(error).with_hint("--update changes the existing schedule"))
         }
         result => Ok(result.map(|record| starter::print_status::<Schedule>(global, &record))?),
     }
@@ -244,7 +244,7 @@ async fn list_schedules(global: &GlobalArgs) -> Result<()> {
 
     let empty_message =
         "no schedules yet; `cluster schedule submit job.toml --every 1d` creates one";
-    let header = ["name", "when", "runs", "left out", "last run", "state"];
+    let header = ["name", "when", "runs", "skipped", "last run", "state"];
     starter::list::<Schedule>(global, &header, format_row, empty_message).await
 }
 
@@ -276,7 +276,7 @@ async fn show_schedule(global: &GlobalArgs, name: &str) -> Result<()> {
     let rejected = status.runs.rejected_count;
     print_field(
         "so far",
-        &format!("{runs}; left out: {missed} missed, {overlapped} overlapping, {rejected} refused"),
+        &format!("{runs}; skipped: {missed} missed, {overlapped} overlapping, {rejected} refused"),
     );
     if let Some(last_run) = status.runs.last.as_ref().filter(|last_run| last_run.id.is_none()) {
         print_field("last", &last_run.reason);

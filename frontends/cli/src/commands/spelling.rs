@@ -43,7 +43,7 @@ const UNKNOWN_COMMAND_HINTS: &[(&str, &str)] = &[
         "show describe",
         "`cluster job NAME`, `cluster models NAME` and `cluster get KIND NAME --describe` show one",
     ),
-    ("rm remove", "`cluster delete NAME` deletes what has ended"),
+    ("rm remove", "`cluster delete NAME` deletes a finished resource"),
     ("kill cancel", "`cluster stop NAME` stops a job or anything else"),
     ("undeploy", "`cluster stop NAME --kind endpoint` stops an endpoint"),
     ("invoke infer", "`cluster predict MODEL --input FILE` sends a request"),
@@ -222,7 +222,9 @@ fn suggest_command(first: &str, second: &str) -> Option<(usize, String)> {
             format!("use `cluster {second} NAME --kind endpoint`")
         }
         ("endpoint" | "endpoints", "create") => "use `cluster deploy MODEL`".to_owned(),
-        ("checkpoint", "show") => "`cluster checkpoint list JOB` lists those of a job".to_owned(),
+        ("checkpoint", "show") => {
+            "`cluster checkpoint list JOB` lists a job's checkpoints".to_owned()
+        }
         ("checkpoint", "delete") => {
             "`cluster delete JOB` deletes a job with its checkpoints".to_owned()
         }

@@ -98,7 +98,7 @@ pub async fn preview_cleanup(global: &GlobalArgs, flags: &CleanupFlags) -> Resul
         ]
     };
 
-    let header = ["project", "kind", "id", "last used", "the rules would"];
+    let header = ["project", "kind", "id", "last used", "planned action"];
     output::print_table(
         &header,
         items.iter().map(format_row).collect(),
@@ -106,7 +106,7 @@ pub async fn preview_cleanup(global: &GlobalArgs, flags: &CleanupFlags) -> Resul
     );
     if !items.is_empty() {
         output::print_line(
-            "this was a dry run: the leader applies the rules that `cluster project set` has set",
+            "this was a dry run: the leader applies the rules set with `cluster project set`",
         );
     }
     Ok(())

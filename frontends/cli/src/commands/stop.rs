@@ -86,7 +86,7 @@ pub async fn stop(global: &GlobalArgs, args: &StopArgs) -> Result<()> {
     let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
     let message = match is_active(&entry) {
         true => format!("{kind} `{name}` is {phase}{hint}"),
-        false => format!("nothing to stop: {kind} `{name}` has ended already ({phase}){hint}"),
+        false => format!("nothing to stop: {kind} `{name}` has already finished ({phase}){hint}"),
     };
     output::print_result(global, &json!({ "name": name, "state": phase }), &message);
     Ok(())

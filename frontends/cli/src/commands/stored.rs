@@ -50,10 +50,7 @@ async fn list_runs(global: &GlobalArgs, name: Option<Name>) -> Result<()> {
         eprintln!("warning: {}", output::sanitize(problem));
     }
     if listing.omitted_count > 0 {
-        eprintln!(
-            "note: {} older runs are not shown: select some by their name",
-            listing.omitted_count
-        );
+        eprintln!("note: {} older runs are not shown: filter by name", listing.omitted_count);
     }
 
     if global.json {
@@ -68,7 +65,7 @@ async fn list_runs(global: &GlobalArgs, name: Option<Name>) -> Result<()> {
         &header,
         rows,
         projects,
-        "the store describes no such runs of other clusters",
+        "the store has no matching runs from other clusters",
     );
     Ok(())
 }

@@ -35,7 +35,7 @@ pub async fn submit(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
     let global = &GlobalArgs { is_local: args.local, ..global.clone() };
     let reject_resume = |content_description: &str| match args.resume {
         true => Err(CliError::usage(format!(
-            "--resume is for jobs and commands, and this file has {content_description}: leave it out"
+            "--resume is for jobs and commands, and this file has {content_description}: omit --resume"
         ))),
         false => Ok(()),
     };
@@ -246,7 +246,7 @@ async fn attach(global: &GlobalArgs, client: &ClusterClient, name: &str) -> Resu
     })
     .await?;
     let submitted_command = run::SubmittedCommand::from_restarted(&record).ok_or_else(|| {
-        CliError::usage(format!("--attach: `{name}` is not a command of `cluster run`"))
+        CliError::usage(format!("--attach: `{name}` was not started with `cluster run`"))
             .with_hint("--follow shows the progress of a job")
     })?;
 
@@ -372,7 +372,7 @@ async fn follow_or_stop(
         () = signals.wait() => {}
     }
 
-    eprintln!("stopping, and saving a checkpoint; press Ctrl-C again to stop at once");
+    eprintln!("stopping, and saving a checkpoint; press Ctrl-C again to stop immediately");
     client.stop::<JobSpec>(KIND_JOB, name).await?;
     tokio::select! {
         status = &mut follow_future => status,

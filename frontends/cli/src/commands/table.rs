@@ -27,7 +27,7 @@ pub fn take_command_table(
     };
     if let Some(other) = file.keys().next() {
         return Err(usage_error(format!(
-            "a file with [{command}] has no other sections: move `{other}` into [{command}], or remove it"
+            "a file with [{command}] cannot have other sections: move `{other}` into [{command}], or remove it"
         )));
     }
     Ok((format!("`{origin}`"), table))

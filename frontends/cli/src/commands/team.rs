@@ -88,13 +88,14 @@ pub async fn roles(global: &GlobalArgs, command: RolesCommand) -> Result<()> {
     let closed_locations = spec.closed;
     let state = match (roles_enabled, is_strict) {
         (true, true) => {
-            "roles are on, and strict: every request needs a key, a session or the cluster's token\n\
-             a bucket that no project has claimed is closed to all projects: `cluster project set NAME --bucket BUCKET` gives it to one"
+            "roles are on, and strict: every request needs a key, a session or the cluster's \
+             token\na bucket that no project has claimed is closed to all projects: `cluster \
+             project set NAME --bucket BUCKET` assigns it to one"
         }
         (true, false) => {
             "roles are on: every request needs a key, a session or the cluster's token"
         }
-        (false, _) => "roles are off: only keys are confined to the roles of their users",
+        (false, _) => "roles are off: only keys are limited to the roles of their users",
     };
 
     let lines = closed_locations
@@ -154,7 +155,7 @@ async fn update_access_policy(
             // Another client created the policy first, so update it below.
             Err(ClientError::Exists(_)) => {}
             Err(ClientError::Invalid(reason)) if reason.starts_with("there is no kind") => {
-                let message = "the leader has an earlier release, which knows no closed places and no --strict";
+                let message = "the leader runs an earlier release, which does not support closed locations or --strict";
                 return Err(CliError::new(ExitClass::Conflict, message)
                     .with_hint("upgrade all coordinators first"));
             }
@@ -218,7 +219,7 @@ async fn reopen_location(client: &ClusterClient, uri: &str) -> Result<ClosedLoca
     });
     let policy = update.await?;
 
-    let message = format!("`{uri}` is not among the closed places");
+    let message = format!("`{uri}` is not among the closed locations");
     if was_closed {
         Ok(policy)
     } else {

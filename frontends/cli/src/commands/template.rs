@@ -22,7 +22,9 @@ pub async fn from_file(
     let submitted_file = if is_name { SubmittedFile::Pipeline } else { SubmittedFile::read(path) };
     if submitted_file.is_pipeline() {
         if args.experiment.is_some() {
-            return Err(CliError::usage("a pipeline takes no --experiment: name it in its steps"));
+            return Err(CliError::usage(
+                "a pipeline does not accept --experiment: set it in its steps",
+            ));
         }
         return super::pipeline::to_child_record(
             global,
@@ -35,7 +37,7 @@ pub async fn from_file(
 
     if !parameters.is_empty() {
         return Err(CliError::usage(format!(
-            "--param: `{path_or_name}` is no pipeline; --set changes a value of it"
+            "--param: `{path_or_name}` is not a pipeline; use --set to change its values"
         )));
     }
 
@@ -63,7 +65,7 @@ async fn job_template(global: &GlobalArgs, args: &SubmitArgs) -> Result<ChildSpe
 /// Builds the template for a command, given the options of `cluster run`.
 pub async fn from_command(global: &GlobalArgs, args: &RunArgs) -> Result<ChildSpec> {
     if args.local {
-        return Err(CliError::usage("a schedule needs a cluster: leave out --local"));
+        return Err(CliError::usage("a schedule needs a cluster: omit --local"));
     }
     if args.name.is_none() {
         return Err(CliError::usage("its runs need a name: add --name NAME, or `name` in [run]"));

@@ -187,8 +187,8 @@ impl<'a> TrainingPlan<'a> {
         let folder = folder_for(&name)?;
         if folder.conflicts_with_inputs(tables.iter()) {
             return Err(CliError::usage(format!(
-                "cannot write to the folder `{name}`, which is a file or a part of the table: choose another --name, or \
-                 another current folder"
+                "cannot write to the folder `{name}`, which is a file or a part of the table: \
+                 choose another --name, or run from another folder"
             )));
         }
 
@@ -239,7 +239,7 @@ impl<'a> TrainingPlan<'a> {
                 .iter()
                 .any(|it| !coordinator_core::full_name::is_same_name(&it.model.name, &self.name))
         {
-            return name_conflict("an endpoint of another model", "");
+            return name_conflict("an endpoint serving another model", "");
         }
 
         // A default name can collide by accident, because many tables are named `data.csv` or
@@ -343,7 +343,7 @@ impl<'a> TrainingPlan<'a> {
         let start_hint =
             if cluster.is_embedded { "`cluster up` starts a cluster, and " } else { "" };
         let message = format!(
-            "wrote {}; {start_hint}`{}` trains",
+            "wrote {}; {start_hint}`{}` starts training",
             self.format_generated_files(false),
             folder.run_command()
         );
@@ -593,7 +593,7 @@ impl<'a> TrainingPlan<'a> {
             (
                 will_cluster_stop,
                 "cluster up".to_owned(),
-                "start the cluster, for the commands below",
+                "start the cluster for the commands below",
             ),
             (
                 true,
@@ -606,7 +606,7 @@ impl<'a> TrainingPlan<'a> {
                 format!("cluster monitor run {name}"),
                 "check the requests for drift now",
             ),
-            (true, self.retrain_command(), "train again, after you have edited the flow"),
+            (true, self.retrain_command(), "retrain after editing the flow"),
         ];
 
         output::print_line("\nnext:");

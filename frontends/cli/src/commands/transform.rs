@@ -26,7 +26,8 @@ use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::{follow, output};
 
-const GPUS_HELP: &str = "GPUs of each instance [default: as for a replica of the model, unless --cpus or --memory is given]";
+const GPUS_HELP: &str =
+    "GPUs per instance [default: same as a model replica, unless --cpus or --memory is given]";
 
 /// Arguments of `cluster transform`.
 #[derive(Clone, Debug, Args)]
@@ -210,7 +211,7 @@ pub async fn watch(global: &GlobalArgs, client: &ClusterClient, name: &str) -> R
 
     follow::record_outcome(&final_entry).map_err(|error| match record.status.command {
         Some(_) => error.with_hint(format!(
-            "`cluster logs {name}` shows the output of the model; `cluster resume {name}` continues with the same options"
+            "`cluster logs {name}` shows the model output; `cluster resume {name}` continues with the same options"
         )),
         None => error,
     })?;
@@ -243,10 +244,8 @@ pub async fn find(client: &ClusterClient, name: &str) -> Result<Option<RecordOf<
 pub async fn resume(client: &ClusterClient, record: RecordOf<Kind>) -> Result<()> {
     let Record { id, name, spec, status, desired_state: desired, .. } = record;
     let Some(command) = status.command.filter(|_| status.phase != Phase::Succeeded) else {
-        let message = format!(
-            "transform `{id}` has nothing to continue ({}): start another one",
-            status.phase
-        );
+        let message =
+            format!("transform `{id}` has nothing to resume ({}): start another one", status.phase);
         return Err(CliError::new(api::ExitClass::Conflict, message));
     };
 

@@ -175,7 +175,7 @@ pub fn args_from_file(args: &SubmitArgs, file: toml::Table) -> Result<CreateTrig
     let usage_error = |problem: &str| CliError::usage(format!("{origin}: [trigger]: {problem}"));
     if args.local || args.follow || args.experiment.is_some() {
         return Err(usage_error(
-            "leave out --local, --follow and --experiment: a trigger runs nothing yet",
+            "omit --local, --follow and --experiment: creating a trigger runs nothing yet",
         ));
     }
 
@@ -288,9 +288,7 @@ pub async fn create(global: &GlobalArgs, args: &CreateTriggerArgs) -> Result<()>
             starter::update_spec::<Trigger>(&client, name, update).await?
         }
         Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
-            return Err(
-                CliError::from(error).with_hint("--update replaces the trigger of this name")
-            );
+            return Err(CliError::from(error).with_hint("--update replaces the existing trigger"));
         }
         result => result?,
     };
@@ -361,7 +359,7 @@ async fn show_trigger(global: &GlobalArgs, name: &str) -> Result<()> {
             starter::print_run_template(run, passed_values);
             print_field("overlap", &format!("{overlap:?}").to_lowercase());
             format!(
-                "{}; left out: {} overlapping,",
+                "{}; skipped: {} overlapping,",
                 output::format_count(runs.started_count, "run"),
                 runs.overlap_skips
             )
@@ -371,7 +369,7 @@ async fn show_trigger(global: &GlobalArgs, name: &str) -> Result<()> {
             if let TriggerSource::Topic(_) = spec.source {
                 print_field(
                     "waiting",
-                    "`cluster predict ENDPOINT --backlog` shows what is not delivered yet",
+                    "`cluster predict ENDPOINT --backlog` shows pending deliveries",
                 );
                 return Ok(());
             }
@@ -383,7 +381,7 @@ async fn show_trigger(global: &GlobalArgs, name: &str) -> Result<()> {
         &format!("{run_summary} {} given up, {} lost", runs.rejected_count, status.dropped_events),
     );
 
-    let retries = status.retries.values().map(|retry| ("tried again", retry));
+    let retries = status.retries.values().map(|retry| ("retried", retry));
     let format_row = |(state, failure): (&str, &EventFailure)| {
         vec![
             failure.event.clone(),

@@ -81,7 +81,7 @@ pub async fn tune(global: &GlobalArgs, args: &TuneArgs) -> Result<()> {
     tokio::select! {
         result = follow_and_report(global, &client, &name, dir) => result,
         () = signals.wait() => {
-            eprintln!("\nsearch `{name}` continues: {next_steps}");
+            eprintln!("\nsearch `{name}` is still running: {next_steps}");
             std::process::exit(EXIT_INTERRUPTED)
         }
     }
@@ -159,6 +159,6 @@ fn warn_about_overwritten_files(files: &[worker::ContestedFile]) {
     }
     if files.len() > MAX_OVERWRITE_WARNINGS {
         let omitted_count = files.len() - MAX_OVERWRITE_WARNINGS;
-        eprintln!("warning: the logs of the trials name {omitted_count} more such files");
+        eprintln!("warning: the trial logs list {omitted_count} more such files");
     }
 }

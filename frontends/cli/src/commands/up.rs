@@ -100,7 +100,7 @@ pub async fn up(global: &GlobalArgs, args: &UpArgs) -> Result<()> {
         // Standard output may have closed with the terminal. The jobs must still save their
         // checkpoints.
         let _ = output::try_print_line(
-            "stopping, and saving a checkpoint of each job; press Ctrl-C again to stop at once",
+            "stopping, and saving a checkpoint of each job; press Ctrl-C again to stop immediately",
         );
     }
     tokio::select! {

@@ -73,7 +73,7 @@ pub fn add_missing_verbs(mut noun: Command) -> Command {
         };
 
         let subcommand =
-            Command::new(verb).about(format!("{description}, as `cluster {target_command}` does"));
+            Command::new(verb).about(format!("{description}, same as `cluster {target_command}`"));
         noun = noun.subcommand(match arity {
             NameArity::None => subcommand,
             NameArity::One => subcommand.arg(argument),

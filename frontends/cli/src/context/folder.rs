@@ -25,8 +25,8 @@ pub fn cluster_dir(global: &GlobalArgs) -> PathBuf {
                 static WARNED: Once = Once::new();
                 WARNED.call_once(|| {
                     eprintln!(
-                        "warning: `{}` is not used, because it belongs to another user; if you trust it, name it \
-                         with --dir",
+                        "warning: `{}` is not used, because it belongs to another user; if you \
+                         trust it, pass it with --dir",
                         output::sanitize(&foreign_dir.to_string_lossy())
                     );
                 });

@@ -102,7 +102,7 @@ impl HubClient {
         let is_ignorable = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
         let token = token.map(|token| token.trim_matches(is_ignorable)).filter(|it| !it.is_empty());
         let token = token.map(|token| HeaderValue::from_str(&format!("Bearer {token}")));
-        let mut token = token.transpose().or_usage("HF_TOKEN is no token")?;
+        let mut token = token.transpose().or_usage("HF_TOKEN is not a valid token")?;
         token.iter_mut().for_each(|token| token.set_sensitive(true));
 
         let http =
@@ -132,7 +132,7 @@ impl HubClient {
         let model_info: Value = serde_json::from_slice(&body).unwrap_or_default();
         let commit = model_info["sha"].as_str().filter(|commit| is_commit(commit));
         let Some((commit, files)) = commit.zip(model_info["siblings"].as_array()) else {
-            let text = format!("{} does not answer as the Hugging Face hub does", self.origin());
+            let text = format!("{} does not respond as the Hugging Face hub does", self.origin());
             return Err(CliError::usage(text).with_hint("check HF_ENDPOINT and HTTPS_PROXY"));
         };
         let files = files.iter().filter_map(|file| Some(file["rfilename"].as_str()?.to_owned()));
@@ -244,12 +244,12 @@ impl HubClient {
         };
         let advice = match (is_limited, &self.token) {
             (false, _) => "",
-            (true, Some(_)) => " (the account of HF_TOKEN has reached its limit)",
+            (true, Some(_)) => " (the HF_TOKEN account has reached its rate limit)",
             (true, None) => {
-                " (all users of this address share a limit; with HF_TOKEN you have your own)"
+                " (all users of this IP address share a rate limit; with HF_TOKEN you have your own)"
             }
         };
-        format!("answers {status}{wait}{advice}")
+        format!("returned {status}{wait}{advice}")
     }
 
     /// In offline mode, rejects redirects to outside hosts, because the user has allowed only the
@@ -262,7 +262,7 @@ impl HubClient {
         let description = format!("`{host}`, to which {} redirects,", self.origin());
         offline::check_host_allowed(
             &description,
-            "set HF_ENDPOINT to a mirror that has the files itself",
+            "set HF_ENDPOINT to a mirror that hosts the files itself",
         )
         .map_err(|error| CliError::usage(error.to_string()))
     }
@@ -277,7 +277,7 @@ impl HubClient {
         let cause = causes.last().map(ToString::to_string).unwrap_or_default();
         let text = format!("cannot download from {}: {cause}", self.origin());
         CliError::new(ExitClass::Unavailable, text).with_hint(
-            "try again: it continues where it has stopped; HTTPS_PROXY names a proxy, HF_ENDPOINT a mirror",
+            "try again: the download resumes where it stopped; set HTTPS_PROXY for a proxy or HF_ENDPOINT for a mirror",
         )
     }
 
@@ -285,8 +285,8 @@ impl HubClient {
         let status = response.status();
         let origin = self.origin();
         let token_advice = match self.token {
-            Some(_) => "check that HF_TOKEN is valid and may read it",
-            None => "set HF_TOKEN to a token that may read it",
+            Some(_) => "check that HF_TOKEN is valid and has read access",
+            None => "set HF_TOKEN to a token with read access",
         };
 
         let (class, text) = match (header(response, "x-error-code"), status.as_u16()) {
@@ -297,7 +297,7 @@ impl HubClient {
             (Some("RevisionNotFound"), _) => (ExitClass::NotFound, "has no such revision".into()),
             (Some("EntryNotFound"), _) => {
                 let file = response.url().path().rsplit('/').next().unwrap_or_default();
-                (ExitClass::NotFound, format!("lacks the file `{file}`"))
+                (ExitClass::NotFound, format!("is missing the file `{file}`"))
             }
             // The hub does not reveal whether a private model exists.
             (_, 401 | 404) => (
@@ -318,9 +318,8 @@ impl HubClient {
         let error = CliError::new(class, format!("model `{repository}` {text}"));
         match repository.contains('/') || class == ExitClass::Unavailable {
             true => error,
-            false => {
-                error.with_hint(format!("most models need their owner: hf://ORG/{repository}"))
-            }
+            false => error
+                .with_hint(format!("most model names include the owner: hf://ORG/{repository}")),
         }
     }
 }

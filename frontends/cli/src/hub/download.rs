@@ -61,8 +61,10 @@ pub(super) async fn download_file(
         return Err(CliError::usage(text).with_hint("check HF_ENDPOINT and HTTPS_PROXY"));
     }
 
-    let write_error_context =
-        format!("cannot write to `{}` (HF_HOME chooses the folder)", repository_dir.display());
+    let write_error_context = format!(
+        "cannot write to `{}` (set HF_HOME to change the folder)",
+        repository_dir.display()
+    );
     let blob = repository_dir.join("blobs").join(&hash);
     // Where symbolic links are unavailable, `huggingface_hub` stores the file itself in the
     // snapshot.
@@ -137,7 +139,7 @@ async fn lock_blob(repository_dir: &Path, hash: &str) -> io::Result<File> {
                 tokio::time::sleep(LOCK_POLL_INTERVAL).await
             }
             Err(TryLockError::WouldBlock) => {
-                eprintln!("waiting for another process that downloads the same file");
+                eprintln!("waiting for another process that is downloading the same file");
                 has_announced_wait = true;
             }
         }
@@ -233,7 +235,7 @@ impl Download<'_> {
 
         if bar.is_hidden() && bar.length() == Some(0) && total_bytes >= MIN_ANNOUNCED_BYTES {
             eprintln!(
-                "downloading `{name}` of `{repository}` ({})",
+                "downloading `{name}` from `{repository}` ({})",
                 output::format_bytes(total_bytes)
             );
         }

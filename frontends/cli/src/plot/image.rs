@@ -77,7 +77,7 @@ struct Layout<'a> {
 impl<'a> Layout<'a> {
     fn for_charts(charts: &'a [Chart]) -> Result<Self> {
         plotters::style::register_font(FONT_FAMILY, FontStyle::Normal, FONT)
-            .map_err(|_| CliError::internal("the font of charts is damaged"))?;
+            .map_err(|_| CliError::internal("the chart font is corrupt"))?;
         let (columns, width, height) = match charts.len() {
             0 | 1 => (1, 960, 520),
             2 | 4 => (2, 700, 420),

@@ -82,7 +82,7 @@ pub async fn gather_inputs(
         let status = create_client(&options)?.status().await.map_err(client_error_to_task_error)?;
         let url = http::url_among(&options.coordinators, &status.coordinators);
         let Some(url) = url else {
-            let text = format!("{}, so it cannot ask the model", http::NO_HTTP_MESSAGE);
+            let text = format!("{}, so it cannot query the model", http::NO_HTTP_MESSAGE);
             return input.are_keys_optional.then_some(inputs).ok_or(TaskError::permanent(text));
         };
 

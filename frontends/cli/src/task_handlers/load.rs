@@ -47,7 +47,7 @@ impl RequestSender {
         let text = String::from_utf8_lossy(&body);
         let error_json = serde_json::from_slice::<Value>(&body);
         let reason = error_json.as_ref().ok().and_then(|it| it["error"].as_str()).unwrap_or(&text);
-        Err(format!("the model answers a request with {status}: {reason:.500}"))
+        Err(format!("the model responded to a request with {status}: {reason:.500}"))
     }
 }
 

@@ -90,7 +90,7 @@ impl ClusterClient {
             metric.validate().map_err(|error| ClientError::Invalid(error.to_string()))?;
             if metric.owner() != MetricOwner::User {
                 return Err(ClientError::Invalid(format!(
-                    "the cluster measures the metrics in `{}`: choose another namespace",
+                    "the cluster itself publishes the metrics in `{}`: choose another namespace",
                     metric.namespace
                 )));
             }

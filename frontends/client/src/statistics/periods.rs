@@ -181,7 +181,7 @@ impl PeriodSeries {
 
         let values = api::format_count(self.non_finite_count, "value");
         let skipped_warning =
-            (self.non_finite_count > 0).then(|| format!("left out as NaN or infinite: {values}"));
+            (self.non_finite_count > 0).then(|| format!("skipped as NaN or infinite: {values}"));
         self.gaps.iter().filter(overlaps_range).map(CurveGap::to_string).chain(skipped_warning)
     }
 }

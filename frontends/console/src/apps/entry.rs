@@ -33,7 +33,7 @@ pub(crate) async fn open_app(
     {
         let body = html! {
             section.card.narrow {
-                p { "Another page has sent you here. Go on only if you wanted to open this app." }
+                p { "Another page sent you here. Continue only if you wanted to open this app." }
                 p { a href=(target_query.to_url(&format!("/apps/{name}"))) { "Open " (name) } }
             }
         };
@@ -75,7 +75,7 @@ fn redirect_to_apps_port(
 ) -> Result<Response> {
     let Some(AppsPort(port)) = request.extensions().get::<AppsPort>() else {
         return Err(PageError::not_found(
-            "apps cannot be opened from this port: use that of http.listen",
+            "apps cannot be opened from this port: use the http.listen port",
         ));
     };
 

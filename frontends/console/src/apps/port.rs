@@ -25,9 +25,10 @@ const SESSION_SECONDS: u64 = 12 * 3_600;
 const RETRY_SECONDS: &str = "2";
 const PATH_ESCAPE_SET: &AsciiSet = &CONTROLS.add(b' ');
 const OPEN_APP_HINT: &str = "Open the app from the console, or with a new link.";
-const NO_ORIGIN_MESSAGE: &str = "With strict roles, each app needs a host name of its own. An administrator sets http.apps_url \
-                         in cluster.toml to an address such as https://*.apps.example.org:7085. Or forward the ports \
-                         with ssh, and open the console at localhost.";
+const NO_ORIGIN_MESSAGE: &str = "With strict roles, each app needs its own hostname. An administrator can \
+                         set http.apps_url in cluster.toml to a URL such as \
+                         https://*.apps.example.org:7085. Or forward the ports with ssh, and open \
+                         the console at localhost.";
 
 /// Builds the router for the apps port.
 pub fn apps_router(options: ConsoleOptions) -> Router {
@@ -66,7 +67,7 @@ async fn handle_request(auth_context: UnauthenticatedRequest, request: Request) 
 }
 
 fn waiting_page(reason: &str) -> Response {
-    let message = format!("{reason}. This page opens it as soon as it answers.");
+    let message = format!("{reason}. This page opens it as soon as it responds.");
     ([(header::REFRESH, RETRY_SECONDS)], message_page(StatusCode::SERVICE_UNAVAILABLE, &message))
         .into_response()
 }
@@ -145,7 +146,7 @@ fn redirect_unprefixed(request: &Request) -> Response {
             None => {
                 return message_page(
                     StatusCode::NOT_FOUND,
-                    &format!("This port has only apps. {OPEN_APP_HINT}"),
+                    &format!("This port only serves apps. {OPEN_APP_HINT}"),
                 );
             }
         },

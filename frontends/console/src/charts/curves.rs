@@ -55,7 +55,7 @@ async fn build_response(context: &RequestContext) -> Result<Response> {
     if metrics.len() > MAX_METRICS {
         let count = metrics.len();
         return Err(PageError::invalid(format!(
-            "{count} metrics are named: expected at most {MAX_METRICS}"
+            "{count} metrics requested: expected at most {MAX_METRICS}"
         )));
     }
 

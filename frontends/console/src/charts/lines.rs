@@ -300,7 +300,7 @@ impl<'a> ChartBuilder<'a> {
 
         let mut notes = Vec::new();
         if let points @ 1.. = sum(|curve| curve.non_finite_count) {
-            let suffix = if is_grouped { ", left out of the mean" } else { "" };
+            let suffix = if is_grouped { ", excluded from the mean" } else { "" };
             notes.push(format!("× NaN or infinite: {}{suffix}", format_count(points, "point")));
         }
         if let points @ 1.. = sum(|curve| curve.replaced_count) {
@@ -312,7 +312,7 @@ impl<'a> ChartBuilder<'a> {
         if !self.has_time_axis
             && self.curves.iter().any(|(_, curve)| !curve.has_steps && curve.count > 1)
         {
-            notes.push("Without steps: x is the number of the point".to_owned());
+            notes.push("No steps: the x-axis is the point index".to_owned());
         }
         notes
     }

@@ -251,7 +251,7 @@ pub(crate) fn render_plot(
                 }
             }
         }
-        @if !omitted_parameters.is_empty() { p.muted { "Not drawn: " (api::format_count(omitted_parameters.len(), "further parameter")) "." } }
+        @if !omitted_parameters.is_empty() { p.muted { "Not drawn: " (api::format_count(omitted_parameters.len(), "more parameter")) "." } }
     }
 }
 

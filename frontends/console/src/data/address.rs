@@ -34,7 +34,7 @@ impl DataUri {
             || !bucket.chars().all(is_bucket_char)
         {
             return Err(PageError::invalid(format!(
-                "found `{uri:.200}`, expected an address such as s3://bucket/folder/file.csv, without `//`, `.` or `..`"
+                "found `{uri:.200}`, expected a URI such as s3://bucket/folder/file.csv, without `//`, `.` or `..`"
             )));
         }
 
@@ -206,7 +206,7 @@ impl DataUri {
     pub(crate) async fn open(&self, context: &RequestContext) -> Result<(u64, ContentStream)> {
         context.options.objects.open(&self.0).await.map_err(|error| match error.is_not_found() {
             true => PageError::not_found(format!(
-                "there is no file `{:.1000}`; the address of a folder ends with `/`",
+                "there is no file `{:.1000}`; a folder URI ends with `/`",
                 self.0
             )),
             false => error.into(),

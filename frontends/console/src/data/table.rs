@@ -64,7 +64,7 @@ pub(crate) async fn read_preview(
         let is_truncated = (head.len() as u64) < file_bytes;
         let (source, is_truncated) = prepare_source(&name, head, is_truncated, path)?;
         parse_table(source, is_truncated).map_err(|reason| match is_truncated {
-            true => too_large_error(&format!("its beginning is no table ({reason})")),
+            true => too_large_error(&format!("its beginning is not a table ({reason})")),
             false => unreadable_error(reason),
         })
     });

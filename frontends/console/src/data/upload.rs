@@ -57,7 +57,7 @@ pub(crate) async fn receive(
         headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     let bytes = preflight_bytes.or(content_length).ok_or_else(|| PageError {
         status: StatusCode::LENGTH_REQUIRED,
-        message: "an upload needs the header Content-Length".into(),
+        message: "an upload needs a Content-Length header".into(),
     })?;
     check_limits(&file, bytes)?;
 
@@ -65,7 +65,7 @@ pub(crate) async fn receive(
     match context.options.objects.open(file.uri()).await.map(|(bytes, _)| bytes) {
         Ok(existing_bytes) if !may_replace => {
             let message = format!(
-                "a file with this name exists already ({})",
+                "a file with this name already exists ({})",
                 display::format_bytes(existing_bytes)
             );
             return Err(PageError { status: StatusCode::CONFLICT, message });
@@ -96,7 +96,7 @@ pub(crate) async fn receive(
 fn check_limits(file: &DataUri, bytes: u64) -> Result<()> {
     if bytes > MAX_UPLOAD_BYTES {
         let message = format!(
-            "the file is larger than the limit of {}: copy it with `aws s3 cp` and the variables of `cluster env`",
+            "the file is larger than the limit of {}: copy it with `aws s3 cp` and the variables from `cluster env`",
             display::format_bytes(MAX_UPLOAD_BYTES)
         );
         return Err(PageError { status: StatusCode::PAYLOAD_TOO_LARGE, message });
@@ -107,7 +107,7 @@ fn check_limits(file: &DataUri, bytes: u64) -> Result<()> {
         uri.len() > MAX_URI_BYTES || uri.split('/').any(|it| it.len() > MAX_NAME_BYTES);
     if is_too_long || uri.contains(char::is_control) {
         return Err(PageError::invalid(format!(
-            "a name has at most {MAX_NAME_BYTES} bytes and no control characters, and an address {MAX_URI_BYTES} bytes: rename the file"
+            "a file name can have at most {MAX_NAME_BYTES} bytes and no control characters, and a URI at most {MAX_URI_BYTES} bytes: rename the file"
         )));
     }
     Ok(())
@@ -126,7 +126,7 @@ fn exact_length_stream(body: Body, bytes: u64) -> ContentStream {
                 }
                 Ok(None) if received_bytes == bytes => Ok(None),
                 _ => Err(StoreError::InvalidAddress(format!(
-                    "the upload broke off after {received_bytes} of {bytes} bytes, and nothing was stored: try again"
+                    "the upload was interrupted after {received_bytes} of {bytes} bytes, and nothing was stored: try again"
                 ))),
             }
         },

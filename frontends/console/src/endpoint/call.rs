@@ -28,7 +28,7 @@ pub(super) const EXAMPLE_PARAMETER: &str = "example";
 const LAYOUT_TIMEOUT: Duration = Duration::from_secs(60);
 const JSON: &str = "application/json";
 const GENERIC_REQUEST_NOTE: &str =
-    "Put your request in `request.json`, or name another file and its content type.";
+    "Put your request in `request.json`, or specify another file and its content type.";
 
 /// An example request. As in `curl`, a body that starts with `@` refers to a file.
 struct ExampleRequest {
@@ -104,21 +104,17 @@ pub(super) async fn section(
             Some(ExampleRequest::new(
                 "image/png",
                 "@image.png",
-                "Name your own image in place of `image.png`.",
+                "Replace `image.png` with your own image.",
             ))
         }
-        _ if !headers.is_empty() => Some(ExampleRequest::generic(
-            "Each request names the model or container that answers it.",
-        )),
+        _ if !headers.is_empty() => {
+            Some(ExampleRequest::generic("Each request specifies its target model or container."))
+        }
         _ if !serving.features.is_empty() => Some(ExampleRequest::generic(
-            "A request has the ids whose features the endpoint looks up.",
+            "A request contains the ids whose features the endpoint looks up.",
         )),
         _ if sample_request.is_some() => sample_request.map(|body| {
-            ExampleRequest::new(
-                JSON,
-                &body,
-                "This is a row of the table on which the model was trained.",
-            )
+            ExampleRequest::new(JSON, &body, "This is a row from the model's training data.")
         }),
         _ if !context.may_change(api::records::KIND_ENDPOINT, &endpoint.id) => {
             Some(ExampleRequest::generic(""))
@@ -155,10 +151,10 @@ pub(super) async fn section(
                 }
                 p.muted {
                     (parts::render_message(&example.note))
-                    @if serving.asynchronous.is_some() { " " (parts::render_message("The answer has an `id`. Add `/ID` to the address to get the result.")) }
+                    @if serving.asynchronous.is_some() { " " (parts::render_message("The response has an `id`. Add `/ID` to the URL to get the result.")) }
                     @if needs_key { " " (parts::render_message("Set `KEY` to a key from `cluster key create`, or to the cluster's token.")) }
                     @if options.is_encrypted { " " (parts::render_message("If `curl` does not trust the cluster, add `--cacert` with its `ca.pem`.")) }
-                    @if can_query_model { " " a #ask href={ "?" (EXAMPLE_PARAMETER) "=1" } { "Ask the model for its columns" } " (this wakes an idle endpoint)." }
+                    @if can_query_model { " " a #ask href={ "?" (EXAMPLE_PARAMETER) "=1" } { "Fetch the model's columns" } " (this wakes an idle endpoint)." }
                 }
             }
         }
@@ -175,9 +171,9 @@ async fn example_from_layout(context: &RequestContext, name: &str) -> ExampleReq
             ),
             None => ExampleRequest::generic("The model does not say which columns it needs."),
         },
-        Err(reason) => ExampleRequest::generic(&format!(
-            "The model could not be asked for its columns: {reason}."
-        )),
+        Err(reason) => {
+            ExampleRequest::generic(&format!("Could not fetch the model's columns: {reason}."))
+        }
     }
 }
 
@@ -194,14 +190,15 @@ async fn fetch_layout(context: &RequestContext, name: &str) -> Result<Value, Str
         Request::get(format!("/endpoints/{}/layout", encode_segment(name))).body(Body::empty());
     let response =
         tokio::time::timeout(LAYOUT_TIMEOUT, gateway.oneshot(request.unwrap_or_default())).await;
-    let response =
-        response.map_err(|_| "no replica answered in time")?.unwrap_or_else(|never| match never {});
+    let response = response
+        .map_err(|_| "no replica responded in time")?
+        .unwrap_or_else(|never| match never {});
 
     if response.status() == axum::http::StatusCode::NOT_FOUND {
         return Ok(Value::Null);
     }
     if !response.status().is_success() {
-        return Err(format!("the endpoint answered {}", response.status()));
+        return Err(format!("the endpoint returned {}", response.status()));
     }
 
     let bytes = to_bytes(response.into_body(), MAX_RESPONSE_BYTES)

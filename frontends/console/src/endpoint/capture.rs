@@ -28,11 +28,11 @@ pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord)
         .iter()
         .map(|it| (format!("{} % of the requests go to", it.percent), it.destination()));
     let content = html! {
-        @if lost > 0 { p.notice.warning { "Captured requests were lost: they were too large, or could not be written. The log of the replicas names errors of the store." } }
+        @if lost > 0 { p.notice.warning { "Captured requests were lost: they were too large, or could not be written. The log of the replicas shows any store errors." } }
         .figures {
             (parts::stat_tile("Written", written, &window_label))
-            (parts::stat_tile("Lost", lost, "too large, or no room while the store failed"))
-            (parts::stat_tile("Not written yet", captured.saturating_sub(written + lost), "or ended with a replica that was killed"))
+            (parts::stat_tile("Lost", lost, "too large, or buffer full during a store failure"))
+            (parts::stat_tile("Not written yet", captured.saturating_sub(written + lost), "or lost when a replica was killed"))
         }
         (parts::definition_list(destinations))
     };

@@ -56,7 +56,7 @@ fn rollout_card(rollout: &Rollout) -> Markup {
     let activity = match rollout.bake_until_ms {
         Some(until_ms) => {
             format!(
-                "watched for another {}",
+                "monitored for another {}",
                 parts::format_duration(until_ms.saturating_sub(now_ms()))
             )
         }
@@ -64,14 +64,14 @@ fn rollout_card(rollout: &Rollout) -> Markup {
     };
     let strategy = &rollout.strategy;
     let step = format!("{} of {}", rollout.step, rollout.steps);
-    let progress_bar = html! { progress aria-label="Requests that have moved" value=(rollout.share) {} " " (rollout.format_share()) };
+    let progress_bar = html! { progress aria-label="Traffic shifted" value=(rollout.share) {} " " (rollout.format_share()) };
 
     let content = html! {
         .figures {
             (stat_tile("Step", step, &activity))
             (stat_tile("New model", progress_bar, "of the requests"))
-            (error_tile("Errors of the new model", &rollout.new_counts))
-            (error_tile("Errors of the old model", &rollout.old_counts))
+            (error_tile("New model errors", &rollout.new_counts))
+            (error_tile("Old model errors", &rollout.old_counts))
         }
         p.muted {
             "It is rolled back if its replicas do not start"
@@ -79,7 +79,7 @@ fn rollout_card(rollout: &Rollout) -> Markup {
             @for title in &strategy.alarms {
                 ", if " a href=(record_path(Alarm::NAME, name_from_title(title).as_str())) { (title) } " is raised"
             }
-            ", or if you ask for it."
+            ", or if you request it."
         }
     };
     card("Update", content)
@@ -106,7 +106,7 @@ async fn shadow_card(context: &RequestContext, endpoint: &EndpointRecord) -> Res
         p {
             a href=(record_path(KIND_MODEL, &model)) { (model) } " gets copies of " (format_percent(share))
             " of the requests. The comparison began " (parts::time_ago(report.since_ms)) "."
-            @if report.skipped > 0 { " It leaves out " (api::format_count(report.skipped, "request")) ": the shadow was busy, or the caller had left." }
+            @if report.skipped > 0 { " It leaves out " (api::format_count(report.skipped, "request")) ": the shadow was busy, or the client disconnected." }
         }
         .figures {
             @for (outcome, count, share) in report.outcomes() {

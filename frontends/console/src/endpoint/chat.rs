@@ -62,7 +62,7 @@ async fn call_openai_route(
     let error = &read_json(body).await["error"];
     let message = error["message"].as_str().or(error.as_str());
     let message =
-        message.map_or_else(|| format!("the endpoint has answered {}", head.status), str::to_owned);
+        message.map_or_else(|| format!("the endpoint returned {}", head.status), str::to_owned);
     Err(PageError { status: head.status, message })
 }
 
@@ -104,7 +104,7 @@ pub(crate) async fn show(
                     "Adapter" select name="adapter" { @for adapter in adapters { option { (adapter) } } }
                 }
                 label { "System prompt" textarea name="system" rows="4" {} }
-                label { "Temperature" input name="temperature" type="number" min="0" max="2" step="any" placeholder="the model's own"; }
+                label { "Temperature" input name="temperature" type="number" min="0" max="2" step="any" placeholder="model default"; }
                 button name="forget" type="button" { "New conversation" }
             }
         }

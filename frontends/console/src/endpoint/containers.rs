@@ -47,7 +47,7 @@ pub(crate) fn section(id: &str, chain: &ContainerChain) -> Markup {
                 th scope="row" { (container.name) }
                 td { @match index.checked_sub(1).filter(|_| !chain.is_direct) {
                     Some(previous) => { "the answer of " (chain.containers[previous].name) },
-                    None if chain.is_direct => "requests that name it",
+                    None if chain.is_direct => "requests that target it",
                     None => "the request",
                 } }
                 td { (describe_runtime(container)) }

@@ -79,12 +79,12 @@ pub(super) async fn section(
         .figures {
             (parts::stat_tile("In memory", loaded, &format!("{loads} loaded and {unloads} unloaded in the last {window_label}")))
             (parts::stat_tile("Memory", display::format_bytes(memory), &format!("of {} in all replicas", display::format_bytes(limit))))
-            (parts::stat_tile("Found in memory", format_mean(100.0 * hits as f64, hits + misses, "%"), &format!("{hits} of {}", api::format_count((hits + misses) as usize, "request"))))
-            (parts::stat_tile("Wait for a model", format_mean(1e3 * total_wait_seconds, waits, "ms"), "the mean of the other requests"))
+            (parts::stat_tile("Cache hit rate", format_mean(100.0 * hits as f64, hits + misses, "%"), &format!("{hits} of {}", api::format_count((hits + misses) as usize, "request"))))
+            (parts::stat_tile("Model load wait", format_mean(1e3 * total_wait_seconds, waits, "ms"), "mean over cache misses"))
         }
         (parts::definition_list(locations.iter().map(|location| ("Models in", location))))
     };
-    Ok(card("Many models", content))
+    Ok(card("Multi-model", content))
 }
 
 fn curves_named<'a>(curves: &'a [Curve], name: &'a str) -> impl Iterator<Item = &'a Curve> + Clone {

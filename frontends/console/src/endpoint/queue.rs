@@ -40,9 +40,9 @@ pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord)
         ]);
     }
     facts.extend([
-        ("Requests at once", html! { (settings.concurrency) " for each replica" }),
-        ("Topic of outputs", code_or_none(settings.topics.success.as_deref())),
-        ("Topic of failures", code_or_none(settings.topics.error.as_deref())),
+        ("Concurrent requests", html! { (settings.concurrency) " per replica" }),
+        ("Success topic", code_or_none(settings.topics.success.as_deref())),
+        ("Failure topic", code_or_none(settings.topics.error.as_deref())),
     ]);
 
     let requests_table = |listing: &BacklogResponse| {
@@ -56,7 +56,7 @@ pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord)
             }
         };
         match listing.backlog {
-            0 => html! { p.muted { "No request waits." } },
+            0 => html! { p.muted { "No requests are waiting." } },
             _ => parts::table("Oldest requests", ["Request", "Received", "Expires in"], rows),
         }
     };
@@ -68,10 +68,10 @@ pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord)
                 @let age = listing.requests.first().map(|it| parts::format_duration(now_ms().saturating_sub(it.received_ms)));
                 .figures {
                     (stat_tile("Backlog", listing.backlog, &format!("at most {}", settings.backlog_max)))
-                    (stat_tile("Oldest request", age.as_deref().unwrap_or("none"), "waits or is being answered"))
+                    (stat_tile("Oldest request", age.as_deref().unwrap_or("none"), "queued or in progress"))
                     (stat_tile("Notifications", listing.notifications, "not delivered yet"))
                 }
-                @if let Some(problem) = &listing.problem { p.notice.warning { "Notifications wait for " (parts::render_message(problem)) } }
+                @if let Some(problem) = &listing.problem { p.notice.warning { "Notifications are waiting for " (parts::render_message(problem)) } }
             }
         }
         .columns {
@@ -84,7 +84,7 @@ pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord)
 async fn fetch_queue(context: &RequestContext, name: &str) -> Result<BacklogResponse, String> {
     let request =
         Request::get(format!("/endpoints/{name}/async-invocations")).extension(TrustedCaller);
-    let gateway = context.gateway.clone().ok_or("this port does not reach endpoints")?;
+    let gateway = context.gateway.clone().ok_or("this port does not serve endpoints")?;
     let response = gateway.oneshot(request.body(Body::empty()).unwrap_or_default()).await;
 
     let body = response.unwrap_or_else(|never| match never {}).into_body();
@@ -113,9 +113,7 @@ pub(super) fn charts(curves: &[Curve], times: &[u64], period_ms: u64) -> Vec<Val
             .then(|| json!({ "title": title, "axis": "time", "lines": lines }))
     };
 
-    let chart_specs = [
-        ("Backlog", "requests", "backlog:size"),
-        ("Age of the oldest request in s", "age", "backlog:age"),
-    ];
+    let chart_specs =
+        [("Backlog", "requests", "backlog:size"), ("Oldest request age (s)", "age", "backlog:age")];
     chart_specs.into_iter().filter_map(chart).collect()
 }

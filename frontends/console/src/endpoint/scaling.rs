@@ -42,7 +42,7 @@ pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord)
             .columns {
                 div { (parts::definition_list(facts)) }
                 @if !variant.scaling_state.activities.is_empty() {
-                    div { (parts::table(&format!("Changes of {name}"), ["When", "Replicas", "Cause"], activity_rows)) }
+                    div { (parts::table(&format!("Changes to {name}"), ["When", "Replicas", "Cause"], activity_rows)) }
                 }
             }
         };

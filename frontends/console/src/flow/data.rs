@@ -19,7 +19,7 @@ const BAR_PITCH: usize = 10;
 pub(super) fn render(preview: &FlowPreview, flow: &Flow) -> Markup {
     let failure = html! {
         @if let Some(error) = &preview.error {
-            @let prefix = if error.step == 0 { "The data cannot be read".into() } else { format!("Step {} fails", error.step) };
+            @let prefix = if error.step == 0 { "The data cannot be read".into() } else { format!("Step {} failed", error.step) };
             (parts::error_notice(&format!("{prefix}: {}", error.message)))
         }
     };
@@ -39,9 +39,9 @@ pub(super) fn render(preview: &FlowPreview, flow: &Flow) -> Markup {
             p.muted {
                 (format_count(stage.rows, "row")) " and " (format_count(stage.columns.len(), "column"))
                 @if !split_sizes.is_empty() { " (" (split_sizes) ")" } "."
-                @if preview.is_sample { " The preview reads only the beginning of the data; a run reads all." }
+                @if preview.is_sample { " The preview reads only the beginning of the data; a run reads all of it." }
                 @if columns.len() < stage.columns.len() { " These are the first " (MAX_COLUMNS) " columns." }
-                @if flow.target.is_none() { " " a href="?part=result" { "Choose a target" } " to be warned of leaks." }
+                @if flow.target.is_none() { " " a href="?part=result" { "Choose a target" } " to check for target leakage." }
             }
             (parts::table_preview(&Vec::from_iter(columns.iter().map(|it| (it.name.as_str(), it.data_type.as_str()))), &preview.rows))
         }

@@ -240,8 +240,8 @@ fn to_absolute_uri(uri: &str) -> Result<String> {
             Ok(uri.to_owned())
         }
         // Do not echo the URI, which may contain a password.
-        _ => Err("expected the whole path of a file or folder, such as `/data/rows.csv`, or an \
-                  address that begins with `s3://` or `postgresql://`"
+        _ => Err("expected the absolute path of a file or folder, such as `/data/rows.csv`, or a \
+                  URI that starts with `s3://` or `postgresql://`"
             .into()),
     }
 }

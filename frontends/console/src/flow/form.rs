@@ -26,18 +26,18 @@ pub(super) static RESULT_FIELDS: LazyLock<[FieldSchema; 5]> = LazyLock::new(|| {
         field(
             "target",
             "column",
-            "What a model is to predict. It is written first, and columns that give it away are reported.",
+            "The column to predict. It is written first, and columns that leak it are reported.",
             &[],
         ),
         field(
             "output",
             "text",
-            "The folder or `s3://` address for the tables of a run. Without it, they are only among its artifacts.",
+            "The folder or `s3://` URI for a run's output tables. If empty, they are only saved as run artifacts.",
             &[],
         ),
         field("format", "choice", "The format of these tables.", &["csv", "parquet"]),
-        field("header", "boolean", "Whether CSV files begin with the names of the columns.", &[]),
-        field("seed", "integer", "Another seed splits and balances the rows in another way.", &[]),
+        field("header", "boolean", "Whether CSV files start with a header row.", &[]),
+        field("seed", "integer", "Random seed for splitting and balancing rows.", &[]),
     ]
 });
 
@@ -189,10 +189,10 @@ pub(super) fn render(
         }
         @if is_source {
             details open[advanced_fields.iter().any(|field| values.contains_key(&field.name))] {
-                summary { "Databases, and how the file is read" }
+                summary { "Database and file read options" }
                 .fields {
                     (render_fields(&advanced_fields))
-                    label { "Password of the database" input type="password" name="password" autocomplete="new-password" placeholder="unchanged"; }
+                    label { "Database password" input type="password" name="password" autocomplete="new-password" placeholder="unchanged"; }
                 }
             }
         }
@@ -255,7 +255,7 @@ fn render_field(field: &FieldSchema, value: Option<&Value>, choices: &FormChoice
                         @for item in stale_values.chain(&options) { option value=(item) selected[current_values.contains(item)] { (item) } }
                     }
                 },
-                "sql" | "texts" | "numbers" => label { (label) @if kind != "sql" { ", one in each line" }
+                "sql" | "texts" | "numbers" => label { (label) @if kind != "sql" { ", one per line" }
                     textarea name=(name) rows="3" spellcheck="false" required[field.required] placeholder=(defaults.join("\n")) aria-describedby=(hint_id) { (current_values.join("\n")) }
                 },
                 _ => label { (label)

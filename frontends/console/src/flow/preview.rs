@@ -154,7 +154,7 @@ pub(super) async fn request_preview(
 ) -> Result<PreviewState> {
     if !context.authorization.permissions().has_role(Role::Member, &context.client.caller().project)
     {
-        return Ok(PreviewState::Failed("it runs a program, which needs the role member".into()));
+        return Ok(PreviewState::Failed("it runs a program, which needs the member role".into()));
     }
 
     let name = app_name(flow)?;
@@ -211,7 +211,7 @@ pub(super) async fn request_preview(
         {
             Ok(preview) => PreviewState::Ready(preview),
             Err(reason) => {
-                PreviewState::Failed(format!("cannot read the answer of `{name}`: {reason}"))
+                PreviewState::Failed(format!("cannot read the response from `{name}`: {reason}"))
             }
         },
     )

@@ -103,8 +103,8 @@ pub(super) fn verify(
         })
     {
         return Err(format!(
-            "no key of the provider has signed the ID token with `{algorithm:.20}`; expected RS256, RS384, RS512, PS256, \
-             ES256, ES384 or EdDSA"
+            "no provider key signed the ID token with `{algorithm:.20}`; expected RS256, RS384, \
+             RS512, PS256, ES256, ES384 or EdDSA"
         ));
     }
 
@@ -130,7 +130,7 @@ pub(super) fn verify(
     {
         "is not valid yet; compare the clocks of the provider and the coordinator"
     } else if claim("sub").as_str().is_none_or(str::is_empty) {
-        "names nobody"
+        "has no subject"
     } else {
         return Ok(claims);
     };
@@ -166,8 +166,8 @@ mod tests {
         };
 
         for (algorithm, name, value, expected_error) in [
-            ("none", "aud", json!("c"), "no key"),
-            ("HS256", "aud", json!("c"), "no key"),
+            ("none", "aud", json!("c"), "no provider key"),
+            ("HS256", "aud", json!("c"), "no provider key"),
             ("EdDSA", "iss", json!("i/"), "another provider"),
             ("EdDSA", "aud", json!("d"), "another client"),
             ("EdDSA", "aud", json!(["c", "d"]), "another client"),
@@ -176,7 +176,7 @@ mod tests {
             ("EdDSA", "exp", json!(880), "has expired"),
             ("EdDSA", "exp", json!(null), "has expired"),
             ("EdDSA", "nbf", json!(1_121), "not valid yet"),
-            ("EdDSA", "sub", json!(""), "names nobody"),
+            ("EdDSA", "sub", json!(""), "has no subject"),
         ] {
             let error =
                 verify(&sign_token(algorithm, name, value), &keys, &expected).expect_err(name);

@@ -67,9 +67,11 @@ impl OpenIdIdentity {
         if !config.roles.is_empty()
             && find_claim(claims, &format!("_claim_names.{groups_claim}")).is_some()
         {
-            return Err("the provider has left out the groups, because there are too many: let it send only those \
-                        of this client"
-                .into());
+            return Err(
+                "the provider omitted the groups because there are too many: configure it \
+                        to send only the groups for this client"
+                    .into(),
+            );
         }
 
         let is_unverified = groups_claim == "email" && is_email_verified(claims) != Some(true);
@@ -113,7 +115,7 @@ impl OpenIdIdentity {
                 let current_role = spec.roles.entry(project.to_owned()).or_insert(role);
                 *current_role = role.max(*current_role);
             } else {
-                tracing::warn!(project, "openid.roles names a project that does not exist");
+                tracing::warn!(project, "openid.roles references a project that does not exist");
             }
         }
 
@@ -165,7 +167,7 @@ impl OpenIdIdentity {
                 let name = self.find_unused_name(|name| {
                     name == AUDIT_ACTOR || users.iter().any(|it| it.id == name)
                 });
-                (name.ok_or("no name is free")?, Precondition::Absent)
+                (name.ok_or("no name is available")?, Precondition::Absent)
             }
             _ => return Err(self.no_role_message(&request.options.openid)),
         };
@@ -184,16 +186,16 @@ impl OpenIdIdentity {
             }
             (false, true) => match &self.unverified_email {
                 Some(email) => format!(
-                    "the provider does not say that `{email}` is verified: let it send the claim `email_verified`, or \
-                     with Entra ID the optional claim `xms_edov`"
+                    "the provider does not say that `{email}` is verified: configure it to send \
+                     the claim `email_verified`, or with Entra ID the optional claim `xms_edov`"
                 ),
                 None => {
-                    format!("the provider names no group in the claim `{}`", config.groups_claim)
+                    format!("the provider sent no group in the claim `{}`", config.groups_claim)
                 }
             },
             (false, false) => {
                 format!(
-                    "openid.roles gives none to the groups {}",
+                    "openid.roles assigns no role to the groups {}",
                     truncate(&self.groups.join(", "), 500)
                 )
             }

@@ -110,7 +110,7 @@ impl<'a> ProviderClient<'a> {
         let metadata: ProviderMetadata = fetch_json(&format!("`{url}`"), client.get(&url)).await?;
         if metadata.issuer != *issuer {
             return Err(format!(
-                "the provider calls itself `{:.200}`, but openid.issuer is `{issuer}`: they must be equal",
+                "the provider reports the issuer `{:.200}`, but openid.issuer is `{issuer}`: they must match",
                 metadata.issuer
             ));
         }
@@ -128,7 +128,7 @@ impl<'a> ProviderClient<'a> {
                 && (url.starts_with("https:") || issuer.starts_with("http:"))
         };
         if let Some(url) = urls.into_iter().chain(userinfo_endpoint).find(|url| !is_safe(url)) {
-            return Err(format!("the provider names `{url:.200}`, expected an address with https"));
+            return Err(format!("the provider returned `{url:.200}`, expected a URL with https"));
         }
 
         Ok(Self { config, client, metadata })
@@ -138,7 +138,7 @@ impl<'a> ProviderClient<'a> {
     pub(super) fn authorization_url(&self, fields: &[(&str, &str)]) -> Result<Url, String> {
         let url = &self.metadata.authorization_endpoint;
         Url::parse_with_params(url, fields)
-            .map_err(|error| format!("the provider names `{url:.200}`: {error}"))
+            .map_err(|error| format!("the provider returned `{url:.200}`: {error}"))
     }
 
     pub(super) async fn exchange_code(

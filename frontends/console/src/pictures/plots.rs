@@ -40,7 +40,7 @@ fn omitted_points_note(drawn_count: usize, total: usize) -> Markup {
     let missing = total.min(MAX_CHART_POINTS) - drawn_count;
     html! {
         (truncation_note(MAX_CHART_POINTS, total, "points"))
-        @if missing > 0 { p.muted { "Left out: " (format_count(missing, "point")) " without a finite value." } }
+        @if missing > 0 { p.muted { "Omitted: " (format_count(missing, "point")) " without a finite value." } }
     }
 }
 
@@ -189,7 +189,7 @@ pub(super) fn draw_clusters(
     }
 
     let marks = html! {
-        (draw_y_label(&scatter, "second direction"))
+        (draw_y_label(&scatter, "dimension 2"))
         @for group_id in &group_ids { (draw_dots(&scatter, &colour_classes(*group_id), members(*group_id).map(|(_, point)| point))) }
         (draw_dots(&scatter, "centre", centres.iter()))
         @for (x, _, y, name) in &labels { text.name x=(x) y=(y + 4.0) { (name) } }
@@ -202,10 +202,10 @@ pub(super) fn draw_clusters(
     let legend_entries =
         legend_groups.iter().map(|(classes, name)| (classes.clone(), name.as_str()));
     html! {
-        (scatter.draw(&format!("{summary}, projected to a plane"), "first direction", marks))
+        (scatter.draw(&format!("{summary}, projected to 2D"), "dimension 1", marks))
         (render_legend(legend_entries.chain((!centres.is_empty()).then(|| (String::new(), "centre")))))
         (omitted_points_note(points.len(), all_points.len()))
-        figcaption { (summary) ", projected to a plane." }
+        figcaption { (summary) ", projected to 2D." }
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) fn draw_confusion_matrix(title: &str, labels: &[String], counts: &[Ve
     html! {
         .confusion { (parts::table(title, header, rows)) }
         (truncation_note(classes.len(), labels.len(), "classes"))
-        figcaption { "Columns are the predicted classes. The diagonal has " (percent(correct_count, sample_count)) " of " (format_count(sample_count, "sample")) "." }
+        figcaption { "Columns are the predicted classes. The model is correct for " (percent(correct_count, sample_count)) " of " (format_count(sample_count, "sample")) "." }
     }
 }
 

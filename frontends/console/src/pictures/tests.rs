@@ -85,6 +85,9 @@ fn invalid_plot_does_not_hide_other_plots() {
     let valid_plot = json!({"title": "Good", "type": "bars", "bars": []});
     let page = draw_all(vec![json!({"title": "", "type": "pie"}), json!(null), valid_plot], "")
         .into_string();
-    assert!(page.contains("Picture 1 cannot be drawn: unknown variant `pie`"), "{page}");
-    assert!(page.contains("Picture 2 cannot be drawn") && page.contains("<h3>Good</h3>"), "{page}");
+    assert!(page.contains("Visualization 1 cannot be drawn: unknown variant `pie`"), "{page}");
+    assert!(
+        page.contains("Visualization 2 cannot be drawn") && page.contains("<h3>Good</h3>"),
+        "{page}"
+    );
 }

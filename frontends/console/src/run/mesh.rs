@@ -88,7 +88,7 @@ impl GangView<'_> {
         let tensor = parallel.tensor.get();
         let Some(stages) = group_ranks_by_stage(parallel, ranks as u32) else {
             return html! { p.muted {
-                (format_count(ranks, "rank")) " cannot be divided into " (pipeline) " stages, so the trainer has chosen another number of stages."
+                (format_count(ranks, "rank")) " cannot be split into " (pipeline) " stages, so the trainer chose a different number of stages."
             } };
         };
 
@@ -97,8 +97,8 @@ impl GangView<'_> {
         html! {
             p.muted {
                 (stages[0].len()) " data × " (pipeline) " pipeline × " (tensor) " tensor. The "
-                (if tensor > 1 { "boxes" } else { "ranks" }) " of a row compute different samples."
-                @if tensor > 1 { " The ranks in a box divide each matrix." }
+                (if tensor > 1 { "boxes" } else { "ranks" }) " in a row compute different samples."
+                @if tensor > 1 { " The ranks in a box shard each matrix." }
             }
             .mesh {
                 @for (stage, groups) in stages.iter().enumerate() {
@@ -154,12 +154,12 @@ pub(super) fn render_tab(id: &str, spec: &WorkloadSpec, status: &JobStatus) -> M
         @if placements.is_empty() {
             section.card.empty {
                 h2 { "No ranks" }
-                p.muted { (if generation.0 == 0 { "No process has been started." } else { "The release that ran it did not keep the places of its ranks." }) }
+                p.muted { (if generation.0 == 0 { "No process has been started." } else { "The release that ran it did not record rank placements." }) }
             }
         } @else {
             p.muted {
                 "Generation " (generation.0) (if status.phase.is_active() { " has " } else { " had " }) (format_count(placements.len(), "rank")) ". Each is a link to its log."
-                @if !gang.incidents.is_empty() { " ✕ has failed, ↻ has replaced one that failed." }
+                @if !gang.incidents.is_empty() { " ✕ marks a failed rank, ↻ a replacement." }
             }
             .stack.columns[placements.len() <= MAX_DETAILED_RANKS / 4] {
                 @if let WorkloadSpec::Job(job) = spec { (card("Mesh", gang.render_mesh(&job.parallel))) }

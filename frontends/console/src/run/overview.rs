@@ -171,7 +171,7 @@ async fn render_first_cause(context: &RequestContext, run: &Run) -> Markup {
 
     html! {
         section.notice.error[is_fatal].warning[!is_fatal] #first-cause {
-            h2 { (if has_recovered && !is_fatal { "First cause of a failure from which it recovered" } else { "First cause" }) }
+            h2 { (if has_recovered && !is_fatal { "First cause of a recovered failure" } else { "First cause" }) }
             p { strong { (parts::render_message(&describe_source(&incident))) } ": " (parts::render_message(&cause.cause.to_string())) }
             (excerpt)
             p { a href=(incident_log_url(&run.id, &incident)) { "Show it in the log" } span.muted { " · generation " (cause.generation.0) ", " (parts::time_ago(cause.time_ms)) } }
@@ -223,11 +223,11 @@ fn render_stats(run: &Run, step: Option<&StepMetrics>) -> Markup {
         (stat_tile("Time", duration, &status.started_ms.map_or("not started".to_owned(), |started_ms| format!("started after {}", format_duration(started_ms.saturating_sub(run.created_ms))))))
         (stat_tile("Restarts", status.restarts, &format!("{} on its timeline", format_count(failures, "failure"))))
         @if let Some(fraction) = status.goodput.fraction().filter(|_| reports_steps(run)) {
-            (stat_tile("Goodput", format!("{:.1} %", fraction * 100.0), &format!("{} computed again", format_count(status.goodput.steps_redone, "step"))))
+            (stat_tile("Goodput", format!("{:.1} %", fraction * 100.0), &format!("{} recomputed", format_count(status.goodput.steps_redone, "step"))))
         }
-        @if cost.priced_ms == 0 { (stat_tile("Time of ranks", format_duration(cost.rank_ms), "its workers have no price")) }
-        @else if status.cost.unpriced_ms() == 0 { (stat_tile("Cost", display::format_money(cost.paid), &format!("for {} of ranks", format_duration(cost.rank_ms)))) }
-        @else { (stat_tile("Cost", display::format_money(cost.paid), &format!("{} of ranks have no price", format_duration(status.cost.unpriced_ms())))) }
+        @if cost.priced_ms == 0 { (stat_tile("Rank time", format_duration(cost.rank_ms), "no worker prices configured")) }
+        @else if status.cost.unpriced_ms() == 0 { (stat_tile("Cost", display::format_money(cost.paid), &format!("for {} of rank time", format_duration(cost.rank_ms)))) }
+        @else { (stat_tile("Cost", display::format_money(cost.paid), &format!("{} of rank time has no price", format_duration(status.cost.unpriced_ms())))) }
     }
 }
 
@@ -241,7 +241,7 @@ fn render_progress(
         (Some(metrics), _) => (
             metrics.step.0,
             Some(metrics.last_step.0),
-            format!("{:.0} samples a second", metrics.samples_per_second),
+            format!("{:.0} samples per second", metrics.samples_per_second),
         ),
         (None, Some(model)) => (model.step.0, None, "finished".to_owned()),
         (None, None) => {
@@ -354,7 +354,7 @@ fn render_goodput(goodput: &Goodput) -> Markup {
         let share = format!("{:.1} %", ms as f64 / total as f64 * 100.0);
         (name, html! { progress max=(total) value=(ms) aria-label=(name) {} " " (share) span.muted { " · " (format_duration(ms)) } })
     });
-    html! { section.card #goodput { h2 { "How the ranks used their time" } (parts::definition_list(rows)) } }
+    html! { section.card #goodput { h2 { "Rank time breakdown" } (parts::definition_list(rows)) } }
 }
 
 fn render_nested_runs(parent: &Run, runs: &[Run], has_more: bool) -> Markup {

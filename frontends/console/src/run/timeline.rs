@@ -189,7 +189,7 @@ impl RunTimeline {
 
         let mut dropped_history = Vec::new();
         if status.history.first().map_or(status.generation.0 > 0, |first| first.generation.0 > 0) {
-            dropped_history.push("the earliest changes of its state".to_owned());
+            dropped_history.push("the earliest state changes".to_owned());
         }
         if status.timeline.dropped_count > 0 {
             dropped_history.push(format!(
@@ -292,7 +292,7 @@ impl RunTimeline {
             section.card #events {
                 .row {
                     h2.grow { "Events" }
-                    nav.tabs.small aria-label="Types of events" {
+                    nav.tabs.small aria-label="Event types" {
                         a href="?" aria-current=[selected_type.is_none().then_some("true")] { "All" }
                         @for (kind, class, name) in EVENT_KINDS {
                             @let (event_count, is_selected) = (self.of_kind(kind).count(), selected_type == Some(class));
@@ -409,7 +409,7 @@ mod tests {
         // One phase event, plus the 128 checkpoints and 64 failures that a record retains.
         assert_eq!(timeline.events.len(), 1 + 128 + 64);
         let expected =
-            "the earliest changes of its state, and 907 of the earliest checkpoints and failures";
+            "the earliest state changes, and 907 of the earliest checkpoints and failures";
         assert!(timeline.render_chart().into_string().contains(expected));
     }
 }

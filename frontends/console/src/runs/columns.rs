@@ -136,7 +136,7 @@ pub(super) fn validate_selection(selected_columns: &[&str]) -> Result<()> {
             ),
             None if selected_columns.len() > MAX_SELECTED_COLUMNS => {
                 format!(
-                    "{} columns are chosen: expected at most {MAX_SELECTED_COLUMNS}",
+                    "{} columns are selected: expected at most {MAX_SELECTED_COLUMNS}",
                     selected_columns.len()
                 )
             }

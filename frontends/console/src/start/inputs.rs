@@ -94,7 +94,7 @@ impl FormInput {
         match text {
             "" if is_toml && !key.starts_with(HYPERPARAMETER_PREFIX) => {
                 Err(PageError::invalid(format!(
-                    "`{key}` is empty, but a rerun cannot remove it: give a value, or submit a new job"
+                    "`{key}` is empty, but a rerun cannot remove it: enter a value, or submit a new job"
                 )))
             }
             _ if is_toml && self.is_string => {
@@ -209,11 +209,11 @@ pub(super) fn job_setting_inputs(
 ) -> Vec<FormInput> {
     let mut inputs = Vec::new();
     if schema.engine == Engine::Network {
-        let limit_help = "Training needs this or the other limit.";
+        let limit_help = "Set at least one of the two limits.";
         inputs.extend([
             FormInput::new("stop.max_epochs", "Epochs", limit_help),
             FormInput::new("stop.max_steps", "Steps", limit_help),
-            FormInput::new("batch.global", "Batch", "Samples of a step, over all ranks.")
+            FormInput::new("batch.global", "Batch", "Samples per step, across all ranks.")
                 .with_default(64),
             FormInput::new("resources.device", "Device", "")
                 .with_default("cpu")
@@ -221,7 +221,7 @@ pub(super) fn job_setting_inputs(
         ]);
     }
     if schema.name == "transformer" {
-        let help = "A model of the cluster to start from, such as `smollm2:1`.";
+        let help = "A model in the cluster to start from, such as `smollm2:1`.";
         inputs.push(FormInput {
             is_string: true,
             ..FormInput::new("model.from", "Base model", help)
@@ -230,7 +230,7 @@ pub(super) fn job_setting_inputs(
     inputs.extend([
         FormInput::new("resources.ranks", "Ranks", "Processes that train together.")
             .with_default(1),
-        FormInput::new("resources.threads_per_rank", "Threads of each rank", "").with_default(1),
+        FormInput::new("resources.threads_per_rank", "Threads per rank", "").with_default(1),
     ]);
 
     let Some(job_toml) =

@@ -161,11 +161,12 @@ impl JobForm {
 
     async fn from_run(context: RequestContext, run: Run, is_search: bool) -> Result<Self> {
         let Some((spec, _)) = &run.workload else {
-            let message = "this run was made outside the cluster, which cannot repeat it";
+            let message = "this run was created outside the cluster, so it cannot be rerun";
             return Err(PageError::invalid(message));
         };
         if is_search && !can_tune(&run) {
-            let message = "the console tunes only the jobs of built-in algorithms: `cluster tune` takes any program";
+            let message =
+                "the console can only tune built-in algorithms: `cluster tune` accepts any program";
             return Err(PageError::invalid(message));
         }
 
@@ -267,12 +268,12 @@ impl JobForm {
             ),
             FormSource::File => (
                 "New job from a file".to_owned(),
-                html! { "The addresses of its data are those that the workers see." },
+                html! { "Paths and URIs for its data are resolved on the workers." },
                 vec!["submit".to_owned(), "job.toml".to_owned()],
             ),
             FormSource::Run(run) if is_search => (
                 format!("Tune {}", run.name),
-                html! { "Each trial repeats this run with other hyperparameters." },
+                html! { "Each trial repeats this run with different hyperparameters." },
                 vec!["tune".to_owned(), "--help".to_owned()],
             ),
             FormSource::Run(run) => (
@@ -296,13 +297,13 @@ impl JobForm {
             }
             @if !self.settings.is_empty() { h2 { "Settings" } (render_grid(&self.settings, form, "")) }
             @if matches!(self.source, FormSource::File) {
-                label { "Text of the job file"
+                label { "Job file contents"
                     textarea name=(FILE_FIELD) rows="18" spellcheck="false" required placeholder=(EXAMPLE_JOB_FILE) { (form.get(FILE_FIELD).unwrap_or_default()) }
                 }
             } @else {
                 details open[form.get(OVERRIDES_FIELD).is_some()] {
-                    summary { (if is_command { "Variables" } else { "Other keys of the job file" }) }
-                    label { "One KEY=VALUE in each line"
+                    summary { (if is_command { "Variables" } else { "Other job file keys" }) }
+                    label { "One KEY=VALUE per line"
                         textarea name=(OVERRIDES_FIELD) rows="3" spellcheck="false"
                             placeholder=(if is_command { "environment.NAME=value" } else { "seed=1\nstop.max_time=2h" }) { (form.get(OVERRIDES_FIELD).unwrap_or_default()) }
                     }
@@ -462,7 +463,7 @@ async fn build_rerun_spec(
             let may_read = context.authorization.permissions().is_administrator;
             if !may_read && command.folder.is_some() && command.source.is_none() {
                 return Err(PageError::invalid(format!(
-                    "this command has run in a folder of its host: repeat it there with `cluster rerun @{}`",
+                    "this command ran in a folder on its host: rerun it there with `cluster rerun @{}`",
                     original.id
                 )));
             }
@@ -492,7 +493,7 @@ async fn build_rerun_spec(
                 restore_report.warnings,
             ))
         }
-        _ => Err(PageError::invalid("only jobs and commands can be repeated")),
+        _ => Err(PageError::invalid("only jobs and commands can be rerun")),
     }
 }
 
@@ -516,7 +517,7 @@ async fn resolve_defaults(
     if let Some(section) = job.model.as_mut().filter(|_| accepts_base_model && needs_model_lookup) {
         if model::parse_name(&section.from).is_err() {
             return Err(PageError::invalid(format!(
-                "model.from = `{:.80}`: expected a model of the cluster; `cluster import` adds one",
+                "model.from = `{:.80}`: expected a model in the cluster; `cluster import` adds one",
                 section.from
             )));
         }
@@ -594,7 +595,7 @@ pub(crate) async fn submit(
     Path(form_type): Path<String>,
     form: Bytes,
 ) -> Result<Response> {
-    let no_source_error = || PageError::invalid("the address names no algorithm, file or run");
+    let no_source_error = || PageError::invalid("the address specifies no algorithm, file or run");
     let job_form = JobForm::open(context, &form_type).await?.ok_or_else(no_source_error)?;
     let form = FormFields::parse(&form);
 

@@ -85,7 +85,8 @@ impl MonitorForm {
     fn render_page(&self, form: &FormFields, error: Option<&str>) -> Page {
         let id = &self.endpoint.id;
         let advanced = |input: FormInput| FormInput { is_advanced: true, ..input };
-        let baseline_help = "A table like the one on which the model was trained. For quality: one that it has not seen.";
+        let baseline_help =
+            "A table like the model's training data. For quality, use held-out data.";
         let mut inputs = vec![
             FormInput {
                 placeholder: URI_PLACEHOLDER.into(),
@@ -94,25 +95,25 @@ impl MonitorForm {
             FormInput::new(
                 "label",
                 "Label column",
-                "The column of the baseline that requests lack: its name, or its number from 0.",
+                "The baseline column that requests do not include: its name or zero-based index.",
             ),
             FormInput::new(
                 "watch",
                 "Watch",
-                "Quality and bias need the true answers, which `cluster monitor labels` sends.",
+                "Quality and bias need ground truth labels, which `cluster monitor labels` sends.",
             )
             .with_default("data")
             .with_options(["quality", "bias", "attributions"]),
             FormInput::new("every", "Time between checks", "").with_default("1h"),
             advanced(FormInput {
-                placeholder: format!("{id}, or such as {id}-quality"),
+                placeholder: format!("{id}, or e.g. {id}-quality"),
                 ..FormInput::new("name", "Name", "")
             }),
             advanced(
                 FormInput::new(
                     "min_rows",
-                    "Fewest rows",
-                    "A check with fewer rows leaves them to the next one.",
+                    "Minimum rows",
+                    "If there are fewer rows, they carry over to the next check.",
                 )
                 .with_default(DEFAULT_MIN_ROWS),
             ),
@@ -124,12 +125,12 @@ impl MonitorForm {
             advanced(FormInput::new(
                 "positive",
                 "Positive label",
-                "For bias: the good outcome. For quality: the positive class.",
+                "For bias: the favorable outcome. For quality: the positive class.",
             )),
         ];
 
         if !self.pipelines.is_empty() {
-            let input = FormInput::new("pipeline", "Pipeline to start at an alarm", "")
+            let input = FormInput::new("pipeline", "Pipeline to start on alarm", "")
                 .with_options(&self.pipelines);
             inputs.push(FormInput { placeholder: "none".into(), ..input });
         }
@@ -143,20 +144,20 @@ impl MonitorForm {
         let fields = html! {
             @if !self.is_capturing() {
                 p.notice #captures {
-                    "This endpoint does not capture its requests yet. It will keep them and their answers in the store, for which new replicas replace the present ones."
+                    "This endpoint does not capture its requests yet. Its replicas will be replaced so that it can save requests and responses to the store."
                     @if self.endpoint.status.newest_variants().len() > 1 { " Only its first variant will capture." }
                 }
             }
             (render_grid(&inputs, form, "More settings"))
         };
         let body = html! {
-            p.lead { "A monitor compares the requests and answers of an endpoint with a baseline, and raises an alarm when they drift." }
+            p.lead { "A monitor compares an endpoint's requests and responses with a baseline, and raises an alarm when they drift." }
             (super::render_form(fields, error, "Create", &record_path(KIND_ENDPOINT, id)))
         };
 
         let command_args =
             ["monitor", "create", id, "--baseline", form.get("baseline").unwrap_or("train.csv")];
-        Page::new(format!("New monitor of {id}"), body)
+        Page::new(format!("New monitor for {id}"), body)
             .with_section_and_command("/records/monitor", command_args)
     }
 
@@ -168,8 +169,8 @@ impl MonitorForm {
             &project_folder(project, ""),
         );
         let baseline = parse_field::<String>(form, "baseline")?;
-        let baseline = baseline
-            .ok_or_else(|| PageError::invalid("baseline: expected the address of a table"))?;
+        let baseline =
+            baseline.ok_or_else(|| PageError::invalid("baseline: expected the URI of a table"))?;
         super::check_path_exists(
             context,
             "baseline",
@@ -239,7 +240,7 @@ impl MonitorForm {
             status.newest_variants().first().filter(|_| status.rollout().is_none())
         else {
             return Err(PageError::invalid(
-                "the endpoint is changing to another model: wait until that has ended",
+                "the endpoint is switching to another model: wait until the update has finished",
             ));
         };
 

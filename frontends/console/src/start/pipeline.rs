@@ -37,7 +37,7 @@ async fn load_pipeline(context: &RequestContext, name: &str) -> Result<RecordOf<
 fn parameter_input(parameter: &PipelineParameter) -> FormInput {
     let help = match parameter.value_type {
         ParameterType::String | ParameterType::Boolean => "",
-        ParameterType::Integer => "A whole number.",
+        ParameterType::Integer => "An integer.",
         ParameterType::Float => "A number.",
         ParameterType::List => "A list, such as `[\"a\", \"b\"]`.",
     };

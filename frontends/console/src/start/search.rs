@@ -77,7 +77,7 @@ impl SearchInputs {
             FormInput::new(
                 "objective",
                 "Objective",
-                "The best trial has the best last value of this metric.",
+                "Trials are ranked by the final value of this metric.",
             )
             .with_default(default_objective)
             .with_options(metrics),
@@ -85,8 +85,8 @@ impl SearchInputs {
                 placeholder: "20, or the whole grid".into(),
                 ..FormInput::new("trials", "Trials", "")
             },
-            FormInput::new("parallel", "Trials at the same time", "").with_default(1),
-            FormInput::new("strategy", "Strategy", "A grid needs lists or whole numbers.")
+            FormInput::new("parallel", "Parallel trials", "").with_default(1),
+            FormInput::new("strategy", "Strategy", "Grid search needs lists or integer ranges.")
                 .with_default("bayesian")
                 .with_options(["random", "grid", "hyperband"]),
         ];
@@ -126,8 +126,8 @@ impl SearchInputs {
         };
 
         html! {
-            h2 { "What is searched" }
-            p.muted { (parts::render_message("Tick the hyperparameters. A range is `0..0.5`, `log:1e-5..1`, `int:2..10` or a list such as `adam,sgd`.")) }
+            h2 { "Search space" }
+            p.muted { (parts::render_message("Select the hyperparameters to tune. A range is `0..0.5`, `log:1e-5..1`, `int:2..10` or a list such as `adam,sgd`.")) }
             (rows(&common_parameters))
             @if !other_parameters.is_empty() { details open[common_parameters.is_empty()] { summary { "More ranges (" (other_parameters.len()) ")" } (rows(&other_parameters)) } }
             h2 { "Trials" }
@@ -151,7 +151,7 @@ impl SearchInputs {
         }
         if space.ranges().is_empty() {
             return Err(PageError::invalid(
-                "nothing is searched: tick at least one hyperparameter",
+                "nothing to search: select at least one hyperparameter",
             ));
         }
 

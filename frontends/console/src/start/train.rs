@@ -36,9 +36,9 @@ const CREATED_KINDS: [&str; 4] = [Pipeline::NAME, ModelGroup::NAME, KIND_ENDPOIN
 const FORM_TAG: &str = "form";
 /// The fields with one checkbox per column, and their labels.
 const COLUMN_CHECKBOX_FIELDS: [(&str, &str); 3] = [
-    ("ignore", "Leave out"),
+    ("ignore", "Exclude"),
     ("keep", "Keep, even if they look like ids or leaks"),
-    ("series", "Series: for a forecast, the columns that tell them apart"),
+    ("series", "Series: for a forecast, the columns that identify each series"),
 ];
 
 struct TrainForm {
@@ -95,21 +95,21 @@ impl TrainForm {
         };
         let basic_inputs = [
             column("target", "Target", "The column to predict: classes or a number.").required(),
-            FormInput::new("time", "Time", "How long it searches, such as `30s`, `5m` or `1h`.")
+            FormInput::new("time", "Time", "How long to search, such as `30s`, `5m` or `1h`.")
                 .with_default(TimeSpan::seconds(DEFAULT_TIME_LIMIT_SECONDS)),
-            FormInput::new("name", "Name", "Of the model, its pipeline and its endpoint.")
+            FormInput::new("name", "Name", "Used for the model, its pipeline and its endpoint.")
                 .required(),
         ];
         let advanced_inputs = [
             column(
                 "split-time",
                 "Split by time",
-                "The latest rows by this column are kept for the test.",
+                "The latest rows by this column are held out for testing.",
             ),
             column(
                 "split-group",
                 "Split by group",
-                "Rows with the same value are all in the training, or all in the test.",
+                "Rows with the same value all go to either the training set or the test set.",
             ),
             FormInput::new("problem", "Problem", "")
                 .with_default("auto")
@@ -120,7 +120,7 @@ impl TrainForm {
             FormInput::new(
                 "horizon",
                 "Horizon",
-                "Makes it a forecast of so many steps. A forecast gets no monitor.",
+                "Set this to forecast that many steps ahead. A forecast gets no monitor.",
             ),
             column("time-column", "Time column", "For a forecast, if several columns have dates."),
             FormInput::new(
@@ -152,7 +152,7 @@ impl TrainForm {
             }
         };
         let body = html! {
-            p.lead { "It prepares " code { (self.file.uri()) } ", tries linear models and trees, and tests the best on rows that it has kept apart." }
+            p.lead { "It prepares " code { (self.file.uri()) } ", tries linear models and trees, and tests the best on held-out rows." }
             (super::render_form(fields, error, "Train", &self.file.link_to(DATA_PATH)))
         };
 

@@ -51,7 +51,7 @@ impl RegisterForm {
             FormInput::new(
                 "alias",
                 "Alias",
-                "Such as `champion`. Another version of the group loses it.",
+                "For example, `champion`. If another version in the group has this alias, it moves here.",
             ),
             FormInput::new("description", "Description", ""),
         ];
@@ -64,7 +64,7 @@ impl RegisterForm {
             datalist #groups { @for group in &self.groups { option value=(group) {} } }
             (render_grid(&optional_inputs, form, ""))
             @if self.context.has_role_for(Role::Approver, kind, id) {
-                label.tick { input type="checkbox" name="approve" value="1" checked[form.get("approve").is_some()]; "Approve it at once" }
+                label.tick { input type="checkbox" name="approve" value="1" checked[form.get("approve").is_some()]; "Approve immediately" }
             }
         };
         let body = html! {

@@ -80,7 +80,7 @@ impl<'a, T: Searchable> PageCollector<'a, T> {
                     Ok(keys)
                 }
                 _ => Err(MlflowError::invalid(
-                    "Invalid page token: expected the one of the former page, with the same order_by.",
+                    "Invalid page token: expected the token from the previous page, with the same order_by.",
                 )),
             }
         };

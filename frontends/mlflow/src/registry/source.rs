@@ -71,7 +71,7 @@ pub(super) async fn resolve(
     };
 
     if percent_decode_str(source).decode_utf8_lossy().split('/').any(|part| part == "..") {
-        return Err(invalid_source("Expected an absolute address without `..`."));
+        return Err(invalid_source("Expected an absolute URI without `..`."));
     }
 
     let (scheme, path) = source.split_once(":/").unwrap_or_default();

@@ -92,9 +92,7 @@ impl ColumnArgs {
     /// Builds SageMaker Clarify's `analysis_config.json`.
     pub fn clarify_config(&self, methods: &[&str]) -> Result<Value> {
         if !self.facet.is_empty() && self.label.is_none() {
-            return Err(RequestError::usage(
-                "bias needs the column with the true answers: add --label",
-            ));
+            return Err(RequestError::usage("bias needs the ground truth column: add --label"));
         }
 
         let method = |name: &&str| match *name {
@@ -135,10 +133,10 @@ pub(super) fn build_monitor_commands(
         |text: &str| Err(RequestError::usage(format!("--watch {}: {text}", subject.name())));
     match subject {
         MonitorSubject::Bias if columns.facet.is_empty() => {
-            return reject("name the groups with --facet");
+            return reject("specify the groups with --facet");
         }
         MonitorSubject::Quality if columns.label.is_none() => {
-            return reject("name the column with the true answers with --label");
+            return reject("specify the ground truth column with --label");
         }
         _ if subject != MonitorSubject::Bias && !columns.facet.is_empty() => {
             return reject("--facet is only for --watch bias");

@@ -19,7 +19,7 @@ pub(super) fn apply_to_command(
     overrides: &[String],
 ) -> Result<(CommandSpec, Vec<String>)> {
     if spec.request.is_some() && name == spec.name {
-        let message = format!("--name {name}: the rerun of a job of SageMaker needs another name");
+        let message = format!("--name {name}: a rerun of a SageMaker job needs a different name");
         return Err(RequestError::usage(message));
     }
 
@@ -124,10 +124,10 @@ fn set_option(spec: &mut CommandSpec, name: &str, value: &str) -> Option<&'stati
             "all the numbers after the option are replaced; separate several new ones by spaces",
         ),
         _ if has_values && is_followed_by_positional => {
-            Some("only the first word after the option is replaced, and the next ones stay")
+            Some("only the first word after the option is replaced, and the rest are kept")
         }
         _ if has_values && is_boolean(value) && !is_boolean(&current_option.value) => {
-            Some("the word after the option is taken for its value, and is replaced")
+            Some("the word after the option is treated as its value, and is replaced")
         }
         _ => None,
     };

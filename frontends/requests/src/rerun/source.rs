@@ -58,7 +58,7 @@ pub async fn restore(
 
     let project_prefix = client.store_prefix().await?;
     if let Some(id) = &mut spec.checkpoints {
-        let (store, tree) = read_tree(id, "the checkpoints with which it began").await?;
+        let (store, tree) = read_tree(id, "the checkpoints it started from").await?;
         copy_into_project(store, id, &tree, &project_prefix).await?;
     }
 
@@ -120,7 +120,7 @@ pub async fn restore(
     let message = match has_links {
         true => {
             format!(
-                "the code in `{folder_name}` has changed ({names}), so the copy of `{original_id}` runs"
+                "the code in `{folder_name}` has changed ({names}), so the saved copy from `{original_id}` is used"
             )
         }
         false => format!(
@@ -133,9 +133,10 @@ pub async fn restore(
 /// Explains where output files go when a rerun runs in a snapshot with symlinks.
 pub fn linked_output_warning(id: &str) -> String {
     format!(
-        "`{id}` overwrites existing files of your folder through links. New files in its working folder only go to \
-         `runs/{id}/source` in the worker's folder, such as `.cohort/worker-w1`, and are deleted later: copy them from there, \
-         or write to CLUSTER_OUTPUT_DIR"
+        "`{id}` overwrites existing files in your folder through links. New files in its working \
+         folder only go to `runs/{id}/source` in the worker's folder, such as \
+         `.cohort/worker-w1`, and are deleted later: copy them from there, or write to \
+         CLUSTER_OUTPUT_DIR"
     )
 }
 
@@ -170,7 +171,7 @@ async fn check_uncopied_files(
     git.has_changes = Some(true);
     let names = format_file_list(&names);
     Some(format!(
-        "files without a copy differ from the commit of `{original_id}` ({names}), and are used as they are now"
+        "files without a saved copy differ from the commit of `{original_id}` ({names}), and are used as they are now"
     ))
 }
 

@@ -38,7 +38,7 @@ pub(super) async fn start(call: OperationCall<'_>, endpoint: &str) -> Result<()>
         .is_some()
     {
         let message =
-            format!("The endpoint {endpoint} exists already: choose another EndpointName.");
+            format!("The endpoint {endpoint} already exists: choose another EndpointName.");
         return Err(ApiError::validation(message));
     }
 

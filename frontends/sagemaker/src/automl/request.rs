@@ -159,7 +159,7 @@ impl<'a> AutoMlRequest<'a> {
             let kind_names =
                 if kinds.is_empty() { "nothing".to_owned() } else { kinds.join(" and ") };
             return invalid(&format!(
-                "AutoMLProblemTypeConfig has {kind_names}, expected {TABULAR_CONFIG} or {FORECAST_CONFIG}: AutoML takes only tables and time series here."
+                "AutoMLProblemTypeConfig has {kind_names}, expected {TABULAR_CONFIG} or {FORECAST_CONFIG}: AutoML supports only tables and time series here."
             ));
         }
 
@@ -189,7 +189,7 @@ impl<'a> AutoMlRequest<'a> {
         }
         if self.is_definitions_only && self.endpoint_name().is_some() {
             return invalid(
-                "GenerateCandidateDefinitionsOnly trains no model: leave out ModelDeployConfig.",
+                "GenerateCandidateDefinitionsOnly trains no model: omit ModelDeployConfig.",
             );
         }
         if let Some(value) = self.validation_fraction().filter(|it| !(0.01..=0.5).contains(it)) {

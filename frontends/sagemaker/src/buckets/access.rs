@@ -304,7 +304,7 @@ impl S3RequestContext {
                 && is_shared_bucket
                 && (key.is_empty() || internal_key(store_uri, &uri).is_some()) =>
             {
-                let message = "this bucket has the cluster's store: only single objects among the files of projects can be changed";
+                let message = "this bucket holds the cluster's store: only individual objects among the files of projects can be changed";
                 Err(authorization.reject(&uri, message))
             }
             _ => authorization.authorize(AccessRequest::Uri(Role::Member, &uri)).await,
@@ -359,7 +359,7 @@ impl S3RequestContext {
             Ok(_) => Ok(true),
             Err(error) => {
                 let _ = fs::remove_dir(&folder);
-                let message = format!("cannot give the bucket to project `{project}`: {error}");
+                let message = format!("cannot assign the bucket to project `{project}`: {error}");
                 Err(match error {
                     client::ClientError::Conflict(_) => s3_error!(BucketAlreadyExists, "{message}"),
                     _ => s3_error!(ServiceUnavailable, "{message}"),
@@ -446,7 +446,7 @@ impl S3Access for AccessControl {
         {
             return Err(s3_error!(
                 MaxMessageLengthExceeded,
-                "the request has more than {MAX_XML_BYTES} bytes of XML: name fewer keys or parts"
+                "the request has more than {MAX_XML_BYTES} bytes of XML: specify fewer keys or parts"
             ));
         }
 

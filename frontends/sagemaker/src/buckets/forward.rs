@@ -198,7 +198,7 @@ impl S3Proxy {
         }
 
         tracing::warn!(
-            "projects use the bucket `cohort` of the S3 server, which is outside the store and its backups"
+            "projects use the bucket `cohort` on the S3 server, which is outside the store and its backups"
         );
         self.has_cohort_bucket.store(true, Ordering::Relaxed);
         Ok(())
@@ -228,7 +228,7 @@ impl S3Proxy {
             {
                 return Err(s3_error!(
                     InvalidRequest,
-                    "expected keys without versions, conditions, empty parts, `.` and `..`"
+                    "expected keys without versions, conditions, empty segments, `.` or `..`"
                 ));
             }
             context.authorize_delete(access, &object.key).await?;
@@ -255,7 +255,7 @@ async fn delete(relay: &S3Relay, path_and_query: String) -> S3Result<()> {
         status if status.is_success() => Ok(()),
         status if status.is_server_error() => Err(s3_error!(ServiceUnavailable)),
         status => {
-            Err(s3_error!(AccessDenied, "the store has answered {status} for `{path_and_query}`"))
+            Err(s3_error!(AccessDenied, "the store has returned {status} for `{path_and_query}`"))
         }
     }
 }
@@ -277,7 +277,7 @@ impl S3Route for S3Proxy {
         if !is_valid_path(path.strip_suffix('/').unwrap_or(path)) {
             return Err(s3_error!(
                 InvalidRequest,
-                "keys cannot have empty parts, `.` or `..` here"
+                "keys cannot have empty segments, `.` or `..` here"
             ));
         }
 
@@ -286,7 +286,10 @@ impl S3Route for S3Proxy {
         let names = Vec::from_iter(query.iter().map(|(name, _)| name.as_str()));
         let operation =
             identify_operation(&request.method, !key.is_empty(), &names).ok_or_else(|| {
-                s3_error!(NotImplemented, "the cluster does not send this request to its S3 server")
+                s3_error!(
+                    NotImplemented,
+                    "the cluster does not forward this request to its S3 server"
+                )
             })?;
 
         let access = BucketAccessRequest {
@@ -303,7 +306,7 @@ impl S3Route for S3Proxy {
         let length = body_length(&request.headers).unwrap_or(0);
         let length = u32::try_from(length).ok().filter(|length| *length <= MAX_BODY_BYTES);
         let length = length.ok_or_else(|| {
-            s3_error!(EntityTooLarge, "send an object of more than 128 MiB in parts")
+            s3_error!(EntityTooLarge, "use a multipart upload for objects larger than 128 MiB")
         })?;
         let _permit = BODY_MEMORY_BUDGET.acquire_many(length).await;
         let mut body = Vec::new();

@@ -93,7 +93,7 @@ impl S3Frontend {
             }
             Some(folder_service) => folder_service,
             None if uses_upstream_key(&request) => {
-                let message = "S3 is at another address here: use the variables of `cluster env`";
+                let message = "S3 is at a different URL here: use the variables from `cluster env`";
                 return Err(ApiError::validation(message));
             }
             None => &self.store_service,

@@ -159,7 +159,7 @@ pub(super) async fn authorize(
         ) if write_prefix.is_some() => authorize_write(authorization, key, write_prefix.unwrap_or_default()).await,
         _ => Err(authorization.reject(
             key,
-            "this needs the store itself: run it on a host of the cluster, with --config cluster.toml",
+            "this needs direct access to the store: run it on a cluster host, with --config cluster.toml",
         )),
     }
 }

@@ -33,7 +33,7 @@ impl ListingQuery {
         encoding: Option<EncodingType>,
     ) -> S3Result<Self> {
         if encoding.as_ref().is_some_and(|it| it.as_str() != EncodingType::URL) {
-            return Err(s3_error!(InvalidArgument, "the only encoding-type is `url`"));
+            return Err(s3_error!(InvalidArgument, "the only supported encoding-type is `url`"));
         }
         let delimiter = delimiter.filter(|delimiter| !delimiter.is_empty());
         Ok(Self { prefix: prefix.unwrap_or_default(), delimiter, encoding })
@@ -64,7 +64,7 @@ pub(super) fn truncate_page<T>(
 ) -> S3Result<(i32, bool)> {
     let page_size = page_size.unwrap_or(MAX_PAGE_SIZE).min(MAX_PAGE_SIZE);
     let count = usize::try_from(page_size)
-        .map_err(|_| s3_error!(InvalidArgument, "the length of a page cannot be negative"))?;
+        .map_err(|_| s3_error!(InvalidArgument, "the page size cannot be negative"))?;
     let has_more = count > 0 && entries.len() > count;
     entries.truncate(count);
     Ok((page_size, has_more))

@@ -144,7 +144,7 @@ impl LocalBuckets {
         if !is_valid_path(key.strip_suffix('/').unwrap_or(key)) || key.contains('\0') {
             return Err(s3_error!(
                 InvalidRequest,
-                "keys cannot have empty parts, `.` or `..` here"
+                "keys cannot have empty segments, `.` or `..` here"
             ));
         }
 
@@ -364,7 +364,9 @@ impl WritePreconditions {
         let read = |name: &str| {
             let condition =
                 headers.get(name).map(|it| ETagCondition::parse_http_header(it.as_bytes()));
-            condition.transpose().map_err(|_| s3_error!(InvalidArgument, "{name} is no ETag"))
+            condition
+                .transpose()
+                .map_err(|_| s3_error!(InvalidArgument, "{name} is not a valid ETag"))
         };
         Ok(Self { if_match: read("if-match")?, if_none_match: read("if-none-match")? })
     }
@@ -467,7 +469,7 @@ pub(super) fn io_to_s3_error(error: io::Error) -> S3Error {
             s3_error!(InvalidRequest, "{KEY_CONFLICT_MESSAGE}")
         }
         ErrorKind::InvalidFilename => {
-            s3_error!(KeyTooLongError, "each part of a key has at most 255 bytes here")
+            s3_error!(KeyTooLongError, "each key segment can have at most 255 bytes here")
         }
         _ => s3_error!(ServiceUnavailable, "{error}"),
     }

@@ -43,7 +43,7 @@ pub(super) fn to_s3_body(content: ContentStream) -> s3s::Body {
 
 fn to_content(body: Option<StreamingBlob>) -> ContentStream {
     let interrupted =
-        |error| StoreError::InvalidAddress(format!("the upload has broken off: {error}"));
+        |error| StoreError::InvalidAddress(format!("the upload was interrupted: {error}"));
     stream::iter(body).flatten().map_err(interrupted).boxed()
 }
 

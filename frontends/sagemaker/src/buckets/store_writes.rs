@@ -56,7 +56,7 @@ pub(super) async fn verify_and_store(
             None => format!("{folder}/content/"),
         };
         validate_tree(&parsed_tree, &content_prefix)
-            .map_err(|path| rejection(key, &format!("it cannot list `{path:.80}` in this way")))?;
+            .map_err(|path| rejection(key, &format!("its entry for `{path:.80}` is invalid")))?;
         tree = Some(parsed_tree);
         content = stream::iter([Ok(json)]).boxed();
     }

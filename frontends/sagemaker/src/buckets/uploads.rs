@@ -36,7 +36,7 @@ impl ActiveUpload {
     pub(super) fn part_path(&self, number: i32) -> S3Result<PathBuf> {
         match number {
             1..=MAX_PARTS => Ok(self.folder.join(number.to_string())),
-            _ => Err(s3_error!(InvalidArgument, "parts have numbers from 1 to {MAX_PARTS}")),
+            _ => Err(s3_error!(InvalidArgument, "part numbers must be from 1 to {MAX_PARTS}")),
         }
     }
 
@@ -89,7 +89,7 @@ impl LocalBuckets {
         if !attributes.algorithm.iter().all(is_known) {
             return Err(s3_error!(
                 InvalidRequest,
-                "the checksums here are CRC32, CRC32C, CRC64NVME, SHA1 and SHA256"
+                "the supported checksums are CRC32, CRC32C, CRC64NVME, SHA1 and SHA256"
             ));
         }
 
@@ -242,7 +242,8 @@ impl LocalBuckets {
         upload: &ActiveUpload,
         parts: &[CompletedPart],
     ) -> S3Result<StoredAttributes> {
-        let last = parts.last().ok_or_else(|| s3_error!(MalformedXML, "no part is named"))?;
+        let last =
+            parts.last().ok_or_else(|| s3_error!(MalformedXML, "no parts were specified"))?;
         if !parts.is_sorted_by(|previous, next| previous.part_number < next.part_number) {
             return Err(s3_error!(InvalidPartOrder));
         }
@@ -297,7 +298,7 @@ impl LocalBuckets {
         if input.mpu_object_size.is_some_and(|size| size != bytes as i64) {
             return Err(s3_error!(
                 InvalidRequest,
-                "the parts have {bytes} bytes, not the given size"
+                "the parts total {bytes} bytes, which does not match the specified size"
             ));
         }
 

@@ -136,7 +136,7 @@ fn check_can_add(card: &CardRecord, CardExport { name, .. }: &CardExport) -> Res
         let title = &card.spec.title;
         let count = card.spec.exports.len();
         let message =
-            format!("Model card '{title}' has {count} export jobs, and no room for more.");
+            format!("Model card '{title}' has {count} export jobs, and cannot hold any more.");
         return Err(ApiError::new("ResourceLimitExceeded", message));
     }
     Ok(())

@@ -123,7 +123,7 @@ pub(crate) async fn invoke(
         )));
     }
     if body.is_empty() && !head.headers.contains_key(INPUT) {
-        return Err(invalid("the request has no payload: give InputLocation or Body".into()));
+        return Err(invalid("the request has no payload: set InputLocation or Body".into()));
     }
 
     let gateway = head.extensions.get::<Router>().cloned();

@@ -27,19 +27,19 @@ pub(crate) fn check_shadow(config: &Value) -> Result<()> {
     let Some(shadow) = config[SHADOWS_FIELD].get(0) else { return Ok(()) };
     let reason = match all_variants(config)[..] {
         [production, _] if production["VariantName"] == shadow["VariantName"] => {
-            "the shadow needs a VariantName of its own"
+            "the shadow variant needs its own VariantName"
         }
         [production, _]
             if production["ServerlessConfig"].is_object()
                 || shadow["ServerlessConfig"].is_object() =>
         {
-            "a serverless endpoint cannot have a shadow"
+            "a serverless endpoint cannot have a shadow variant"
         }
         [_, _] if config["AsyncInferenceConfig"].is_object() => {
-            "an asynchronous endpoint cannot have a shadow"
+            "an asynchronous endpoint cannot have a shadow variant"
         }
         [_, _] if shadow["ManagedInstanceScaling"]["Status"] == "ENABLED" => {
-            "a shadow is not scaled automatically"
+            "a shadow variant cannot be autoscaled"
         }
         [_, _] => return Ok(()),
         _ => {
@@ -54,7 +54,7 @@ pub(crate) fn parse_strategy(request: &Value) -> Result<Option<RolloutStrategy>>
     let Some(config) = request.get("DeploymentConfig") else { return Ok(None) };
     let invalid = |reason: &str| ApiError::validation(format!("DeploymentConfig: {reason}"));
     if request["RetainDeploymentConfig"] == true {
-        return Err(invalid("it cannot be given together with RetainDeploymentConfig"));
+        return Err(invalid("it cannot be combined with RetainDeploymentConfig"));
     }
 
     let parse_step_size = |section: &Value, member: &str| {

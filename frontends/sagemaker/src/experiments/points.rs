@@ -139,7 +139,7 @@ enum XAxisType {
 async fn run_query(api: &ApiContext, query: &MetricQuery) -> Result<Value> {
     let name = runs::component_name_from_arn(&query.resource_arn).unwrap_or_default();
     let Some(run) = none_if_not_found(runs::find(api, &name).await)? else {
-        let message = format!("{:.300} is no trial component or job", query.resource_arn);
+        let message = format!("{:.300} is not a trial component or job", query.resource_arn);
         return Ok(json!({
             "Status": "ValidationError", "Message": message, "XAxisValues": [], "MetricValues": [],
         }));

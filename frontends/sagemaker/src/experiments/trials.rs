@@ -261,7 +261,7 @@ pub(super) async fn set_association(
         let names: Vec<&str> =
             other_trials.map(|(_, it)| it).chain(is_joining.then_some(name)).collect();
         if names.len() > MAX_TRIALS {
-            let message = format!("A trial component is in at most {MAX_TRIALS} trials.");
+            let message = format!("A trial component can belong to at most {MAX_TRIALS} trials.");
             return Err(ApiError::new("ResourceLimitExceeded", message));
         }
 
@@ -357,7 +357,7 @@ impl ExperimentAssignment {
                 && experiment_id.as_ref() != Some(&record.spec.experiment)
             {
                 let message = format!(
-                    "Trial '{name}' belongs to another experiment than '{requested_experiment}'."
+                    "Trial '{name}' belongs to a different experiment than '{requested_experiment}'."
                 );
                 return Err(ApiError::validation(message));
             }

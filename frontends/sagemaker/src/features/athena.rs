@@ -96,8 +96,9 @@ pub(crate) async fn answer(
         _ => Err(ApiError::new(
             "UnknownOperationException",
             format!(
-                "the operation `{operation:.80}` of Athena is not available here: there are StartQueryExecution, \
-                 GetQueryExecution, GetQueryResults and StopQueryExecution"
+                "the Athena operation `{operation:.80}` is not available here: the supported \
+                 operations are StartQueryExecution, GetQueryExecution, GetQueryResults and \
+                 StopQueryExecution"
             ),
         )),
     };
@@ -249,7 +250,9 @@ async fn get_results(api: &ApiContext, id: &str, request: &Value) -> Result<Valu
         .map(|(_, file)| file.clone());
     let (Some(file), Some(summary)) = (file, offline::read_summary(&store, &saved_files).await?)
     else {
-        return Err(ApiError::validation("The result is only at the OutputLocation now."));
+        return Err(ApiError::validation(
+            "The result is now only available at the OutputLocation.",
+        ));
     };
 
     let parse_bounded_field = |name: &str, default: u64, max: u64| {

@@ -77,7 +77,7 @@ pub(crate) async fn describe_step(api: &ApiContext, id: &str) -> Result<Value> {
     let outputs = read_output_file(api, &to_record_name(id)?, "outputs.json").await?;
     let outputs = outputs.and_then(|it| serde_json::from_slice::<Value>(&it).ok());
     let missing_response =
-        || ApiError::validation(format!("the command `{id}` has saved no answer"));
+        || ApiError::validation(format!("the command `{id}` did not save a response"));
     Ok(json!({ CALLBACK_OUTPUTS_PROPERTY: outputs.ok_or_else(missing_response)? }))
 }
 
@@ -102,9 +102,10 @@ pub(super) async fn invoke(
     body: &[u8],
 ) -> Result<Response> {
     let event = if body.is_empty() { Some("{}") } else { str::from_utf8(body).ok() };
-    let event = event
-        .filter(|it| serde_json::from_str::<IgnoredAny>(it).is_ok())
-        .ok_or_else(|| ApiError::new("InvalidRequestContentException", "the payload is no JSON"))?;
+    let event =
+        event.filter(|it| serde_json::from_str::<IgnoredAny>(it).is_ok()).ok_or_else(|| {
+            ApiError::new("InvalidRequestContentException", "the payload is not valid JSON")
+        })?;
 
     let nonce = api::random::random_hex::<4>().map_err(|error| ApiError::unavailable(&error))?;
     // A client that times out retries with the same ID, so the retry waits for the same command.

@@ -30,7 +30,7 @@ const MODEL_FOLDER: &str = "/opt/ml/model";
 const PROPERTIES_FILE: &str = "serving.properties";
 const MAX_PROPERTIES_BYTES: u64 = 1 << 20;
 const CUSTOM_IMAGE_HINT: &str =
-    "or deploy an image of your own: see \"Other architectures\" in docs/guides/language-models.md";
+    "or deploy your own image: see \"Other architectures\" in docs/guides/language-models.md";
 
 /// The alternative variable names for the model ID. In this list and the alias lists below, the
 /// first variable that is set wins.
@@ -112,7 +112,7 @@ impl TextGenerationSettings {
                 .contains(&name);
             let value = if is_safe_to_log { format!(" = `{value:.80}`") } else { String::new() };
             ApiError::validation(format!(
-                "{name:.80}{value} is not available in the engine that stands for this image: remove it, {CUSTOM_IMAGE_HINT}"
+                "{name:.80}{value} is not available in the engine that replaces this image: remove it, {CUSTOM_IMAGE_HINT}"
             ))
         };
 
@@ -178,7 +178,7 @@ impl TextGenerationSettings {
             ["model.py", "adapters"].into_iter().find(|it| folder.join(it).exists())
         {
             return Err(ApiError::validation(format!(
-                "the model data has `{unsupported_file}`, which the engine that stands for this image does not use: remove it, {CUSTOM_IMAGE_HINT}"
+                "the model data has `{unsupported_file}`, which the engine that replaces this image does not use: remove it, {CUSTOM_IMAGE_HINT}"
             )));
         }
 
@@ -212,7 +212,7 @@ impl TextGenerationSettings {
 pub(crate) fn validate_container(container: &Value) -> Result<()> {
     let Some(settings) = TextGenerationSettings::from_container(container) else { return Ok(()) };
     values::reject_if_used(&[(
-        "Mode MultiModel with an image for text generation",
+        "Mode MultiModel with a text generation image",
         multi_model_prefix(container).is_some(),
     )])?;
     settings.validate().map(drop)
@@ -303,7 +303,7 @@ pub(super) async fn import_text_model(
         // authorized, and the cluster would read this one with its own permissions.
         if requested_model_id.as_ref() != Some(&model_id) {
             return Err(ApiError::validation(format!(
-                "{PROPERTIES_FILE} names a model in S3: remove that line, and set HF_MODEL_ID to its URI"
+                "{PROPERTIES_FILE} points to a model in S3: remove that line, and set HF_MODEL_ID to its URI"
             )));
         }
         download_and_unpack(options, &model_id, &download_dir).await?;
@@ -330,7 +330,7 @@ pub(super) async fn import_text_model(
         let revision = settings.first_value(&REVISION_VARIABLES);
         let token = settings.first_value(&hub_tokens::TOKEN_VARIABLES);
         if token.as_ref().is_some_and(|token| token.starts_with(hub_tokens::SEALED_PREFIX)) {
-            let message = "the token of the hub is a secret of another project or cluster: give the token itself";
+            let message = "the hub token is a secret in another project or cluster: pass the token value directly";
             return Err(ApiError::validation(message));
         }
         LanguageModelSource::Hub { name: model_id, revision, token, cache: download_dir }
@@ -340,7 +340,7 @@ pub(super) async fn import_text_model(
         // A model trained by Cohort needs no conversion.
         LanguageModelSource::Folder(folder) if folder.join(keys::MODEL_DESCRIPTOR).exists() => {
             values::reject_if_used(&[(
-                "Another type of weights for a model that was trained here",
+                "Changing the weight type for a model that was trained here",
                 weight_type.is_some(),
             )])?;
             folder
@@ -411,7 +411,7 @@ pub(super) fn reject_escaping_symlinks(folder: &Path, root: &Path) -> Result<()>
             reject_escaping_symlinks(&entry.path(), root)?;
         } else if !entry.path().canonicalize().is_ok_and(|target| target.starts_with(root)) {
             return Err(ApiError::validation(format!(
-                "`{}` in the model data is a link to something outside of it: pack the files, as with `tar -h`",
+                "`{}` in the model data links to a path outside the archive: pack the actual files, for example with `tar -h`",
                 entry.file_name().display()
             )));
         }

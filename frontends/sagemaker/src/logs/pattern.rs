@@ -11,8 +11,8 @@ pub(super) fn to_regexes(pattern: &str) -> Result<(Vec<String>, Vec<String>), St
         return Ok((vec![regex.to_owned()], Vec::new()));
     }
     if rest.starts_with(['{', '[']) {
-        return Err("filterPattern: patterns for JSON and for fields are not available here; use \
-                    terms, \"phrases\" or %REGEX%"
+        return Err("filterPattern: JSON and field patterns are not available here; use terms, \
+                    \"phrases\" or %REGEX%"
             .into());
     }
 

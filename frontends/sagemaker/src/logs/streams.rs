@@ -85,7 +85,7 @@ pub(super) async fn list_streams(
             job_count += page.records.len().max(1);
             if job_count > MAX_JOBS {
                 let message =
-                    format!("more than {MAX_JOBS} jobs match: give a longer logStreamNamePrefix");
+                    format!("more than {MAX_JOBS} jobs match: use a longer logStreamNamePrefix");
                 return Err(ApiError::new("InvalidParameterException", message));
             }
 

@@ -101,8 +101,7 @@ pub(super) async fn handle_operation(
             return describe_history(request, &list_alarms(api, request).await?);
         }
         other => {
-            let message =
-                format!("the operation `{other:.80}` of CloudWatch is not available here");
+            let message = format!("the CloudWatch operation `{other:.80}` is not available here");
             return Err(ApiError::new("UnknownOperationException", message));
         }
     }

@@ -128,7 +128,8 @@ fn parse_samples(datum: &Value) -> Result<Vec<(f64, f64)>, String> {
             let tolerance = 1e-9 * min.abs().max(max.abs());
             if count <= 0.0 || !(min - tolerance..=max + tolerance).contains(&mean) {
                 return Err(
-                    "SampleCount must be above 0, and the mean from Minimum to Maximum".into()
+                    "SampleCount must be above 0, and the mean must be between Minimum and Maximum"
+                        .into(),
                 );
             }
 

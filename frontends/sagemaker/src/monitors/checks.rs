@@ -143,8 +143,9 @@ pub(crate) async fn build_check_analysis(
             Some(uri) => add_input_file(&mut job, uri, variable, folder),
             None if is_constraints || check["CheckType"] == "DATA_QUALITY" => {
                 return Err(ApiError::validation(format!(
-                    "there is no baseline to check against: set SuppliedBaseline{baseline_kind}, name a ModelPackageGroupName \
-                     whose newest approved version has DriftCheckBaselines, or set SkipCheck"
+                    "there is no baseline to check against: set SuppliedBaseline{baseline_kind}, \
+                     specify a ModelPackageGroupName whose newest approved version has \
+                     DriftCheckBaselines, or set SkipCheck"
                 )));
             }
             None => {}

@@ -112,7 +112,7 @@ impl<'a> JobDefinition<'a> {
             ["InferenceAttribute", "ProbabilityAttribute"].iter().any(|it| source[*it].is_string());
         if is_labeled_batch_input && !has_prediction_attribute {
             return Err(ApiError::validation(
-                "the output of a transform can contain its input: name the prediction with InferenceAttribute or ProbabilityAttribute",
+                "the output of a transform can contain its input: select the prediction with InferenceAttribute or ProbabilityAttribute",
             ));
         }
 

@@ -120,7 +120,7 @@ fn optional_list<'a>(object: &'a Value, field: &str) -> Result<&'a [Value], Stri
 }
 
 fn required_string<'a>(object: &'a Value, field: &str) -> Result<&'a str, String> {
-    object[field].as_str().ok_or_else(|| unexpected_value(field, &object[field], "a text"))
+    object[field].as_str().ok_or_else(|| unexpected_value(field, &object[field], "a string"))
 }
 
 /// Replaces each reference to `PipelineExperimentConfig.NAME` with the configured expression.
@@ -225,7 +225,7 @@ impl TranslatedPipeline {
 
         let mut step = PipelineStep::new(name.to_owned(), action);
         for dependency in optional_list(step_json, "DependsOn")? {
-            let type_error = || unexpected_value("DependsOn", dependency, "names of steps");
+            let type_error = || unexpected_value("DependsOn", dependency, "step names");
             step.after.push(dependency.as_str().ok_or_else(type_error)?.to_owned());
         }
 
@@ -259,7 +259,8 @@ impl TranslatedPipeline {
             ));
         };
 
-        let type_error = || unexpected_value("Arguments", arguments, "the members of a request");
+        let type_error =
+            || unexpected_value("Arguments", arguments, "an object with request fields");
         let mut fields = arguments.as_object().ok_or_else(type_error)?.clone();
         let resource_name_field = format!("{resource_name}Name");
         let has_field = |field: &str| !arguments[field].is_null();
@@ -389,7 +390,7 @@ fn parse_retry_policies(policies: &[Value]) -> Result<Option<RetryPolicy>, Strin
         let policy = SageMakerRetryPolicy::deserialize(policy_json)
             .map_err(|e| format!("`RetryPolicies`: {e}"))?;
         if !policy.exception_type.iter().all(|name| RETRYABLE_EXCEPTIONS.contains(&name.as_str())) {
-            let expected = format!("some of {}", RETRYABLE_EXCEPTIONS.join(", "));
+            let expected = format!("one or more of {}", RETRYABLE_EXCEPTIONS.join(", "));
             return Err(unexpected_value(
                 "ExceptionType",
                 &policy_json["ExceptionType"],

@@ -122,7 +122,7 @@ async fn describe_record(
                 .await
         };
         if let Err(error) = join_trial.await {
-            tracing::warn!(job = id, error = error.message, "cannot put a job into its trial");
+            tracing::warn!(job = id, error = error.message, "cannot add a job to its trial");
         }
     }
 
@@ -235,7 +235,7 @@ fn validate_path(mut shape: &'static str, path: &[Part]) -> Result<(), String> {
                     format!("found `{name}`, expected one of {}", member_names.join(", "))
                 })?
             }
-            _ => return Err(format!("found `{name}` after a value that has no such part")),
+            _ => return Err(format!("found `{name}` after a value that has no such property")),
         };
     }
     Ok(())

@@ -64,7 +64,8 @@ impl Expression {
         let mut parse_filter = |parse_filter: &Value| {
             *filter_count += 1;
             if *filter_count > MAX_FILTERS {
-                let message = format!("A search expression has at most {MAX_FILTERS} filters.");
+                let message =
+                    format!("A search expression can have at most {MAX_FILTERS} filters.");
                 return Err(ApiError::validation(message));
             }
             Filter::new(root_shape, parse_filter)
@@ -185,10 +186,10 @@ impl Filter {
             };
             let number = match property.kind {
                 ValueType::Text | ValueType::Name if is_ordering => {
-                    return Err(invalid_filter("not supported for texts"));
+                    return Err(invalid_filter("not supported for strings"));
                 }
                 ValueType::Number | ValueType::Time if operator == Operator::Contains => {
-                    return Err(invalid_filter("only supported for texts"));
+                    return Err(invalid_filter("only supported for strings"));
                 }
                 ValueType::Text | ValueType::Name => None,
                 ValueType::Time => Some(
@@ -326,8 +327,8 @@ mod tests {
     fn rejects_invalid_filters() {
         let cases = [
             ("Paramters.a Exists", "did you mean `Parameters`?"),
-            ("DisplayName.x Exists", "expected nothing more"),
-            ("DisplayName LessThan 3", "not supported for texts"),
+            ("DisplayName.x Exists", "expected the property path to end here"),
+            ("DisplayName LessThan 3", "not supported for strings"),
             ("Metrics.loss Equals low", "found `low`, expected a number"),
             ("CreationTime LessThan yesterday", "expected a time"),
             ("DisplayName Equals", "needs a Value"),

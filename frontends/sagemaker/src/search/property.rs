@@ -180,7 +180,7 @@ fn split_trailing_member<'a>(shape: &str, path: &'a str) -> Option<(&'a str, &'a
 fn unknown_property(property: &str, part: &str, valid_names: &[&str]) -> ApiError {
     let hint = match closest_name(part, valid_names) {
         Some(suggestion) => format!("did you mean `{suggestion}`?"),
-        None if valid_names.is_empty() => "expected nothing more".to_owned(),
+        None if valid_names.is_empty() => "expected the property path to end here".to_owned(),
         None => format!("expected one of {}", valid_names.join(", ")),
     };
     ApiError::validation(format!("Unknown property `{property}` at `{part}`: {hint}"))

@@ -57,7 +57,7 @@ pub(crate) async fn build_command(
             CommandSpec::from_module(id.clone(), jumpstart::LORA_IMAGE_AND_MODULE.1, [""; 0]).argv;
     } else if argv.is_empty() {
         if runtime.as_ref().is_some_and(|runtime| runtime.algorithm.is_none()) {
-            let message = format!("the image {image} needs a script: use `entry_point` of the SDK");
+            let message = format!("the image {image} needs a script: set `entry_point` in the SDK");
             return Err(ApiError::validation(message));
         }
         argv.push("train".into());
@@ -257,7 +257,7 @@ fn reject_unsupported(request: &Value) -> Result<()> {
                     && request["HyperParameters"]["mp_parameters"].is_string(),
         ),
         (
-            "a CheckpointConfig with another LocalPath than /opt/ml/checkpoints",
+            "a CheckpointConfig with a LocalPath other than /opt/ml/checkpoints",
             request["CheckpointConfig"]["LocalPath"]
                 .as_str()
                 .is_some_and(|path| path.trim_end_matches('/') != "/opt/ml/checkpoints"),
@@ -286,7 +286,7 @@ fn parse_metric_definitions(algorithm: &Value) -> Result<BTreeMap<String, String
         let name = get_str(definition, "Name");
         let pattern = get_str(definition, "Regex");
         Regex::new(pattern).map_err(|error| {
-            ApiError::validation(format!("the regular expression of the metric {name}: {error}"))
+            ApiError::validation(format!("invalid regular expression for metric {name}: {error}"))
         })?;
         Ok((name.to_owned(), pattern.to_owned()))
     };

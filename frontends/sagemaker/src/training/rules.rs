@@ -163,8 +163,9 @@ fn translate_rule(request: &Value, parameters: &Value) -> Result<(Rule, Vec<Stri
         }
         _ => {
             return Err(format!(
-                "The rule `{rule_type}` cannot be evaluated here. These can: LossNotDecreasing, Overfit, Overtraining, \
-                 ExplodingTensor, VanishingGradient, StalledTrainingRule, LowGPUUtilization."
+                "The rule `{rule_type}` cannot be evaluated here. Supported rules: \
+                 LossNotDecreasing, Overfit, Overtraining, ExplodingTensor, VanishingGradient, \
+                 StalledTrainingRule, LowGPUUtilization."
             ));
         }
     });
@@ -174,7 +175,7 @@ fn translate_rule(request: &Value, parameters: &Value) -> Result<(Rule, Vec<Stri
     let actions = match serde_json::from_str(&actions) {
         Ok(Value::Array(list)) => list,
         Ok(action @ Value::Object(_)) => vec![action],
-        _ => return Err("action_json is no list of actions.".into()),
+        _ => return Err("action_json is not a list of actions.".into()),
     };
     for action in &actions {
         match (get_str(action, "name"), get_str(action, "training_job_prefix")) {
@@ -222,7 +223,7 @@ pub(super) fn statuses(job: &Workload<WorkloadSpec>) -> Map<String, Value> {
                 };
                 let mut details = format!("The {verdict}.");
                 if verdict.state == RuleState::Unjudged {
-                    details += " Rules read the job's metrics, such as those of MetricDefinitions, not its tensors.";
+                    details += " Rules read the job's metrics, such as those from MetricDefinitions, not its tensors.";
                 }
                 if !ignored_settings.is_empty() {
                     details += &format!(" No effect here: {}.", ignored_settings.join(", "));

@@ -53,7 +53,7 @@ def log_dataset_summary(job: Job, data: PreparedData) -> None:
     )
     job.log(f"the target is {format_value(report['target'])}, with {target_kind}")
     job.log(
-        f"{format_count(report['rows']['train'], 'row')} for training, {report['rows']['test']:,} for the test"
+        f"{format_count(report['rows']['train'], 'row')} for training, {report['rows']['test']:,} for testing"
     )
 
     for line in report["notes"]:
@@ -129,7 +129,7 @@ def record_scores(job: Job, report: dict[str, Any]) -> None:
     baseline_score = baseline["test"].get(metric)
     warning = ""
     if model_score is None or baseline_score is None:
-        warning = f"the rows of the test all have the same target, so they have no {metric}"
+        warning = f"the test rows all have the same target, so {metric} is undefined"
     else:
         job.log(f"test {metric}: {model_score:.4g}; {baseline['name']}: {baseline_score:.4g}")
         if metrics["gain"] < 0.01:
@@ -143,7 +143,7 @@ def record_scores(job: Job, report: dict[str, Any]) -> None:
             max(report["test"].get(it, 0) for it in ("auc", "r2")) > 0.9999
             and report["problem"] != "multiclass"
         ):
-            warning = f"the model is almost perfect: check that {format_list([it for it, _ in report['importances'][:3]])} are known beforehand, or else use --ignore"
+            warning = f"the model is almost perfect: check that {format_list([it for it, _ in report['importances'][:3]])} are known at prediction time, or use --ignore"
 
     if warning:
         job.log(f"warning: {warning}")
@@ -164,9 +164,7 @@ def finish(job: Job, data: PreparedData, result: TrainingResult) -> None:
             "test", test_results.labels, predicted_classes, [str(it) for it in data.classes]
         )
 
-    job.finish(
-        [*charts, pictures.bar_chart("Importance of the columns", data.report["importances"])]
-    )
+    job.finish([*charts, pictures.importance_chart("columns", data.report["importances"])])
 
 
 def write(folder: Path, data: PreparedData) -> None:
@@ -187,7 +185,7 @@ def train(job: Job, scratch: Path) -> None:
         raise InputError("each instance needs the whole table: use FullyReplicated")
     if not settings["flow"] and (job.channels.keys() - {"test"}) != {"train"}:
         raise InputError(
-            f"found the channels {format_list(sorted(job.channels))}, expected train, and perhaps test"
+            f"found the channels {format_list(sorted(job.channels))}, expected train, and optionally test"
         )
 
     paths = {

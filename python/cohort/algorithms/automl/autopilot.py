@@ -34,7 +34,7 @@ def read_feature_names(files: Sequence[Path]) -> list[str]:
     if spec:
         raise InputError(
             f"the feature specification has {format_list(list(spec))}, expected only `{FEATURE_NAMES_KEY}`: "
-            "the types of the columns are found in the data"
+            "column types are inferred from the data"
         )
     if not names or not isinstance(names, list):
         raise InputError(
@@ -86,8 +86,8 @@ class Autopilot:
             names = read_feature_names(channel.files())
             if unknown_columns := [it for it in names if it not in table.columns]:
                 raise InputError(
-                    f"the feature specification names {format_list(unknown_columns)}, "
-                    f"expected some of {format_list(list(table.columns), 20)}"
+                    f"the feature specification lists {format_list(unknown_columns)}, "
+                    f"expected one or more of {format_list(list(table.columns), 20)}"
                 )
 
             unlisted_columns = [it for it in table.columns if it not in (*names, table.target)]

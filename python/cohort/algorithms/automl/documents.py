@@ -74,7 +74,7 @@ def build_exploration_notebook(report: Settings, columns: Sequence[Settings]) ->
             table(("fact", "value"), facts),
             "## Warnings and notes",
             table(("kind", "message"), remarks) if remarks else "There are none.",
-            "## Columns\n\nOf a large table, these numbers describe a sample of about 10,000 rows.",
+            "## Columns\n\nFor a large table, these numbers describe a sample of about 10,000 rows.",
             table((*keys, "values"), rows),
         ]
     )
@@ -98,7 +98,7 @@ def build_candidate_notebook(name: str, report: Settings, flow: str) -> str:
             )
             for candidate in candidates
         )
-        parts += ["## Trials\n\nThose with a weight are in the ensemble."]
+        parts += ["## Trials\n\nTrials with a weight are in the ensemble."]
         parts += [table(("name", f"validation {metric}", "weight", "settings"), rows)]
 
     parts += ["## Run the search\n\nChange the settings, and run this cell."]
@@ -109,7 +109,7 @@ def build_explainability_files(report: Settings) -> dict[str, str]:
     """Returns the feature importance reports, keyed by file name."""
     importances = report.get("importances") or []
     description = (
-        "<p>How far the predictions move if a column is shuffled. The shares add up to 1.</p>"
+        "<p>How much the predictions change when a column is shuffled. The shares add up to 1.</p>"
     )
     analysis = {
         "version": "1.0",
@@ -118,7 +118,7 @@ def build_explainability_files(report: Settings) -> dict[str, str]:
     return {
         "analysis.json": json.dumps(analysis),
         "report.html": html_page(
-            "Importance of the columns", description, table(("column", "share"), importances)
+            "Column importance", description, table(("column", "share"), importances)
         ),
     }
 
@@ -138,5 +138,5 @@ def build_insights_files(report: Settings) -> dict[str, str]:
     )
     return {
         "statistics.json": json.dumps(statistics),
-        "report.html": html_page("Quality of the model", table(headers, rows)),
+        "report.html": html_page("Model quality", table(headers, rows)),
     }

@@ -60,7 +60,7 @@ def parse_column_names(table: FlowTable, text: str) -> list[str]:
             entries = [str(it) for it in json.loads(text)]
         except ValueError:
             raise InputError(
-                f"found {format_value(text)}, expected a list of columns in JSON"
+                f"found {format_value(text)}, expected a list of columns as JSON"
             ) from None
 
     parts = ([it] if it in table.columns else map(str.strip, it.split(",")) for it in entries)
@@ -79,14 +79,14 @@ class FlowDrafter:
         self.time = settings["split_time"]
         self.group = settings["split_group"]
         if self.time and self.group:
-            raise InputError("the test is kept apart by time or by group, not by both: choose one")
+            raise InputError("the test set can be split by time or by group, not both: choose one")
         if self.time or self.group:
             table.column(self.time or self.group)
 
         self.ignored_columns = parse_column_names(table, settings["ignore"])
         if table.target in (*self.ignored_columns, self.group):
             raise InputError(
-                f"{format_value(table.target)} is the target, so it cannot be left out"
+                f"{format_value(table.target)} is the target, so it cannot be excluded"
             )
 
     def add(self, reason: str, kind: str, **step_settings: Any) -> None:
@@ -126,13 +126,13 @@ class FlowDrafter:
 
         for name in filter(None, (target, self.time)):
             rows_before = table.rows
-            reason = "Rows without this value are of no use."
+            reason = "Rows without this value cannot be used."
             self.add(reason, "fill", columns=[name], method="remove rows")
             if table.rows < rows_before:
                 self.warn(
                     name,
                     "missing",
-                    f"is missing in {format_count(rows_before - table.rows, 'row')}: such rows are left out",
+                    f"is missing in {format_count(rows_before - table.rows, 'row')}: these rows are dropped",
                 )
 
         columns = ", ".join(it.sql for it in table.columns.values())
@@ -146,16 +146,18 @@ class FlowDrafter:
         # If some column is mostly unique, equal rows are probably copies. Otherwise, different records may be equal
         # by chance.
         if 2 * max(distinct.values()) >= min(table.rows, SAMPLE_ROWS):
-            self.add("A copy of a row could be in the training and in the test.", "duplicates")
+            self.add(
+                "A duplicate row could end up in both the training and test sets.", "duplicates"
+            )
             self.warnings.append(
                 {
                     "column": "",
                     "kind": "duplicates",
-                    "message": f"copies of earlier rows are left out: {format_count(duplicate_count, 'row')}",
+                    "message": f"duplicate rows are dropped: {format_count(duplicate_count, 'row')}",
                 }
             )
         elif 20 * duplicate_count > table.rows:
-            text = f"{format_count(duplicate_count, 'row')} equal an earlier row, and are kept; if they are copies, the test is too easy: add the step `duplicates` to the flow"
+            text = f"{format_count(duplicate_count, 'row')} match an earlier row, and are kept; if they are duplicates, test scores are optimistic: add the `duplicates` step to the flow"
             self.warnings.append({"column": "", "kind": "duplicates", "message": text})
 
     def fix_column_types(self) -> None:
@@ -170,15 +172,15 @@ class FlowDrafter:
             if majority_type:
                 kind = "number" if majority_type in NUMERIC_TYPES else majority_type
                 self.add(
-                    "A few cells do not fit the others.",
+                    "A few cells do not match the column type.",
                     "convert",
                     columns=[name],
                     to=kind,
                     invalid="missing",
                 )
-                self.warn(name, "type", f"has cells that count as missing: {column['doubt']}")
+                self.warn(name, "type", f"has cells that are treated as missing: {column['doubt']}")
             elif not (POSTCODE.fullmatch(name) or ID_NAME_PATTERN.fullmatch(name)):
-                self.warn(name, "type", f"is taken as categories: {column['doubt']}")
+                self.warn(name, "type", f"is treated as categorical: {column['doubt']}")
 
     def find_free_text_columns(self) -> list[str]:
         def is_prose(sql: str) -> str:
@@ -238,9 +240,7 @@ class FlowDrafter:
                     column_profile["type"] in ("date", "timestamp")
                     and not column_profile["missing"]
                 ):
-                    self.warn(
-                        name, "time", f"{text}: to measure it on later rows, use --split-time"
-                    )
+                    self.warn(name, "time", f"{text}: to evaluate on later rows, use --split-time")
                 elif table.rows < SMALL_TABLE_ROWS and warning["score"] < SMALL_TABLE_LEAK_SCORE:
                     self.warn(
                         name,
@@ -252,7 +252,7 @@ class FlowDrafter:
                     self.warn(
                         name,
                         "leak",
-                        f"{text}, so it is taken for a leak and left out; if it is known beforehand, use --keep",
+                        f"{text}, so it is treated as a leak and dropped; if it is known at prediction time, use --keep",
                     )
 
         if not set(self.features()) - {
@@ -263,13 +263,15 @@ class FlowDrafter:
             reason = (
                 "; ".join(it["message"] for it in self.warnings[:3]) or "it has only the target"
             )
-            raise InputError(f"the table has no column to learn from: {reason}")
+            raise InputError(f"the table has no feature column to learn from: {reason}")
 
-        self.add("Ids say nothing about new rows.", "drop", columns=columns_to_drop["identifier"])
-        self.add("These are the same in all rows.", "drop", columns=columns_to_drop["constant"])
-        reason = (
-            "Leaks: each alone predicts the target. Take out a column that is known beforehand."
+        self.add(
+            "Ids have no predictive value for new rows.",
+            "drop",
+            columns=columns_to_drop["identifier"],
         )
+        self.add("These columns are constant.", "drop", columns=columns_to_drop["constant"])
+        reason = "Leaks: each column predicts the target on its own. Remove a column from this list if it is known at prediction time."
         self.add(reason, "drop", columns=columns_to_drop["leak"])
 
     def split(self, target: Target) -> None:
@@ -279,12 +281,16 @@ class FlowDrafter:
                 "method": "time" if self.time else "group",
                 "column": self.time or self.group,
             }
-        reason = "The search never sees the rows for the test. Its folds are made in the same way."
+        reason = "The search never sees the test rows. Its folds are split the same way."
         self.add(reason, "split", **step_settings, test=self.settings["test_fraction"])
 
-        self.add("New rows have other groups.", "drop", columns=[self.group] if self.group else [])
         self.add(
-            "Left out as you have asked.",
+            "New rows belong to different groups.",
+            "drop",
+            columns=[self.group] if self.group else [],
+        )
+        self.add(
+            "Excluded as requested.",
             "drop",
             columns=[it for it in self.ignored_columns if it != self.group],
         )
@@ -312,7 +318,7 @@ class FlowDrafter:
             if POSTCODE.fullmatch(it) or ID_NAME_PATTERN.fullmatch(it)
         ]
         self.add(
-            "These numbers are names, not amounts.",
+            "These numbers are categories, not quantities.",
             "convert",
             columns=[it for it in code_columns if it not in (*self.kept, self.time)],
             to="text",
@@ -339,7 +345,9 @@ class FlowDrafter:
         if text_columns := [it for it in text_columns if it in self.table.columns]:
             column_budget = (MAX_COLUMNS - len(self.table.columns)) // len(text_columns) - 1
             top = max(1, min(MAX_WORD_FEATURES, column_budget, self.table.rows // 10))
-            self.add("The length of free texts.", "text", columns=text_columns, method="words")
+            self.add(
+                "The length of free-text values.", "text", columns=text_columns, method="words"
+            )
             self.add(
                 "Their most frequent words.",
                 "text",

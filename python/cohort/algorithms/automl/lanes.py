@@ -24,7 +24,7 @@ from .search import ALL_ROWS, FitResult, Task
 
 # A fit gets one thread per this many cells. Large tables thus get fewer workers, and fewer copies in memory.
 CELLS_PER_THREAD = 5_000_000
-WORKER_DIED_MESSAGE = "its process has ended, perhaps for lack of memory"
+WORKER_DIED_MESSAGE = "its process exited, possibly because it ran out of memory"
 
 
 @dataclass
@@ -70,7 +70,7 @@ def run_task(data: Data, task: Task, threads: int) -> FitResult:
     test_outputs = predict(test)
     validation_outputs = predict(validation) if holdout else test_outputs[:0]
     if not (numpy.isfinite(test_outputs).all() and numpy.isfinite(validation_outputs).all()):
-        raise ValueError("some predictions are no numbers")
+        raise ValueError("some predictions are not numbers")
 
     model = numpy.frombuffer(zlib.compress(content, 1), "uint8")
     return FitResult(model, validation_outputs, test_outputs, rounds, time.monotonic() - start)

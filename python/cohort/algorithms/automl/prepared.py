@@ -83,7 +83,9 @@ def prepare(
     """
     if not settings["flow"]:
         if not settings["target"]:
-            raise InputError("the hyperparameter `target` is missing: name the column to predict")
+            raise InputError(
+                "the hyperparameter `target` is missing: specify the column to predict"
+            )
         source = {"uri": settings["source"] or "table.csv"}
         flow = {"target": settings["target"], "seed": seed % 2**32, "source": source}
         return prepare_fn(settings, paths, folder, flow, False, [])
@@ -91,12 +93,12 @@ def prepare(
     try:
         flow = dict(json.loads(settings["flow"]))
     except (ValueError, TypeError):
-        raise InputError("the hyperparameter `flow` is no flow in JSON") from None
+        raise InputError("the hyperparameter `flow` is not a valid JSON flow") from None
     if conflicting_settings := [
         it for it in ("split_time", "split_group", "ignore", "keep") if settings[it]
     ]:
         raise InputError(
-            f"{format_list(conflicting_settings)} cannot change a given flow: edit its steps instead"
+            f"{format_list(conflicting_settings)} cannot change an existing flow: edit its steps instead"
         )
 
     flow["target"] = settings["target"] or flow.get("target")
@@ -142,7 +144,7 @@ def dropped_leak_warnings(
             if name == table.target or name not in table.columns
         }
     )
-    message = "alone predicts the target ({:.2f} of 1), as a leak does; the flow leaves it out"
+    message = "alone predicts the target ({:.2f} of 1), which suggests a leak; the flow drops it"
     return [
         warning
         | {"message": f"{format_value(warning['column'])} {message.format(warning['score'])}"}
@@ -182,7 +184,7 @@ def prepare_table(
         order_sql = "0"
         if not any(it.get("type") == "split" for it in steps):
             steps.append({"type": "split", "test": settings["test_fraction"]})
-            notes += ["the flow has no split, so the rows for the test are drawn at random"] * (
+            notes += ["the flow has no split, so the test rows are sampled at random"] * (
                 "test" not in paths
             )
 
@@ -198,7 +200,9 @@ def prepare_table(
                 order_sql = table.column(step["column"]).sql
                 table.carried_columns.append(order_sql)
             if step.get("method") == "oversample":
-                notes.append("repeated rows make the validation too easy; the test is not affected")
+                notes.append(
+                    "duplicate rows make validation scores optimistic; the test is not affected"
+                )
 
         with attribute_errors(len(steps), "the result"):
             target = find_target(table)
@@ -208,7 +212,7 @@ def prepare_table(
                 )
             if "test" not in paths and "test" not in table.parts:
                 raise InputError(
-                    "the split keeps no rows for the test: give it a share such as test = 0.2"
+                    "the split holds out no test rows: set a fraction such as test = 0.2"
                 )
             if settings["flow"]:
                 warnings += [
@@ -231,20 +235,20 @@ def prepare_table(
 
     if not len(data.test.labels):
         raise InputError(
-            "no row is left for the test: keep a larger share, or split by another column"
+            "no row is left for the test set: hold out a larger fraction, or split by another column"
         )
     if (largest := max(abs(it.labels).max() for it in (data.train, data.test))) > MAX_FLOAT32:
         raise InputError(
             f"the target {format_value(target.name)} reaches {largest:g}, expected numbers up to {MAX_FLOAT32:g}: "
-            "correct the table, or use a larger unit"
+            "fix the table, or use a larger unit"
         )
     if data.classes and data.test.labels.max() < 0:
         raise InputError(
-            f"no row of the test has a class of the training ({format_list(data.classes)}): "
-            "spell the classes alike, or split the rows in another way"
+            f"no test row has a class seen in training ({format_list(data.classes)}): "
+            "spell the classes consistently, or split the rows differently"
         )
     if unknown_class_rows := int((data.test.labels < 0).sum() if data.classes else 0):
-        message = f"the test has {format_count(unknown_class_rows, 'row')} of a class that training lacks: such rows count as wrong"
+        message = f"the test set has {format_count(unknown_class_rows, 'row')} with a class not seen in training: these rows count as wrong"
         data.report["warnings"].append(
             {"column": target.name, "kind": "classes", "message": message}
         )
@@ -276,7 +280,7 @@ def warn_about_test_overlap(data: PreparedData) -> None:
     train_hashes, counts = numpy.unique(hash_rows(data.train), return_counts=True)
     is_copy = numpy.isin(hash_rows(data.test), train_hashes)
     if is_copy.sum() >= 5 and is_copy.mean() > 0.2 + counts[counts > 1].sum() / counts.sum():
-        message = f"{is_copy.mean():.0%} of the test's rows are also in the training, so its scores are too good"
+        message = f"{is_copy.mean():.0%} of the test rows are also in the training set, so test scores are optimistic"
         data.report["warnings"].append({"column": "", "kind": "duplicates", "message": message})
 
 
@@ -308,7 +312,7 @@ def fetch_arrays(table: FlowTable, target: Target, order_sql: str, has_test: boo
     columns = {name: it for name, it in table.columns.items() if name != target.name}
     if dates := [name for name, it in columns.items() if it.type in ("date", "timestamp")]:
         raise InputError(
-            f"{format_list(dates)} has dates, expected numbers or texts: add a step `dates`"
+            f"{format_list(dates)} has dates, expected numbers or strings: add a `dates` step"
         )
 
     label = table.columns[target.name]
@@ -323,7 +327,7 @@ def fetch_arrays(table: FlowTable, target: Target, order_sql: str, has_test: boo
     warnings = list[Settings]()
     values = numpy.ma.getdata(result["label"])
     if missing := table.rows - len(values):
-        message = f"{format_value(target.name)} is missing in {format_count(missing, 'row')}: such rows are left out"
+        message = f"{format_value(target.name)} is missing in {format_count(missing, 'row')}: these rows are dropped"
         warnings.append({"column": target.name, "kind": "missing", "message": message})
 
     # Part 2 is the test split.
@@ -334,7 +338,7 @@ def fetch_arrays(table: FlowTable, target: Target, order_sql: str, has_test: boo
     train_values = sorted(set(values[is_train].tolist()))
     if len(train_values) < 2:
         raise InputError(
-            f"the rows for training have only one value of {format_value(target.name)}: add rows, or split them in another way"
+            f"the training rows have only one value of {format_value(target.name)}: add rows, or split them differently"
         )
 
     classes = train_values if target.has_classes else None
@@ -402,7 +406,7 @@ def read_test_table(data: PreparedData, table: FlowTable, path: Path, folder: Pa
     data.report["notes"] += [f"the test table: {it}" for it in cells.notes]
     if missing := cells.rows - len(rows):
         data.report["notes"].append(
-            f"the test table lacks the target in {format_count(missing, 'row')}: such rows are left out"
+            f"the test table is missing the target in {format_count(missing, 'row')}: these rows are dropped"
         )
 
     parse_label = float if table.columns[name].type in NUMERIC_TYPES else str

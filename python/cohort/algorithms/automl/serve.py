@@ -46,7 +46,7 @@ class Served(flow.Served):
         supported_keys = OUTPUT_KEYS if self.ensemble.classes else OUTPUT_KEYS[:1]
         if not {*self.keys} <= {*supported_keys}:
             raise Unusable(
-                f"SAGEMAKER_INFERENCE_OUTPUT is {requested_outputs}, expected some of {format_list(supported_keys)}"
+                f"SAGEMAKER_INFERENCE_OUTPUT is {requested_outputs}, expected one or more of {format_list(supported_keys)}"
             )
 
         self.labels = self.ensemble.classes

@@ -71,7 +71,7 @@ def infer_target(table: FlowTable, problem: str | None, metric: str | None) -> T
     if rows < MIN_ROWS:
         raise InputError(
             f"{subject} has a value in {format_count(rows, 'row')}, expected at least {MIN_ROWS}, "
-            f"for {FOLD_COUNT} folds and a test: add rows"
+            f"for {FOLD_COUNT} folds and a test set: add rows"
         )
     if distinct == 1:
         raise InputError(
@@ -104,9 +104,9 @@ def infer_target(table: FlowTable, problem: str | None, metric: str | None) -> T
     has_too_many_classes = distinct > min(rows / 2, MAX_CLASSES)
     if (not problem and is_row_id(table, name)) if is_regression else has_too_many_classes:
         raise InputError(
-            f"{subject} looks like an id, with {distinct:,} different values in {rows:,} rows "
-            f"({examples}): expected a column of classes or amounts"
-            + "; if these are amounts, use --problem regression"
+            f"{subject} looks like an id, with {distinct:,} distinct values in {rows:,} rows "
+            f"({examples}): expected a column of classes or quantities"
+            + "; if these are quantities, use --problem regression"
             * is_numeric
         )
 
@@ -117,7 +117,7 @@ def infer_target(table: FlowTable, problem: str | None, metric: str | None) -> T
         )
     if metric and (metric in CLASSIFICATION_METRICS) == is_regression:
         raise InputError(
-            f"the metric `{metric}` does not fit the problem `{problem_type}`: use `{DEFAULT_METRICS[problem_type]}`"
+            f"the metric `{metric}` does not apply to problem type `{problem_type}`: use `{DEFAULT_METRICS[problem_type]}`"
         )
 
     return Target(name, problem_type, metric or DEFAULT_METRICS[problem_type])

@@ -69,7 +69,7 @@ class Training:
         folds = assign_folds(labels, has_classes, rows.method, rows.ranks, job.seed)
         if folds.max() < 0 or (folds == 0).all():
             raise InputError(
-                f"the rows for training have only one {rows.method}, expected several: split by another column"
+                f"the training rows have only one {rows.method}, expected several: split by another column"
             )
 
         classes = len(rows.classes or ())
@@ -121,7 +121,7 @@ class Training:
         metric = self.metric
         if isinstance(fit, str):
             self.failure, self.lost_fits = fit, self.lost_fits + (fit == WORKER_DIED_MESSAGE)
-            self.job.log(f"trial {task.trial + 1} ({task.family}) has failed: {fit}")
+            self.job.log(f"trial {task.trial + 1} ({task.family}) failed: {fit}")
         if not (candidate := search.record(task, None if isinstance(fit, str) else fit)):
             return
 
@@ -285,11 +285,11 @@ class Training:
         report = self.rows.report
         trials = len(self.search.ranked_candidates())
         if self.lost_fits:
-            message = f"the search has lost {format_count(self.lost_fits, 'fit')}, perhaps for lack of memory: with more, the model may be better"
+            message = f"the search lost {format_count(self.lost_fits, 'fit')}, possibly from running out of memory: with more memory, the model may be better"
             self.job.log(f"warning: {message}")
             report["warnings"].append({"column": "", "kind": "trials", "message": message})
         elif self.limit and trials < min(3, self.search.trials):
-            message = f"the time was enough for only {format_count(trials, 'trial')}: with more, the model may be much better"
+            message = f"the time limit allowed only {format_count(trials, 'trial')}: with more time, the model may be much better"
             self.job.log(f"note: {message}")
             report["notes"].append(message)
 

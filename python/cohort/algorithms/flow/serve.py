@@ -20,8 +20,8 @@ from . import FLOW_FILE, JOINED_TABLES_FILE, earlier
 # Integers are parsed as JSON, because an integer column may pass a fraction through.
 PARSER_BY_TYPE: dict[str, Any] = {"integer": json.loads, "number": float, "boolean": "true".__eq__}
 INTEGER_COLUMN_HINT = (
-    "; the flow uses this column as whole numbers: to take fractions, give it the type `number` "
-    "in `types` of the source, and run the flow again"
+    "; the flow uses this column as integers: to accept decimals, set its type to `number` "
+    "in the source's `types`, and run the flow again"
 )
 
 

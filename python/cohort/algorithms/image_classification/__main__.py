@@ -29,7 +29,7 @@ def parse_image_shape(shape: str) -> tuple[int, int] | None:
     sides = sides[1:] if len(sides) == 3 and sides[0] in (1, 3) else sides
     if len(sides) not in (1, 2) or not all(16 <= side <= 4096 for side in sides):
         raise DataError(
-            f"image_shape is {shape!r}, expected such as 3,224,224, with 16 to 4096 pixels"
+            f"image_shape is {shape!r}, expected a shape such as 3,224,224, with 16 to 4096 pixels"
         )
     # The setting lists the height first, but the result is (width, height).
     return sides[-1], sides[0]
@@ -64,7 +64,7 @@ class ClassificationTask(training.Task):
         self.class_count = len(classes.names)
         job.log(
             f"{len(train)} images for training and {len(validation)} for validation, "
-            f"of {self.class_count} classes: {classes.listed()}"
+            f"in {self.class_count} classes: {classes.listed()}"
         )
 
         name = settings["pretrained_model"] or RESNETS.get(str(settings["num_layers"]))
@@ -78,7 +78,7 @@ class ClassificationTask(training.Task):
         job.log(f"starting from {'the channel model' if folder else name}, at {size[0]}x{size[1]}")
         if settings["resize"] and settings["resize"] < min(size):
             raise DataError(
-                f"resize is {settings['resize']}, expected at least {min(size)}, the input"
+                f"resize is {settings['resize']}, expected at least {min(size)}, the input size"
             )
 
         self.model = Classifier(

@@ -44,7 +44,7 @@ def read(files: ChannelFiles, is_multi_label: bool, names: dict[int, str]) -> li
         if len(numbers) < 2 or max(numbers) > 1:
             raise DataError(
                 f"{location}: found the labels {numbers[:10]}, expected 0 or 1 for each class; for "
-                "numbers of classes, add ;label-format=class-id to the content type"
+                "class ids, add ;label-format=class-id to the content type"
             )
         names.update({index: str(index) for index in range(len(names), len(numbers))})
         return Example(source, [index for index, number in enumerate(numbers) if number])

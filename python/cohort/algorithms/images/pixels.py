@@ -26,7 +26,7 @@ def decode(content: bytes, name: str, annotated_size: tuple[float, float] | None
         raw_image.load()
         image: Any = ImageOps.exif_transpose(raw_image)
     except Image.UnidentifiedImageError:
-        raise DataError(f"{name} is no image: expected {', '.join(FORMATS)}") from None
+        raise DataError(f"{name} is not an image: expected {', '.join(FORMATS)}") from None
     except Exception as error:  # noqa: BLE001
         # Each format's decoder raises different exception types.
         raise DataError(f"{name} cannot be decoded: {error}") from None
@@ -46,7 +46,7 @@ def decode(content: bytes, name: str, annotated_size: tuple[float, float] | None
         image = matches[0]
 
     if image.mode in ("I", "F"):
-        raise DataError(f"{name} has 32 bits for a pixel's value, expected 8 or 16")
+        raise DataError(f"{name} has 32-bit pixel values, expected 8 or 16")
     if image.mode.startswith("I;16"):
         # `convert` would make everything above 255 white.
         image = image.convert("I").point(lambda value: value / 257)

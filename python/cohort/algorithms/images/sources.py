@@ -56,12 +56,12 @@ def read_record(file: BinaryIO, location: str) -> tuple[list[float], bytes]:
         head = file.read(8)
         if not RECORDIO_MAGIC.startswith(head[:4]):
             raise DataError(
-                f"{location}: this is no record of RecordIO; write the file with im2rec"
+                f"{location}: this is not a RecordIO record; write the file with im2rec"
             )
         flag, length = divmod(int.from_bytes(head[4:], "little"), 1 << 29)
         parts.append(file.read(length))
         if len(head) < 8 or len(parts[-1]) < length:
-            raise DataError(f"{location}: the file ends inside this record; copy it again")
+            raise DataError(f"{location}: the file is truncated in this record; copy it again")
         file.read(-length % 4)
         # The writer splits a record wherever it contains the magic number. Flag 0 marks an unsplit record, and 3
         # the last part.
@@ -190,7 +190,7 @@ class ChannelFiles:
             if len(images) != 1 or len(labels) > 1:
                 raise DataError(
                     f"{location}: found the attributes {keys[:10]}, expected source-ref and one label; "
-                    "name them in the content type: application/jsonlines;attributes=IMAGE,LABEL"
+                    "specify them in the content type: application/jsonlines;attributes=IMAGE,LABEL"
                 )
 
             metadata = entry.get(labels[0] + METADATA_SUFFIX) if labels else None
@@ -212,7 +212,7 @@ class ChannelFiles:
             raise DataError(f"channel {self.name}: no line has a label: {skipped_lines[0]}")
         if skipped_lines:
             print(
-                f"channel {self.name}: {len(skipped_lines)} of {len(entries)} lines are left out, "
+                f"channel {self.name}: {len(skipped_lines)} of {len(entries)} lines are skipped, "
                 f"the first: {skipped_lines[0]}",
                 flush=True,
             )
@@ -315,7 +315,7 @@ class ClassIndex:
         if count not in (None, len(class_names)):
             raise DataError(
                 f"num_classes is {count}, but the channel train has {len(class_names)} classes "
-                f"({self.listed()}); leave num_classes out"
+                f"({self.listed()}); remove num_classes"
             )
 
     def listed(self) -> str:
@@ -326,6 +326,6 @@ class ClassIndex:
         if key not in self.numbers:
             raise DataError(
                 f"{source.name}: found the class {key!r:.40}, expected one of {self.listed()}; "
-                "the classes are those of num_classes, or of the channel train"
+                "the classes come from num_classes, or from the channel train"
             )
         return self.numbers[key]

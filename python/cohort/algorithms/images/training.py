@@ -99,11 +99,13 @@ def build_optimizer(job: Job, network: torch.nn.Module) -> Any:
     try:
         frozen_names = [name for name in parameters if pattern and re.match(pattern, name)]
     except re.error as error:
-        raise DataError(f"freeze_layer_pattern is no regular expression: {error}") from None
+        raise DataError(
+            f"freeze_layer_pattern is not a valid regular expression: {error}"
+        ) from None
     if pattern and len(frozen_names) in (0, len(parameters)):
         raise DataError(
-            f"freeze_layer_pattern matches {len(frozen_names)} of {len(parameters)} parameters, expected some; "
-            f"their names go from {next(iter(parameters))} to {next(reversed(parameters))}"
+            f"freeze_layer_pattern matches {len(frozen_names)} of {len(parameters)} parameters, expected some but not all; "
+            f"their names range from {next(iter(parameters))} to {next(reversed(parameters))}"
         )
     for name in frozen_names:
         parameters[name].requires_grad_(False)
@@ -168,7 +170,7 @@ class Trainer:
                 f"{job.count} instances; raise mini_batch_size"
             )
         if job.settings["early_stopping"] and not task.validation:
-            raise DataError("early_stopping needs validation images; add the channel validation")
+            raise DataError("early_stopping needs validation images; add the `validation` channel")
 
         self.network = task.network.to(self.device, memory_format=torch.channels_last)
         self.optimizer = build_optimizer(job, self.network)
@@ -321,7 +323,7 @@ class Trainer:
             # Skip validation, because the process may soon be killed.
             results = []
         elif best and best["epoch"] != epochs:
-            job.log(f"the model is that of the best epoch, {best['epoch']}; its metrics follow")
+            job.log(f"keeping the model from the best epoch, {best['epoch']}; its metrics follow")
             self.network.load_state_dict(best["network"])
             job.report(epochs + 1, best["metrics"])
             results = None

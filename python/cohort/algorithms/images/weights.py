@@ -46,7 +46,7 @@ def create_network(
 
     if name.startswith(("/", ".")) or ":" in name:
         raise DataError(
-            f"pretrained_model is {name!r}, expected a name; a folder is the channel model"
+            f"pretrained_model is {name!r}, expected a name; pass a folder as the `model` channel"
         )
     if source == name and not timm.is_model(name):
         raise DataError(f"timm has no model {name!r}; expected a name such as resnet18.a1_in1k")
@@ -65,7 +65,7 @@ def create_network(
     except Exception as error:  # noqa: BLE001
         # The Hub, the file system and each weight format raise different exception types.
         reason = " ".join(f"{type(error).__name__}: {error}".split())[:300]
-        advice = "; without access to the hub, give its files as the channel model"
+        advice = "; without access to the hub, pass the model files in the `model` channel"
         raise DataError(
             f"cannot load the model {name} with timm: {reason}{'' if 'local-dir' in source else advice}"
         ) from None
@@ -73,7 +73,7 @@ def create_network(
     native_size = input_size(network)
     if size and size != native_size and network.pretrained_cfg.get("fixed_input_size"):
         raise DataError(
-            f"the model {name} only takes {native_size[0]}x{native_size[1]} pixels; leave image_shape out"
+            f"the model {name} only accepts {native_size[0]}x{native_size[1]} pixels; remove image_shape"
         )
     return network
 

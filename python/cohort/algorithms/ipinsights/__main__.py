@@ -55,7 +55,7 @@ def read(job: Job, name: str) -> Any:
                 job.log(f"channel {name}: {note}")
             parts.append(pairs.encode(parsed_table.cells, parsed_table.place, True))
         if not sum(map(len, parts)):
-            raise InputError("there are no rows, expected an entity and an address in each")
+            raise InputError("there are no rows, expected an entity and an IP address in each")
     except InputError as error:
         raise InputError(f"channel {name}: {error}") from None
 
@@ -123,7 +123,7 @@ def train(job: Job) -> None:
         unknown_count := int((network.rows_of(validation[:, 0]) == 0).sum())
     ):
         job.log(
-            f"channel validation: {format_count(unknown_count, 'row')} with an entity that train lacks"
+            f"channel validation: {format_count(unknown_count, 'row')} with an entity not seen in training"
         )
 
     training = loop.TrainingLoop(job, network, build_optimizer(network, settings))

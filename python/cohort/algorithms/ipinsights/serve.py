@@ -43,7 +43,7 @@ class Served(DefaultHandlers):
         data = torch.as_tensor(encoded_pairs, device=loop.device())
         if unknown_count := int((model.rows_of(data[:, 0]) == 0).sum()):
             tables.notes.append(
-                f"{format_count(unknown_count, 'row')} with an unknown entity, which gets 0"
+                f"{format_count(unknown_count, 'row')} with an unknown entity, scored as 0"
             )
         return data
 

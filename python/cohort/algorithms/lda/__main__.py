@@ -22,7 +22,7 @@ TRIAL_PASSES = 10
 job = Job(__package__)
 job.check_channels()
 if job.count > 1:
-    sys.exit(f"found {job.count} instances, but lda trains on one")
+    sys.exit(f"found {job.count} instances, but lda supports only one")
 
 corpus = Corpus(job)
 settings = job.settings
@@ -54,7 +54,7 @@ def run_restart(restart: int) -> tuple[float, Any]:
 
 state: dict[str, Any] = dict(numpy.load(file)) if file.exists() else {}
 if state and (state["identity"] != identity or state["step"] > settings["max_iterations"]):
-    job.log("the checkpoint is of other data or settings, so training starts anew")
+    job.log("the checkpoint has different data or settings, so training starts from scratch")
     state = {}
 
 if state:

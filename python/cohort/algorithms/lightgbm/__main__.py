@@ -50,7 +50,7 @@ def build_params(job: Job, class_count: int, metrics: list[str]) -> dict[str, An
         )
     if class_count and settings["objective"]:
         sys.exit(
-            f"the objective {settings['objective']} is for numbers, but the labels are classes"
+            f"the objective {settings['objective']} is for regression, but the labels are classes"
         )
 
     params |= {"metric": metrics or [allowed_metrics[0]], "seed": job.seed % (1 << 31)}
@@ -108,9 +108,7 @@ class ProgressCallback:
         if is_same_run and checkpoint["rounds"] < self.job.settings["num_boost_round"]:
             self.job.log(f"continuing from the checkpoint after round {checkpoint['rounds']}")
             return checkpoint
-        self.job.log(
-            "the checkpoint has other data or settings: training starts from the beginning"
-        )
+        self.job.log("the checkpoint has different data or settings: training starts from scratch")
         return None
 
     def __call__(self, callback_env: CallbackEnv) -> None:

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 
 class Served(TopicModelHandler):
+    """Handles inference requests for an NTM model."""
+
     field = "topic_weights"
 
     def load(self, folder: Path) -> Any:

@@ -63,7 +63,8 @@ def compute_metrics(
 def measure(
     network: Object2VecNetwork, name: str, pairs: PairDataset
 ) -> tuple[dict[str, float], Evaluation]:
-    # Without negative pairs, a model that always predicts 1 would score best.
+    # If all pairs are positive, sample negatives with seed 0. Without them, a model that always
+    # predicts 1 would score best. `rows` is (left indices, right indices, labels).
     rows = pairs.rows(network.settings["negative_sampling_rate"] * int(pairs.labels.all()), 0)
     outputs = network.eval().apply_to(pairs.sides, rows)
     labels = torch.from_numpy(rows[2])
@@ -102,7 +103,7 @@ def train(job: Job) -> None:
         sums = {f"train:{key}": it.item() * len(group) / len(rows[2]) for key, it in means.items()}
         training.optimizer_step(next(iter(means.values())), sums)
 
-        # The batch counter `done` returns to 0 at the end of an epoch.
+        # `done` counts the batches of the current epoch, so 0 means that an epoch has just ended.
         if not (state := training.state)["done"]:
             validation = datasets.get("validation")
             validation_metrics = measure(network, "validation", validation)[0] if validation else {}

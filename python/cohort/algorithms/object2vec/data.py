@@ -30,7 +30,9 @@ class PairDataset:
             row = parse_json(line, location)
             if not isinstance(row, dict) or not row.keys() >= {"in0", "in1", "label"}:
                 expected = '{"in0": [3, 17], "in1": [5], "label": 1}'
-                raise InputError(f"{location}: found {line[:60]!r}, expected such as {expected}")
+                raise InputError(
+                    f"{location}: found {line[:60]!r}, expected a line such as {expected}"
+                )
 
             for side, (vocab_size, max_length) in enumerate(limits):
                 tokens = validate_tokens(row[f"in{side}"], vocab_size, f"{location}: in{side}")
@@ -40,7 +42,7 @@ class PairDataset:
             label = row["label"]
             is_number = type(label) in (int, float) and abs(label) < 1e18
             if not is_number or (is_classification and label not in range(class_count)):
-                hint = "for amounts, set output_layer to mean_squared_error"
+                hint = "for regression, set output_layer to mean_squared_error"
                 expected = (
                     f"a class below num_classes, {class_count}; {hint}"
                     if is_classification
@@ -51,7 +53,9 @@ class PairDataset:
 
         if not labels:
             raise InputError(f"channel {name} has no pairs, expected JSON Lines")
-        note = f"; {truncated_count} sequences are cut to their max_seq_len" * bool(truncated_count)
+        note = f"; {truncated_count} sequences are truncated to their max_seq_len" * bool(
+            truncated_count
+        )
         job.log(f"channel {name}: {len(labels)} pairs{note}")
 
         self.sides = dict(enumerate(map(TokenSequences, sides)))
@@ -80,7 +84,7 @@ def load_pretrained_embeddings(job: Job, name: str, weight: torch.Tensor) -> Non
         paths += [it for it in channel.files() if it.name == job.settings[key]] if channel else []
         if not paths or paths[-1].name != job.settings[key]:
             raise InputError(
-                f"{key} is {job.settings[key]!r}, expected a file of channel auxiliary"
+                f"{key} is {job.settings[key]!r}, expected a file in the `auxiliary` channel"
             )
 
     vocabulary, (vocab_size, embedding_dim), matched_words = (
@@ -102,7 +106,9 @@ def load_pretrained_embeddings(job: Job, name: str, weight: torch.Tensor) -> Non
                     embedding_dim
                 )
             except (ValueError, RuntimeError):
-                expected = f"a word and {embedding_dim} numbers, as {name}_token_embedding_dim says"
+                expected = (
+                    f"a word and {embedding_dim} numbers, to match {name}_token_embedding_dim"
+                )
                 raise InputError(
                     f"{paths[-1].name}, line {line_number}: expected {expected}"
                 ) from None

@@ -76,7 +76,9 @@ class Object2VecNetwork(nn.Module):  # type: ignore[misc]
         if not self.comparators or {*self.comparators} - COMPARATORS.keys():
             requested = settings["comparator_list"]
             supported = ", ".join(COMPARATORS)
-            raise InputError(f"comparator_list is {requested!r:.80}, expected some of {supported}")
+            raise InputError(
+                f"comparator_list is {requested!r:.80}, expected one or more of {supported}"
+            )
 
         self.encoders = nn.ModuleList(Encoder(settings, name) for name in ("enc0", "enc1"))
         if settings["tied_token_embedding_weight"]:

@@ -43,7 +43,7 @@ class Served(DefaultHandlers):
 
         if not sides:
             raise RequestError(
-                400, 'expected such as {"instances": [{"in0": [3, 17], "in1": [5]}]}'
+                400, 'expected a request such as {"instances": [{"in0": [3, 17], "in1": [5]}]}'
             )
         return sides
 

@@ -63,7 +63,7 @@ class DetectionTask(training.Task):
             raise DataError(f"channel {name}: its {len(examples)} images have no boxes")
 
         skipped_counts = {
-            "boxes without an area": sum(example.empty for example in examples),
+            "boxes with zero area": sum(example.empty for example in examples),
             "images without annotations": len(
                 {*files.images} - {it.source.path for it in examples}
             ),
@@ -108,7 +108,7 @@ class DetectionTask(training.Task):
         if previous_model:
             state = previous_model.network.state_dict()
             if previous_model.names != names:
-                self.job.log("the model has other classes, so its last layer starts anew")
+                self.job.log("the model has different classes, so its last layer is reinitialised")
                 state = {key: it for key, it in state.items() if "cls_logits" not in key}
             model.network.load_state_dict(state, strict=False)
         return model
@@ -187,7 +187,7 @@ class DetectionTask(training.Task):
             (self.model.names[key], it)
             for key, it in sorted(self.average_precisions(results).items())
         ]
-        title = "Average precision of each class on validation"
+        title = "Validation average precision by class"
         return previews + [{"title": title, "type": "bars", "bars": bars[:MAX_CHART_BARS]}] * (
             len(bars) > 1
         )

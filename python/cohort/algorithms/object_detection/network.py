@@ -42,7 +42,7 @@ class FeaturePyramidBackbone(torch.nn.Module):  # type: ignore[misc]
         if not index_by_stride.keys() >= set(STRIDES):
             raise DataError(
                 f"the model {base.pretrained_cfg['architecture']} has no features at 1/8, 1/16 and "
-                "1/32 of any size of image; take one such as resnet50 or convnext_tiny"
+                "1/32 of an arbitrary image size; use a model such as resnet50 or convnext_tiny"
             )
         # The indices of the backbone's feature maps that have the required strides.
         self.places = [index_by_stride[stride] for stride in STRIDES]

@@ -32,7 +32,7 @@ def read_text_examples(job: Job, channel: str) -> list[Example]:
         job.log(f"channel {channel}: {note}")
     if len(parsed_table.names) not in (2, 3):
         raise InputError(
-            f"channel {channel}: found {len(parsed_table.names)} columns, expected a class and one or two texts"
+            f"channel {channel}: found {len(parsed_table.names)} columns, expected a class column and one or two text columns"
         )
 
     label_index = parsed_table.names.index("label") if "label" in parsed_table.names else 0
@@ -70,7 +70,11 @@ class FineTuner:
         self.train = read(job, "train")
         self.names = ClassIndex([label for label, _ in self.train], {}, None).names
         if not 2 <= len(self.names) <= max(20, len(self.train) // 2):
-            hint = "" if self.is_image else "; the class is the first column, or that named label"
+            hint = (
+                ""
+                if self.is_image
+                else "; the class is the first column, or the column named label"
+            )
             raise InputError(
                 f"channel train: found {len(self.names)} classes in {len(self.train)} examples, "
                 f"expected at least 2, with several examples each{hint}"
@@ -84,7 +88,7 @@ class FineTuner:
             )
         job.log(
             f"{len(self.train)} examples for training and {len(self.validation)} for validation, "
-            f"of {len(self.names)} classes: {', '.join(self.names):.200}"
+            f"in {len(self.names)} classes: {', '.join(self.names):.200}"
         )
 
         processor_class, model_class = (
@@ -107,7 +111,7 @@ class FineTuner:
         if not self.is_image:
             sizes = (len(self.processor(*it, verbose=False).input_ids) for _, it in self.train)
             if truncated_count := sum(token_count > self.max_length for token_count in sizes):
-                job.log(f"{truncated_count} examples are cut after {self.max_length} tokens")
+                job.log(f"{truncated_count} examples are truncated to {self.max_length} tokens")
 
     def split(self) -> list[Example]:
         """Removes a stratified validation split from the training data, and returns it."""
@@ -220,7 +224,7 @@ def train(job: Job) -> None:
     transformers.logging.disable_progress_bar()
     with earlier.open_initial_model(job) as folder:
         if not (source := folder or job.settings["pretrained_model"]):
-            raise InputError("expected the hyperparameter pretrained_model, or the channel model")
+            raise InputError("expected the hyperparameter pretrained_model, or the `model` channel")
         FineTuner(job, str(source)).run()
 
 

@@ -56,7 +56,7 @@ class SegmentationTask(training.Task):
                     f"{example.mask.name} has the class {max(seen_classes)}, expected {expected}"
                 )
         if len(seen_classes) < 2:
-            advice = f"the value {IGNORE_INDEX} is ignored, unless the channel label_map gives it a class"
+            advice = f"the value {IGNORE_INDEX} is ignored, unless the `label_map` channel maps it to a class"
             raise DataError(
                 f"the masks have {len(seen_classes)} class, expected at least 2; {advice}"
             )
@@ -91,7 +91,9 @@ class SegmentationTask(training.Task):
         ):
             self.network.head = previous_model.head
         elif previous_model:
-            job.log("the model has other classes or another algorithm, so its head starts anew")
+            job.log(
+                "the model has different classes or a different algorithm, so its head is reinitialised"
+            )
 
     def load(self, example: Example, rng: random.Random | None) -> tuple[Any, Any]:
         mask = Image.fromarray(example.classes())
@@ -151,7 +153,7 @@ class SegmentationTask(training.Task):
     def measure(self, results: list[Any]) -> dict[str, float]:
         correct, actual, _ = numpy.sum(results, (0, 2)).tolist()
         if not actual:
-            raise DataError(f"all pixels of the masks for validation have the value {IGNORE_INDEX}")
+            raise DataError(f"all pixels of the validation masks have the value {IGNORE_INDEX}")
         mean_iou = float(numpy.mean([it for _, it in self.overlaps(results)]))
         return {"validation:mIOU": mean_iou, "validation:pixel_accuracy": correct / actual}
 
@@ -163,7 +165,7 @@ class SegmentationTask(training.Task):
         # Preview the images with the most pixels outside their dominant class.
         order = numpy.argsort([it[1].max() - it[1].sum() for it in results])[:PREVIEW_COUNT]
         previews = [preview for index in order for preview in self.draw(self.validation[index])]
-        title = "Intersection over union of each class on validation"
+        title = "Validation intersection over union by class"
         return [*previews, pictures.bar_chart(title, self.overlaps(results))]
 
     def draw(self, example: Example) -> Iterator[dict[str, Any]]:

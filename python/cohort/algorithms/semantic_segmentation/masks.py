@@ -35,17 +35,17 @@ class Example(NamedTuple):
             values = numpy.asarray(Image.open(io.BytesIO(self.mask.read()), formats=["PNG"]))
         except Exception as error:  # noqa: BLE001
             reason = type(error).__name__
-            raise DataError(f"{self.mask.name} is no readable PNG file ({reason})") from None
+            raise DataError(f"{self.mask.name} is not a readable PNG file ({reason})") from None
 
         # An RGB or RGBA mask is accepted only if its three colour channels are equal.
         if values.ndim == 3 and (values[..., : values.shape[2] // 3 * 3] != values[..., :1]).any():
-            raise DataError(f"{self.mask.name} has colours, expected a palette or shades of grey")
+            raise DataError(f"{self.mask.name} is a colour image, expected palette or greyscale")
         values = (values[..., 0] if values.ndim == 3 else values).astype(numpy.int32)
 
         class_ids = self.table[values.clip(max=256)]
         if class_ids.min() < 0:
             value = values.flat[class_ids.argmin()]
-            expected = "a class from 0 to 254, or of label_map"
+            expected = "a class from 0 to 254, or a value in label_map"
             raise DataError(f"{self.mask.name} has the value {value}, expected {expected}")
         return class_ids.astype(numpy.uint8)
 
@@ -89,7 +89,7 @@ def read(job: Job, name: str, names: dict[int, str]) -> list[Example]:
             merge_class_names(names, {key: it["class-name"] for key, it in color_map}, location)
         except (KeyError, TypeError, AttributeError):
             raise DataError(
-                f"{location}: expected a class-name in each of internal-color-map"
+                f"{location}: expected a class-name in each entry of internal-color-map"
             ) from None
     if examples:
         return examples

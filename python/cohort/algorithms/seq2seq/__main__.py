@@ -83,7 +83,7 @@ def corpus_bleu(network: Seq2SeqNetwork, pairs: PairDataset, count: int) -> floa
 
 def train(job: Job) -> None:
     if "validation" not in job.channels:
-        raise InputError("the channel validation is missing; its pairs decide when training ends")
+        raise InputError("the `validation` channel is missing; its pairs decide when training ends")
 
     settings = job.settings
     rows = [*read(job, "train")]

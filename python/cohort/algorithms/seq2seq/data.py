@@ -30,13 +30,13 @@ def read(job: Job, channel_name: str) -> Iterator[RawPair]:
                 if not isinstance(row, dict) or not all(type(row.get(it)) is str for it in SIDES):
                     expected = '{"source": "good day", "target": "guten Tag"}'
                     raise InputError(
-                        f"{location}: found {line[:60]!r}, expected such as {expected}"
+                        f"{location}: found {line[:60]!r}, expected a line such as {expected}"
                     )
                 yield location, [row[it] for it in SIDES]
             continue
 
         if "vocab" not in job.channels:
-            raise InputError(f"{path.name} is RecordIO, which needs the channel vocab")
+            raise InputError(f"{path.name} is RecordIO, which needs the `vocab` channel")
         for number, record in enumerate(recordio.read(path.read_bytes(), path.name), 1):
             location = f"{path.name}, record {number}"
             if not record.features.keys() >= SIDES.keys():
@@ -59,7 +59,7 @@ def build_vocabulary(job: Job, side: str, rows: Iterable[RawPair]) -> list[str]:
     words = sorted(id_by_word, key=id_by_word.__getitem__)
     if (*words[:4],) != SPECIAL_TOKENS or sorted(id_by_word.values()) != [*range(len(words))]:
         expected = (
-            f"{SIDES[side]} with the numbers from 0 without gaps, first {' '.join(SPECIAL_TOKENS)}"
+            f"{SIDES[side]} with consecutive ids from 0, starting with {' '.join(SPECIAL_TOKENS)}"
         )
         raise InputError(f"channel vocab: expected {expected}")
     return words
@@ -94,7 +94,7 @@ class PairDataset:
                 sources.append(source)
                 targets.append([START, *target, END])
 
-        note = f"; {total_count - len(sources)} are left out, as a side is empty or over its max_seq_len"
+        note = f"; {total_count - len(sources)} are left out, because the source or target is empty or exceeds its max_seq_len"
         summary = f"channel {name}: {len(sources)} pairs{note * (total_count > len(sources))}"
         if not sources:
             raise InputError(summary)
@@ -105,4 +105,5 @@ class PairDataset:
         self.lengths = numpy.maximum(self.sources.lengths, self.targets.lengths - 1)
 
     def take(self, group: numpy.ndarray) -> tuple[Any, Any]:
+        """Returns the sources and targets of a batch. `group` holds its row indices."""
         return self.sources.take(group), self.targets.take(group)

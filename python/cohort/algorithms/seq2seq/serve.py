@@ -58,7 +58,7 @@ class Served(DefaultHandlers):
                 requests.append((tokens, str(wants_attention).lower() == "true"))
         except AttributeError:
             raise RequestError(
-                400, 'expected such as {"instances": [{"data": "good day"}]}'
+                400, 'expected a request such as {"instances": [{"data": "good day"}]}'
             ) from None
         except InputError as error:
             raise RequestError(400, str(error)) from None

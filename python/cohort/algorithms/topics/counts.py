@@ -149,7 +149,7 @@ class Corpus:
 
         counts = sparse.vstack(parts, "csr")
         has_words = counts.getnnz(axis=1) > 0
-        note = f"; {(~has_words).sum():,} without words are left out" * (not has_words.all())
+        note = f"; {(~has_words).sum():,} empty documents are skipped" * (not has_words.all())
         sizes = f"{has_words.sum():,} documents with a vocabulary of {self.width:,}"
         self.job.log(f"channel {channel.name}: {sizes}{note}")
         return counts[has_words]
@@ -176,7 +176,7 @@ class Corpus:
             if names and self.names:
                 if differing_names := sorted({*names} ^ {*self.names}):
                     raise InputError(
-                        f"its header and that of train differ in {format_list(differing_names)}"
+                        f"its header and the train header differ in {format_list(differing_names)}"
                     )
                 index_by_name = dict(zip(names, column_indices, strict=True))
                 column_indices = [index_by_name[name] for name in self.names]

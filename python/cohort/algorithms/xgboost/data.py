@@ -81,7 +81,7 @@ class Data:
             and hyperparameters.get("tree_method") != "gpu_hist"
             and hyperparameters.get("device") != "cuda"
         ):
-            job.log("training on the processor; set tree_method to gpu_hist to use a GPU")
+            job.log("training on the CPU; set tree_method to gpu_hist to use a GPU")
 
         objective = hyperparameters.get("objective")
         label_kind = tables.AS_WRITTEN
@@ -115,15 +115,13 @@ class Data:
                 feature_dim
             ):
                 raise InputError(
-                    f"feature_dim is {feature_dim}, but the data have the index {width - 1}"
+                    f"feature_dim is {feature_dim}, but the data has the index {width - 1}"
                 )
 
             if not reader.preparation:
                 for name in tables.TABLE_OPTIONS:
                     if reader.options[name] and name != "feature_dim":
-                        raise InputError(
-                            f"{name} is for tables, but the data are libsvm: remove it"
-                        )
+                        raise InputError(f"{name} is for tables, but the data is libsvm: remove it")
                 labels_by_rank = self.gather(
                     list(map(format_class_label, numpy.unique(labels)[:100].tolist()))
                 )
@@ -150,7 +148,9 @@ class Data:
             hyperparameters |= (
                 multiclass_params if class_count > 2 else {"objective": "binary:logistic"}
             )
-            job.log(f"the objective is {hyperparameters['objective']}; set `objective` for another")
+            job.log(
+                f"the objective is {hyperparameters['objective']}; set `objective` to change it"
+            )
         elif class_count and class_count != int(hyperparameters.get("num_class", 2)):
             expected = hyperparameters.get("num_class", 2)
             raise SystemExit(f"the labels have {class_count} classes, but the objective {expected}")

@@ -46,7 +46,10 @@ class Served(XGBoostHandlers):
         if formats.media_type(content_type) != LIBSVM:
             return self.preparation.request(body, content_type)
         if self.preparation.categorical():
-            raise RequestError(415, f"the model has categories, which {LIBSVM} lacks: send {CSV}")
+            raise RequestError(
+                415,
+                f"the model has categorical features, which {LIBSVM} does not support: send {CSV}",
+            )
         return super().decode(body, content_type, model)
 
     def encode(self, prediction: numpy.ndarray, accept: str, model: object) -> EncodedResponse:

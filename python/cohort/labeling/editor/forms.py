@@ -24,7 +24,7 @@ TAG_ATTRIBUTES = {
 }
 # Control characters other than the line feed, surrogates, and the two noncharacters that XML forbids.
 INVALID_XML_CHARACTERS = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
-WAIT_NOTICE = "If no item is left, the model is learning: load this page again in a minute."
+WAIT_NOTICE = "If no items are left, the model is training: reload this page in a minute."
 
 
 def quote_attribute(text: str) -> str:
@@ -70,7 +70,7 @@ def parse_results(
         selected_text = str(value.get("text", text[start:end])).replace("\\n", " ")
         text_matches = selected_text.split() == text[start:end].replace("\\n", " ").split()
         if not (0 <= start < end <= len(text) and text_matches):
-            raise ValueError("A span does not fit the text. Delete it, and mark it again.")
+            raise ValueError("A span does not match the text. Delete it, and mark it again.")
         return Span(start, end, parse_label(value))
 
     def parse_box(value: dict[str, Any]) -> Box:
@@ -79,7 +79,7 @@ def parse_results(
         edges = [x, x + value["width"], y, y + value["height"]]
         left, right, top, bottom = (min(max(edge / 100, 0.0), 1.0) for edge in edges)
         if not (left < right and top < bottom) or value.get("rotation"):
-            raise ValueError("A box is empty or turned. Delete it, and draw it again.")
+            raise ValueError("A box is empty or rotated. Delete it, and draw it again.")
         pixels = left * width, top * height, (right - left) * width, (bottom - top) * height
         return Box(pixels[0], pixels[1], pixels[2], pixels[3], parse_label(value))
 
@@ -94,4 +94,4 @@ def parse_results(
             return ImageBoxes(*size, tuple(map(parse_box, values)))
         return parse_label(values[0] if len(values) == 1 else {})
     except (KeyError, TypeError, AttributeError, OverflowError):
-        raise ValueError("This is no answer to the task.") from None
+        raise ValueError("This is not a valid answer for this task.") from None

@@ -58,7 +58,7 @@ def intercept_request(studio: EmbeddedStudio, request: dict[str, Any]) -> media.
     if studio.is_closed and (
         is_next_task_action or request_line.rstrip("/") == "GET /api/projects/1/next"
     ):
-        return error_response("404 Not Found", "No item is left.")
+        return error_response("404 Not Found", "No items are left.")
     if is_next_task_action:
         # Reroute, because the action endpoint ignores which items other labelers have open.
         request.update(REQUEST_METHOD="GET", PATH_INFO="/api/projects/1/next/")
@@ -68,7 +68,7 @@ def intercept_request(studio: EmbeddedStudio, request: dict[str, Any]) -> media.
     id_match = re.match(r"/(?:api/(?:tasks|annotations|drafts)|items)/(\d{1,18})", path)
     # A lower ID comes from a page that was loaded before the editor restarted.
     if id_match and int(id_match[1]) < studio.first_id:
-        return error_response("409 Conflict", "The editor has started again. Load this page again.")
+        return error_response("409 Conflict", "The editor has restarted. Reload this page.")
 
     if ALLOWED_REQUESTS.fullmatch(request_line) or (
         request_line == f"GET {QUEUE_PATH}" and "labeling" in query
@@ -93,7 +93,7 @@ def intercept_request(studio: EmbeddedStudio, request: dict[str, Any]) -> media.
 
     if request_line.startswith("GET ") and not path.startswith(("/api/", "/items/", "/sw.js")):
         return "302 Found", [("Location", f"{studio.prefix}{QUEUE_PATH}?labeling=1")], []
-    return error_response("403 Forbidden", "This part of Label Studio is switched off.")
+    return error_response("403 Forbidden", "This part of Label Studio is disabled.")
 
 
 def serve(studio: EmbeddedStudio) -> int:

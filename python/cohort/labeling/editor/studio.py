@@ -227,7 +227,7 @@ class EmbeddedStudio:
         from rest_framework.exceptions import PermissionDenied
 
         if annotation.completed_by_id != self.users[self.person].id:
-            raise PermissionDenied("This is the answer of another person.")
+            raise PermissionDenied("This answer belongs to another person.")
         return self.item_by_task_id[int(annotation.task_id)]
 
     def save(self, instance: Any, **_: Any) -> None:
@@ -243,7 +243,7 @@ class EmbeddedStudio:
         }
         # A labeler may have the same item open in two tabs.
         if instance._state.adding and Annotation.objects.filter(**same_task_and_user).exists():
-            raise ParseError("You have answered this item already. Load this page again.")
+            raise ParseError("You have already answered this item. Reload this page.")
 
         if not instance.was_cancelled:
             try:

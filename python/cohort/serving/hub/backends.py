@@ -105,7 +105,7 @@ class VllmBackend(Backend):
             if output.finished and (sequence := self.texts.get(output.request_id)):
                 yield (
                     sequence.key,
-                    RuntimeError(f"vLLM has ended the text: {completion.finish_reason}"),
+                    RuntimeError(f"vLLM stopped generating: {completion.finish_reason}"),
                 )
 
 
@@ -134,7 +134,9 @@ class TransformersBackend(Backend):
             **options,
         )
         if missing_keys := sorted(loading_info["missing_keys"]):
-            raise ValueError(f"the files lack `{missing_keys[0]}`: expected a whole language model")
+            raise ValueError(
+                f"the files are missing `{missing_keys[0]}`: expected a complete language model"
+            )
 
         # Keep only the token ids. Other defaults, such as beam search, would conflict with the requests.
         token_settings = {
@@ -179,7 +181,7 @@ class TransformersBackend(Backend):
         def sample_token(tokens: torch.Tensor, logits: torch.Tensor) -> Any:
             logprobs = logits[0].log_softmax(0)
             if logprobs.isnan().any():
-                raise ArithmeticError("its numbers have overflowed: use bfloat16 or float32")
+                raise ArithmeticError("numeric overflow: use bfloat16 or float32")
 
             for token, bias in request["logit_bias"]:
                 logits[0, token] += bias
@@ -210,7 +212,7 @@ class TransformersBackend(Backend):
                 prompt = torch.tensor([text.prompt], device=device)
                 options = {"attention_mask": torch.ones_like(prompt), "max_new_tokens": text.limit}
                 self.model.generate(prompt, logits_processor=[sample_token], **options)
-                raise RuntimeError("it has ended the text early")
+                raise RuntimeError("it has ended generation early")
             except Exception as error:  # noqa: BLE001
                 self.token_queue.put(error)
 
@@ -249,11 +251,13 @@ def load() -> Backend:
     if not torch.cuda.is_available() or not importlib.util.find_spec("vllm"):
         reason = "there is no GPU with vLLM"
     elif architecture not in importlib.import_module("vllm").ModelRegistry.get_supported_archs():
-        reason = "vLLM lacks the architecture"
+        reason = "vLLM does not support the architecture"
     elif weight_format in QUANTIZATION_FLAGS:
-        reason = "vLLM does not quantise while it loads"
+        reason = "vLLM does not quantise at load time"
     else:
         print(f"cluster: the engine for {architecture} is vLLM", file=sys.stderr)
         return VllmBackend(config, weight_format)
-    print(f"cluster: the engine for {architecture} is transformers, as {reason}", file=sys.stderr)
+    print(
+        f"cluster: the engine for {architecture} is transformers, because {reason}", file=sys.stderr
+    )
     return TransformersBackend(config, weight_format)

@@ -99,7 +99,9 @@ class GeneratedSequence:
             prompt = self.tokenizer.encode(prompt)
         elif isinstance(prompt, dict):
             if not self.tokenizer.chat_template:
-                raise ValueError("this model has no chat template: send a `prompt`, no `messages`")
+                raise ValueError(
+                    "this model has no chat template: send a `prompt` instead of `messages`"
+                )
             variables = {name: json.loads(value) for name, value in prompt["variables"].items()}
             text = self.tokenizer.apply_chat_template(
                 prompt["messages"], tokenize=False, add_generation_prompt=True, **variables

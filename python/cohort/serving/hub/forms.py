@@ -60,7 +60,7 @@ def validate_texts(key: str, value: Any) -> list[str]:
     texts = value if isinstance(value, list) else [value]
     if not 0 < len(texts) <= MAX_TEXTS or not all(isinstance(text, str) for text in texts):
         raise RequestError(
-            400, f"`{key}` is {value!r:.80}, expected a text or 1 to {MAX_TEXTS} texts"
+            400, f"`{key}` is {value!r:.80}, expected a string or 1 to {MAX_TEXTS} strings"
         )
     # JSON can contain a lone surrogate, which tokenizers reject.
     return [text.encode(errors="replace").decode() for text in texts]
@@ -110,7 +110,9 @@ class HubHandlers(HuggingFaceHandlers):
             ):
                 value = pipelines.decode(body, JSON)
             elif self.task not in GENERATION_TASKS and "\n" in value.strip():
-                tables.notes.append("all lines count as one text; for several texts, send JSON")
+                tables.notes.append(
+                    "all lines are treated as one text; for several texts, send JSON"
+                )
             if self.embeds:
                 return self.embeddings({"text_inputs": value})
             return ParsedRequest(lambda: self.predict_text(validate_texts("the body", value)))
@@ -203,7 +205,7 @@ class HubHandlers(HuggingFaceHandlers):
     def expect(self, input_description: str, *tasks: str) -> None:
         if not self.task.startswith(tasks):
             raise RequestError(
-                415, f"a model for {self.task or 'numbers'} does not take {input_description}"
+                415, f"a model for {self.task or 'numbers'} does not accept {input_description}"
             )
 
     def embeddings(self, data: dict[str, Any]) -> ParsedRequest:
@@ -221,9 +223,9 @@ class HubHandlers(HuggingFaceHandlers):
     def parse_openai_request(self, data: dict[str, Any]) -> ParsedRequest:
         reject_unknown_keys(data, "input", "model", "encoding_format", "dimensions", "user")
         if isinstance(inputs := data.get("input"), list) and re.match(r"\[+\d", str(inputs[:1])):
-            advice = "send texts; with LangChain, set check_embedding_ctx_length=False"
+            advice = "send strings; with LangChain, set check_embedding_ctx_length=False"
             raise RequestError(
-                400, f"`input` has tokens, which may be those of another model: {advice}"
+                400, f"`input` contains token ids, which may be from a different model: {advice}"
             )
         if (encoding := data.get("encoding_format") or "float") not in ("float", "base64"):
             raise RequestError(
@@ -235,9 +237,7 @@ class HubHandlers(HuggingFaceHandlers):
 
         def build_response(rows: numpy.ndarray) -> Any:
             if data.get("dimensions") not in (None, width := rows.shape[1]):
-                raise RequestError(
-                    400, f"`dimensions` must be {width} for this model: leave it out"
-                )
+                raise RequestError(400, f"`dimensions` must be {width} for this model: omit it")
             base64_rows = (base64.b64encode(it.astype("<f4").tobytes()).decode() for it in rows)
             vectors = enumerate(base64_rows if encoding == "base64" else rows.tolist())
             items = [
@@ -291,7 +291,7 @@ class HubHandlers(HuggingFaceHandlers):
         tokenizer = self.model.tokenizer
         if (count := len(tokenizer(*texts).input_ids)) > (max_tokens := tokenizer.model_max_length):
             raise RequestError(
-                400, f"the text has {count} tokens, expected at most {max_tokens}: divide it"
+                400, f"the text has {count} tokens, expected at most {max_tokens}: split it"
             )
 
     def generate(self, text: str, parameters: dict[str, Any]) -> Any:
@@ -357,7 +357,7 @@ class HubHandlers(HuggingFaceHandlers):
         try:
             audio = audio if isinstance(audio, bytes) else bytes.fromhex(audio)
         except (TypeError, ValueError):
-            raise RequestError(400, "`audio_input` must be a file as hexadecimal digits") from None
+            raise RequestError(400, "`audio_input` must be a hex-encoded file") from None
 
         extractor = self.model.feature_extractor
         samples = decode_audio(audio, extractor.sampling_rate)

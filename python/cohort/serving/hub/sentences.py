@@ -161,4 +161,4 @@ def fuse_bert(model: transformers.PreTrainedModel) -> None:
         torch.testing.assert_close(fused_output, original_output, atol=1e-4, rtol=1e-4)
         model.forward = functools.wraps(original_forward)(forward)
     except (AttributeError, RuntimeError, AssertionError) as error:
-        print(f"cluster: the model computes without the fused path: {error}", file=sys.stderr)
+        print(f"cluster: the model runs without the fused path: {error}", file=sys.stderr)

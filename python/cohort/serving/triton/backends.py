@@ -60,7 +60,7 @@ def load(model: Model) -> OnnxBackend | TorchScriptBackend | PythonBackend | Ens
     instance_kinds = {group.get("kind") for group in model_config["instance_group"]}
     use_gpu = bool(os.environ.get("CUDA_VISIBLE_DEVICES")) and instance_kinds != {"KIND_CPU"}
     if "KIND_GPU" in instance_kinds and (not use_gpu or name == "onnxruntime"):
-        print(f"cluster: `{model.name}` asks for a GPU, but runs on the processor", file=sys.stderr)
+        print(f"cluster: `{model.name}` requests a GPU, but runs on the CPU", file=sys.stderr)
 
     if name == "onnxruntime":
         return OnnxBackend(model_config, path)
@@ -145,7 +145,7 @@ class TorchScriptBackend:
         self.arguments = {name: name for name in inputs}
         if not self.takes_dict and not set(inputs) <= set(names):
             if sorted(inputs.values()) != list(range(len(names)))[: len(inputs)]:
-                raise Unusable(f"the inputs {[*inputs]} do not fit the arguments {names}")
+                raise Unusable(f"the inputs {[*inputs]} do not match the arguments {names}")
             self.arguments = {name: names[index] for name, index in inputs.items()}
 
         self.outputs = tensor_positions(model_config["output"])
@@ -179,7 +179,7 @@ class TorchScriptBackend:
                 self.types[name]
             ]:
                 raise RequestError(
-                    500, f"output `{name}` is {data_type}, but configured {self.types[name]}"
+                    500, f"output `{name}` is {data_type}, but is configured as {self.types[name]}"
                 )
         return outputs
 
@@ -190,7 +190,7 @@ class PythonBackend:
             model.repository.root.joinpath(name).exists() for name in REQUIREMENTS_FILES
         )
         if "EXECUTION_ENV_PATH" in model.config["parameters"] and not has_requirements:
-            advice = "list its packages in a requirements.txt, as the guide to Triton says"
+            advice = "list its packages in a requirements.txt, as described in the Triton guide"
             raise Unusable(f"the environment in EXECUTION_ENV_PATH is not used: {advice}")
 
         self.model = model
@@ -229,7 +229,7 @@ class PythonBackend:
             )
 
         if not isinstance(result, list) or [*map(type, result)] != [utils.InferenceResponse]:
-            message = f"`execute` of model `{self.model.name}` has returned {result!r:.80}"
+            message = f"`execute` of model `{self.model.name}` returned {result!r:.80}"
             raise RequestError(
                 500, f"{message}, expected a list with one response for each request"
             )

@@ -74,7 +74,11 @@ VALUE_SYNTAX = [
         INTEGER_PATTERN,
         "max_batch_size dims shape versions num_versions model_version",
     ),
-    ("a text in quotes", "[\"'].+", "name platform backend key model_name default_model_filename"),
+    (
+        "a string in quotes",
+        "[\"'].+",
+        "name platform backend key model_name default_model_filename",
+    ),
     (
         "`{`",
         "[{<]",
@@ -147,12 +151,12 @@ class TextProtoParser:
         if token[0] in "\"'":
             literals = [token]
             while self.peek().startswith(('"', "'")):
-                literals.append(self.take("..+", "a text in quotes"))
+                literals.append(self.take("..+", "a string in quotes"))
             try:
                 return "".join(map(ast.literal_eval, literals))
             except (SyntaxError, ValueError):
                 raise Unusable(
-                    f"{CONFIG_FILE} has a wrong escape or character in `{name}`"
+                    f"{CONFIG_FILE} has an invalid escape or character in `{name}`"
                 ) from None
 
         if re.fullmatch(INTEGER_PATTERN, token):

@@ -68,7 +68,7 @@ class Model:
 
         pairs = zip(array.shape, shape, strict=False)
         if array.ndim != len(shape) or any(dim not in (size, -1) for size, dim in pairs):
-            hint = ", with the batch first" if self.is_batch else ""
+            hint = ", with the batch dimension first" if self.is_batch else ""
             raise RequestError(
                 400, f"{prefix} the shape {list(array.shape)}, expected {shape}{hint}"
             )
@@ -104,7 +104,7 @@ class Model:
         arrays = {name: self.fit(name, array) for name, array in arrays.items()}
         if self.is_batch and len(sizes := set(map(len, arrays.values()))) > 1:
             message = f"the inputs of model `{self.name}` have batches of {sorted(sizes)}"
-            raise RequestError(400, f"{message}, expected one size")
+            raise RequestError(400, f"{message}, expected the same batch size")
 
         output_names = output_names or list(self.outputs)
         outputs = self.backend.run(arrays, output_names, request_info)
@@ -161,7 +161,7 @@ class ModelRepository:
                     del self.loaded_models[name]
 
         if not self.loaded_models[name]:
-            raise Unusable(f"`{name}` needs itself to be loaded")
+            raise Unusable(f"`{name}` has a circular dependency on itself")
         return self.loaded_models[name]
 
     def find(self, name: str, version: int = -1) -> Model:

@@ -78,7 +78,7 @@ class Server:
                 names = ", ".join(it.name for it in self.default_models)
                 raise RequestError(
                     400,
-                    f"name one of {names} in {DEFAULT_MODEL_VARIABLE}, or in /v2/models/NAME/infer",
+                    f"specify one of {names} in {DEFAULT_MODEL_VARIABLE}, or in /v2/models/NAME/infer",
                 )
             return infer(self.default_models[0], head["content_type"], body)
 
@@ -156,7 +156,7 @@ def infer(model: Model, content_type: str, body: bytes) -> EncodedResponse:
         *output_parameters.values()
     ):
         raise RequestError(
-            400, f"`{min(unsupported)}` is not supported: ask for the output as it is"
+            400, f"`{min(unsupported)}` is not supported: request the output as it is"
         )
 
     request_info = {

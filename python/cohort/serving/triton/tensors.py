@@ -37,7 +37,9 @@ def decode_strings(array: numpy.ndarray) -> Any:
     try:
         return numpy.array([value.decode() for value in array.flat], object).reshape(array.shape)
     except UnicodeDecodeError:
-        raise RequestError(400, "a tensor of BYTES is not UTF-8, so it cannot be text") from None
+        raise RequestError(
+            400, "a BYTES tensor is not UTF-8, so it cannot be decoded as text"
+        ) from None
 
 
 def normalized_copy(array: numpy.ndarray) -> Any:

@@ -69,9 +69,7 @@ class Tensor:
             or tensors.datatype_of(array) not in tensors.DATATYPES
         ):
             actual_type = getattr(array, "dtype", type(array).__name__)
-            raise TritonModelException(
-                f"tensor `{name}` is {actual_type}, expected an array of NumPy"
-            )
+            raise TritonModelException(f"tensor `{name}` is {actual_type}, expected a NumPy array")
         data = tensors.normalized_copy(array)
         self.name = lambda: name
         self.as_numpy = lambda: data

@@ -99,7 +99,7 @@ async fn large_file_is_encrypted_and_replaced_atomically() {
     assert!(store::is_encrypted(&stored_bytes.expect("a file")));
 
     let truncated_upload =
-        stream::iter([Ok(Bytes::from(content.clone())), Err("cut off".to_owned())]);
+        stream::iter([Ok(Bytes::from(content.clone())), Err("truncated".to_owned())]);
     assert!(matches!(
         artifacts.write("large", None, truncated_upload).await,
         Err(ArtifactError::Invalid(_))

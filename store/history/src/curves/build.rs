@@ -69,7 +69,7 @@ pub enum CurveError {
     Store(#[from] StoreError),
     /// A metric is too long.
     #[error(
-        "the metric `{0}` has {1} points: at most {MAX_CURVE_POINTS} can be read; select others"
+        "the metric `{0}` has {1} points: at most {MAX_CURVE_POINTS} can be read; select other metrics"
     )]
     TooLong(String, u64),
     /// The reader panicked.

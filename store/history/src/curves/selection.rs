@@ -70,16 +70,18 @@ impl CurveSelection {
 
         Some(match self.detail {
             _ if !(1..=MAX_NAMES).contains(&run_count) => {
-                format!("{run_count} runs are named: expected 1 to {MAX_NAMES}")
+                format!("{run_count} runs were specified: expected 1 to {MAX_NAMES}")
             }
             _ if metric_count > MAX_NAMES => {
-                format!("{metric_count} metrics are named: expected at most {MAX_NAMES}; use `*`")
+                format!(
+                    "{metric_count} metrics were specified: expected at most {MAX_NAMES}; use `*`"
+                )
             }
-            _ if is_reversed(self.steps) => "the first step is after the last one".into(),
-            _ if is_reversed(self.times_ms) => "the first time is after the last one".into(),
+            _ if is_reversed(self.steps) => "the start step is after the end step".into(),
+            _ if is_reversed(self.times_ms) => "the start time is after the end time".into(),
             CurveDetail::Thinned(points @ ..MIN_THINNED_POINTS) => {
                 format!(
-                    "cannot thin a curve to {points} points: expected at least {MIN_THINNED_POINTS}"
+                    "cannot downsample a curve to {points} points: expected at least {MIN_THINNED_POINTS}"
                 )
             }
             _ => return None,

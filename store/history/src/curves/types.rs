@@ -154,7 +154,7 @@ impl fmt::Display for CurveGap {
         }
 
         if self.generation == logged::GENERATION.0 {
-            return write!(f, " of those that were logged: {}", self.reason);
+            return write!(f, " from the logged points: {}", self.reason);
         }
 
         write!(f, " in generation {}", self.generation)?;

@@ -150,7 +150,7 @@ impl Gap {
         follows_drop: bool,
     ) -> Self {
         let reason = match follows_drop {
-            true => "the worker's disk had no room for them (see worker.log_bytes)",
+            true => "the worker's disk had no space for them (see worker.log_bytes)",
             false => "their segment is not in the store",
         };
         let from_ms = time_range.start;
@@ -489,7 +489,9 @@ struct DirectoryReader<'a>(&'a [u8]);
 
 impl<'a> DirectoryReader<'a> {
     fn take(&mut self, length: usize) -> Result<&'a [u8], CorruptSegment> {
-        self.0.split_off(..length).map_or_else(|| corruption_error("its directory is cut off"), Ok)
+        self.0
+            .split_off(..length)
+            .map_or_else(|| corruption_error("its directory is truncated"), Ok)
     }
 
     fn read_numbers<const N: usize>(&mut self) -> Result<[u64; N], CorruptSegment> {

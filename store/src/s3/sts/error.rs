@@ -10,8 +10,8 @@ use crate::error::StoreError;
 pub enum IssueError {
     /// The session policy exceeds the server's size limit.
     #[error(
-        "the places of this task need a policy of {bytes} bytes, but the server takes \
-         {MAX_POLICY_BYTES}: give its project fewer buckets"
+        "the storage locations of this task need a policy of {bytes} bytes, but the server \
+         accepts at most {MAX_POLICY_BYTES}: give its project fewer buckets"
     )]
     PolicyTooLarge {
         /// The policy's length.
@@ -27,7 +27,7 @@ pub enum IssueError {
     #[error(transparent)]
     Client(#[from] object_store::Error),
     /// A request failed before a response was read.
-    #[error("cannot reach `{server}` for keys: {cause}")]
+    #[error("cannot reach `{server}` to get credentials: {cause}")]
     Unreachable {
         /// The STS endpoint.
         server: String,
@@ -42,7 +42,7 @@ pub enum IssueError {
     },
     /// The response contains no credentials.
     #[error(
-        "`{server}` issues no keys ({code}): check `role` under [store.s3], and that the \
+        "`{server}` issued no keys ({code}): check `role` under [store.s3], and that the \
          coordinators may assume it"
     )]
     Refused {

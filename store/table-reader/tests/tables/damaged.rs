@@ -157,7 +157,7 @@ fn parquet_schema_depth_is_limited_to_200() {
 
 #[test]
 fn multi_byte_separator_is_rejected() {
-    assert!(read_error("sep=§\na§b\n1§2\n".into()).contains("names the separator `§`"));
+    assert!(read_error("sep=§\na§b\n1§2\n".into()).contains("declares the separator `§`"));
 }
 
 #[test]

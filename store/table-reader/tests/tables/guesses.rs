@@ -131,7 +131,7 @@ fn files_with_different_columns_are_not_silently_combined() {
     assert!(error.contains("b lacks the columns `_count`"), "{error}");
 
     let result = read_both("town,kind\nBern,u\n", "Ort,Art\nGenf,v\n").expect("rows");
-    assert!(result.notes.contains("(`Ort Art`) is taken for a row"), "{}", result.notes);
+    assert!(result.notes.contains("(`Ort Art`) is treated as a data row"), "{}", result.notes);
 }
 
 #[test]

@@ -133,8 +133,8 @@ impl Graph {
         let length = model.encoded_len();
         if length > MAX_FILE_BYTES {
             return Err(AlgorithmError::weights(format!(
-                "makes an ONNX file of {length} bytes, expected at most {MAX_FILE_BYTES}: export it \
-                 as safetensors"
+                "would produce an ONNX file of {length} bytes, expected at most {MAX_FILE_BYTES}: \
+                 export it as safetensors"
             )));
         }
         Ok(model.encode_to_vec())

@@ -42,8 +42,8 @@ impl Algorithm for ImageClassification {
         let tensor_parallel_size = spec.parallel.tensor;
         if tensor_parallel_size.get() > 1 {
             return Err(AlgorithmError::Hyperparameters(format!(
-                "parallel.tensor = {tensor_parallel_size}: ranks cannot divide the matrices of `{ALGORITHM_NAME}`: leave it 1, and \
-                 use parallel.zero or parallel.pipeline"
+                "parallel.tensor = {tensor_parallel_size}: ranks cannot shard the matrices of \
+                 `{ALGORITHM_NAME}`: keep it at 1, and use parallel.zero or parallel.pipeline"
             )));
         }
 

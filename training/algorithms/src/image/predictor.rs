@@ -87,8 +87,8 @@ impl ImagePredictor {
 
     fn build_response(&self, probabilities: &[f32]) -> Result<InferenceResponse, RequestError> {
         if !probabilities.iter().all(|probability| probability.is_finite()) {
-            let message = "the pixel values are so large that the model's arithmetic overflows: give \
-                        them in the scale of the training data";
+            let message = "the pixel values are so large that the model's arithmetic overflows: use \
+                        the same scale as the training data";
             return Err(RequestError::Invalid(message.into()));
         }
 

@@ -34,24 +34,24 @@ pub(super) fn schema() -> AlgorithmSchema {
             "stages",
             3,
             (1, ResNetConfig::MAX_STAGES as i64),
-            "Stages; every one but the first halves the image.",
+            "Number of stages; each after the first halves the resolution.",
         ),
         integer("blocks", 1, (1, ResNetConfig::MAX_BLOCKS as i64), "Residual blocks per stage."),
         integer(
             "stem_stride",
             0,
             (0, ResNetConfig::MAX_STEM_STRIDE as i64),
-            "Step of the first convolution; 0: 2 for images of 16 pixels and more, else 1.",
+            "Stride of the first convolution; 0: 2 for images of 16 pixels or more, else 1.",
         ),
         integer(
             "image_size",
             0,
             (0, 4096),
-            "Longest side that pictures are scaled to; 0: their own, or the largest up to 256 where \
-             they differ.",
+            "Longest side that images are resized to; 0: the original size, or the largest up to \
+             256 if sizes differ.",
         ),
         boolean("augment", false, "Whether training images are shifted (and flipped)."),
-        integer("shift", 1, (0, 64), "augment: most pixels an image is shifted by, each way."),
+        integer("shift", 1, (0, 64), "augment: maximum shift in pixels, in each direction."),
         boolean("flip", false, "augment: whether images are mirrored left to right."),
         validation_fraction(),
     ];
@@ -59,10 +59,10 @@ pub(super) fn schema() -> AlgorithmSchema {
 
     let mut channels = train_and_validation_channels(
         &IMAGE_CONTENT_TYPES,
-        "Labelled images: a folder of pictures per class, tables of pixels or pictures, IDX \
-         files, or an augmented manifest.",
+        "Labelled images: a folder of images per class, tables of pixels or images, IDX files, or \
+         an augmented manifest.",
     );
-    let list_description = "Lines with a number, the number of a class and the path of a picture in that channel, separated by tabs.";
+    let list_description = "Lines with an index, a class number and the path of an image in that channel, separated by tabs.";
     channels.extend(
         LIST_CHANNELS.map(|name| api_job::schema::channel(name, &["text/plain"], list_description)),
     );

@@ -197,7 +197,7 @@ fn predictions_keep_order_and_bad_requests_fail_individually() {
 
     let mut responses = predictor.predict(requests.clone());
     assert_eq!(responses.len(), 34);
-    assert!(responses.remove(9).expect_err("refused").to_string().contains("is not a picture"));
+    assert!(responses.remove(9).expect_err("refused").to_string().contains("is not an image"));
     let error = responses.remove(5).expect_err("refused").to_string();
     assert_eq!(error, "found 63 pixel values, expected 64 (8x8x1)");
 

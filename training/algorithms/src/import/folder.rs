@@ -20,7 +20,7 @@ const MAX_HEADER_BYTES: u64 = 100_000_000;
 /// The start of a Git LFS pointer file, left when a repository is cloned without its content.
 const LFS_POINTER_PREFIX: &str = "version https://git-lfs";
 const LFS_POINTER_MESSAGE: &str =
-    "is only a pointer of git LFS: run `git lfs pull`, or import hf://ORG/NAME";
+    "is only a Git LFS pointer: run `git lfs pull`, or import hf://ORG/NAME";
 
 /// The files that identify a PEFT adapter.
 const ADAPTER_FILES: [&str; 3] =
@@ -32,8 +32,8 @@ pub const TOOL_TEMPLATE_FILE: &str = "additional_chat_templates/tool_use.jinja";
 /// The files that indicate pickled PyTorch weights, either single-file or sharded.
 pub const PICKLE_FILES: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
 /// The error message for a model that has only pickled weights.
-pub const PICKLE_ONLY_MESSAGE: &str = "holds the weights as a pickle, which can run code, expected \
-    safetensors: load the model with `transformers`, call `save_pretrained`, and import that folder";
+pub const PICKLE_ONLY_MESSAGE: &str = "stores the weights as a pickle, which can run code, expected safetensors: load the model with \
+    `transformers`, call `save_pretrained`, and import that folder";
 
 /// Opens the model in `folder`.
 ///
@@ -52,14 +52,14 @@ pub fn open_folder(folder: &Path) -> Result<ExternalModel, AlgorithmError> {
 
     let config = load_json("config.json")?;
     if !config.is_object() {
-        let message = "is missing, expected a folder with a model of Hugging Face's `transformers`";
+        let message = "is missing, expected a folder with a Hugging Face `transformers` model";
         return Err(file_error("config.json", message.into()));
     }
 
     let mut import_warnings = Vec::new();
     if !config["auto_map"].is_null() {
         import_warnings
-            .push("the Python code that `auto_map` in config.json names is not used".into());
+            .push("the Python code referenced by `auto_map` in config.json is not used".into());
     }
 
     let mut index = load_json("model.safetensors.index.json")?;
@@ -93,7 +93,7 @@ pub fn open_folder(folder: &Path) -> Result<ExternalModel, AlgorithmError> {
     let mut tensors = FolderTensors::default();
     for name in files {
         if Path::new(name).file_name() != Some(name.as_ref()) {
-            let message = format!("names the file `{name}`, expected one in the same folder");
+            let message = format!("references the file `{name}`, expected one in the same folder");
             return Err(file_error("model.safetensors.index.json", message));
         }
         tensors.add_file(folder.join(name))?;
@@ -245,7 +245,7 @@ impl FolderTensors {
 
         for (name, info) in header.tensors() {
             if self.locations.contains_key(&name) {
-                return Err(file_error(format!("tensor `{name}` is in another file, too")));
+                return Err(file_error(format!("tensor `{name}` also appears in another file")));
             }
             self.locations.insert(name, (self.files.len(), data_start, info.clone()));
         }
@@ -272,7 +272,7 @@ impl ExternalTensors for FolderTensors {
             Dtype::BF16 => Ok(WeightFormat::Bf16),
             other => Err(AlgorithmError::model_file(
                 &self.files[*file].0,
-                format!("tensor `{name}` has the type {other:?}, supported are F32, F16 and BF16"),
+                format!("tensor `{name}` has the type {other:?}, expected F32, F16 or BF16"),
             )),
         }
     }

@@ -73,10 +73,11 @@ impl ExternalModel {
         let ignored_settings = ignored_settings
             .map(|setting| format!("the model recommends {setting}, which is not used"));
 
-        let tool_template_warning = self.tool_template.as_ref().filter(|it| !supports_tool_calls(it)).map(|_| {
-            "the chat template `tool_use` is not used: it writes calls of tools in no form that can be read"
-                .to_owned()
-        });
+        let tool_template_warning =
+            self.tool_template.as_ref().filter(|it| !supports_tool_calls(it)).map(|_| {
+                "the chat template `tool_use` is not used: its tool call format cannot be parsed"
+                    .to_owned()
+            });
 
         self.import_warnings
             .iter()
@@ -96,7 +97,7 @@ impl ExternalModel {
         let problem = if settings["add_bos_token"] == !adds_start_token {
             "`add_bos_token` contradicts tokenizer.json"
         } else if tokenizer.adds_other_special_tokens() || settings["add_eos_token"] == true {
-            "the tokenizer's settings add an end token or others to every text"
+            "the tokenizer's settings add an end token or other tokens to every text"
         } else {
             return None;
         };
@@ -112,8 +113,8 @@ impl ExternalModel {
         let unsupported_settings = unsupported_generation_settings(&self.generation_config);
         if !unsupported_settings.is_empty() {
             let message = format!(
-                "asks for {}, which is not supported: use --ignore-generation-config to import the \
-                 model without it",
+                "requires {}, which is not supported: use --ignore-generation-config to import \
+                 the model without it",
                 unsupported_settings.join(" and ")
             );
             return Err(AlgorithmError::model_file("generation_config.json", message));

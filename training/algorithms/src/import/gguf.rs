@@ -87,8 +87,8 @@ fn widened_types_warning(file: &GgufFile) -> Option<String> {
     let widened_types = Vec::from_iter(BTreeSet::from_iter(widened_types)).join(", ");
     (!widened_types.is_empty()).then(|| {
         format!(
-            "weights of type {widened_types} are widened to {FALLBACK_FORMAT}, unless --weights names another type: a \
-             file with Q4_K_M or Q4_0 gives a smaller and faster model"
+            "weights of type {widened_types} are widened to {FALLBACK_FORMAT}, unless --weights \
+             specifies another type: a file with Q4_K_M or Q4_0 gives a smaller and faster model"
         )
     })
 }
@@ -115,7 +115,7 @@ fn build_config(file: &GgufFile) -> Result<Value, AlgorithmError> {
     if !ARCHITECTURES.contains(&family) {
         let supported = ARCHITECTURES.join(", ");
         return Err(
-            file.file_error(format!("its architecture is `{family}`, supported are {supported}"))
+            file.file_error(format!("its architecture is `{family}`, expected one of {supported}"))
         );
     }
     if metadata.get("split.count").and_then(Value::as_u64) > Some(1) {
@@ -150,8 +150,9 @@ fn build_config(file: &GgufFile) -> Result<Value, AlgorithmError> {
     if let Some(rope_dims) =
         find("rope.dimension_count").filter(|rope_dims| rope_dims.as_u64() != head_dim)
     {
-        let message =
-            format!("`{family}.rope.dimension_count` is {rope_dims}, supported is a whole head");
+        let message = format!(
+            "`{family}.rope.dimension_count` is {rope_dims}, but only the full head size is supported"
+        );
         return Err(file.file_error(message));
     }
 
@@ -251,8 +252,9 @@ impl ExternalTensors for GgufTensors {
 
         let rows = self.file.tensors[gguf_name].shape[0];
         if !rows.is_multiple_of(heads) || !(rows / heads).is_multiple_of(2) {
-            let message =
-                format!("tensor `{gguf_name}` has {rows} rows, which {heads} heads cannot share");
+            let message = format!(
+                "tensor `{gguf_name}` has {rows} rows, which cannot be split across {heads} heads"
+            );
             return Err(self.file.file_error(message));
         }
         Ok((format, deinterleave_rope_rows(&bytes, rows, heads)))

@@ -142,15 +142,15 @@ fn errors_name_the_unsupported_feature() {
     assert!(text.contains("tensor `model.embed_tokens.weight` is missing"), "{text}");
 
     for (key, value, expected) in [
-        ("model_type", json!("bert"), "`model_type` is \"bert\", supported are gpt2, llama"),
-        ("hidden_act", json!("gelu"), "`hidden_act` is \"gelu\", supported is \"silu\""),
-        ("attention_bias", json!(true), "`attention_bias` is true, supported is false"),
+        ("model_type", json!("bert"), "`model_type` is \"bert\", expected one of gpt2, llama"),
+        ("hidden_act", json!("gelu"), "`hidden_act` is \"gelu\", expected \"silu\""),
+        ("attention_bias", json!(true), "`attention_bias` is true, expected false"),
         ("head_dim", json!(7), "head_size = 7 is odd"),
         ("rope_scaling", json!({"type": "yarn"}), "`rope_scaling` is {\"type\":\"yarn\"}"),
         ("partial_rotary_factor", json!(0.5), "`partial_rotary_factor` is 0.5"),
         ("rope_theta", json!("1e6"), "`rope_theta` is \"1e6\", expected a number"),
         ("quantization_config", json!({"bits": 4}), "has a `quantization_config`"),
-        ("suppress_tokens", json!([1]), "asks for `suppress_tokens` = [1]"),
+        ("suppress_tokens", json!([1]), "requires `suppress_tokens` = [1]"),
         ("temperature", json!("0.5"), "`temperature` is \"0.5\", expected a number"),
         ("vocab_size", json!(100), "vocabulary 100 is less than the tokenizer's 257"),
     ] {
@@ -219,7 +219,10 @@ fn import_preserves_tensors_and_special_tokens() {
 
     set("config.json", "n_layer", json!(1));
     let error = import(folder).expect_err("refused").to_string();
-    assert!(error.contains("`transformer.h.1.attn.c_attn.bias` has no place"), "{error}");
+    assert!(
+        error.contains("`transformer.h.1.attn.c_attn.bias` is not part of the model"),
+        "{error}"
+    );
 }
 
 /// Downloads a model from the Hugging Face Hub. Returns its folder and a Python interpreter that

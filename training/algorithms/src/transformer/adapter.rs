@@ -155,7 +155,9 @@ impl LoraConfig {
         {
             let actual_targets = LoraTarget::join_names(&self.targets);
             let supported_targets = LoraTarget::join_names(supported_targets);
-            Err(format!("its targets are `{actual_targets}`, expected some of {supported_targets}"))
+            Err(format!(
+                "its targets are `{actual_targets}`, expected one or more of {supported_targets}"
+            ))
         } else {
             Ok(())
         }
@@ -317,7 +319,7 @@ impl TransformerConfig {
     pub(super) fn check_adapters(&self) -> Result<(), String> {
         if self.adapters.len() > MAX_ADAPTERS {
             return Err(format!(
-                "{} adapters, a model can have {MAX_ADAPTERS}",
+                "{} adapters, but a model can have at most {MAX_ADAPTERS}",
                 self.adapters.len()
             ));
         }

@@ -62,10 +62,10 @@ impl BaseIdentity {
                 Some(Ok(()))
             }
             (Some((expected, actual)), _) if is_repository(expected) => {
-                Some(Err(format!("`{expected}`, and this model is `{actual}`")))
+                Some(Err(format!("`{expected}`, but this model is `{actual}`")))
             }
             (_, Some((expected, actual))) => Some(Err(format!(
-                "weights with the digest {expected:.12}, and this model's have {actual:.12}"
+                "weights with the digest {expected:.12}, but this model's weights have {actual:.12}"
             ))),
             _ => None,
         }
@@ -159,8 +159,8 @@ impl AdapterEditor {
             || shapes(&adapter.all_pairs(name, &architecture)) != shapes(&pairs)
         {
             return Err(adapter_error(format!(
-                "it is an adapter of another model, whose layers have other shapes ({} of width {}, \
-                 this one has {} of width {})",
+                "it is an adapter of another model, whose layers have different shapes ({} of \
+                 width {}, this one has {} of width {})",
                 other_architecture.layers,
                 other_architecture.width,
                 architecture.layers,
@@ -200,7 +200,7 @@ impl AdapterEditor {
         let pairs = detached_adapter.adapter.all_pairs(name, &self.parameters.architecture);
         if self.parameters.adapters.insert(name.into(), detached_adapter.adapter).is_some() {
             return Err(adapter_error(format!(
-                "the model has an adapter `{name}` already: remove that one, or use another name"
+                "the model already has an adapter `{name}`: remove it, or use another name"
             )));
         }
 
@@ -249,7 +249,7 @@ impl AdapterEditor {
             let values = merger.merge_into(spec, self.weights.read_values(spec)?);
             match values.iter().find(|value| !value.is_finite()) {
                 Some(non_finite) => {
-                    Err(adapter_error(format!("the merged `{}` holds {non_finite}", spec.name)))
+                    Err(adapter_error(format!("the merged `{}` contains {non_finite}", spec.name)))
                 }
                 None => Ok(values),
             }

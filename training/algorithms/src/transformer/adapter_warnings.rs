@@ -32,7 +32,7 @@ const MERGE_HINT: &str = "to use it, merge the adapter with PEFT's `merge_and_un
 
 fn mismatch_warning(subject: &str) -> String {
     format!(
-        "{subject} differs from the model's and is not used, so the adapter may answer otherwise than where it was trained"
+        "{subject} differs from the model's and is not used, so the adapter may behave differently than in training"
     )
 }
 
@@ -84,8 +84,9 @@ pub(super) fn for_folder(folder: &Path, model: &TransformerConfig) -> Vec<String
         if has_tensors && !is_known {
             warnings.push(format!("the weights in {name} are not used"));
         } else if name == "chat_template.json" || (is_tokenizer && !has_tokenizer_json) {
-            warnings
-                .push(format!("{name} is not used: the model's tokenizer and chat template are"));
+            warnings.push(format!(
+                "{name} is not used: the model's tokenizer and chat template are used instead"
+            ));
         } else if !name.starts_with("checkpoint-") && super::is_peft_folder(&folder.join(&name)) {
             warnings
                 .push(format!("the folder {name} has another adapter, which needs its own --add"));

@@ -73,13 +73,13 @@ impl Architecture {
         let HeadLayout { kv_heads, head_dim, .. } = self.attention_heads();
         if !heads.is_multiple_of(kv_heads) {
             return Err(format!(
-                "heads = {heads} is not a multiple of key_value_heads = {kv_heads}: as many heads share \
-                 each of them"
+                "heads = {heads} is not a multiple of key_value_heads = {kv_heads}: each \
+                 key-value head must serve the same number of heads"
             ));
         }
         if self.family == ModelFamily::Gpt2 && kv_heads != heads {
             return Err(format!(
-                "key_value_heads = {kv_heads} and family = \"gpt2\": only \"llama\" has fewer than heads"
+                "key_value_heads = {kv_heads} and family = \"gpt2\": only \"llama\" supports fewer key-value heads than heads"
             ));
         }
         if head_dim > Self::MAX_HEAD_SIZE {
@@ -90,13 +90,13 @@ impl Architecture {
         }
         if self.family == ModelFamily::Gpt2 && heads * head_dim != width {
             return Err(format!(
-                "head_size = {head_dim} and family = \"gpt2\": its heads have width / heads features"
+                "head_size = {head_dim} and family = \"gpt2\": its head size is always width / heads"
             ));
         }
         if self.family != ModelFamily::Gpt2 && !head_dim.is_multiple_of(2) {
             let name = if self.head_size == 0 { "width / heads" } else { "head_size" };
             return Err(format!(
-                "{name} = {head_dim} is odd: rotary positions turn pairs of features"
+                "{name} = {head_dim} is odd: rotary embeddings rotate pairs of features"
             ));
         }
         Ok(self)

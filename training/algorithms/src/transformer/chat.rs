@@ -172,8 +172,8 @@ impl ChatTemplate {
             let omits_content = !rendered_markers.contains(&index) && !message.content.is_empty();
             if omits_content && !(add_generation_prompt && has_calls) {
                 return Err(format!(
-                    "`messages[{index}]` has the role `{role}`, and the model's chat template leaves \
-                     such a message out: put its text into another message"
+                    "`messages[{index}]` has the role `{role}`, but the model's chat template \
+                     drops such messages: put its text into another message"
                 ));
             }
             // Reject unknown roles, because many templates would render them as the assistant.
@@ -182,8 +182,8 @@ impl ChatTemplate {
                 && !self.renders_arbitrary_roles(role)
             {
                 return Err(format!(
-                    "`messages[{index}]` has the role `{role}`, which the model's chat template does \
-                     not know: use `system`, `user` or `assistant`"
+                    "`messages[{index}]` has the role `{role}`, which the model's chat template \
+                     does not support: use `system`, `user` or `assistant`"
                 ));
             }
 
@@ -192,7 +192,7 @@ impl ChatTemplate {
             if omits_reasoning && !add_generation_prompt {
                 return Err(format!(
                     "`messages[{index}]` has `reasoning_content`, which the model's chat template \
-                     does not know: leave it out"
+                     does not support: remove it"
                 ));
             }
 
@@ -337,7 +337,7 @@ impl ChatTemplate {
         environment
             .get_template(TEMPLATE_NAME)
             .and_then(|template| template.render(Value::from_pairs(values)))
-            .map_err(|error| format!("the model's chat template refuses these messages: {error}"))
+            .map_err(|error| format!("the model's chat template rejected these messages: {error}"))
     }
 
     /// Converts a message for the template. Empty optional keys are omitted, because templates test
@@ -414,7 +414,7 @@ fn compile(
         };
         let mut text = String::new();
         write!(text, "{}", DateTime::<Utc>::from(now).format(&format))
-            .map_err(|_| Error::new(ErrorKind::InvalidOperation, "not a format of dates"))?;
+            .map_err(|_| Error::new(ErrorKind::InvalidOperation, "invalid date format"))?;
         Ok::<_, Error>(text)
     });
 
@@ -484,7 +484,7 @@ mod tests {
     fn raising_or_endless_templates_are_errors() {
         let error = |template| render(template, RenderPurpose::Prompt).expect_err("refused");
         let text = error("{{ raise_exception('no system message') }}");
-        assert!(text.contains("refuses these messages") && text.contains("no system message"));
+        assert!(text.contains("rejected these messages") && text.contains("no system message"));
         error("{{ strftime_now('%!') }}");
         error("{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}");
         assert!(error("{% if %}").contains("cannot be read"));
@@ -642,7 +642,7 @@ mod tests {
             (
                 user_only,
                 "system",
-                "`messages[0]` has the role `system`, and the model's chat template",
+                "`messages[0]` has the role `system`, but the model's chat template",
             ),
             (two_roles, "assistant", "A<Be"),
             (

@@ -37,7 +37,7 @@ pub(super) fn fine_tuning_options<'a>(
     let overlength_hint = match spec.model {
         _ if max_length < context_length => "raise hyperparameters.example_length",
         None => "raise hyperparameters.sequence_length",
-        Some(_) => "the model's context is not longer",
+        Some(_) => "this is the model's maximum context length",
     };
 
     if tokenizer.json().is_none() && special_tokens.ends.is_empty() {
@@ -308,28 +308,28 @@ mod tests {
                 &truncating_template,
                 conversation(&["1", "2|2"]),
                 "answers",
-                "cuts a part of an answer",
+                "drops part of a response",
             ),
             (
                 REASONING_STRIPPING_TEMPLATE,
                 conversation(&["1", "x|2", "3", "y|4"]),
                 "all",
-                "cuts a part of an answer",
+                "drops part of a response",
             ),
             (
                 &truncating_template,
                 conversation(&["1", "x|2 and so on"]),
                 "windows",
-                "cuts a part of an answer",
+                "drops part of a response",
             ),
             (
                 &reasoning_template,
                 conversation(&["1", "2"]),
                 "answers",
-                "begins every answer with a thought",
+                "begins every response with a reasoning block",
             ),
-            (PLAIN_TEMPLATE, greeting, "answers", "before the first message of the user"),
-            (PLAIN_TEMPLATE, conversation(&["1", "2", "3"]), "answers", "after the last answer"),
+            (PLAIN_TEMPLATE, greeting, "answers", "before the first user message"),
+            (PLAIN_TEMPLATE, conversation(&["1", "2", "3"]), "answers", "after the last response"),
             (
                 PLAIN_TEMPLATE,
                 with_extra_key("reasoning", "x"),
@@ -390,14 +390,14 @@ mod tests {
         let valid_row = conversation(&["1", "2"]);
         let bot_template = format!("{PLAIN_TEMPLATE}{{# 'bot' #}}");
         for (row, expected) in [
-            (conversation(&["1"]), ": has no answer to learn"),
-            (conversation(&["1", " "]), ": has an empty answer: message 2"),
+            (conversation(&["1"]), ": has no answer to train on"),
+            (conversation(&["1", " "]), ": has an empty response: message 2"),
             (
                 conversation(&["1", &"2".repeat(20)]),
                 " has 28 tokens, more than 16 tokens: raise hyper",
             ),
             (valid_row.replace("assistant", "bot"), ": message 2 has the role `bot`"),
-            (valid_row[..30].to_owned(), ": is not an object in JSON: it is cut off"),
+            (valid_row[..30].to_owned(), ": is not a JSON object: it is cut off"),
             (valid_row.replace("content", "text"), ": `messages[0]` has"),
         ] {
             for (line, rows) in

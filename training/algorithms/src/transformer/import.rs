@@ -143,10 +143,10 @@ impl SourceTensors {
         let Some(first) = unused_names.next() else { return Ok(()) };
         let more_note = match unused_names.count() {
             0 => String::new(),
-            count => format!(" (nor have {count} more)"),
+            count => format!(" (and {count} more)"),
         };
         Err(AlgorithmError::weights(format!(
-            "tensor `{first}` has no place in the model that its settings describe{more_note}: \
+            "tensor `{first}` is not part of the model that its config describes{more_note}: \
              adapters must be merged, and other layers are not supported"
         )))
     }
@@ -247,7 +247,9 @@ impl SourceTensors {
         for name in self.source_names(architecture, spec)? {
             values.extend(self.model.read(&name)?);
             if let Some(non_finite) = values.iter().find(|value| !value.is_finite()) {
-                return Err(AlgorithmError::weights(format!("tensor `{name}` holds {non_finite}")));
+                return Err(AlgorithmError::weights(format!(
+                    "tensor `{name}` contains {non_finite}"
+                )));
             }
         }
         Ok(TensorContent::Values(values))
@@ -268,7 +270,9 @@ impl SourceTensors {
         let matrix = matrix.map_err(|error| tensor_error(format!("is damaged: {error}")))?;
         check_finite(&matrix).map_err(tensor_error)?;
         let result = matrix.convert(source.format);
-        result.map_err(|error| tensor_error(format!("cannot become {}: {error}", source.format)))
+        result.map_err(|error| {
+            tensor_error(format!("cannot be converted to {}: {error}", source.format))
+        })
     }
 }
 
@@ -282,7 +286,9 @@ impl HfConfig<'_> {
             return Ok(());
         }
         let supported = MODEL_TYPES.join(", ");
-        Err(AlgorithmError::config(format!("`model_type` is {actual}, supported are {supported}")))
+        Err(AlgorithmError::config(format!(
+            "`model_type` is {actual}, expected one of {supported}"
+        )))
     }
 
     fn architecture(&self) -> Result<Architecture, AlgorithmError> {
@@ -290,7 +296,8 @@ impl HfConfig<'_> {
         let flag = |key: &str, default| self.0[key].as_bool().unwrap_or(default);
         self.require_one_of("is_causal", &[json!(true)])?;
         if !self.0["quantization_config"].is_null() {
-            let message = "has a `quantization_config`: import the model with its full weights";
+            let message =
+                "has a `quantization_config`: import the model with its unquantized weights";
             return Err(AlgorithmError::config(message));
         }
 
@@ -401,7 +408,7 @@ impl HfConfig<'_> {
             ),
             _ => {
                 return Err(AlgorithmError::config(format!(
-                    "`{key}` is {rope}, supported are the types \"default\" and \"llama3\""
+                    "`{key}` is {rope}, but the supported types are \"default\" and \"llama3\""
                 )));
             }
         };
@@ -436,7 +443,7 @@ impl HfConfig<'_> {
         }
         let supported: Vec<String> = supported.iter().map(Value::to_string).collect();
         let supported = supported.join(" or ");
-        Err(AlgorithmError::config(format!("`{key}` is {actual}, supported is {supported}")))
+        Err(AlgorithmError::config(format!("`{key}` is {actual}, expected {supported}")))
     }
 
     fn required_size(&self, key: &str) -> Result<usize, AlgorithmError> {

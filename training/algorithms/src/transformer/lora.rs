@@ -38,12 +38,12 @@ pub(super) fn hyperparameters() -> [Hyperparameter; 4] {
             0.0,
             (0.0, 0.9),
             false,
-            "Share of the adapter's inputs dropped in training.",
+            "Dropout probability for the adapter's inputs.",
         ),
         text(
             "lora_targets",
             ALL_LINEAR,
-            "The linear layers that the adapter changes, by PEFT's names with commas: q_proj,v_proj.",
+            "The linear layers to adapt, as comma-separated PEFT names: q_proj,v_proj.",
         ),
     ]
 }
@@ -77,15 +77,16 @@ impl LoraTraining {
         if rank == 0.0 {
             if !model.adapters.is_empty() {
                 return reject(
-                    "the model to start from has adapters, which would not fit its trained weights: set \
-                     hyperparameters.lora_rank, or start from the result of `cluster adapt MODEL --merge NAME`"
+                    "the base model has adapters, which would not match its weights after \
+                     training: set hyperparameters.lora_rank, or start from the result of \
+                     `cluster adapt MODEL --merge NAME`"
                         .into(),
                 );
             }
             if alpha != 0.0 || dropout != 0.0 || target_names != ALL_LINEAR {
                 return reject(
-                    "lora_alpha, lora_dropout or lora_targets is set, but lora_rank = 0: set lora_rank, \
-                     or leave them out to train all weights"
+                    "lora_alpha, lora_dropout or lora_targets is set, but lora_rank = 0: set \
+                     lora_rank, or remove them to train all weights"
                         .into(),
                 );
             }
@@ -104,9 +105,9 @@ impl LoraTraining {
         let name = match model.default_adapter_entry() {
             Some((name, existing_adapter)) if *existing_adapter != adapter => {
                 return reject(format!(
-                    "the job trains the model's adapter `{name}` further, which has lora_rank = {}, \
-                     lora_alpha = {} and lora_targets = \"{}\": leave these out, or start from the result \
-                     of `cluster adapt MODEL --merge {name}`",
+                    "the job continues training the model's adapter `{name}`, which has lora_rank \
+                     = {}, lora_alpha = {} and lora_targets = \"{}\": remove these settings, or \
+                     start from the result of `cluster adapt MODEL --merge {name}`",
                     existing_adapter.rank,
                     existing_adapter.alpha,
                     LoraTarget::join_names(&existing_adapter.targets)
@@ -115,8 +116,9 @@ impl LoraTraining {
             Some((name, _)) => name,
             None if model.adapters.contains_key(NEW_ADAPTER_NAME) => {
                 return reject(format!(
-                    "a new adapter is called `{NEW_ADAPTER_NAME}`, but the model to start from has one of that name: \
-                     start from the result of `cluster adapt MODEL --default {NEW_ADAPTER_NAME}` or `--remove {NEW_ADAPTER_NAME}`"
+                    "a new adapter is called `{NEW_ADAPTER_NAME}`, but the base model already has \
+                     one with that name: start from the result of `cluster adapt MODEL --default \
+                     {NEW_ADAPTER_NAME}` or `--remove {NEW_ADAPTER_NAME}`"
                 ));
             }
             None => NEW_ADAPTER_NAME,
@@ -215,7 +217,7 @@ fn parse_targets(
         // A name with digits would select a single layer, which is not supported.
         if matches.is_empty() || target_name.contains(|c: char| c.is_ascii_digit()) {
             return Err(AlgorithmError::Hyperparameters(format!(
-                "lora_targets names `{target_name}`, expected {ALL_LINEAR} or some of {}",
+                "lora_targets contains `{target_name}`, expected {ALL_LINEAR} or one or more of {}",
                 LoraTarget::join_names(supported_targets)
             )));
         }
@@ -224,7 +226,7 @@ fn parse_targets(
 
     if selected_targets.is_empty() {
         let message = format!(
-            "lora_targets is empty, expected {ALL_LINEAR} or some of {}",
+            "lora_targets is empty, expected {ALL_LINEAR} or one or more of {}",
             LoraTarget::join_names(supported_targets)
         );
         return Err(AlgorithmError::Hyperparameters(message));

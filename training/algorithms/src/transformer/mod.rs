@@ -240,8 +240,9 @@ fn check_tokenizer(
         None => "bytes".to_owned(),
     };
     Err(DataError::Mismatch(format!(
-        "channel `{channel}`: its tokens are {}, the job's are {}: set hyperparameters.tokenizer to \
-         the file the pack was made with, or pack the text again with it",
+        "channel `{channel}`: its tokens are {}, but the job's are {}: set \
+         hyperparameters.tokenizer to the file the pack was created with, or pack the text again \
+         with it",
         describe_tokenizer(actual),
         describe_tokenizer(expected.json().map(str::as_bytes))
     )))

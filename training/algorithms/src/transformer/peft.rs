@@ -131,7 +131,7 @@ pub(super) fn read_adapter(
     if let Some(name) = tensor_shapes.keys().find(|name| !valid_names.contains(*name)) {
         let is_in_layer = name.contains(".layers.") || name.contains(".h.");
         return Err(match is_in_layer && name.contains(".lora_") {
-            true => mismatch_error(format!("this one has no place for `{name}`")),
+            true => mismatch_error(format!("this model has no parameter matching `{name}`")),
             false => file_error(
                 WEIGHTS_FILE,
                 format!("has `{name}`, but only the linear layers of the blocks can be adapted"),
@@ -158,7 +158,7 @@ pub(super) fn read_adapter(
                     if let Some(non_finite) = rows.iter().find(|value| !value.is_finite()) {
                         return Err(file_error(
                             WEIGHTS_FILE,
-                            format!("tensor `{name}` holds {non_finite}"),
+                            format!("tensor `{name}` contains {non_finite}"),
                         ));
                     }
                     let transposed_value = |i: usize| {
@@ -198,7 +198,7 @@ pub(super) fn read_adapter(
 /// Parses `adapter_config.json`. The returned adapter lists every target of the model family.
 fn parse_adapter_config(config: &Value, family: ModelFamily) -> Result<LoraConfig, String> {
     if config["peft_type"] != "LORA" {
-        return Err(format!("`peft_type` is {}, supported is \"LORA\"", config["peft_type"]));
+        return Err(format!("`peft_type` is {}, expected \"LORA\"", config["peft_type"]));
     }
 
     for (key, value) in config.as_object().into_iter().flatten() {

@@ -25,10 +25,10 @@ const MAX_VOCABULARY_SIZE: i64 = 1 << 20;
 pub(super) fn schema() -> AlgorithmSchema {
     let mut hyperparameters = vec![
         integer("layers", 4, (1, Architecture::MAX_LAYERS as i64), "Transformer layers."),
-        integer("width", 128, (1, 65_536), "Features per position; a multiple of heads."),
+        integer("width", 128, (1, 65_536), "Hidden size; a multiple of heads."),
         integer("heads", 4, (1, 1024), "Attention heads per layer."),
-        integer("sequence_length", 128, (2, 1 << 20), "Tokens of context."),
-        float("dropout", 0.0, (0.0, 0.9), false, "Share of activations dropped in training."),
+        integer("sequence_length", 128, (2, 1 << 20), "Context length in tokens."),
+        float("dropout", 0.0, (0.0, 0.9), false, "Dropout probability during training."),
         integer(
             "vocabulary",
             0,
@@ -45,13 +45,13 @@ pub(super) fn schema() -> AlgorithmSchema {
             "key_value_heads",
             0,
             (0, 1024),
-            "llama and qwen3: heads of keys and values, a divisor of heads; 0: as many as heads.",
+            "llama and qwen3: key-value heads, a divisor of heads; 0: same as heads.",
         ),
         integer(
             "head_size",
             0,
             (0, Architecture::MAX_HEAD_SIZE as i64),
-            "llama and qwen3: features of each attention head; 0: width / heads.",
+            "llama and qwen3: dimension of each attention head; 0: width / heads.",
         ),
         integer(
             "mlp_width",
@@ -59,7 +59,11 @@ pub(super) fn schema() -> AlgorithmSchema {
             (0, 1 << 20),
             "Hidden size of the MLP; 0: 4 · width, with llama 8/3 · width.",
         ),
-        boolean("tied", false, "Whether the token embeddings are also the weights of the output."),
+        boolean(
+            "tied",
+            false,
+            "Whether the output layer shares its weights with the token embeddings.",
+        ),
         text("tokenizer", "", "Path of a tokenizer.json; empty: every byte is a token."),
         choice(
             "text_layout",
@@ -70,15 +74,17 @@ pub(super) fn schema() -> AlgorithmSchema {
         choice(
             "loss_on",
             &["answers", "all", "windows"],
-            "For conversations and completions. answers: whole examples, and the loss counts only \
-             their answers; all: it counts all their tokens; windows: they are joined and cut like texts.",
+            "For conversations and completions. answers: whole examples, and the loss covers only \
+             the responses; all: the loss covers all tokens; windows: examples are concatenated \
+             and split like plain text.",
         ),
         integer(
             "example_length",
             0,
             (0, 1 << 20),
-            "Most tokens of a conversation, or of a prompt with its completion; 0: sequence_length. \
-             A job that starts from a model has at least 2048, as far as the model's context allows.",
+            "Maximum tokens in a conversation, or in a prompt with its completion; 0: \
+             sequence_length. A job that starts from a model uses at least 2048, if the model's \
+             context allows.",
         ),
         validation_fraction(),
     ];
@@ -87,7 +93,7 @@ pub(super) fn schema() -> AlgorithmSchema {
 
     let mut channels = train_and_validation_channels(
         &["application/x-cohort-tokens", "text/plain"],
-        "A pack made by `cluster data pack`, or text files.",
+        "A pack created by `cluster data pack`, or text files.",
     );
     channels.push(ChannelSchema {
         name: BASE_CHANNEL.into(),
@@ -140,7 +146,7 @@ impl TransformerSetup {
             requested => {
                 let tokenizer_name = if path.is_empty() { "bytes" } else { &path };
                 return Err(AlgorithmError::Hyperparameters(format!(
-                    "vocabulary = {requested} is less than the {tokenizer_size} tokens of `{tokenizer_name}`: leave it 0"
+                    "vocabulary = {requested} is less than the {tokenizer_size} tokens of `{tokenizer_name}`: set it to 0"
                 )));
             }
         };

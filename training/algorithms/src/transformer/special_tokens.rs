@@ -149,9 +149,9 @@ fn load_tokenizer_with_added_tokens(
 
     let tokenizer = parse_tokenizer(&document.to_string())?;
     match tokens_to_add.iter().find(|(text, (id, _))| tokenizer.token_to_id(text) != Some(*id)) {
-        Some((text, (id, _))) => {
-            Err(config_error(format!("token {id} is `{text}`, which does not fit tokenizer.json")))
-        }
+        Some((text, (id, _))) => Err(config_error(format!(
+            "token {id} is `{text}`, which does not match tokenizer.json"
+        ))),
         None => Ok(tokenizer),
     }
 }

@@ -492,7 +492,7 @@ fn invalid_requests_get_descriptive_errors() {
             GenerateInput { min_tokens: 2, ..valid_input.clone() },
             "`min_tokens` is 2, expected 0 to 1",
         ),
-        (GenerateInput { stop: vec![String::new()], ..valid_input.clone() }, "a text of 0 bytes"),
+        (GenerateInput { stop: vec![String::new()], ..valid_input.clone() }, "a string of 0 bytes"),
         (
             GenerateInput { logit_bias: vec![(256, 1.0)], ..valid_input.clone() },
             "expected 0 to 255",
@@ -568,7 +568,7 @@ fn invalid_model_files_get_descriptive_errors() {
     let first_norm = ParamTable::from_model(&model).entries[2].range.start;
     values[first_norm + 3] = f32::NAN;
     let message = load_error(&descriptor, &to_weight_file(&model, &values));
-    assert!(message.contains("tensor `layers.0.attention.norm.weight` holds NaN"), "{message}");
+    assert!(message.contains("tensor `layers.0.attention.norm.weight` contains NaN"), "{message}");
 }
 
 mod opening {
@@ -642,7 +642,10 @@ mod opening {
                 "vocabulary = 256 is less than the 257 tokens",
             ),
             ("width = 10\nheads = 4\n".into(), "width = 10 is not a multiple of heads = 4"),
-            ("key_value_heads = 2\n".into(), "only \"llama\" has fewer than heads"),
+            (
+                "key_value_heads = 2\n".into(),
+                "only \"llama\" supports fewer key-value heads than heads",
+            ),
             ("tokenizer = \"/nowhere/t.json\"\n".into(), "/nowhere/t.json"),
         ] {
             let Err(error) = parse_config(&settings) else { panic!("{settings} was accepted") };

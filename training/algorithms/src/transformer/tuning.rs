@@ -39,7 +39,7 @@ pub(super) fn inherit_hyperparameters(
         }) {
             Some(job_value) if *job_value != model_value => {
                 return Err(AlgorithmError::Hyperparameters(format!(
-                    "hyperparameters.{name} = {job_value}, but the model to start from has {model_value}: leave it out"
+                    "hyperparameters.{name} = {job_value}, but the base model has {model_value}: remove it"
                 )));
             }
             _ => job_hyperparameters.insert(name.into(), model_value),
@@ -59,8 +59,8 @@ pub(super) fn inherit_hyperparameters(
     match job_hyperparameters.entry("sequence_length".into()).or_insert(default_length) {
         HyperparameterValue::Integer(length) if *length > context_length => {
             Err(AlgorithmError::Hyperparameters(format!(
-                "hyperparameters.sequence_length = {length}, but the model to start from has a context \
-                 of {context_length} tokens"
+                "hyperparameters.sequence_length = {length}, but the base model has a context of \
+                 {context_length} tokens"
             )))
         }
         _ => Ok(()),
@@ -196,7 +196,7 @@ mod tests {
         );
 
         for (name, value, message) in [
-            ("layers", 3, "hyperparameters.layers = 3, but the model to start from has 2"),
+            ("layers", 3, "hyperparameters.layers = 3, but the base model has 2"),
             ("sequence_length", 7, "a context of 6 tokens"),
         ] {
             let mut job_hyperparameters =

@@ -79,12 +79,16 @@ pub(super) fn untrained_token_warnings(
 
     let format_warning = |(token, _, similar_count): (u32, Vec<f32>, usize)| {
         let name = tokenizer.id_to_token(token).unwrap_or_else(|| token.to_string());
-        let consequence =
-            if is_end(token) { "so its answers may not end" } else { "which the answers have" };
+        let consequence = if is_end(token) {
+            "so its responses may never end"
+        } else {
+            "which appears in the responses"
+        };
         format!(
-            "the model has not been trained on the token `{name}`: its output layer cannot tell it from {similar_count} \
-             more, and LoRA does not change that layer. It will not learn to write this token, {consequence}: \
-             train all weights (lora_rank = 0), or start from the model's version for chats"
+            "the model has not been trained on the token `{name}`: its output layer cannot \
+             distinguish it from {similar_count} other tokens, and LoRA does not change that \
+             layer. It will not learn to generate this token, {consequence}: train all weights \
+             (lora_rank = 0), or start from the model's chat version"
         )
     };
     Ok(candidates

@@ -117,8 +117,9 @@ impl TextGenerator {
         let [desired_tokens, tokens] = [desired_pages, pages].map(|pages| pages * PAGE_TOKENS);
         (pages < desired_pages).then(|| {
             format!(
-                "the GPU has room for a cache of {tokens} tokens, not {desired_tokens}, so fewer texts run at \
-                 once until more is free: use a GPU with more memory, or smaller weights"
+                "the GPU has room for a cache of {tokens} tokens, not {desired_tokens}, so fewer \
+                 sequences run concurrently until more memory is free: use a GPU with more \
+                 memory, or smaller weights"
             )
         })
     }
@@ -177,8 +178,8 @@ impl TextGenerator {
                 false => ["the prompt and `max_tokens` need", "them"],
             };
             let message = format!(
-                "{subject} a cache for {required_tokens} tokens, but this server's \
-                 holds {cache_tokens}: shorten {pronoun}, or raise serve.cache_size to {}",
+                "{subject} a cache for {required_tokens} tokens, but this server's cache holds \
+                 {cache_tokens}: shorten {pronoun}, or raise serve.cache_size to {}",
                 ByteSize(bytes.next_multiple_of(1 << 20) as u64)
             );
             return Err((index, RequestError::Invalid(message)));

@@ -124,5 +124,5 @@ pub(crate) fn check_finite(matrix: &Matrix) -> Result<(), String> {
     multiply(&ThreadPool::new(1), &row, std::slice::from_ref(matrix), &mut sums);
     let Some(output) = sums.iter().position(|sum| !sum.is_finite()) else { return Ok(()) };
     matrix.read_row(output, &mut row);
-    Err(format!("holds {}", row.into_iter().find(|it| !it.is_finite()).unwrap_or(f32::NAN)))
+    Err(format!("contains {}", row.into_iter().find(|it| !it.is_finite()).unwrap_or(f32::NAN)))
 }

@@ -120,6 +120,6 @@ fn corrupt_file_is_rejected() {
         let last_block = rows.len() - block_bytes;
         rows[last_block..].fill(0xff);
         let matrix = Matrix::from_rows(format, [20, 256], &rows).expect("whole");
-        assert_eq!(check_finite(&matrix), Err("holds NaN".into()), "{format}");
+        assert_eq!(check_finite(&matrix), Err("contains NaN".into()), "{format}");
     }
 }

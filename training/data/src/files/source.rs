@@ -150,7 +150,7 @@ impl<'a> DataSource<'a> {
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(self.path).map_err(|e| self.unreadable(e))? {
             if paths.len() == MAX_FILES {
-                return Err(self.malformed(format!("holds more than {MAX_FILES} files")));
+                return Err(self.malformed(format!("contains more than {MAX_FILES} files")));
             }
             paths.push(entry.map_err(|e| self.unreadable(e))?.path());
         }
@@ -173,8 +173,8 @@ pub(crate) fn message_without_path(error: DataError) -> String {
 fn detect_archive(leading_bytes: &[u8]) -> Result<Option<&'static str>, String> {
     match leading_bytes {
         [b'P', b'K', 3, 4, ..] => Ok(Some("a zip archive")),
-        [b'B', b'Z', b'h', _, 0x31, 0x41, 0x59, ..] => Ok(Some("packed with bzip2")),
-        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Ok(Some("packed with xz")),
+        [b'B', b'Z', b'h', _, 0x31, 0x41, 0x59, ..] => Ok(Some("compressed with bzip2")),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Ok(Some("compressed with xz")),
         [b'7', b'z', 0xbc, 0xaf, ..] => Ok(Some("a 7z archive")),
         _ if leading_bytes.starts_with(b"version https://git-lfs.github.com/spec/") => {
             Err("is a Git LFS pointer, not the file itself: run `git lfs pull`".into())

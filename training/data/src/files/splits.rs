@@ -79,7 +79,7 @@ pub(crate) fn select_split(
         let format_names = || Vec::from_iter(names.iter().take(3).map(String::as_str)).join("`, `");
         if selected_split.is_none() && has_multiple_splits {
             return Err(source.malformed(format!(
-                "holds no part for the channel `{channel}`, only `{}`: name its files in the \
+                "has no split for the channel `{channel}`, only `{}`: specify its files in the \
                  channel's uri",
                 format_names()
             )));
@@ -91,8 +91,8 @@ pub(crate) fn select_split(
             && names.iter().all(|name| DatasetSplit::from_name(name) == Some(DatasetSplit::Train));
         if selected_split.is_none() && has_only_training {
             findings.warn(format!(
-                "it holds only `{}`: if these are the training data, the metrics of `{channel}` \
-                 are too good",
+                "it contains only `{}`: if this is the training data, the metrics of `{channel}` \
+                 will be too optimistic",
                 format_names()
             ));
             return Ok(files);
@@ -107,7 +107,7 @@ pub(crate) fn select_split(
                 files.into_iter().partition(is_in_split);
             for path in other_files {
                 findings.record_skipped_file(
-                    "another part of the data set",
+                    "another split of the dataset",
                     source.relative_name(&path),
                 );
             }
@@ -167,7 +167,7 @@ mod tests {
         let mut findings = ChannelFindings::new(&source);
         assert_eq!(select_split(&source, files.clone(), &mut findings).expect("read"), files);
         let warnings = findings.into_text_report(0, 0).warnings;
-        assert!(warnings[0].starts_with("it holds only `train.json`"), "{warnings:?}");
+        assert!(warnings[0].starts_with("it contains only `train.json`"), "{warnings:?}");
     }
 
     #[test]

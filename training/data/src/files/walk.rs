@@ -28,13 +28,13 @@ fn collect_files(
     let folder_source = source.with_path(folder);
     if depth > MAX_FOLDER_DEPTH {
         return Err(
-            folder_source.malformed(format!("lies more than {MAX_FOLDER_DEPTH} folders deep"))
+            folder_source.malformed(format!("is nested more than {MAX_FOLDER_DEPTH} folders deep"))
         );
     }
 
     for path in folder_source.entries()? {
         if files.len() == MAX_FILES {
-            return Err(source.malformed(format!("holds more than {MAX_FILES} files")));
+            return Err(source.malformed(format!("contains more than {MAX_FILES} files")));
         }
         if is_hidden(&path) {
             findings.record_skipped_file("hidden", source.relative_name(&path));

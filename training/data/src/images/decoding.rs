@@ -90,10 +90,10 @@ fn open_decoder(bytes: &[u8]) -> Result<impl ImageDecoder, String> {
         return Err("is empty".into());
     }
 
-    let format =
-        image::guess_format(bytes).ok().filter(ImageFormat::reading_enabled).ok_or_else(|| {
-            format!("is not a picture that can be read: expected {SUPPORTED_FORMATS}")
-        })?;
+    let format = image::guess_format(bytes)
+        .ok()
+        .filter(ImageFormat::reading_enabled)
+        .ok_or_else(|| format!("is not an image that can be read: expected {SUPPORTED_FORMATS}"))?;
     if format == ImageFormat::Jpeg && !is_complete_jpeg(bytes) {
         return Err("is cut off: it ends before its end marker; copy it again".into());
     }
@@ -108,7 +108,8 @@ fn open_decoder(bytes: &[u8]) -> Result<impl ImageDecoder, String> {
     let decoder = reader.into_decoder().map_err(|e| describe_decode_error(&e))?;
     if matches!(decoder.color_type(), ColorType::Rgb32F | ColorType::Rgba32F) {
         return Err(
-            "has floating-point pixels without a defined white: save it with 8 or 16 bits".into()
+            "has floating-point pixels without a defined white level: save it with 8 or 16 bits"
+                .into(),
         );
     }
     if decoder.total_bytes() > MAX_DECODER_ALLOCATION {
@@ -121,7 +122,7 @@ fn open_decoder(bytes: &[u8]) -> Result<impl ImageDecoder, String> {
 fn describe_decode_error(error: &image::ImageError) -> String {
     match error {
         image::ImageError::Unsupported(kind) => {
-            format!("is a kind of picture that is not supported: {kind}")
+            format!("has an image format that is not supported: {kind}")
         }
         image::ImageError::Limits(_) => format!("is too large: {}", size_limit_hint()),
         _ => format!("is damaged or cut off: {error}"),
@@ -130,7 +131,9 @@ fn describe_decode_error(error: &image::ImageError) -> String {
 
 fn size_limit_hint() -> String {
     let mib = MAX_DECODER_ALLOCATION >> 20;
-    format!("expected at most {MAX_IMAGE_SIDE} pixels a side and {mib} MiB decoded; scale it down")
+    format!(
+        "expected at most {MAX_IMAGE_SIDE} pixels per side and {mib} MiB decoded; scale it down"
+    )
 }
 
 /// Returns whether a JPEG file reaches its end marker (ITU-T T.81, annex B). Decoders silently fill
@@ -175,7 +178,7 @@ pub(crate) fn convert_to_pixels(
         (1, true) => DynamicImage::ImageLuma16(image.into_luma16()),
         (3, false) => DynamicImage::ImageRgb8(image.into_rgb8()),
         (3, true) => DynamicImage::ImageRgb16(image.into_rgb16()),
-        _ => return Err(format!("cannot make {channels} channels of a picture, only 1 or 3")),
+        _ => return Err(format!("cannot produce {channels} channels from an image, only 1 or 3")),
     };
 
     let (image, size) = resize_to_fit(image, height, width);

@@ -26,7 +26,7 @@ use crate::images::store::ImageStore;
 /// Number of images decoded in parallel and then appended in order. This limits the temporary
 /// memory for images that are decoded but not yet appended.
 const DECODE_BATCH_SIZE: usize = 256;
-const RESIZE_HINT: &str = "set hyperparameters.image_size to scale them";
+const RESIZE_HINT: &str = "set hyperparameters.image_size to resize them";
 const SUPPORTED_EXTENSIONS: [&str; 11] =
     ["png", "jpg", "jpeg", "jpe", "jfif", "webp", "gif", "bmp", "dib", "tif", "tiff"];
 /// Files with these extensions are recognized as images but cannot be decoded.
@@ -119,13 +119,13 @@ pub(crate) fn from_class_folders(
 ) -> Result<Vec<EncodedImage>, DataError> {
     if files.iter().all(|path| path.parent() == Some(source.path)) {
         return Err(source.malformed(
-            "holds pictures but no class folders: expected one folder of pictures per class",
+            "contains images but no class folders: expected one folder of images per class",
         ));
     }
 
     let root = find_class_root(source.path, &files);
     if root != source.path {
-        findings.note(format!("the classes are the folders of `{}`", source.relative_name(&root)));
+        findings.note(format!("the classes are the folders in `{}`", source.relative_name(&root)));
     }
 
     let mut images = Vec::with_capacity(files.len());
@@ -136,7 +136,7 @@ pub(crate) fn from_class_folders(
             // Reject by extension, because decoding a camera's raw file could yield just its
             // thumbnail.
             findings.record_unusable_file(
-                "this kind of picture is not supported: save it as PNG or JPEG",
+                "this image format is not supported: save it as PNG or JPEG",
                 name,
             );
             continue;
@@ -159,8 +159,7 @@ pub(crate) fn from_class_folders(
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         let is_known = labels.is_empty() || labels.contains(&*name);
         if !is_known && folder.is_dir() && !is_hidden(&folder) {
-            findings
-                .record_unusable_file("a class without pictures", source.relative_name(&folder));
+            findings.record_unusable_file("a class without images", source.relative_name(&folder));
         }
     }
     Ok(images)
@@ -195,7 +194,7 @@ pub(crate) fn check_encoded_size(images: &[EncodedImage]) -> Result<(), String> 
         ImageContent::File(_) => 0,
     };
     match images.iter().map(encoded_size).sum::<u64>() > MAX_CHANNEL_BYTES {
-        true => Err(format!("its pictures have more than {MAX_CHANNEL_BYTES} bytes")),
+        true => Err(format!("its images total more than {MAX_CHANNEL_BYTES} bytes")),
         false => Ok(()),
     }
 }
@@ -230,7 +229,7 @@ pub(crate) fn read(
         // Check with skipping disallowed, to fail with the reason for the first skipped image. That
         // is more useful than a generic error.
         findings.check_skipped(source, 0, false)?;
-        return Err(source.malformed("holds no picture: expected one folder of pictures per class"));
+        return Err(source.malformed("contains no images: expected one folder of images per class"));
     }
 
     let target = match expected_geometry {
@@ -373,7 +372,7 @@ impl ImageSetStats {
                 }
             };
             findings.note(format!(
-                "pictures of {sizes} pixels (width x height) are scaled to fit {width}x{height} and \
+                "images of {sizes} pixels (width x height) are scaled to fit {width}x{height} and \
                  padded with {background}"
             ));
         }
@@ -383,11 +382,11 @@ impl ImageSetStats {
         match channels {
             3 if (1..total).contains(&colour_count) => {
                 findings.note(format!(
-                    "{colour_count} of {total} pictures are in colour: all are read in colour"
+                    "{colour_count} of {total} images are in colour: all are read in colour"
                 ));
             }
             1 if colour_count > 0 => {
-                findings.note(format!("{colour_count} pictures in colour are read as grey"));
+                findings.note(format!("{colour_count} colour images are read as greyscale"));
             }
             _ => {}
         }
@@ -395,7 +394,7 @@ impl ImageSetStats {
         if self.transparent_count > 0 {
             let count = self.transparent_count;
             findings
-                .note(format!("transparent parts of {count} pictures are shown on {background}"));
+                .note(format!("transparent parts of {count} images are rendered on {background}"));
         }
     }
 }
@@ -440,7 +439,7 @@ mod tests {
         assert_eq!((dataset.len(), dataset.geometry().labels.join(" ")), (3, "cat dog".into()));
         let hidden_paths = ["__MACOSX", "images/.ipynb_checkpoints", "images/cat/.DS_Store"];
         assert_eq!(skipped_names(&dataset), [&hidden_paths[..], &["images/metadata.csv"]].concat());
-        assert_eq!(dataset.report().notes, ["the classes are the folders of `images`"]);
+        assert_eq!(dataset.report().notes, ["the classes are the folders in `images`"]);
 
         // The folder holds two splits.
         let cat = grey_png(1);
@@ -462,7 +461,7 @@ mod tests {
         assert_eq!(dataset.geometry().to_string(), "2x4x3");
         let notes = dataset.report().notes.join("; ");
         assert!(
-            notes.contains("2 sizes from 2x2 to 4x2") && notes.contains("1 of 2 pictures"),
+            notes.contains("2 sizes from 2x2 to 4x2") && notes.contains("1 of 2 images"),
             "{notes}"
         );
 
@@ -530,12 +529,12 @@ mod tests {
         let lfs = b"version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 1\n";
         for (name, content, message) in [
             ("cat/bad.png", &b""[..], "`cat/bad.png`: is empty"),
-            ("cat/bad.jpg", b"<html>404", "is not a picture that can be read"),
+            ("cat/bad.jpg", b"<html>404", "is not an image that can be read"),
             ("cat/bad.jpg", lfs, "is a Git LFS pointer"),
-            ("cat/bad.heic", b"ftypheic", "this kind of picture is not supported: save it as PNG"),
+            ("cat/bad.heic", b"ftypheic", "this image format is not supported: save it as PNG"),
             ("bad.png", b"x", "is not in a class folder"),
-            ("cat/raw.nef", b"II*\0", "this kind of picture is not supported"),
-            ("bird/notes.txt", b"x", "`bird`: a class without pictures"),
+            ("cat/raw.nef", b"II*\0", "this image format is not supported"),
+            ("bird/notes.txt", b"x", "`bird`: a class without images"),
         ] {
             let folder =
                 TestFolder::with_files(&[("cat/1.png", &grey_png(1)), ("dog/1.png", &grey_png(2))]);
@@ -552,7 +551,7 @@ mod tests {
         let error =
             TestFolder::with_files(&[]).open_image_dataset("", "train", None).expect_err("empty");
         assert!(
-            error.contains("holds no images: expected a folder of pictures per class"),
+            error.contains("holds no images: expected a folder of images per class"),
             "{error}"
         );
     }
@@ -562,7 +561,7 @@ mod tests {
         let folder =
             TestFolder::with_files(&[("cat/1.png", &grey_png(7)), ("cat/2.png", &grey_png(7))]);
         let dataset = folder.open_image_dataset("", "train", None).expect("reads");
-        let warnings = ["all images are of one class, `cat`", "all images are equal"];
+        let warnings = ["all images are of one class, `cat`", "all images are identical"];
         assert_eq!(dataset.report().warnings, warnings);
     }
 }

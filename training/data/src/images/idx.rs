@@ -50,7 +50,7 @@ pub(crate) fn read(
         parse_idx(&labels, &[MAGIC_LABELS]).map_err(|m| labels_source.malformed(m))?;
     if label_dimensions[0] != dimensions[0] {
         return Err(labels_source.malformed(format!(
-            "holds {} labels, expected {}, one per image of `{}`",
+            "contains {} labels, expected {}, one per image of `{}`",
             label_dimensions[0],
             dimensions[0],
             images_path.display()
@@ -106,10 +106,10 @@ fn parse_idx<'a>(file: &'a [u8], magics: &[u32]) -> Result<(Vec<usize>, &'a [u8]
     match declared_bytes {
         Some(declared_bytes) if declared_bytes == content.len() => Ok((dimensions, content)),
         Some(declared_bytes) => Err(format!(
-            "the header promises {shape_text} = {declared_bytes} bytes, found {}: is the file cut off?",
+            "the header declares {shape_text} = {declared_bytes} bytes, found {}: is the file cut off?",
             content.len()
         )),
-        None => Err(format!("the header promises {shape_text} bytes, found {}", content.len())),
+        None => Err(format!("the header declares {shape_text} bytes, found {}", content.len())),
     }
 }
 
@@ -119,13 +119,13 @@ fn find_images_file(source: &DataSource<'_>, files: &[PathBuf]) -> Result<PathBu
     match (image_files.next(), image_files.next()) {
         (Some(only_file), None) => Ok(only_file.clone()),
         (Some(first), Some(second)) => Err(source.malformed(format!(
-            "holds several idx files of images (`{}`, `{}`): name one of them in the channel's uri",
+            "contains several idx image files (`{}`, `{}`): specify one of them in the channel's uri",
             source.relative_name(first),
             source.relative_name(second)
         ))),
         _ => {
             Err(source
-                .malformed("holds no idx file of images, such as `train-images-idx3-ubyte.gz`"))
+                .malformed("contains no idx image file, such as `train-images-idx3-ubyte.gz`"))
         }
     }
 }
@@ -142,7 +142,7 @@ fn find_labels_file(images: &DataSource<'_>) -> Result<PathBuf, DataError> {
     let mut paths = paths.filter(|path| path.is_file());
     paths.next().ok_or_else(|| {
         images.malformed(format!(
-            "expected its labels beside it, in `{uncompressed_name}` or `{uncompressed_name}.gz`"
+            "expected its labels next to it, in `{uncompressed_name}` or `{uncompressed_name}.gz`"
         ))
     })
 }
@@ -197,11 +197,11 @@ mod tests {
         let oversized_file = idx_file(MAGIC_GREY, &[u32::MAX, u32::MAX, u32::MAX], &[0; 8]);
         let zero_height_file = idx_file(MAGIC_GREY, &[2, 0, 4], &[]);
         for (content, message) in [
-            (idx_file(MAGIC_GREY, &[2, 2, 2], &[0; 7]), "promises 2x2x2 = 8 bytes, found 7"),
-            (idx_file(MAGIC_GREY, &[2, 2, 2], &[0; 9]), "promises 2x2x2 = 8 bytes, found 9"),
-            (oversized_file, "promises 4294967295x4294967295x4294967295 bytes, found 8"),
+            (idx_file(MAGIC_GREY, &[2, 2, 2], &[0; 7]), "declares 2x2x2 = 8 bytes, found 7"),
+            (idx_file(MAGIC_GREY, &[2, 2, 2], &[0; 9]), "declares 2x2x2 = 8 bytes, found 9"),
+            (oversized_file, "declares 4294967295x4294967295x4294967295 bytes, found 8"),
             (zero_height_file, "images of 0x4x1 values"),
-            (idx_file(MAGIC_GREY, &[1, 2, 2], &[0; 4]), "holds 2 labels, expected 1"),
+            (idx_file(MAGIC_GREY, &[1, 2, 2], &[0; 4]), "contains 2 labels, expected 1"),
             (idx_file(0x0d03, &[2, 2, 2], &[0; 8]), "begins with 0x00000d03, expected 0x0803"),
             (vec![0, 0, 8], "has 3 bytes, too few"),
             (idx_file(MAGIC_GREY, &[2, 2], &[]), "too few for an idx header"),

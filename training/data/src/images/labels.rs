@@ -52,7 +52,7 @@ impl LabelTable {
                 self.names.iter().take(MAX_LISTED_LABELS).map(String::as_str).collect();
             let ellipsis = if self.names.len() > MAX_LISTED_LABELS { ", …" } else { "" };
             return Err(format!(
-                "label `{}` is not among the {} of the training channel ({}{ellipsis})",
+                "label `{}` is not among the {} labels of the training channel ({}{ellipsis})",
                 excerpt(label),
                 self.names.len(),
                 listed_labels.join(", ")

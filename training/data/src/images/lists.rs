@@ -35,7 +35,7 @@ pub(crate) fn read(
     }
 
     if images.is_empty() {
-        return Err(lists.malformed("names no picture"));
+        return Err(lists.malformed("lists no images"));
     }
     images.sort_by(|a, b| a.label.cmp(&b.label));
     Ok(images)
@@ -56,10 +56,7 @@ fn parse_line(folder: &Path, line: &str) -> Result<EncodedImage, String> {
     let is_inside = components.all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
     let path = folder.join(name);
     if !is_inside || !path.is_file() {
-        return Err(format!(
-            "the channel with the pictures has no file {:?}",
-            format!("{name:.200}")
-        ));
+        return Err(format!("the image channel has no file {:?}", format!("{name:.200}")));
     }
 
     let label = (class as u64).to_string();
@@ -97,7 +94,7 @@ mod tests {
             ("1\t0.5\ta.png", "one class"),
             ("1\t0\tb.png", "has no file \"b.png\""),
             ("1\t0\t../out.png", "has no file"),
-            ("\n", "names no picture"),
+            ("\n", "lists no images"),
         ] {
             assert!(read_labels(list).contains(expected), "{}", read_labels(list));
         }

@@ -55,10 +55,10 @@ impl ImageStore {
             let differs_only_in_case =
                 group.iter().all(|name| name.to_uppercase() == group[0].to_uppercase());
             let difference =
-                if differs_only_in_case { "case" } else { "case, punctuation or blanks" };
+                if differs_only_in_case { "case" } else { "case, punctuation or whitespace" };
             findings.warn(format!(
-                "the labels `{}` differ only in {difference}, and are different classes: use one \
-                 spelling if they mean the same",
+                "the labels `{}` differ only in {difference}, but are treated as different \
+                 classes: use one spelling if they mean the same",
                 names.join("` and `")
             ));
         }
@@ -95,7 +95,7 @@ impl ImageStore {
         let constant_positions =
             if image_count > 1 { self.pixels.constant_positions(value_count) } else { vec![] };
         if constant_positions.len() == value_count {
-            findings.warn("all images are equal");
+            findings.warn("all images are identical");
         } else if let (Some(columns), false) = (&self.columns, constant_positions.is_empty()) {
             // For colour images, the stored values are not in column order, so no names are listed.
             let listed_positions = constant_positions.iter().take(if self.shape.channels == 1 {
@@ -109,7 +109,7 @@ impl ImageStore {
             let constant_count = constant_positions.len();
             let names = names.join(", ");
             findings.warn(format!(
-                "{constant_count} of {value_count} columns hold one value in all rows: {names}{ellipsis}"
+                "{constant_count} of {value_count} columns have the same value in all rows: {names}{ellipsis}"
             ));
         }
     }
@@ -121,8 +121,8 @@ impl ImageStore {
             + (pending_images as u64 + 4) * self.shape.value_count() as u64;
         if projected_bytes > MAX_CHANNEL_BYTES {
             return Err(format!(
-                "the images decode to more than {MAX_CHANNEL_BYTES} bytes, the most that a rank \
-                 holds in memory"
+                "the images decode to more than {MAX_CHANNEL_BYTES} bytes, the in-memory limit \
+                 per rank"
             ));
         }
         Ok(())

@@ -82,15 +82,15 @@ pub(crate) fn read(
     };
     if !encoded_images.is_empty() {
         return Err(
-            source.malformed("has tables of pixels and tables of pictures: use one kind only")
+            source.malformed("has tables of pixels and tables of images: use one kind only")
         );
     }
 
     let has_header = store.columns.as_ref().is_none_or(|columns| columns.names.is_some());
     if !has_header && store.labels.are_row_numbers(&store.classes) {
         return Err(source.malformed(
-            "the first column holds row numbers, not classes: write the table without its index, or \
-             with a header that names the column `label`",
+            "the first column contains row numbers, not classes: write the table without its \
+             index, or with a header that names the column `label`",
         ));
     }
     Ok(store)
@@ -286,7 +286,7 @@ mod tests {
         let names = &dataset.report().left_out[0].names;
         let expected = [
             "a.parquet row 1: column `image`: is empty",
-            "a.parquet row 3: column `image`: holds an empty list or what is not a number",
+            "a.parquet row 3: column `image`: contains an empty list or a value that is not a number",
             "a.parquet row 4: column `image`: lists of 2 and 1 values",
             "a.parquet row 5: column `image`: its lists have other lengths",
             "`a`: a class without a usable row",
@@ -319,11 +319,11 @@ mod tests {
                 decimal_comma_table.replacen(",5", ",5,5", 1),
                 "line 1: column 2: `0,5,5` is not a number",
             ),
-            (row_numbered_table, "the first column holds row numbers"),
+            (row_numbered_table, "the first column contains row numbers"),
             (lfs, "is a Git LFS pointer, not the file itself: run `git lfs pull`"),
             (
                 missing_cell_table.clone(),
-                "1 of 12 samples cannot be used, the first: a.csv line 4: column 3",
+                "1 of 12 samples cannot be used, first error: a.csv line 4: column 3",
             ),
         ] {
             folder.write("a.csv", text);
@@ -356,7 +356,7 @@ mod tests {
 
         folder.write("b.csv", "e,c,b,a,label\n".to_owned() + &reversed_rows);
         let error = open_validation().expect_err("others");
-        assert!(error.contains("lacks the column `d`"), "{error}");
+        assert!(error.contains("is missing the column `d`"), "{error}");
     }
 
     #[test]

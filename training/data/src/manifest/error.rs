@@ -36,7 +36,7 @@ pub enum ManifestError {
     /// The referenced file was not downloaded with the channel.
     #[error(
         "the file of `{name}` was not fetched: the key must end in {REFERENCE_SUFFIX}, and the \
-         channel must be one unpacked file whose name ends in .manifest"
+         channel must be a single uncompressed file whose name ends in .manifest"
     )]
     FileNotFetched {
         /// The attribute's name.
@@ -58,7 +58,7 @@ pub enum ManifestError {
     },
     /// Several attributes could be the label.
     #[error(
-        "has several labels{attributes}: name one in the content type, as in \
+        "has several labels{attributes}: specify one in the content type, as in \
          application/jsonlines;attributes=source-ref,LABEL or attributes=source,LABEL"
     )]
     AmbiguousLabel {
@@ -81,8 +81,8 @@ pub enum ManifestError {
     },
     /// One label stands for two classes.
     #[error(
-        "has the label {:.60} for the class {:.60}, but an earlier line for {:.60}: number the \
-         classes in one way",
+        "has the label {:.60} for the class {:.60}, but an earlier line uses it for {:.60}: \
+         number the classes consistently",
         label,
         class,
         earlier_class

@@ -112,9 +112,10 @@ impl ImageColumns {
             let mut matches = pixel_names.iter().enumerate().filter(|(_, other)| *other == name);
             match (matches.next(), matches.next()) {
                 (Some((index, _)), None) => Ok(self.pixels[index]),
-                (None, _) => {
-                    Err(format!("lacks the column `{}` of the earlier data", excerpt(name)))
-                }
+                (None, _) => Err(format!(
+                    "is missing the column `{}` that the earlier data has",
+                    excerpt(name)
+                )),
                 _ => Err(format!("has several columns named `{}`", excerpt(name))),
             }
         };
@@ -122,7 +123,7 @@ impl ImageColumns {
         let pixels: Vec<usize> = names.iter().map(find_column).collect::<Result<_, String>>()?;
         if let Some(extra_column) = pixel_names.iter().find(|name| !names.contains(name)) {
             return Err(format!(
-                "has a column `{}` that the earlier data lack",
+                "has a column `{}` that the earlier data does not have",
                 excerpt(extra_column)
             ));
         }
@@ -142,7 +143,7 @@ impl ImageColumns {
             notes.push(format!("without a header, column {label} is the label"));
         }
         if self.is_reordered {
-            notes.push("the columns are taken in the order of the numbers in their names".into());
+            notes.push("the columns are read in the order of the numbers in their names".into());
         }
         notes
     }
@@ -245,7 +246,7 @@ mod tests {
         assert_eq!(reorder(&["b", "a", "label"]).expect("the same columns").pixels, [1, 0]);
 
         for (header, message) in [
-            (&["label", "a", "c"][..], "lacks the column `b`"),
+            (&["label", "a", "c"][..], "is missing the column `b`"),
             (&["label", "a", "b", "c"], "a column `c` that"),
             (&["label", "b", "a", "b"], "several columns named `b`"),
         ] {

@@ -58,7 +58,7 @@ pub(crate) fn read(
     let labels = LabelColumn { column: open_column(columns.label)?, classes };
     if labels.column.list_depth() > 0 {
         let name = excerpt(names[columns.label]);
-        return Err(source.malformed(format!("column `{name}` holds lists, expected one label")));
+        return Err(source.malformed(format!("column `{name}` contains lists, expected one label")));
     }
 
     let image_leaf = find_encoded_image_column(schema, &names, &leaves_by_field, &columns);
@@ -150,7 +150,7 @@ fn find_encoded_image_column(
             match candidates.iter().find(|(name, _)| ["image", "img", "picture"].contains(name)) {
                 Some((_, leaf)) => Ok(Some(*leaf)),
                 None => Err(format!(
-                    "has several columns with pictures (`{first}`, `{second}`): name the right one \
+                    "has several image columns (`{first}`, `{second}`): rename the one to use to \
                      `image`"
                 )),
             }
@@ -183,7 +183,7 @@ fn read_encoded_images(
             let name = format!("{file_name} row {row}");
             match (canonical_label(label), content) {
                 (None, _) => findings.record_unusable_sample("the label is missing", name),
-                (_, None) => findings.record_unusable_sample("has no picture", name),
+                (_, None) => findings.record_unusable_sample("has no image", name),
                 (Some(label), Some(content)) => {
                     let label = label.into_owned();
                     let content = ImageContent::Bytes(content);
@@ -253,7 +253,7 @@ fn find_row_error(
         return Some(match (expected_levels, values) {
             ([_], _) => " is empty or not a number".into(),
             (_, [_]) => ": is empty".into(),
-            _ => ": holds an empty list or what is not a number".into(),
+            _ => ": contains an empty list or a value that is not a number".into(),
         });
     }
     if repetition_levels == expected_levels {

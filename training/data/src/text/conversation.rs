@@ -175,11 +175,11 @@ fn parse_message(json: &str) -> Result<Message, String> {
         None | Some(Value::Null) if !message.tool_calls.is_empty() => String::new(),
         Some(other) if !other.is_null() => {
             return Err(
-                "has a `content` that is not a text or a list of parts: write JSON as a text"
+                "has a `content` that is not a string or a list of parts: encode JSON as a string"
                     .into(),
             );
         }
-        _ => return Err("has no `content`, expected a text or a list of parts".into()),
+        _ => return Err("has no `content`, expected a string or a list of parts".into()),
     };
     Ok(message)
 }
@@ -187,7 +187,7 @@ fn parse_message(json: &str) -> Result<Message, String> {
 fn take_string(fields: &mut Map<String, Value>, key: &str) -> Result<Option<String>, String> {
     match fields.remove(key) {
         Some(Value::String(text)) => Ok(Some(text)),
-        Some(other) if !is_blank(&other) => Err(format!("has a `{key}` that is not a text")),
+        Some(other) if !is_blank(&other) => Err(format!("has a `{key}` that is not a string")),
         _ => Ok(None),
     }
 }
@@ -280,7 +280,7 @@ mod tests {
             (json!("ab"), "must be an object"),
             (json!({"content": "ab"}), "has no `role`"),
             (json!({"role": "user", "content": null}), "has no `content`"),
-            (json!({"role": "tool", "content": {"a": 1}}), "write JSON as a text"),
+            (json!({"role": "tool", "content": {"a": 1}}), "encode JSON as a string"),
             (json!({"role": "user", "content": "ab", "name": 1}), "has a `name` that"),
             (json!({"role": "assistant", "tool_calls": [{}]}), "has `tool_calls[0]`"),
             (json!({"role": "user", "content": "", "tool_calls": [{}]}), "has `tool_calls`"),

@@ -80,7 +80,7 @@ pub fn read_crate_names(path: &Path) -> Result<Vec<String>, DataError> {
     let names = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     let names: Vec<String> = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
     if names.is_empty() {
-        return Err(source.malformed("names no crate: expected one name per line"));
+        return Err(source.malformed("lists no crates: expected one name per line"));
     }
     Ok(names)
 }
@@ -110,7 +110,7 @@ fn locked_versions<'a>(
     matches.sort_unstable();
     if matches.is_empty() {
         return Err(DataSource::without_channel(lock_file)
-            .malformed(format!("locks no crate `{crate_spec}` from a registry")));
+            .malformed(format!("has no crate `{crate_spec}` from a registry")));
     }
     Ok(matches)
 }
@@ -174,7 +174,7 @@ version = "0.1.0"
         assert_eq!(find(&["b@2.0.0"]).expect("found"), ["b-2.0.0"]);
         for unlocked_crate in ["c", "own", "a@1.0.9", "../a"] {
             let error = find(&[unlocked_crate]).expect_err("not locked");
-            assert!(error.contains(&format!("locks no crate `{unlocked_crate}`")), "{error}");
+            assert!(error.contains(&format!("has no crate `{unlocked_crate}`")), "{error}");
         }
 
         std::fs::remove_dir(folder.path().join("a-1.0.10")).expect("removes");

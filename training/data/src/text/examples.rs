@@ -59,7 +59,7 @@ impl<'a> ExampleCollector<'a> {
             text.sequences.iter().map(|sequence| sequence.tokens.len() as u64).sum::<u64>();
         if self.token_count * size_of::<u32>() as u64 > MAX_CHANNEL_BYTES {
             return Err(self.source.malformed(format!(
-                "holds more than {MAX_CHANNEL_BYTES} bytes of tokens, the most that a rank holds in memory"
+                "contains more than {MAX_CHANNEL_BYTES} bytes of tokens, the in-memory limit per rank"
             )));
         }
 
@@ -90,7 +90,7 @@ impl<'a> ExampleCollector<'a> {
         self.check_characters();
         findings.warn_unknown_character(self.first_unknown_char);
         if tuning.special_tokens.ends.is_empty() {
-            findings.warn("nothing ends the answers: the tokenizer has no known end token");
+            findings.warn("responses are not terminated: the tokenizer has no known end token");
         }
 
         let token_sequences = || self.examples.iter().flatten();
@@ -100,13 +100,13 @@ impl<'a> ExampleCollector<'a> {
         findings.note(format!(
             "whole examples: {}, the longest has {max_length} tokens; the loss counts {loss_token_count} tokens{}",
             self.count(),
-            if tuning.loss_on_prompts { "" } else { ", those of the answers" }
+            if tuning.loss_on_prompts { "" } else { ", from the responses only" }
         ));
 
         let multi_sequence_count = self.examples.iter().filter(|example| example.len() > 1).count();
         if multi_sequence_count > 0 {
             findings.note(format!(
-                "conversations in several parts, as later prompts show their answers in another way: {multi_sequence_count}"
+                "conversations split into several sequences, because later prompts render earlier responses differently: {multi_sequence_count}"
             ));
         }
 

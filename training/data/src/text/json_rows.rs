@@ -39,8 +39,9 @@ const TEMPLATE_VARIABLES_KEY: &str = "chat_template_kwargs";
 /// Advice for rows in an unsupported format.
 pub(crate) const ROW_FORMAT_HINT: &str =
     "write JSON lines with `text`, with `messages`, or with `prompt` and `completion`";
-const NO_TEMPLATE_ERROR: &str = "conversations (`messages`) need a chat template: give the file itself to \
-                           a job that starts from a chat model, or write lines with `text`";
+const NO_TEMPLATE_ERROR: &str = "conversations (`messages`) need a chat template: pass the file \
+                           directly to a job that starts from a chat model, or write lines with \
+                           `text`";
 
 /// The format of a file's rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,15 +87,15 @@ pub(crate) fn describe_unrecognized_rows(text: &str, first_row: &str) -> String 
     if let Some(error) =
         Deserializer::from_str(text).into_iter::<IgnoredAny>().find_map(Result::err)
     {
-        return format!(", as it is no valid JSON ({error})");
+        return format!(", because it is not valid JSON ({error})");
     }
 
     match serde_json::from_str::<RawFields<'_>>(first_row) {
         Ok(keys) => {
             let keys: Vec<String> = keys.keys().take(8).map(|key| format!("`{key:.40}`")).collect();
-            format!(" (the keys of the first: {})", keys.join(", "))
+            format!(" (keys of the first row: {})", keys.join(", "))
         }
-        Err(_) => " (the first is not an object)".into(),
+        Err(_) => " (the first row is not an object)".into(),
     }
 }
 
@@ -244,7 +245,7 @@ impl RowFormat {
         for key in keys {
             if !row.raw.contains_key(key) {
                 return Err(format!(
-                    "has no `{key}`: all rows of a file need the form of the first"
+                    "has no `{key}`: all rows of a file must have the same format as the first"
                 ));
             }
             // Earlier messages came from `system` or `prompt`, so exclude them from the loss.
@@ -329,9 +330,9 @@ impl<'a> JsonRow<'a> {
         let result = serde_json::from_str(row)
             .and_then(|parsed| Ok(Self { parsed, raw: serde_json::from_str(row)? }));
         result.map_err(|error| match error.classify() {
-            Category::Eof => "is not an object in JSON: it is cut off".into(),
-            Category::Syntax => format!("is not an object in JSON: see column {}", error.column()),
-            _ => "is not an object in JSON".into(),
+            Category::Eof => "is not a JSON object: it is cut off".into(),
+            Category::Syntax => format!("is not a JSON object: see column {}", error.column()),
+            _ => "is not a JSON object".into(),
         })
     }
 

@@ -19,16 +19,18 @@ const KNOWN_ROLES: [&str; 6] = ["assistant", "system", "developer", "user", "too
 /// Rendered in place of a response, to find where the template puts it.
 const RESPONSE_PLACEHOLDER: &str = "cohortanswer";
 
-const TRUNCATED_RESPONSE_WARNING: &str = "the chat template cuts a part of an answer, such as its thought, so that part is not \
-                   learnt (import the model with a chat_template.jinja that keeps it)";
+const TRUNCATED_RESPONSE_WARNING: &str = "the chat template drops part of a response, such as its reasoning, so that \
+                   part is not trained on (import the model with a chat_template.jinja that keeps \
+                   it)";
 const DROPPED_TOOL_CALL_WARNING: &str =
-    "the chat template leaves out a call of a tool, so that call is not learnt";
+    "the chat template leaves out a call to a tool, so that call is not trained on";
 const DROPPED_NAME_WARNING: &str = "the chat template leaves out the assistant's `name`";
-const UNCLOSED_REASONING_WARNING: &str = "the chat template begins every answer with a thought, but this one does not \
-                          end one with </think>, so the model will not learn to answer after it";
+const UNCLOSED_REASONING_WARNING: &str = "the chat template begins every response with a reasoning block, but \
+                          this response does not close it with </think>, so the model will not \
+                          learn to answer after it";
 const UNPROMPTED_RESPONSE_WARNING: &str =
-    "an answer before the first message of the user is not learnt";
-const TRAILING_MESSAGES_WARNING: &str = "the messages after the last answer are not learnt";
+    "a response before the first user message is not trained on";
+const TRAILING_MESSAGES_WARNING: &str = "the messages after the last response are not trained on";
 
 /// Warnings about what a model will not learn.
 type TemplateWarnings = BTreeSet<&'static str>;
@@ -98,7 +100,7 @@ impl TrainingSequence {
     pub(crate) fn new(tokens: Vec<u32>, start: usize) -> Result<Self, String> {
         let loss_span = start.max(1)..tokens.len();
         if loss_span.is_empty() {
-            return Err("has no token to learn".into());
+            return Err("has no tokens to train on".into());
         }
         Ok(Self { tokens, loss_spans: Vec::from([loss_span]) })
     }
@@ -147,8 +149,9 @@ impl FineTuningOptions<'_> {
             roles.find(|(index, role)| is_trainable(*index) && !KNOWN_ROLES.contains(role))
         {
             return Err(format!(
-                "message {} has the role `{role:.40}` and would not be learnt: use `system`, `user`, \
-                 `assistant` (also with `tool_calls`) or `tool`, or give it `\"weight\": 0`",
+                "message {} has the role `{role:.40}` and would not be trained on: use `system`, \
+                 `user`, `assistant` (also with `tool_calls`) or `tool`, or give it `\"weight\": \
+                 0`",
                 index + 1
             ));
         }
@@ -162,7 +165,7 @@ impl FineTuningOptions<'_> {
             (1..conversation.messages.len()).filter(is_response).collect();
         if response_indices.len() > MAX_RESPONSES {
             return Err(format!(
-                "has {} answers, expected at most {MAX_RESPONSES}",
+                "has {} responses, expected at most {MAX_RESPONSES}",
                 response_indices.len()
             ));
         }
@@ -177,7 +180,7 @@ impl FineTuningOptions<'_> {
         for &index in response_indices.iter().rev() {
             let Message { content, tool_calls, reasoning, .. } = &conversation.messages[index];
             if content.trim().is_empty() && tool_calls.is_empty() && reasoning.is_empty() {
-                return Err(format!("has an empty answer: message {} says nothing", index + 1));
+                return Err(format!("has an empty response: message {} has no content", index + 1));
             }
 
             let turn = match self.encode_turn(conversation, index, render, &mut warnings) {
@@ -210,7 +213,7 @@ impl FineTuningOptions<'_> {
 
         if sequences.is_empty() {
             return Err(
-                "has no answer to learn: expected a message of the `assistant` after a prompt"
+                "has no answer to train on: expected a message from the `assistant` after a prompt"
                     .into(),
             );
         }
@@ -249,7 +252,7 @@ impl FineTuningOptions<'_> {
             let probe_text = render(&probe_conversation, RenderScope::First(index + 1))?;
             let probe_prefix = probe_text
                 .rsplit_once(RESPONSE_PLACEHOLDER)
-                .ok_or("the chat template leaves its answer out")?
+                .ok_or("the chat template drops its response")?
                 .0;
             let common_prefix = text.chars().zip(probe_prefix.chars()).take_while(|(a, b)| a == b);
             common_prefix.map(|(letter, _)| letter.len_utf8()).sum()

@@ -109,7 +109,7 @@ impl PackHeader {
 
         let header = read_bytes(HEADER_BYTES as u64)?;
         if !header.starts_with(&MAGIC) {
-            return reject("is not a pack: make one with `cluster data pack`".into());
+            return reject("is not a pack: create one with `cluster data pack`".into());
         }
         if header.len() < HEADER_BYTES {
             let length = header.len();
@@ -150,7 +150,7 @@ impl PackHeader {
         let token_count = u64::from(read_u32(24)) | u64::from(read_u32(28)) << 32;
         if !matches!(token_count.checked_mul(width as u64), Some(1..=MAX_CHANNEL_BYTES)) {
             return reject(format!(
-                "{token_count} tokens of {} bytes, expected 1 to {MAX_CHANNEL_BYTES} bytes of them",
+                "{token_count} tokens of {} bytes, expected 1 to {MAX_CHANNEL_BYTES} bytes in total",
                 width.bytes()
             ));
         }

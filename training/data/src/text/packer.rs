@@ -260,8 +260,8 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
     fn check_size(&self) -> Result<(), DataError> {
         if self.writer.bytes_written() > MAX_CHANNEL_BYTES {
             return Err(self.target.malformed(format!(
-                "would hold more than {MAX_CHANNEL_BYTES} bytes of tokens, the most that a rank \
-                 holds in memory"
+                "would contain more than {MAX_CHANNEL_BYTES} bytes of tokens, the in-memory limit \
+                 per rank"
             )));
         }
         Ok(())
@@ -399,7 +399,9 @@ mod tests {
 
         std::fs::write(folder.path().join("a.md"), "x").expect("writes");
         let error = run_pack(&[folder.path()], &output, None).expect_err("no text");
-        assert!(error.contains("no text in") && error.contains("(another extension): a.md"));
+        assert!(
+            error.contains("no text in") && error.contains("(a different file extension): a.md")
+        );
         assert_eq!(std::fs::read_dir(folder.path().join("out")).expect("lists").count(), 0);
 
         let error = run_pack(&[folder.path()], Path::new("/"), None).expect_err("a folder");

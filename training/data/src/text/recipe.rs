@@ -81,9 +81,9 @@ fn build_with_registry(
         // error.
         let _ = std::fs::remove_file(&temp_path);
         return Err(DataSource::without_channel(&recipe_path).malformed(format!(
-            "the pack came out with digest `{}`, expected `{}`: either `{}` locks other versions \
-             than the recipe was written for (then update `digest`), or the unpacked sources were \
-             changed",
+            "the pack was built with digest `{}`, expected `{}`: either `{}` locks different \
+             versions than the recipe was written for (then update `digest`), or the unpacked \
+             sources were changed",
             report.digest,
             recipe.digest,
             lock.display()
@@ -98,7 +98,7 @@ fn build_with_registry(
         tokens = report.channel_report.tokens,
         digest = report.digest,
         unigram_entropy = report.unigram_entropy,
-        "made the pack from its recipe"
+        "built the pack from its recipe"
     );
     Ok(true)
 }
@@ -111,7 +111,7 @@ fn check_digest(path: &Path, recipe_path: &Path, recipe: &PackRecipe) -> Result<
     let actual_digest = PackHeader::read(&source, &mut file)?.digest.to_hex();
     if actual_digest.as_str() != recipe.digest {
         return Err(source.malformed(format!(
-            "has digest `{actual_digest}`, but `{}` expects `{}`: remove the pack to have it made again",
+            "has digest `{actual_digest}`, but `{}` expects `{}`: remove the pack to rebuild it",
             recipe_path.display(),
             recipe.digest
         )));
@@ -151,9 +151,9 @@ mod tests {
         assert_eq!(run(), Ok(false), "no recipe, nothing to do");
 
         write_recipe("00");
-        let error = run().expect_err("another digest");
+        let error = run().expect_err("a different digest");
         assert!(
-            error.contains("expected `00`") && error.contains("locks other versions"),
+            error.contains("expected `00`") && error.contains("locks different versions"),
             "{error}"
         );
         assert_eq!(std::fs::read_dir(folder.path()).expect("lists").count(), 3, "left behind");

@@ -77,7 +77,7 @@ impl TextRowReader<'_> {
                     let message =
                         if reported_keys.len() < MAX_KEY_WARNINGS || reported_keys.contains(&key) {
                             let message =
-                                format!("the key `{key:.80}` is not used, so it is not learnt");
+                                format!("the key `{key:.80}` is not used, so it is not trained on");
                             reported_keys.insert(key);
                             message
                         } else {
@@ -109,7 +109,8 @@ impl TextRowReader<'_> {
             for name in
                 names.into_iter().filter(|name| may_be_training_data(name)).take(MAX_KEY_WARNINGS)
             {
-                let message = format!("the column `{name:.80}` is not used, so it is not learnt");
+                let message =
+                    format!("the column `{name:.80}` is not used, so it is not trained on");
                 self.findings.warn_at(&message, self.file_name.into());
             }
         }
@@ -153,7 +154,7 @@ impl TextRowReader<'_> {
             }
             // In byte-level data, the zero byte separates documents.
             Ok(text) if text.content.contains('\0') => {
-                self.findings.record_unusable_sample("the text has a zero byte", location());
+                self.findings.record_unusable_sample("the text contains a NUL byte", location());
             }
             Ok(text) => {
                 let length =

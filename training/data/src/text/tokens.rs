@@ -88,7 +88,7 @@ pub fn open_tokens(
         special_tokens,
         loss_on_prompts: false,
         max_length: 1 << 24,
-        overlength_hint: "divide it",
+        overlength_hint: "split it",
     };
     let layout =
         TextLayout { render: Some(&render), tuning: Some(tuning), ..TextLayout::default() };
@@ -131,8 +131,8 @@ pub fn open_text(
 
     if sequence.vocabulary as usize > vocabulary {
         return Err(source.malformed(format!(
-            "has a vocabulary of {}, but the model's is {vocabulary}: they must be equal, or the \
-             model's larger",
+            "has a vocabulary of {}, but the model's is {vocabulary}: the model's must be at \
+             least as large",
             sequence.vocabulary
         )));
     }
@@ -170,7 +170,9 @@ pub fn open_text(
 
     let leftover_tokens = token_count - 1 - sample_count * sequence_length as u64;
     if layout.special_tokens.is_some() && leftover_tokens > 0 {
-        findings.note(format!("the last {leftover_tokens} tokens fill no sample and are not used"));
+        findings.note(format!(
+            "the last {leftover_tokens} tokens do not fill a sample and are not used"
+        ));
     }
 
     let report = Arc::new(findings.into_text_report(token_count, sample_count));
@@ -224,8 +226,8 @@ fn read_pack(source: &DataSource<'_>) -> Result<TokenSequence, DataError> {
     if bytes.len() as u64 != expected_bytes {
         let comparison = if bytes.len() as u64 > expected_bytes { "more" } else { "fewer" };
         return Err(source.malformed(format!(
-            "holds {comparison} than the {expected_bytes} bytes of tokens that its header promises: is the \
-             copy complete?"
+            "contains {comparison} than the {expected_bytes} bytes of tokens that its header \
+             declares: is the copy complete?"
         )));
     }
     if blake3::hash(&bytes) != digest {
@@ -261,7 +263,9 @@ fn add_special_tokens_to_pack(
 
     let separator = tokenizer.end_of_text();
     if separator.is_none() {
-        findings.warn("this pack does not show where its texts end: give the job the texts");
+        findings.warn(
+            "this pack does not record where its texts end: pass the text files to the job instead",
+        );
     }
 
     let writer = TokenWriter::new(Vec::new(), pack.vocabulary);
@@ -303,7 +307,7 @@ fn read_byte_tokens(
             }
             if bytes.len() as u64 > MAX_CHANNEL_BYTES {
                 return Err(source.malformed(format!(
-                    "holds more than {MAX_CHANNEL_BYTES} bytes of text, which is the size limit"
+                    "contains more than {MAX_CHANNEL_BYTES} bytes of text, which is the size limit"
                 )));
             }
             Ok(())
@@ -322,7 +326,7 @@ fn check_document_count(
     allow_skipped: bool,
 ) -> Result<(), DataError> {
     if document_count == 0 && (allow_skipped || !findings.has_unusable_samples()) {
-        return Err(source.malformed(format!("holds no text{}", findings.format_skipped())));
+        return Err(source.malformed(format!("contains no text{}", findings.format_skipped())));
     }
     findings.check_skipped(source, document_count, allow_skipped)
 }
@@ -604,7 +608,7 @@ mod tests {
             ([&intact_pack[..intact_pack.len() - 1], &[1]].concat(), "tokens are damaged"),
             (intact_pack[..50].to_vec(), "the header ends after 50 of 96 bytes"),
             (vec![0; 10], "not text"),
-            (Vec::new(), "holds no text; left out: 1 (empty)"),
+            (Vec::new(), "contains no text; skipped: 1 (empty)"),
         ] {
             std::fs::write(&path, content).expect("writes");
             assert!(

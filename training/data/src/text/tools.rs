@@ -139,7 +139,7 @@ fn parse_tool(json: &str) -> Result<Tool, String> {
     let (_, function, text) = parse_function(json)?;
     let parameters = function.parameters.or(function.input_schema).map_or("{}", RawValue::get);
     let schema: Map<String, Value> = serde_json::from_str(parameters).map_err(|error| {
-        format!("has `parameters` that are no schema: {}", json_error_message(&error))
+        format!("has `parameters` that are not a valid schema: {}", json_error_message(&error))
     })?;
 
     let parameters = match schema.get("type") {
@@ -175,7 +175,7 @@ fn parse_call(json: &str) -> Result<ToolCall, String> {
             key != "function" && (key == "arguments" || value.is_object()) && !is_blank(value)
         };
         if let Some((key, _)) = objects.into_iter().flatten().flatten().find(looks_like_arguments) {
-            return Err(format!("has `{key:.80}`, expected `arguments` beside the `name`"));
+            return Err(format!("has `{key:.80}`, expected `arguments` next to the `name`"));
         }
     }
 
@@ -184,7 +184,7 @@ fn parse_call(json: &str) -> Result<ToolCall, String> {
     match serde_json::from_str::<Map<String, Value>>(&arguments) {
         Ok(_) => Ok(ToolCall { id, name: function.name, arguments }),
         Err(error) => Err(format!(
-            "has `arguments` that are no object in JSON: {}",
+            "has `arguments` that are not a JSON object: {}",
             json_error_message(&error)
         )),
     }
@@ -227,7 +227,10 @@ mod tests {
             (r#"{"name": "f"}"#, "`tools` must be a list"),
             (r#"[{"type": "web_search"}]"#, "`tools[0]` has the type `web_search`"),
             (r#"[{"name": "a\"b"}]"#, "has the name `a\"b`"),
-            (r#"[{"name": "f"}, {"name": "f"}]"#, "`tools[1]` has the name of an earlier tool"),
+            (
+                r#"[{"name": "f"}, {"name": "f"}]"#,
+                "`tools[1]` has the same name as an earlier tool",
+            ),
             (r#"[{"name": "f", "parameters": {"type": "string"}}]"#, "expected \"object\""),
         ] {
             let error = read_tools("tools", json).expect_err(json).to_string();

@@ -341,7 +341,7 @@ pub enum TokenizerError {
     #[error("is not a tokenizer.json: {0}")]
     Parse(tokenizers::Error),
     /// The tokenizer rejects the text.
-    #[error("the tokenizer refuses the text: {0}")]
+    #[error("the tokenizer rejected the text: {0}")]
     Encode(tokenizers::Error),
     /// Truncation cannot be disabled.
     #[error(transparent)]

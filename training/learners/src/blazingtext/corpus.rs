@@ -129,7 +129,7 @@ fn manifest_record_to_line(line: &str, manifest: &ManifestReader<'_>) -> Result<
         let name = match label {
             Value::String(name) => split_tokens(name).collect::<Vec<_>>().join("_"),
             Value::Number(_) | Value::Bool(_) => label.to_string(),
-            _ => return Err("the label must be a number, a text or a list of them".into()),
+            _ => return Err("the label must be a number, a string or a list of them".into()),
         };
         if !name.is_empty() {
             line.extend([LABEL_PREFIX, name.strip_prefix(LABEL_PREFIX).unwrap_or(&name), " "]);
@@ -233,14 +233,14 @@ impl CorpusStats {
             .map_err(|problem| format!("{problem}: raise min_count"))?;
 
         findings.note(match all_words.counts.len() - count {
-            0 => format!("{count} different words"),
+            0 => format!("{count} distinct words"),
             rare_count => {
-                format!("{count} different words, and {rare_count} below min_count = {min_count}")
+                format!("{count} distinct words, and {rare_count} below min_count = {min_count}")
             }
         });
         if self.prune_threshold > 0 {
             findings.note(format!(
-                "with over {MAX_COUNTED_WORDS} different words, rare ones were dropped while counting"
+                "with over {MAX_COUNTED_WORDS} distinct words, rare ones were dropped while counting"
             ));
         }
         Ok(frequent_words)
@@ -258,7 +258,7 @@ pub(super) fn check_vocabulary_size(words: &WordTable) -> Result<(), String> {
             let count = words.len();
             let size_mib = bytes >> 20;
             let limit_mib = MAX_VOCABULARY_BYTES >> 20;
-            Err(format!("the {count} words have {size_mib} MiB, expected at most {limit_mib}"))
+            Err(format!("the {count} words take {size_mib} MiB, expected at most {limit_mib}"))
         }
     }
 }
@@ -308,7 +308,8 @@ impl<T: Pod> SpooledVec<T> {
 }
 
 fn spool_error(error: io::Error) -> LearnError {
-    format!("cannot keep the text in a temporary file: {error}; TMPDIR chooses its folder").into()
+    format!("cannot store the text in a temporary file: {error}; set TMPDIR to use another folder")
+        .into()
 }
 
 /// Hashes several byte strings into one digest.

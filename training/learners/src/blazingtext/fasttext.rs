@@ -114,7 +114,7 @@ pub(super) fn import(folder: &Path) -> Result<Option<TrainedModel>, LearnError> 
         [entry] => entry,
         _ => {
             return Err(format!(
-                "the model has {} files of fastText, expected one",
+                "the model has {} fastText files, expected one",
                 model_files.len()
             )
             .into());
@@ -125,7 +125,7 @@ pub(super) fn import(folder: &Path) -> Result<Option<TrainedModel>, LearnError> 
     let model = model.map_err(|error| {
         let name = data::excerpt(&entry.file_name().to_string_lossy());
         match error.kind() {
-            io::ErrorKind::UnexpectedEof => format!("`{name}` ends too early: copy it again"),
+            io::ErrorKind::UnexpectedEof => format!("`{name}` is truncated: copy it again"),
             _ => format!("`{name}`: {error}"),
         }
     })?;
@@ -231,7 +231,7 @@ pub(super) fn read_model(file: &mut impl BufRead) -> io::Result<TextModel> {
 
         match values.iter().find(|value| !value.is_finite()) {
             Some(non_finite) => {
-                Err(io::Error::other(format!("holds {non_finite}: its training has diverged")))
+                Err(io::Error::other(format!("contains {non_finite}: its training has diverged")))
             }
             None => Ok(values),
         }

@@ -165,7 +165,7 @@ impl TextModel {
                 |it: &f32| it.fract() == 0.0 && (0.0..parameters.grams.buckets as f32).contains(it);
             if !buckets.iter().all(is_bucket) || !buckets.is_sorted_by(|a, b| a < b) {
                 let problem =
-                    "model.safetensors: tensor `buckets` must list buckets in rising order";
+                    "model.safetensors: tensor `buckets` must list buckets in ascending order";
                 return Err(problem.to_owned().into());
             }
             used_features.add(buckets.iter().map(|&bucket| word_count as u32 + bucket as u32));

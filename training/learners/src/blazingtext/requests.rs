@@ -134,7 +134,7 @@ impl Model for TextModel {
         let total_values: usize = output_sizes.iter().sum();
         if total_values > MAX_RESPONSE_VALUES {
             let problem = format!(
-                "the answer would have {total_values} numbers, expected at most {MAX_RESPONSE_VALUES}"
+                "the response would have {total_values} numbers, expected at most {MAX_RESPONSE_VALUES}"
             );
             return Err(format!("{problem}: send fewer instances").into());
         }

@@ -100,7 +100,7 @@ impl LabelledSentences {
         }
         if truncated_lines > 0 {
             findings.warn(format!(
-                "{truncated_lines} lines go on after `{END_OF_SENTENCE}`, which ends a sentence"
+                "{truncated_lines} lines continue after `{END_OF_SENTENCE}`, which ends a sentence"
             ));
         }
 

@@ -64,15 +64,16 @@ impl SimilarityPairs {
         findings.check_skipped(&source, count, channel.allow_skipped)?;
         if known_pairs.len() < 2 {
             let known_count = known_pairs.len();
-            let problem =
-                format!("has {known_count} pairs of words that `train` has, expected at least 2");
+            let problem = format!(
+                "has {known_count} word pairs whose words occur in `train`, expected at least 2"
+            );
             return Err(source.malformed(problem).into());
         }
         if let unknown_count @ 1.. = count - known_pairs.len() as u64 {
-            findings.note(format!("{unknown_count} pairs have an unknown word, and do not count"));
+            findings.note(format!("{unknown_count} pairs have an unknown word, and are ignored"));
         }
 
-        Ok(Self { known_pairs, report: findings.into_report(count, "pairs of words") })
+        Ok(Self { known_pairs, report: findings.into_report(count, "word pairs") })
     }
 
     pub fn evaluate(&self, model: &TextModel) -> SimilarityEvaluation {

@@ -112,14 +112,14 @@ impl WordVectorLearner {
         findings.check_skipped(&channel.source(), lines, channel.allow_skipped)?;
         if words.len() < 2 || !has_neighbours {
             let problem = format!(
-                "has no line with two words that occur at least min_count = {min_count} times: give more \
-                 text with spaces between the words, or lower min_count"
+                "has no line with two words that occur at least min_count = {min_count} times: \
+                 provide more text with spaces between the words, or lower min_count"
             );
             return Err(channel.source().malformed(problem).into());
         }
 
         if !corpus_stats.labels.counts.is_empty() {
-            findings.warn("the labels are left out: `mode = \"supervised\"` learns them");
+            findings.warn("the labels are ignored: `mode = \"supervised\"` trains on them");
         }
         let similarity_pairs = job.channel("validation").filter(|_| settings.evaluation);
         if similarity_pairs.is_none() && settings.evaluation {

@@ -114,7 +114,7 @@ impl SeriesDataset {
         }
         if missing_count > 0 {
             findings.note(format!(
-                "{missing_count} values are missing; they are neither learned nor measured"
+                "{missing_count} values are missing; they are excluded from training and evaluation"
             ));
         }
 
@@ -144,7 +144,7 @@ impl SeriesDataset {
 fn spool_error(error: io::Error) -> String {
     let folder = std::env::temp_dir();
     format!(
-        "cannot keep the series in a temporary file in `{}`: {error}; make room there, or set TMPDIR",
+        "cannot store the series in a temporary file in `{}`: {error}; free some space there, or set TMPDIR",
         folder.display()
     )
 }

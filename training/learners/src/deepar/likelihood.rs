@@ -41,12 +41,12 @@ impl Likelihood {
     pub fn check_target(self, value: f32) -> Result<(), String> {
         let requirement = match self {
             Self::NegativeBinomial if value < 0.0 || value.fract() != 0.0 => {
-                "`negative-binomial` needs whole numbers from 0"
+                "`negative-binomial` needs non-negative whole numbers"
             }
             Self::Beta if !(0.0..=1.0).contains(&value) => "`beta` needs numbers from 0 to 1",
             _ => return Ok(()),
         };
-        Err(format!("`target` holds {value}, but the likelihood {requirement}"))
+        Err(format!("`target` contains {value}, but the likelihood {requirement}"))
     }
 
     /// Returns the distribution's parameters, each with its derivative with respect to its network

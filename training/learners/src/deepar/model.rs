@@ -238,8 +238,9 @@ impl Model for DeepArModel {
             || response_values > MAX_RESPONSE_VALUES
         {
             return Err(InferenceError::BadRequest(format!(
-                "the request draws {} values and asks for {response_values}, expected at most {MAX_SAMPLED_VALUES} and \
-                 {MAX_RESPONSE_VALUES}: send fewer series, or lower `num_samples`",
+                "the request samples {} values and would return {response_values}, expected at \
+                 most {MAX_SAMPLED_VALUES} and {MAX_RESPONSE_VALUES}: send fewer series, or lower \
+                 `num_samples`",
                 forecast_steps * num_samples
             )));
         }
@@ -249,7 +250,7 @@ impl Model for DeepArModel {
             let forecast = forecaster.forecast(series, series.length, num_samples);
             if !forecast.paths.iter().all(|value| value.is_finite()) {
                 return Err(
-                    "a forecast is not finite: look for huge values in the request".to_owned()
+                    "a forecast is not finite: check for huge values in the request".to_owned()
                 );
             }
 

@@ -62,7 +62,7 @@ impl TimeSeries {
         if let Some(mismatched) = features.iter().find(|feature| feature.len() != time_steps) {
             let other_length = mismatched.len();
             return Err(format!(
-                "`dynamic_feat` has lists of {time_steps} and {other_length} values, expected one length"
+                "`dynamic_feat` has lists of {time_steps} and {other_length} values, expected equal lengths"
             ));
         }
         if time_steps < length {
@@ -118,7 +118,7 @@ pub(super) fn diagnose_unknown_key(key: &str, record: &Map<String, Value>) -> Op
     let key = data::excerpt(key);
     if INFERENCE_SETTINGS.iter().any(resembles) {
         return Some(format!(
-            "`{key}` has no effect in a series: settings belong in `configuration`, beside `instances`"
+            "`{key}` has no effect in a series: settings belong in `configuration`, next to `instances`"
         ));
     }
     let intended_field =
@@ -166,7 +166,7 @@ fn parse_numbers(name: &str, list: &Value) -> Result<Vec<f32>, String> {
         let number = number.filter(|number| number.is_nan() || number.abs() <= MAX_MAGNITUDE);
         number.map(|number| number as f32).ok_or_else(|| {
             format!(
-                "`{name}` holds {}, expected a number within ±{MAX_MAGNITUDE:e}",
+                "`{name}` contains {}, expected a number within ±{MAX_MAGNITUDE:e}",
                 quote_value(value)
             )
         })

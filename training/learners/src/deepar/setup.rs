@@ -86,7 +86,7 @@ impl SeriesStats {
         let observed_count = series.observed_values().count();
         if observed_count < 2 {
             return Err(format!(
-                "`target` has {observed_count} values that are not missing, expected at least 2"
+                "`target` has {observed_count} non-missing values, expected at least 2"
             ));
         }
 
@@ -129,13 +129,14 @@ pub(super) fn load_training_data(
     let ignored = IgnoredFields { cat: ignore_cat, dynamic_feat: ignore_dynamic_feat };
     let mut stats = SeriesStats::default();
 
-    let check_feature_length =
-        |series: &TimeSeries| match series.rows.len() / series.width - series.length {
-            extra_steps if extra_steps == 0 || extra_steps == horizon => Ok(()),
-            extra_steps => Err(format!(
-                "`dynamic_feat` has {extra_steps} values more than `target`, expected as many"
-            )),
-        };
+    let check_feature_length = |series: &TimeSeries| match series.rows.len() / series.width
+        - series.length
+    {
+        extra_steps if extra_steps == 0 || extra_steps == horizon => Ok(()),
+        extra_steps => Err(format!(
+            "`dynamic_feat` has {extra_steps} more values than `target`, expected the same number"
+        )),
+    };
     let mut train = SeriesDataset::read(&job.train_channel()?, ignored, |series| {
         check_feature_length(series)?;
         series.observed_values().try_for_each(|value| settings.likelihood.check_target(value))?;
@@ -149,7 +150,7 @@ pub(super) fn load_training_data(
         || cardinality.iter().zip(&observed_cardinality).any(|(a, b)| a < b)
     {
         return Err(format!(
-            "`cardinality` is {cardinality:?}, but `cat` needs {observed_cardinality:?}; leave it out"
+            "`cardinality` is {cardinality:?}, but `cat` needs {observed_cardinality:?}; remove it"
         )
         .into());
     }
@@ -158,7 +159,7 @@ pub(super) fn load_training_data(
         let configured_count = features[0];
         let observed_count = dynamic_moments.len();
         return Err(format!(
-            "`num_dynamic_feat` is {configured_count}, but `dynamic_feat` has {observed_count} lists; leave it out"
+            "`num_dynamic_feat` is {configured_count}, but `dynamic_feat` has {observed_count} lists; remove it"
         )
         .into());
     }

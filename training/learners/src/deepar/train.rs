@@ -35,9 +35,9 @@ struct EpochProgress {
     loss: f32,
     /// Number of batches that have contributed to `loss`.
     batches: f32,
-    /// The loss of the epoch that the model comes from.
+    /// The lowest epoch loss so far or, without early stopping, the loss of the latest epoch.
     best_loss: f32,
-    /// 1 once there is such an epoch, and 0 before.
+    /// 1 once the first epoch has ended, and 0 before.
     has_best: f32,
     epochs_since_best: f32,
 }
@@ -220,6 +220,8 @@ impl Learner for DeepArLearner {
         let weights = &state[self.weights.clone()];
         let batch_size = self.settings.mini_batch_size;
         let packed_weights = [self.network.pack(weights), self.network.pack_transposed(weights)];
+        // A lane is a fixed share of the batch. `lanes` runs them across ranks and sums the
+        // results.
         let mut gradient = lanes.sum(weights.len() + 2, |lane, sums| {
             let lane_windows = lane.share(0..batch_size);
             let rng_key = [step, lane.index.into()];

@@ -110,8 +110,9 @@ impl DeepArConfig {
         let category_count = self.category_count();
         if network_weights + category_count * self.embedding_size > MAX_WEIGHTS {
             return Err(format!(
-                "{network_weights} weights and the embeddings of {category_count} categories are more than {MAX_WEIGHTS} \
-                 numbers: number `cat` from 0 without gaps, or lower `embedding_dimension` or `num_cells`"
+                "{network_weights} weights and the embeddings of {category_count} categories \
+                 exceed {MAX_WEIGHTS} parameters: number `cat` from 0 without gaps, or lower \
+                 `embedding_dimension` or `num_cells`"
             ));
         }
         Ok(())
@@ -128,7 +129,7 @@ impl DeepArConfig {
             series.cat.iter().zip(&self.cardinality).find(|(cat, count)| cat >= count)
         {
             return Err(format!(
-                "`cat` holds {cat}, but the model knows only the {count} categories from 0"
+                "`cat` holds {cat}, but the model knows only the {count} categories numbered from 0"
             ));
         }
         series.observed_values().try_for_each(|value| self.likelihood.check_target(value))

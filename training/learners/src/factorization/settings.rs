@@ -79,22 +79,22 @@ impl WeightGroupSettings {
 pub(super) fn schema() -> AlgorithmSchema {
     const NON_NEGATIVE: (f64, f64) = (0.0, 1e6);
     let mut hyperparameters = vec![
-        choice("predictor_type", &["binary_classifier", "regressor"], "What the label is.").required(),
-        integer("num_factors", 16, (1, 4096), "The length of each feature's vector."),
+        choice("predictor_type", &["binary_classifier", "regressor"], "The type of prediction task.").required(),
+        integer("num_factors", 16, (1, 4096), "Dimension of each feature's factor vector."),
         integer("epochs", 0, (1, 1_000_000), "Passes over `train`. `auto`: 60, down to 5 for a large table; a table with few batches gets more.").auto(),
-        integer("mini_batch_size", 1000, (1, 1_000_000_000), "Most rows of an update."),
+        integer("mini_batch_size", 1000, (1, 1_000_000_000), "Maximum number of rows per update."),
     ];
 
     for (group, group_description, penalty, default_init) in [
         ("bias", "the bias", "none", "the best constant prediction"),
-        ("linear", "the linear weights", "it is learned from the data", "zeros"),
-        ("factors", "the factors", "it is learned from the data, for each factor", "small normal values"),
+        ("linear", "the linear weights", "learned from the data", "zeros"),
+        ("factors", "the factors", "learned from the data, per factor", "small normal values"),
     ] {
         let name = |suffix: &str| format!("{group}_{suffix}");
         hyperparameters.extend([
-            float(&name("lr"), 0.0, NON_NEGATIVE, true, &format!("The first learning rate of {group_description}. `auto`: it follows from the length of the rows.")).auto(),
+            float(&name("lr"), 0.0, NON_NEGATIVE, true, &format!("The initial learning rate of {group_description}. `auto`: derived from the length of the rows.")).auto(),
             float(&name("wd"), 0.0, NON_NEGATIVE, true, &format!("The L2 penalty on {group_description}, in each update that changes them. `auto`: {penalty}.")).auto(),
-            choice(&name("init_method"), &["normal", "uniform", "constant"], &format!("The first values of {group_description}. `auto`: the method whose parameter is set, or else {default_init}.")).auto(),
+            choice(&name("init_method"), &["normal", "uniform", "constant"], &format!("The initial values of {group_description}. `auto`: the method whose parameter is set, or else {default_init}.")).auto(),
             float(&name("init_sigma"), 0.0, NON_NEGATIVE, true, "The standard deviation of `normal`. `auto`: 0.01.").auto(),
             float(&name("init_scale"), 0.0, NON_NEGATIVE, true, "The bound of `uniform`.").auto(),
             float(&name("init_value"), 0.0, (-1e6, 1e6), false, "The value of `constant`.").auto(),
@@ -102,18 +102,18 @@ pub(super) fn schema() -> AlgorithmSchema {
     }
 
     hyperparameters.extend([
-        float("rescale_grad", 0.0, (1e-12, 1e6), true, "What the summed gradient of a batch is multiplied by. `auto`: 1 / its rows.").auto(),
-        float("clip_gradient", 0.0, (-1e9, 1e9), false, "The bound of each element of that gradient. `auto`, 0 or less: none.").auto(),
-        float("eps", 1e-8, (1e-30, 1.0), true, "Added to the size of recent gradients, which divides an update."),
+        float("rescale_grad", 0.0, (1e-12, 1e6), true, "Multiplier for the summed gradient of a batch. `auto`: 1 / batch size.").auto(),
+        float("clip_gradient", 0.0, (-1e9, 1e9), false, "Clips each element of the rescaled gradient to this bound. `auto`, 0 or less: no clipping.").auto(),
+        float("eps", 1e-8, (1e-30, 1.0), true, "Added to the magnitude of recent gradients in the denominator of an update."),
     ]);
     hyperparameters.extend(tables::hyperparameters());
 
     AlgorithmSchema {
         name: "factorization-machines".into(),
-        description: "Regression and two classes with all pairs of sparse features, as for ratings and clicks.".into(),
+        description: "Regression and binary classification with pairwise interactions of sparse features, such as for ratings and clicks.".into(),
         hyperparameters,
-        channels: SupervisedData::channel_schemas("Rows on which the model is measured after each epoch."),
-        metrics: metric_schemas(&[PredictionTask::Regression, PredictionTask::Binary], CROSS_ENTROPY, "Two classes: the mean logistic loss"),
+        channels: SupervisedData::channel_schemas("Rows on which the model is evaluated after each epoch."),
+        metrics: metric_schemas(&[PredictionTask::Regression, PredictionTask::Binary], CROSS_ENTROPY, "Binary: the mean logistic loss"),
         request_types: tables::request_content_types(),
         engine: Engine::Learner,
     }

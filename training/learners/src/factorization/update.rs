@@ -146,7 +146,7 @@ impl FactorizationLearner {
         let step = StepOutcome::new(batch.rows(), batch.epoch, move |state| {
             let ranges = [&self.records, &self.precisions, &self.scalars].map(Clone::clone);
             let [records, precisions, scalars] =
-                state.get_disjoint_mut(ranges).expect("parts are apart");
+                state.get_disjoint_mut(ranges).expect("the ranges are disjoint");
             let mut scratch = vec![0.0; factors];
             let (precisions, linear_precision) = precisions.split_at(factors);
             ops::vectorized!(for (key, sums) in sums.iter().filter(|(key, _)| *key < totals_key) {

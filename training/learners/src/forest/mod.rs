@@ -20,13 +20,13 @@ use crate::learner::{Learner, LearningAlgorithm, Model, SavedModel};
 const METRICS: [(&str, &str); 6] = [
     (
         "test:accuracy",
-        "Share of rows that are judged right. A score over 3 standard deviations above the mean is an anomaly.",
+        "Fraction of rows classified correctly. A score over 3 standard deviations above the mean is an anomaly.",
     ),
-    ("test:precision", "Share of the reported anomalies that are true."),
-    ("test:recall", "Share of the true anomalies that are reported."),
+    ("test:precision", "Fraction of reported anomalies that are true anomalies."),
+    ("test:recall", "Fraction of true anomalies that are reported."),
     ("test:f1", "Harmonic mean of precision and recall."),
     ("test:auc", "Area under the ROC curve of the scores."),
-    ("test:best_f1", "F1 at the threshold that suits `test` best: `best_threshold` in model.json."),
+    ("test:best_f1", "F1 at the best threshold for `test`: `best_threshold` in model.json."),
 ];
 
 pub(crate) struct RandomCutForest;
@@ -34,8 +34,18 @@ pub(crate) struct RandomCutForest;
 impl LearningAlgorithm for RandomCutForest {
     fn schema(&self) -> AlgorithmSchema {
         let forest_hyperparameters = [
-            integer("num_trees", 100, (1, 1000), "Number of trees. More give steadier scores."),
-            integer("num_samples_per_tree", 256, (1, 2048), "Random rows that each tree gets."),
+            integer(
+                "num_trees",
+                100,
+                (1, 1000),
+                "Number of trees. More trees give more stable scores.",
+            ),
+            integer(
+                "num_samples_per_tree",
+                256,
+                (1, 2048),
+                "Number of rows sampled for each tree.",
+            ),
             integer(
                 "shingle_size",
                 1,
@@ -51,7 +61,7 @@ impl LearningAlgorithm for RandomCutForest {
                 "stream_window",
                 0,
                 (0, 1 << 40),
-                "Above 0, a replica scores each row of a request and then learns it. The trees remember about this many recent rows.",
+                "If above 0, a replica scores each row of a request and then learns from it. The trees remember about this many recent rows.",
             ),
             ignored("eval_metrics", "All metrics are computed."),
             ignored("mini_batch_size", "The trees are grown from samples, not from batches."),
@@ -59,7 +69,7 @@ impl LearningAlgorithm for RandomCutForest {
 
         AlgorithmSchema {
             name: "randomcutforest".into(),
-            description: "Scores how unusual rows, or stretches of a series, are.".into(),
+            description: "Computes anomaly scores for rows or time series segments.".into(),
             hyperparameters: forest_hyperparameters
                 .into_iter()
                 .chain(tables::hyperparameters())

@@ -71,7 +71,7 @@ impl ForestConfig {
         let is_consistent =
             self.feature_scales.len() == self.preparation.features() && samples <= capacity;
         if !is_consistent || [*trees, *samples, dimensions].contains(&0) {
-            return Err("model.json: the sizes of the forest do not fit each other".into());
+            return Err("model.json: the sizes of the forest are inconsistent".into());
         }
         Ok(())
     }
@@ -114,7 +114,7 @@ impl ForestConfig {
         });
 
         let trees: Option<_> = trees.collect();
-        Ok(trees.ok_or("model.safetensors: the cuts do not divide the points".to_owned())?)
+        Ok(trees.ok_or("model.safetensors: the cuts do not partition the points".to_owned())?)
     }
 }
 

@@ -23,7 +23,7 @@ pub(crate) const MAX_MATRIX_ELEMENTS: usize = 1 << 26;
 pub(crate) fn train_and_test_channels(train_description: &str) -> Vec<ChannelSchema> {
     vec![
         channel("train", tables::CONTENT_TYPES, train_description),
-        channel("test", tables::CONTENT_TYPES, "Rows on which the model is measured."),
+        channel("test", tables::CONTENT_TYPES, "Rows on which the model is evaluated."),
     ]
 }
 

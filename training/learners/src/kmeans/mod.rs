@@ -36,7 +36,7 @@ impl LearningAlgorithm for KMeans {
             choice(
                 "init_method",
                 &["kmeans++", "random"],
-                "How the first centres are chosen. SageMaker's default is `random`.",
+                "How the initial centres are chosen. SageMaker's default is `random`.",
             ),
             integer(
                 "epochs",
@@ -65,7 +65,7 @@ impl LearningAlgorithm for KMeans {
                 1e-4,
                 (0.0, 1.0),
                 false,
-                "These iterations end when one lowers the loss by at most this fraction.",
+                "Lloyd's algorithm stops when an iteration lowers the loss by at most this fraction.",
             ),
             integer(
                 "local_lloyd_num_trials",
@@ -75,7 +75,7 @@ impl LearningAlgorithm for KMeans {
                  down to 1 for large ones.",
             )
             .auto(),
-            ignored("local_lloyd_init_method", "`init_method` chooses the first centres."),
+            ignored("local_lloyd_init_method", "`init_method` chooses the initial centres."),
             ignored("extra_center_factor", "Training keeps exactly `k` centres."),
             ignored("eval_metrics", "Both msd and ssd are always reported."),
         ];
@@ -90,7 +90,7 @@ impl LearningAlgorithm for KMeans {
 
         AlgorithmSchema {
             name: "kmeans".into(),
-            description: "Divides rows into clusters of similar ones.".into(),
+            description: "Groups similar rows into clusters.".into(),
             hyperparameters: kmeans_hyperparameters
                 .into_iter()
                 .chain(tables::hyperparameters())

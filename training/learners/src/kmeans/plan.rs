@@ -189,5 +189,5 @@ fn check_distinct_rows(table: &Table, k: usize) -> Result<(), LearnError> {
         }
     }
 
-    reject(row_hashes.len() as u64, "different rows")
+    reject(row_hashes.len() as u64, "distinct rows")
 }

@@ -46,19 +46,19 @@ impl LearningAlgorithm for Knn {
             choice(
                 "index_metric",
                 &["L2", "INNER_PRODUCT", "COSINE"],
-                "What makes rows similar: a small distance, a large inner product, or a small angle.",
+                "The similarity metric: a small distance, a large inner product, or a small angle.",
             ),
             choice(
                 "dimension_reduction_type",
                 &["none", "sign", "fjlt"],
-                "Shortens rows by a matrix of random signs, or by a Johnson-Lindenstrauss \
-                 transform with a Hadamard matrix.",
+                "Reduces the dimension with a matrix of random signs, or with a \
+                 Johnson-Lindenstrauss transform with a Hadamard matrix.",
             ),
             integer(
                 "dimension_reduction_target",
                 1,
                 (1, 1_000_000),
-                "The length of shortened rows. A reduction needs it.",
+                "The target dimension. Required for dimension reduction.",
             )
             .auto(),
             ignored("index_type", EXACT_SEARCH_NOTE),
@@ -67,8 +67,8 @@ impl LearningAlgorithm for Knn {
             ignored("mini_batch_size", "The sample does not depend on batches."),
         ];
 
-        const LEAVE_ONE_OUT_NOTE: &str = "Without `test`: the same for up to 1,000 rows of the sample, each \
-                           predicted from the others.";
+        const LEAVE_ONE_OUT_NOTE: &str = "Without `test`: the same metric on up to 1,000 rows of the sample, \
+                           each predicted from the others.";
         AlgorithmSchema {
             name: "knn".into(),
             description: "Predicts a class or a number from the most similar training rows.".into(),
@@ -78,7 +78,11 @@ impl LearningAlgorithm for Knn {
                 .collect(),
             channels: train_and_test_channels("Rows with labels."),
             metrics: vec![
-                metric("test:accuracy", MetricDirection::Maximize, "The share of right classes."),
+                metric(
+                    "test:accuracy",
+                    MetricDirection::Maximize,
+                    "The fraction of rows classified correctly.",
+                ),
                 metric("train:accuracy", MetricDirection::Maximize, LEAVE_ONE_OUT_NOTE),
                 metric(
                     "test:mse",

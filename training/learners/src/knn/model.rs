@@ -148,7 +148,9 @@ impl KnnModel {
         let classes = parameters.preparation.classes().len() as f32;
         let is_class = |label: &f32| (0.0..classes).contains(label) && label.fract() == 0.0;
         if classes > 0.0 && !labels.iter().all(is_class) {
-            return Err(format!("model.safetensors: a label is none of {classes} classes").into());
+            return Err(
+                format!("model.safetensors: a label is not one of the {classes} classes").into()
+            );
         }
 
         let embedder = RowEmbedder::new(parameters, projection);

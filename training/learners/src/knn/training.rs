@@ -70,7 +70,7 @@ impl KnnLearner {
             check_matrix_size("dimension_reduction_target", width, features)?;
         }
 
-        const REDUCTION_HINT: &str = "dimension_reduction_type shortens the rows";
+        const REDUCTION_HINT: &str = "dimension_reduction_type reduces the number of features";
         let sample_size = settings.sample_size.unwrap_or(DEFAULT_SAMPLE_VALUES / width).min(rows);
         if sample_size > MAX_SAMPLE_VALUES / width {
             return Err(format!(

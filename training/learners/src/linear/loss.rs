@@ -40,11 +40,11 @@ impl LossFunction {
             (PredictionTask::Multiclass, None | Some(Self::Softmax)) => return Ok(Self::Softmax),
             (PredictionTask::Multiclass, _) => "`softmax_loss` for a `multiclass_classifier`",
             (PredictionTask::Regression, Some(Self::Logistic | Self::Hinge | Self::Softmax)) => {
-                "a loss of regression, such as `squared_loss`, for a `regressor`"
+                "a regression loss, such as `squared_loss`, for a `regressor`"
             }
             (PredictionTask::Regression, loss) => return Ok(loss.unwrap_or(Self::Squared)),
         };
-        Err(format!("hyperparameter `loss` does not fit `predictor_type`: expected {expected}"))
+        Err(format!("hyperparameter `loss` does not match `predictor_type`: expected {expected}"))
     }
 }
 

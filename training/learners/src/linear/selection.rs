@@ -123,7 +123,7 @@ impl LinearTrainer {
                 [&state_ranges.weights, &state_ranges.best_weights, &state_ranges.best_losses]
                     .map(Clone::clone);
             let [weights, best_weights, best_losses] =
-                state.get_disjoint_mut(ranges).expect("parts are apart");
+                state.get_disjoint_mut(ranges).expect("the ranges are disjoint");
             let pairs = best_weights.chunks_mut(outputs).zip(weights.chunks(outputs));
             for ((best_weights, weights), candidate) in pairs.zip((0..losses.len()).cycle()) {
                 if losses[candidate] < best_losses[candidate] {
@@ -174,8 +174,9 @@ impl LinearTrainer {
         };
         if [0.0, 1.0].into_iter().any(|label| rows().all(|row| row[candidate_count] == label)) {
             return Err(format!(
-                "the {} rows of channel `{name}` that choose the threshold all have the same label, expected both: \
-                 add rows, raise `num_calibration_samples`, or set `binary_classifier_model_selection_criteria` to `loss_function`",
+                "the {} rows of channel `{name}` used to choose the threshold all have the same \
+                 label, expected both classes: add rows, raise `num_calibration_samples`, or set \
+                 `binary_classifier_model_selection_criteria` to `loss_function`",
                 sample.rows
             )
             .into());
@@ -223,7 +224,7 @@ impl LinearTrainer {
         let eligible = (0..candidate_count)
             .filter(|&index| losses[index] < f32::MAX && losses[index] <= max_loss);
         let Some(best_candidate) = eligible.min_by(by_score_then_loss) else {
-            let advice = "lower the learning rate, or look for huge values in the data";
+            let advice = "lower the learning rate, or check for huge values in the data";
             return Err(format!(
                 "the loss on channel `{}` is not finite: {advice}",
                 self.evaluation_table().0

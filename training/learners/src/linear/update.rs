@@ -200,7 +200,7 @@ impl LinearTrainer {
         ]
         .map(Clone::clone);
         let [weights, first_moments, second_moments, scaler] =
-            state.get_disjoint_mut(ranges).expect("parts are apart");
+            state.get_disjoint_mut(ranges).expect("the ranges are disjoint");
 
         for (feature, gradient) in gradients {
             let [centre, scale, last_update] = &mut scaler.as_chunks_mut().0[feature];

@@ -50,14 +50,14 @@ impl LearningAlgorithm for Pca {
                 "extra_components",
                 -1,
                 (-1, max_components),
-                "More make `randomized` more exact and slower; -1: `num_components`, at least 10.",
+                "Extra components make `randomized` more accurate but slower; -1: `num_components`, at least 10.",
             ),
             boolean("subtract_mean", true, "Whether the mean is subtracted from the rows."),
             ignored("mini_batch_size", "The components do not depend on batches."),
         ];
 
         let explained_variance_metric = |channel: &str| {
-            let description = "The share of the variance that the components keep.";
+            let description = "The fraction of the variance explained by the components.";
             metric(&format!("{channel}:explained_variance"), MetricDirection::Maximize, description)
         };
         AlgorithmSchema {
@@ -113,7 +113,7 @@ impl LearningAlgorithm for Pca {
                 if algorithm_mode == "regular" {
                     reports[0].notes.push(format!(
                     "with over {MAX_EIGEN_SIZE} features, the components are approximated as in \
-                     algorithm_mode `randomized`, with three times its passes"
+                     algorithm_mode `randomized`, with three times as many passes"
                 ));
                 }
                 Box::new(RandomizedSolver::new(

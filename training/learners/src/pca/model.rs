@@ -187,7 +187,7 @@ pub(super) fn build_trained_model(
         (rank.to_string(), variance_ratio(variance, total.max(f64::MIN_POSITIVE)) as f32)
     };
     let variance_chart = ModelChart {
-        title: "Share of the variance of train in the largest components".into(),
+        title: "Variance of train explained by the largest components".into(),
         figure: Figure::Bars { bars: (1..=50).zip(&variances).map(bar).collect() },
     };
     let (plot_channel, plot_table) = tables.table_to_plot();

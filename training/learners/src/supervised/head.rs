@@ -23,23 +23,23 @@ fn task_metrics(task: PredictionTask) -> &'static [(&'static str, MetricDirectio
     match task {
         PredictionTask::Regression => &[
             ("mse", Minimize, "Regression: the mean squared error"),
-            ("rmse", Minimize, "Regression: the root of the mean squared error"),
+            ("rmse", Minimize, "Regression: the root mean squared error"),
             ("absolute_loss", Minimize, "Regression: the mean absolute error"),
         ],
         PredictionTask::Binary => &[
-            ("binary_classification_accuracy", Maximize, "Two classes: the accuracy"),
-            ("binary_f_beta", Maximize, "Two classes: the F score of the positive class"),
-            ("precision", Maximize, "Two classes: the precision"),
-            ("recall", Maximize, "Two classes: the recall"),
-            ("roc_auc_score", Maximize, "Two classes: the area under the ROC curve"),
+            ("binary_classification_accuracy", Maximize, "Binary: the accuracy"),
+            ("binary_f_beta", Maximize, "Binary: the F score of the positive class"),
+            ("precision", Maximize, "Binary: the precision"),
+            ("recall", Maximize, "Binary: the recall"),
+            ("roc_auc_score", Maximize, "Binary: the area under the ROC curve"),
         ],
         PredictionTask::Multiclass => &[
-            ("multiclass_accuracy", Maximize, "Many classes: the accuracy"),
-            ("multiclass_top_k_accuracy", Maximize, "Many classes: the top-k accuracy"),
-            ("dcg", Maximize, "Many classes: the discounted cumulative gain"),
-            ("macro_f_beta", Maximize, "Many classes: the mean F score of the classes"),
-            ("macro_precision", Maximize, "Many classes: the mean precision of the classes"),
-            ("macro_recall", Maximize, "Many classes: the mean recall of the classes"),
+            ("multiclass_accuracy", Maximize, "Multiclass: the accuracy"),
+            ("multiclass_top_k_accuracy", Maximize, "Multiclass: the top-k accuracy"),
+            ("dcg", Maximize, "Multiclass: the discounted cumulative gain"),
+            ("macro_f_beta", Maximize, "Multiclass: the mean F score of the classes"),
+            ("macro_precision", Maximize, "Multiclass: the mean precision of the classes"),
+            ("macro_recall", Maximize, "Multiclass: the mean recall of the classes"),
         ],
     }
 }
@@ -111,7 +111,8 @@ impl PredictionHead {
             | (PredictionTask::Binary, 2)
             | (PredictionTask::Multiclass, 2..) => Ok(()),
             (_, class_count) => {
-                Err(format!("model.json: {class_count} classes do not fit `predictor_type`").into())
+                Err(format!("model.json: {class_count} classes do not match `predictor_type`")
+                    .into())
             }
         }
     }
@@ -236,7 +237,7 @@ impl PredictionHead {
                 let ScoredRows { scores, labels, loss_sum } =
                     score_rows(&sample.rows_at(positions.clone()))?;
                 if let Some(invalid_score) = scores.iter().find(|score| !score.is_finite()) {
-                    let advice = "look for huge values in it, or lower the learning rate";
+                    let advice = "check for huge values in it, or lower the learning rate";
                     return Err(format!(
                         "a row of channel `{channel}` has the score {invalid_score}: {advice}"
                     )

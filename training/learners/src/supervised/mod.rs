@@ -44,7 +44,7 @@ impl SupervisedData {
         vec![
             channel("train", tables::CONTENT_TYPES, "Rows with labels."),
             channel("validation", tables::CONTENT_TYPES, validation_description),
-            channel("test", tables::CONTENT_TYPES, "Rows on which the final model is measured."),
+            channel("test", tables::CONTENT_TYPES, "Rows on which the final model is evaluated."),
         ]
     }
 

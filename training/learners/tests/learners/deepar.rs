@@ -153,7 +153,7 @@ fn invalid_settings_and_data_give_specific_errors() {
     let inconsistent_series =
         format!("{valid_series}{}", json!({"start": "2024-01-01", "target": [1, 2]}));
     for (settings, series, expected) in [
-        ("likelihood = 'negative-binomial'", &*valid_series, "needs whole numbers from 0"),
+        ("likelihood = 'negative-binomial'", &*valid_series, "needs non-negative whole numbers"),
         ("likelihood = 'beta'", &valid_series, "needs numbers from 0 to 1"),
         ("cardinality = '[1]'", &valid_series, "`cardinality` is [1], but `cat` needs [2]"),
         ("num_dynamic_feat = '3'", &valid_series, "is 3, but `dynamic_feat` has 1 lists"),

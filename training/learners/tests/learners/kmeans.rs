@@ -90,6 +90,6 @@ fn rejects_data_that_cannot_be_clustered() {
     };
     let rows = "1,2\n3,4\n1,2\n";
     assert_eq!(training_error(4, rows), "k is 4, but train has only 3 rows; set k to at most 3");
-    assert!(training_error(3, rows).contains("only 2 different rows"));
+    assert!(training_error(3, rows).contains("only 2 distinct rows"));
     assert!(training_error(2, "1e30,2\n3,4\n-1e30,2\n").contains("too large"));
 }

@@ -217,7 +217,7 @@ fn roles_from_schema(
         .filter(|part| part.format == TableFormat::Json && !training_layout.has_header);
     if let Some(names) = json_parts.filter_map(|part| part.header.as_ref()).next() {
         return Err(format!(
-            "has the fields {}, but the training data had no names: write `{{\"features\": [1, 2, …]}}`",
+            "has the fields {}, but the training data had no column names: write `{{\"features\": [1, 2, …]}}`",
             crate::columns::format_name_list(names)
         ));
     }
@@ -228,8 +228,8 @@ fn roles_from_schema(
     };
     if let Some((column, _)) = columns.iter().zip(&roles).find(has_unit) {
         return Err(format!(
-            "column `{}` has amounts, which a model of an earlier release does not read: write numbers \
-             as in 1234.5, or train it again",
+            "column `{}` has amounts, which a model from an earlier release cannot read: write \
+             numbers as in 1234.5, or retrain it",
             excerpt(&column.name)
         ));
     }

@@ -18,6 +18,7 @@ type RawObject<'a> = table_reader::JsonObject<'a, &'a RawValue>;
 
 /// Returns the field that holds the row's feature vector, if any.
 fn find_vector_field<'a>(object: &RawObject<'a>, plan: &ParsePlan<'_>) -> Option<&'a str> {
+    // The content type may name two fields: first the features, then the label.
     let declared_attribute = plan.attributes.first().map(String::as_str);
     let candidates = declared_attribute
         .into_iter()
@@ -63,7 +64,9 @@ fn cell_bytes(value: &str) -> Result<Cow<'_, [u8]>, String> {
     match value.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
         Some(text) if !text.contains('\\') => Ok(text.as_bytes().into()),
         Some(_) => Ok(parse_json::<String>(value)?.into_bytes().into()),
-        None if is_nested(value) => Err(format!("`{}` is not a number or a text", excerpt(value))),
+        None if is_nested(value) => {
+            Err(format!("`{}` is not a number or a string", excerpt(value)))
+        }
         None if value == "null" => Ok(Cow::default()),
         None => Ok(value.as_bytes().into()),
     }
@@ -99,7 +102,7 @@ fn read_first_chunk(chunks: &mut ChunkReader<impl Read + Send>) -> Result<(Vec<u
         first_chunk.extend(next_chunk);
         if first_chunk.len() > MAX_RECORD_BYTES {
             return Err(format!(
-                "is a JSON document of more than {} MB: write a row in each line",
+                "is a JSON document of more than {} MB: write one row per line",
                 MAX_RECORD_BYTES >> 20
             ));
         }

@@ -60,7 +60,9 @@ fn parse_chunk(text: &[u8], plan: &ParsePlan<'_>) -> ParsedChunk {
         chunk.start_vector_row();
         if let Some(label) = tokens.next_if(|token| !token.contains(&b':')) {
             match label.contains(&b',') {
-                true => chunk.reject_row(|| format!("`{}` is not one label", cell_excerpt(label))),
+                true => {
+                    chunk.reject_row(|| format!("`{}` is not a single label", cell_excerpt(label)))
+                }
                 false => chunk.set_label(label),
             }
         }

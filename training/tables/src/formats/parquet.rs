@@ -40,7 +40,7 @@ pub(super) fn read(
 ) -> Result<(), String> {
     let file = open(source)?;
     let (vector_column, label) =
-        find_vector_columns(&file, plan).ok_or("has changed while it was read")?;
+        find_vector_columns(&file, plan).ok_or("has changed while it was being read")?;
     plan.init_for_vectors()?;
 
     let mut columns = file.columns();

@@ -70,7 +70,8 @@ fn parse_chunk(mut bytes: &[u8], plan: &ParsePlan<'_>) -> ParsedChunk {
     while !bytes.is_empty() && chunk.parsed.file_error.is_none() {
         let truncated_error =
             || "is cut off: the end of the file is missing; copy it again".to_owned();
-        let malformed_error = || "is no protobuf `Record` with `features[\"values\"]`".to_owned();
+        let malformed_error =
+            || "is not a protobuf `Record` with `features[\"values\"]`".to_owned();
         let message =
             take_frame(&mut bytes).and_then(|message| message.ok_or_else(truncated_error));
         if let Err(reason) = message

@@ -29,10 +29,10 @@ fn invalid_data_gives_specific_errors() {
         (
             "0,5\n1,6\n0,six\n",
             CLASSES,
-            "has `six`, expected a whole number (a column of text belongs in",
+            "has `six`, expected a whole number (a text column belongs in",
         ),
         ("0;1,234\n1;5\n", CLASSES, "`1,234` (table, line 1) can be read in two ways"),
-        ("0,$5\n1,€6\n", CLASSES, "write all in one unit"),
+        ("0,$5\n1,€6\n", CLASSES, "use the same unit for all values"),
         ("0,5\n1,\"6\n0,7\n", CLASSES, "line 2: a quote is not closed"),
         ("1 3:1 3:2\n", CLASSES, "feature 3 occurs twice"),
         ("1 4000000000:1\n", CLASSES, "has feature 4000000000, expected 0 to 99999999"),
@@ -69,7 +69,7 @@ fn job_options_must_match_the_data() {
     let unknown_label = TableOptions { label: Some("colour".into()), ..TableOptions::default() };
     assert_error_contains(
         open(PEOPLE.as_bytes(), &unknown_label),
-        "`label` names the column `colour`, but the columns are `age`",
+        "`label` refers to the column `colour`, but the columns are `age`",
     );
 
     let train = open(PEOPLE.as_bytes(), &TableOptions::default()).expect("a table");

@@ -91,7 +91,7 @@ pub(super) fn measure(gpu: Gpu, config: &AllReduceConfig) -> CheckResult {
     let mut spent_seconds = 0.0;
     let free_bytes = gpu.memory_info().0 as u64;
     loop {
-        emit_event(&CheckEvent::Started(format!("a sum of {bytes} bytes")));
+        emit_event(&CheckEvent::Started(format!("an all-reduce of {bytes} bytes")));
         let len = bytes as usize / size_of::<f32>();
         let wrong_elements = count_wrong_elements(
             &run_all_reduce(pattern_buffer(gpu, len, config.rank), 1)?,

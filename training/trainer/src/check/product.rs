@@ -86,7 +86,7 @@ impl MatmulBenchmark {
             let actual = output[i * side + j];
             if actual != expected {
                 return Err(format!(
-                    "a matrix product has {actual} in row {i} and column {j}, expected {expected}: it computes wrongly"
+                    "a matrix product has {actual} in row {i} and column {j}, expected {expected}: it computes incorrect results"
                 ));
             }
         }
@@ -102,7 +102,9 @@ pub(super) fn measure(gpu: Gpu, time_budget: Duration) -> CheckResult {
         let mut side = MIN_SIDE;
         let mut spent_seconds = 0.0;
         let seconds = loop {
-            emit_event(&CheckEvent::Started(format!("a product of {side} x {side} in {name}")));
+            emit_event(&CheckEvent::Started(format!(
+                "a matrix product of {side} x {side} in {name}"
+            )));
             let product = MatmulBenchmark::new(gpu, precision, side);
             // The first run loads the cuBLAS kernel.
             product.run(1);

@@ -47,7 +47,7 @@ pub fn stage_tasks(
     };
     let actions_by_stage: Vec<_> = (0..pipeline.stages).map(actions_of).collect();
     let timeline = simulate(pipeline, &actions_by_stage, &SIMULATED_TIMES)
-        .expect("the schedules have no circles");
+        .expect("the schedules have no cycles");
 
     // A message is (time, sending chunk, ID). Tied weights are sent at time 0.
     let weights_message =

@@ -2,8 +2,9 @@
 //! and above).
 //!
 //! Lanes (fixed groups of microbatches) are assigned to the ranks round-robin. When a lane's
-//! gradient for a block is complete, each shard is sent to its owner. The owner sums the lanes in
-//! tree order, so the result is bitwise identical to that of a single rank.
+//! gradient for a block is complete, each shard is sent to its owner. The owner sums the lanes
+//! pairwise in a fixed order, as in `(0 + 1) + (2 + 3)`, so the result is bitwise identical to that
+//! of a single rank.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -62,9 +63,10 @@ impl ShardedGradients {
             let end = lanes.end;
             for (lane, start) in lanes.zip((0..).step_by(padded_shard_len(edges))) {
                 let shard = incoming[0].view(start..start + shard_len);
-                // The fold holds an even lane until the next lane arrives. A view would keep the
-                // whole receive buffer alive meanwhile, so copy the shard. A GPU needs no copy if
-                // the next lane is in this buffer too, because it sums both into new memory.
+                // `fold` adds lanes in pairs, so it holds lane 2k until lane 2k + 1 arrives. A view
+                // would keep the whole receive buffer alive meanwhile, so copy the shard. A GPU
+                // needs no copy if the next lane is in this buffer too, because it sums both into
+                // new memory.
                 let needs_copy = lane % 2 == 0 && (lane + 1 == end || !shard.is_on_device());
                 fold.push(lane, if needs_copy { shard.deep_copy() } else { shard });
             }

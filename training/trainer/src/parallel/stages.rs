@@ -249,7 +249,7 @@ impl StageLinks {
 
 fn unexpected_message(message_id: StageMessageId) -> CollectiveError {
     CollectiveError::Aborted {
-        reason: format!("the pipeline's order has no place for {message_id:?} here"),
+        reason: format!("the pipeline schedule does not expect {message_id:?} here"),
     }
 }
 

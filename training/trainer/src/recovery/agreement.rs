@@ -48,8 +48,9 @@ pub fn check_agreement(
             let actual = fields.get(index);
             if expected != actual {
                 let message = format!(
-                    "rank {rank} has other {input_name} than rank {reference} ({}…, rank {reference} has \
-                     {}…): every host must hold the same files under the channels' paths",
+                    "rank {rank} has other {input_name} than rank {reference} ({}…, rank \
+                     {reference} has {}…): every host must have the same files under the \
+                     channels' paths",
                     digest_prefix(actual),
                     digest_prefix(expected)
                 );

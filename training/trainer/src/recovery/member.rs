@@ -131,7 +131,7 @@ impl GangMember {
                 }
             };
 
-            let status = if is_paused { "paused" } else { "broken off" };
+            let status = if is_paused { "paused" } else { "aborted" };
             // Avoid stderr, whose last line is treated as the reason why the process exited.
             println!(
                 "generation {} is {status}; this process continues as {} of {} in generation {}{}",
@@ -162,7 +162,7 @@ impl GangMember {
             return Ok(next_membership);
         }
 
-        println!("the group broke: {error}");
+        println!("the process group failed: {error}");
         self.control.report(&RankReport::Broken {
             step: rank_state.state.as_ref().map(|state| state.step),
             message: error.to_string(),

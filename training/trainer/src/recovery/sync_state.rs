@@ -136,7 +136,7 @@ pub fn synchronize_state(
 
             let mut parts = parts.into_iter();
             let Some((state, manifest)) = parts.next() else {
-                return Err(ControlError("a rank without a part of the state".into()).into());
+                return Err(ControlError("a rank has no state shard".into()).into());
             };
             let backup = parts.next();
 
@@ -224,7 +224,7 @@ fn restore_part(
     let result = read_state(rank_state, layout.clone(), membership, checkpoints);
     match &result {
         Err(error) if error.damaged_step().is_some() => {
-            tracing::warn!(%error, "reading the checkpoint once more");
+            tracing::warn!(%error, "retrying the checkpoint read");
             read_state(rank_state, layout, membership, checkpoints)
         }
         _ => result,
@@ -337,8 +337,8 @@ fn check_compatibility(
     ] {
         if actual != expected {
             return Err(TrainError::Job(format!(
-                "the checkpoint at step {} was made with other {input_name} (digest {actual}, now \
-                 {expected}): restore them, or submit a new job",
+                "the checkpoint at step {} was made with different {input_name} (digest {actual}, \
+                 now {expected}): restore them, or submit a new job",
                 step.0
             )));
         }
@@ -348,8 +348,8 @@ fn check_compatibility(
     let change = fingerprint::compare(&manifest.fingerprint, &info.fingerprint);
     if change != FingerprintChange::None {
         let message = format!(
-            "the checkpoint at step {} was made under the numeric fingerprint `{}`, this rank has \
-             `{}`: the result would differ in its last bits",
+            "the checkpoint at step {} was made under the numeric fingerprint `{}`, but this rank \
+             has `{}`: the result would differ in its last bits",
             step.0, manifest.fingerprint, info.fingerprint
         );
         if strict && change == FingerprintChange::Other {

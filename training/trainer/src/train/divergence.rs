@@ -91,8 +91,8 @@ impl fmt::Display for BadMicrobatches {
                 };
                 write!(
                     f,
-                    " in {bad_count} of {} microbatches, first in that of {rank} with sample{plural} \
-                     {}{more} of the training data (counted from 0)",
+                    " in {bad_count} of {} microbatches, first in the microbatch of {rank} with \
+                     sample{plural} {}{more} of the training data (counted from 0)",
                     self.total_count,
                     listed_samples.join(", ")
                 )
@@ -114,8 +114,8 @@ mod tests {
             |samples: &[u64]| BadMicrobatches { samples: samples.to_vec(), ..origin.clone() };
         assert_eq!(
             with_samples(&[37]).to_string(),
-            " in 2 of 8 microbatches, first in that of r2 with sample 37 of the training data \
-             (counted from 0)"
+            " in 2 of 8 microbatches, first in the microbatch of r2 with sample 37 of the \
+             training data (counted from 0)"
         );
         let many: Vec<u64> = (0..10).collect();
         assert!(

@@ -195,6 +195,6 @@ fn print_as_sagemaker(evaluation: &Evaluation, epoch_steps: u64) {
 
 fn divergence_error(symptom: &str) -> TrainError {
     TrainError::Job(format!(
-        "{symptom}: training diverged; lower the learning rate, or look for huge values in the data"
+        "{symptom}: training diverged; lower the learning rate, or check for huge values in the data"
     ))
 }

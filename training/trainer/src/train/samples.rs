@@ -80,8 +80,9 @@ impl StepSamples {
                 (0..self.dataset_len).fold(0u64, |sum, i| sum.wrapping_add(hash(epoch, i)));
             if (tally.count, tally.digest) != (self.dataset_len, expected) {
                 return Err(format!(
-                    "epoch {epoch} fed {} samples to the model, with digest {:x}; the {} samples of \
-                     the data, each once, have {expected:x}: this is a defect, please report it",
+                    "epoch {epoch} fed {} samples to the model, with digest {:x}; the {} samples \
+                     of the data, each once, have digest {expected:x}: this is a bug, please \
+                     report it",
                     tally.count, tally.digest, self.dataset_len
                 ));
             }

@@ -121,10 +121,7 @@ pub(in crate::exec) fn resolve_in_root(root: &Path, folder: &Path) -> io::Result
 
         link_count += 1;
         if link_count > MAX_SYMLINKS {
-            return Err(io::Error::other(format!(
-                "its links at `{}` form a circle",
-                next.display()
-            )));
+            return Err(io::Error::other(format!("its links at `{}` form a loop", next.display())));
         }
 
         if target.is_absolute() {

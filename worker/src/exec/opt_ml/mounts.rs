@@ -54,7 +54,10 @@ impl OverlayMount {
             (Some(Err(error)), None) => {
                 let path = Path::new(OPT_ML)
                     .join(self.destination.strip_prefix(&spec.folder).unwrap_or(&self.destination));
-                eprintln!("cluster: {} is read-only: no overlay here ({error})", path.display());
+                eprintln!(
+                    "cluster: {} is read-only: overlay mounts are unavailable ({error})",
+                    path.display()
+                );
                 bind_mount(&self.source, &self.destination)?;
                 Ok(namespace::make_read_only(&self.destination)?)
             }

@@ -41,8 +41,9 @@ pub(super) fn salvage_files(overlays_dir: &Path, salvage_dir: &Path) -> Option<S
         None => String::new(),
     };
     Some(format!(
-        "what this job has written to {names} ends with it, as on SageMaker{retention_note}; results belong in {OPT_ML}, on a \
-         mounted disk, or in a folder that the request names"
+        "data that this job wrote to {names} is discarded with it, as on \
+         SageMaker{retention_note}; results belong in {OPT_ML}, on a mounted disk, or in a folder \
+         specified in the request"
     ))
 }
 

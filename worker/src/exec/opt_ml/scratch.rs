@@ -99,8 +99,8 @@ pub(super) fn isolate_host_folders(
         fs::create_dir_all(changes_dir.join("tmp"))?;
         environment.insert(TEMP_DIR_VARIABLE.to_owned(), changes_dir.join("tmp").into());
         eprintln!(
-            "cluster: this host allows no mounts, so later jobs find what this one writes to /tmp, to other absolute \
-             paths, and to what its home contains already"
+            "cluster: this host does not allow mounts, so later jobs will see what this job \
+             writes to /tmp, to other absolute paths, and to existing paths in its home folder"
         );
         return Ok(false);
     }
@@ -126,7 +126,7 @@ pub(super) fn isolate_host_folders(
     let request_dirs = persistent::folders_in_request(request, &private_dirs);
     if let Some(names) = summarize_paths(&request_dirs) {
         eprintln!(
-            "cluster: the request names {names}, so what this job writes there stays on the host, and later jobs find it"
+            "cluster: the request specifies {names}, so what this job writes there stays on the host, and later jobs will see it"
         );
     }
     passthrough_paths.extend(host_folders);
@@ -159,7 +159,7 @@ pub(super) fn isolate_host_folders(
 
     if let Some(names) = summarize_paths(&isolator.shared_paths) {
         eprintln!(
-            "cluster: this host allows no overlay of {names}, so later jobs find what this one writes there"
+            "cluster: this host does not allow an overlay of {names}, so later jobs will see what this job writes there"
         );
     }
     Ok(needs_root && !isolator.shared_paths.contains(Path::new("/")))

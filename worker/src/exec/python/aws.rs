@@ -99,7 +99,7 @@ impl AwsImage {
             // reusing the incomplete build.
             install.arg("--config-setting=cohort=no-compiler");
             if let Err(problem) = run(install) {
-                eprintln!("cluster: scripts cannot import the toolkits of AWS: {problem}");
+                eprintln!("cluster: scripts cannot import the AWS toolkits: {problem}");
             }
         }
 
@@ -144,7 +144,7 @@ impl AwsImage {
         (!actual_versions.is_empty() && !preferred_range.contains(python)).then(|| {
             let preferred_range = preferred_range.intersection(PythonVersionSet::SUPPORTED_BY_COHORT);
             format!(
-                "the versions of this image need Python {preferred_range}; with {python}, it has {actual_versions}"
+                "the package versions of this image need Python {preferred_range}; with {python}, it has {actual_versions}"
             )
         })
     }

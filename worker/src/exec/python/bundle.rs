@@ -62,7 +62,7 @@ pub(crate) fn bundle_requirements(
         match uv.and_then(|uv| export_project(&uv, &file, &list)) {
             Ok(list) => write_portable_list(&list, &exported_file, cache)?,
             // Only warn, so that the model itself is still saved.
-            Err(error) => warn!(%error, "cannot keep the local packages with the model"),
+            Err(error) => warn!(%error, "cannot bundle the local packages with the model"),
         }
     }
     Ok(())
@@ -107,7 +107,7 @@ fn write_portable_list(list: &RequirementsList, file: &Path, cache: &HostCache) 
                 Err(error) => {
                     // Only warn, so that the model is still saved. A replica reports the path if it
                     // is missing.
-                    warn!(path = %path.display(), %error, "cannot keep a package with the model");
+                    warn!(path = %path.display(), %error, "cannot bundle a package with the model");
                     format!("{}\n", line.text())
                 }
             }
@@ -160,5 +160,5 @@ fn bundle_package(
     // A fixed timestamp makes all hosts build identical wheels.
     build.arg(folder).arg(path).env("SOURCE_DATE_EPOCH", "946684800");
     run(build).map_err(io::Error::other)?;
-    list_archives(folder)?.pop().ok_or_else(|| io::Error::other("uv has built no wheel"))
+    list_archives(folder)?.pop().ok_or_else(|| io::Error::other("uv did not build a wheel"))
 }

@@ -77,8 +77,8 @@ pub fn download_packages(
         let local_python =
             python.and_then(|it| create_venv(&uv, &environment, Some(&it.to_string())));
         let local_python = local_python.or_else(|| create_venv(&uv, &environment, None));
-        let local_python =
-            local_python.ok_or_else(|| io::Error::other("uv finds no Python: install Python 3"))?;
+        let local_python = local_python
+            .ok_or_else(|| io::Error::other("uv cannot find Python: install Python 3"))?;
 
         if let Some(folder) = &folder {
             fs::create_dir_all(folder)?;
@@ -152,11 +152,12 @@ impl PackageDownloader<'_> {
                     .resolve_for(Some(*candidate))
                     .is_ok_and(|it| it.avoidable_builds.is_empty())
             };
-            let advice = other_pythons
-                .find(has_all_wheels)
-                .map_or("choose other versions".into(), |other| {
-                    format!("give the workers Python {other} and pass `--python {other}`")
-                });
+            let advice = other_pythons.find(has_all_wheels).map_or(
+                "choose other versions".into(),
+                |other| {
+                    format!("install Python {other} on the workers and pass `--python {other}`")
+                },
+            );
             Err(io::Error::other(format!(
                 "there is no wheel of {} for Python {python}: {advice}, or set {COMPILE_VARIABLE}=1 to compile",
                 resolution.avoidable_builds.join(", ")
@@ -180,7 +181,7 @@ impl PackageDownloader<'_> {
         report.source_packages =
             all_packages().filter(|it| it.needs_build()).map(ResolvedPackage::pin).collect();
         for ResolvedPackage { name, .. } in unlocated_packages {
-            eprintln!("warning: `{name}` is left out: workers get it from its folder or URL");
+            eprintln!("warning: `{name}` is skipped: workers get it from its folder or URL");
         }
 
         let Some(folder) = folder else { return Ok(()) };

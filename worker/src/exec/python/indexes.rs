@@ -153,8 +153,8 @@ pub(super) fn add_source_hint(problem: impl std::fmt::Display) -> String {
             folder.display()
         ),
         None if is_offline() && configured_index().is_none() => format!(
-            "{problem} (Cohort is offline, so it does not use PyPI: name an index with {UV_INDEX_VARIABLE}, or a folder \
-             with worker.packages)"
+            "{problem} (Cohort is offline, so it does not use PyPI: specify an index with \
+             {UV_INDEX_VARIABLE}, or a folder with worker.packages)"
         ),
         None => problem.to_string(),
     }

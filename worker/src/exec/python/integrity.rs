@@ -37,7 +37,7 @@ pub(super) fn install_and_verify(
     install(folder)?;
     if inspect_entry(folder) == Integrity::Damaged {
         eprintln!(
-            "cluster: warning: installed files are shorter than their packages record; if uv is offline, fill its cache again"
+            "cluster: warning: installed files are smaller than their package metadata says; if uv is offline, fill its cache again"
         );
     }
     Ok(())

@@ -183,7 +183,7 @@ fn create_venv_with_download(
     }
 
     eprintln!(
-        "cluster: no Python of this host fits, so uv downloads Python {}; {}=never prevents that",
+        "cluster: no compatible Python on this host, so uv is downloading Python {}; {}=never prevents that",
         request.unwrap_or("3"),
         indexes::PYTHON_DOWNLOADS_VARIABLE
     );
@@ -298,7 +298,7 @@ pub(super) fn create_compatible_venv(
     if let Some(package_folder) = package_folder {
         let supported_range = PythonVersionSet::from_iter(ranked_candidates);
         return Err(io::Error::other(format!(
-            "`{}` has its packages for Python {supported_range}, but this host has {default_python}: add them with `cluster packages --python {default_python}`",
+            "`{}` has packages for Python {supported_range}, but this host has {default_python}: add them with `cluster packages --python {default_python}`",
             package_folder.display()
         )));
     }
@@ -308,7 +308,7 @@ pub(super) fn create_compatible_venv(
     if !is_last_resort && !is_range_ignored {
         let compile_obstacle = (constraints.compile_policy == CompilePolicy::AlreadyFailed).then(
             || match has_compiler() {
-                true => "compiling has failed",
+                true => "compilation failed",
                 false => "this host has no compiler",
             },
         );
@@ -357,9 +357,9 @@ fn create_default_venv(
         .or_else(|| create_venv_with_download(uv, environment, best_version));
     version.ok_or_else(|| {
         let best_version = best_version.unwrap_or("3");
-        let extra_advice = pinned_version.map_or("", |_| ", or change the `.python-version` beside the list");
+        let extra_advice = pinned_version.map_or("", |_| ", or change the `.python-version` next to the list");
         io::Error::other(format!(
-            "uv finds no Python {best_version} on this host: install Python {best_version}{extra_advice}"
+            "uv cannot find Python {best_version} on this host: install Python {best_version}{extra_advice}"
         ))
     })
 }
@@ -455,9 +455,9 @@ mod tests {
                 &candidates,
                 PythonVersion(13),
                 &missing_wheels,
-                Some("compiling has failed")
+                Some("compilation failed")
             ),
-            "there is no wheel of a==1 for Python 3.13, and compiling has failed: install Python 3.11"
+            "there is no wheel of a==1 for Python 3.13, and compilation failed: install Python 3.11"
         );
         assert!(
             no_interpreter_message(&[], PythonVersion(13), &missing_wheels, None)

@@ -32,7 +32,7 @@ pub(super) const NOTE_FILE: &str = "cohort-note.txt";
 
 /// Logged when a rerun restores the original package versions.
 pub(super) const RESTORING_MESSAGE: &str =
-    "cluster: installing the versions that the original run had";
+    "cluster: installing the versions that the original run used";
 
 /// The parsed files that define an environment.
 #[derive(Clone)]
@@ -249,7 +249,8 @@ impl EnvironmentRequirements {
 
         result.map_err(|error| {
             let name = self.list.files.first().and_then(|(_, text)| builtin_list_name(text));
-            let name = name.map(|name| format!("Cohort's list `{name}`: ")).unwrap_or_default();
+            let name =
+                name.map(|name| format!("Cohort's package list `{name}`: ")).unwrap_or_default();
             io::Error::other(name + &indexes::add_source_hint(error))
         })?;
 
@@ -287,11 +288,11 @@ impl EnvironmentRequirements {
         match forbids_compiling {
             _ if source_builds.is_empty() || uv.is_quiet => {}
             true => eprintln!("{build_message}, without a compiler"),
-            false => eprintln!("{build_message}; {COMPILE_VARIABLE}=0 forbids compiling"),
+            false => eprintln!("{build_message}; {COMPILE_VARIABLE}=0 disables compiling"),
         }
 
         match self.install_packages(&uv, environment, constraints, scratch_dir) {
-            Ok(()) if uv.is_quiet => eprintln!("{build_message} has worked without a compiler"),
+            Ok(()) if uv.is_quiet => eprintln!("{build_message} succeeded without a compiler"),
             Err(error) if forbids_compiling && !source_builds.is_empty() => {
                 let advice =
                     format!("if {source_builds} needs a compiler, set {COMPILE_VARIABLE}=1");
@@ -348,7 +349,7 @@ impl EnvironmentRequirements {
         if self.can_choose_torch_build() {
             let backend = torch::detect_backend();
             let mut uv_with_backend = uv.clone();
-            eprintln!("cluster: asking download.pytorch.org for the build `{backend}` of PyTorch");
+            eprintln!("cluster: trying download.pytorch.org for the `{backend}` build of PyTorch");
             uv_with_backend.variables.insert(torch::BACKEND_VARIABLE, backend.into());
             // Skip the third alternative, which holds only the user's packages.
             let mut alternatives = constraints.alternatives.iter().take(2);
@@ -357,15 +358,15 @@ impl EnvironmentRequirements {
             {
                 return torch::record_host_kind(environment).map(|()| uv_with_backend);
             }
-            eprintln!("cluster: that has failed, so PyTorch comes from PyPI");
+            eprintln!("cluster: that failed, so PyTorch is installed from PyPI");
         }
 
         if torch::cuda_major_version() == Some(12)
             && default_packages.iter().any(|it| it.name.ends_with("-cu13"))
         {
             eprintln!(
-                "cluster: warning: this PyTorch needs CUDA 13, but the driver has 12, so it cannot use the GPUs: \
-                 install driver 580, or provide its build `cu126`"
+                "cluster: warning: this PyTorch needs CUDA 13, but the driver supports CUDA 12, \
+                 so it cannot use the GPUs: install driver 580, or provide the `cu126` build"
             );
         }
         Ok(uv)

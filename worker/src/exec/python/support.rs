@@ -69,7 +69,7 @@ fn check_package_folder(folder: &Path, host_pythons: &[PythonVersion]) -> Option
         }
         Err(error) => {
             return Some(format!(
-                "cannot read the folder of packages `{folder_name}`: {error}; correct worker.packages"
+                "cannot read the package folder `{folder_name}`: {error}; correct worker.packages"
             ));
         }
     };
@@ -107,7 +107,7 @@ fn check_builtin_lists(host_pythons: &[PythonVersion]) -> Vec<String> {
     let common_range =
         ranges.into_iter().fold(PythonVersionSet::ANY, PythonVersionSet::intersection);
     let message = format!(
-        "no Python of this host fits the packages of {}: install Python {common_range}",
+        "no Python on this host supports the packages of {}: install Python {common_range}",
         names.join(", ")
     );
     Vec::from_iter((!names.is_empty()).then_some(message))

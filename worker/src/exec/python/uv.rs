@@ -157,7 +157,7 @@ impl<'a> Uv<'a> {
 
         let binary_path = |folder: &Path| folder.join("bin").join(UV);
         let install_into = |folder: &Path| {
-            eprintln!("cluster: this host has no recent uv: getting {PINNED_UV}");
+            eprintln!("cluster: this host has no recent uv: fetching {PINNED_UV}");
             uv.install_binary(folder)
                 .map_err(|problem| ExecError::NoUv(indexes::add_source_hint(problem)))
         };

@@ -43,14 +43,14 @@ impl ProjectGroup {
         let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let version = Vec::from_iter(release.split('.').map_while(|it| it.parse::<u32>().ok()));
         if version[..] < MIN_KERNEL[..] {
-            return Err("its Linux is older than 5.8".into());
+            return Err("its Linux kernel is older than 5.8".into());
         }
 
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         if version[..] < MIN_KERNEL_WITH_V1_NET[..]
             && ["net_cls", "net_prio"].iter().any(|it| groups.contains(it))
         {
-            return Err("its Linux is older than 5.15 and uses control groups of version 1".into());
+            return Err("its Linux kernel is older than 5.15 and uses cgroup v1".into());
         }
 
         let folder = parent_dir().ok_or("it has no control groups of version 2")?;
@@ -59,7 +59,7 @@ impl ProjectGroup {
 
         match Path::new("/proc/sys/kernel/unprivileged_bpf_disabled").exists() {
             true => Ok(()),
-            false => Err("its Linux has no BPF".into()),
+            false => Err("its Linux kernel does not support BPF".into()),
         }
     }
 

@@ -22,7 +22,7 @@ pub(super) fn check(folder: &Path) -> Result<(), String> {
         let free = ByteSize(free);
         let needed = ByteSize(MIN_FREE_BYTES);
         return Err(format!(
-            "`{folder_name}` has {free} free, a rank needs {needed}: free some space"
+            "`{folder_name}` has {free} free, but a rank needs {needed}: free some space"
         ));
     }
 

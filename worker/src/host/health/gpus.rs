@@ -22,7 +22,7 @@ use crate::host::resources::device_environment;
 use crate::tasks::ledger::Ledger;
 
 /// The failure reported while the test is still running.
-const STILL_RUNNING_MESSAGE: &str = "the self-test of the GPUs has not ended yet";
+const STILL_RUNNING_MESSAGE: &str = "the self-test of the GPUs has not finished yet";
 /// Set to `1` to skip the GPU tests. Otherwise one failing GPU keeps all work off its host.
 pub(super) const SKIP_VARIABLE: &str = "COHORT_SKIP_GPU_TEST";
 /// A GPU test that takes longer is considered hung.
@@ -104,7 +104,7 @@ pub async fn test_first_gpu(binary: &Path) -> Result<(), GpuTestError> {
 }
 
 fn with_advice(problem: &str) -> String {
-    format!("{problem}; leave this GPU out of CUDA_VISIBLE_DEVICES, and run `cluster check gpu`")
+    format!("{problem}; remove this GPU from CUDA_VISIBLE_DEVICES, and run `cluster check gpu`")
 }
 
 /// Tests one GPU and returns its problem, if any.

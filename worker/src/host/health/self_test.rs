@@ -90,7 +90,7 @@ pub enum SelfTestError {
         source: std::io::Error,
     },
     /// The process exceeded its time limit.
-    #[error("it did not end within {} s", time_limit.as_secs())]
+    #[error("it did not finish within {} s", time_limit.as_secs())]
     TimedOut {
         /// The time limit.
         time_limit: Duration,

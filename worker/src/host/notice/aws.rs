@@ -138,7 +138,7 @@ fn parse_rebalance(body: &str, urgency: Urgency) -> Result<ReclaimNotice, Metada
     let parsed: Rebalance = serde_json::from_str(body).map_err(|_| parse_error())?;
     let time = DateTime::parse_from_rfc3339(&parsed.notice_time).map_err(|_| parse_error())?.into();
 
-    let cause = format!("AWS recommends since {} to rebalance", format_time(time));
+    let cause = format!("AWS has been recommending since {} to rebalance", format_time(time));
     Ok(ReclaimNotice { cause, deadline: None, urgency, azure_event_id: None })
 }
 
@@ -172,7 +172,7 @@ mod tests {
     fn a_recommendation_has_no_deadline() {
         let body = r#"{"noticeTime": "2020-10-27T08:22:00Z"}"#;
         let notice = parse_rebalance(body, Urgency::Avoid).expect("a notice");
-        assert_eq!(notice.cause, "AWS recommends since 08:22:00Z to rebalance");
+        assert_eq!(notice.cause, "AWS has been recommending since 08:22:00Z to rebalance");
         assert_eq!((notice.deadline, notice.urgency), (None, Urgency::Avoid));
         parse_rebalance("{}", Urgency::Avoid).expect_err("garbage");
     }

@@ -151,7 +151,7 @@ impl ScheduledEvent {
             "Redeploy" => ("moves it to another host".to_owned(), Urgency::Leave),
             // Ranks usually survive a pause of some seconds. Otherwise they are restarted as after
             // any failure.
-            "Freeze" => ("pauses it for some seconds".to_owned(), Urgency::Avoid),
+            "Freeze" => ("pauses it for a few seconds".to_owned(), Urgency::Avoid),
             other => (format!("has announced `{other}`"), Urgency::Avoid),
         };
 
@@ -198,7 +198,7 @@ mod tests {
         let freeze = event("b", "Freeze", r#"["vm_1"]"#, NOT_BEFORE);
         let parsed =
             parse_for_vm_1(std::slice::from_ref(&freeze)).expect("read").expect("a notice");
-        assert_eq!(parsed.cause, "Azure pauses it for some seconds at 18:29:47Z");
+        assert_eq!(parsed.cause, "Azure pauses it for a few seconds at 18:29:47Z");
         assert_eq!((parsed.urgency, parsed.azure_event_id), (Urgency::Avoid, None));
 
         let later = event("c", "Reboot", r#"["vm_1"]"#, "Mon, 19 Sep 2016 19:00:00 GMT");

@@ -91,7 +91,7 @@ fn parse(text: &str, path: &Path, modified_at: SystemTime) -> Option<ReclaimNoti
 
 /// Returns the notice for a file without valid JSON.
 fn default_notice(path: &Path) -> ReclaimNotice {
-    let cause = format!("the file `{}` asks for it", path.display());
+    let cause = format!("the file `{}` requested it", path.display());
     ReclaimNotice { cause, deadline: None, urgency: Urgency::Leave, azure_event_id: None }
 }
 
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(notice.deadline, Some(modified_at + Duration::from_secs(20)));
 
         let notice = parse("{}", path, modified_at).expect("a notice");
-        assert_eq!((&*notice.cause, notice.deadline), ("the file `/run/leave` asks for it", None));
+        assert_eq!((&*notice.cause, notice.deadline), ("the file `/run/leave` requested it", None));
         assert_eq!(parse(r#"{"deadline": 20}"#, path, modified_at), None, "a mistyped key");
     }
 

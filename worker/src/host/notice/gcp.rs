@@ -43,7 +43,7 @@ impl MetadataItem {
             // Live migration does not stop the VM.
             (Self::MaintenanceEvent, "MIGRATE_ON_HOST_MAINTENANCE") => return Ok(None),
             (Self::MaintenanceEvent, "TERMINATE_ON_HOST_MAINTENANCE") => {
-                ("GCP ends it for maintenance of its host", None)
+                ("GCP terminates it for host maintenance", None)
             }
             (Self::Preempted, _) => {
                 return Err(MetadataError::unexpected(self.key(), value, "TRUE or FALSE"));
@@ -134,7 +134,7 @@ mod tests {
 
         for item in [MetadataItem::Preempted, MetadataItem::MaintenanceEvent] {
             let error = item.parse_notice("<html>", now).expect_err("garbage").to_string();
-            assert!(error.contains("answers `<html>`, expected"), "{error}");
+            assert!(error.contains("returned `<html>`, expected"), "{error}");
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct MetadataError(pub(crate) String);
 impl MetadataError {
     pub(crate) fn unexpected(path: &str, actual: &str, expected: &str) -> Self {
         let actual: String = actual.chars().take(MAX_EXCERPT_CHARS).collect();
-        Self(format!("`{path}` answers `{actual}`, expected {expected}"))
+        Self(format!("`{path}` returned `{actual}`, expected {expected}"))
     }
 }
 
@@ -95,7 +95,7 @@ impl MetadataServer {
     ) -> Result<MetadataResponse, MetadataError> {
         let time_limit = metadata_request.time_limit;
         let timeout_error =
-            |_| MetadataError(format!("no answer from {} within {time_limit:?}", self.host));
+            |_| MetadataError(format!("no response from {} within {time_limit:?}", self.host));
         timeout(time_limit, self.exchange(metadata_request)).await.map_err(timeout_error)?
     }
 
@@ -106,7 +106,7 @@ impl MetadataServer {
         let host = &self.host;
         let connect_error = |error| MetadataError(format!("cannot reach {host}: {error}"));
         let protocol_error =
-            |error| MetadataError(format!("{host} does not answer in HTTP: {error}"));
+            |error| MetadataError(format!("{host} does not respond in HTTP: {error}"));
 
         let stream = TcpStream::connect(host).await.map_err(connect_error)?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
@@ -129,7 +129,7 @@ impl MetadataServer {
         let (head, body) = response.map_err(protocol_error)?.into_parts();
         let bytes = read_body(body).await.map_err(protocol_error)?;
         let too_long =
-            || format!("`{}` answers more than {MAX_BODY_BYTES} bytes", metadata_request.path);
+            || format!("`{}` returned more than {MAX_BODY_BYTES} bytes", metadata_request.path);
         let bytes = bytes.ok_or_else(|| MetadataError(too_long()))?;
 
         let etag = head.headers.get(ETAG).and_then(|tag| tag.to_str().ok()).map(str::to_owned);

@@ -102,7 +102,7 @@ async fn gcp_reports_terminating_maintenance() {
     let mut notices =
         NoticeWatcher::start_with_timing(&notices_config(&server, NoticeSource::Gcp), TIMING);
     server.update_state(|state| state.maintenance = Some("TERMINATE_ON_HOST_MAINTENANCE".into()));
-    assert_eq!(next_cause(&mut notices).await, "GCP ends it for maintenance of its host");
+    assert_eq!(next_cause(&mut notices).await, "GCP terminates it for host maintenance");
 }
 
 #[tokio::test]

@@ -97,7 +97,7 @@ impl MetricsFile {
         let line_number = self.line_count;
         if bytes.len() > MAX_LINE_BYTES {
             return recorder.warn_once("long line", || {
-                format!("line {line_number} of the metrics file is not read: it has more than 1 MiB; write fewer names")
+                format!("line {line_number} of the metrics file is skipped: it has more than 1 MiB; write fewer metrics per line")
             });
         }
 
@@ -118,7 +118,7 @@ impl MetricsFile {
         let Some(parsed) = parsed else {
             return recorder.note_once("line", || {
                 format!(
-                    r#"line {line_number} of the metrics file is not read, nor are others like it: expected one JSON object such as {{"step": 10, "loss": 0.5}}, found {}"#,
+                    r#"line {line_number} of the metrics file is skipped, as are others like it: expected one JSON object such as {{"step": 10, "loss": 0.5}}, found {}"#,
                     quote_excerpt(text)
                 )
             });

@@ -45,8 +45,8 @@ impl MetricPatterns {
             if value.is_none() && pattern.captures_len() == 1 && pattern.is_match(line) {
                 recorder.warn_once("group", || {
                     format!(
-                        "the pattern of the metric {} has no group, and its match is not a number; put the number in \
-                         parentheses, as in `loss: ([0-9.]+)`",
+                        "the pattern of the metric {} has no capture group, and its match is not \
+                         a number; put the number in parentheses, as in `loss: ([0-9.]+)`",
                         quote_excerpt(name)
                     )
                 });

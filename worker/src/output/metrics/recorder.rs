@@ -481,12 +481,13 @@ impl RecorderState {
         if is_new && self.user_metric_count >= MAX_METRIC_NAMES {
             self.warn_once("names", || {
                 format!(
-                    "a process can have {MAX_METRIC_NAMES} names of metrics, so {} and later new names are not kept; put numbers \
-                     that change into the step, not into the name",
+                    "a process can have at most {MAX_METRIC_NAMES} metric names, so {} and later \
+                     new names are dropped; put numbers that change into the step, not into the \
+                     name",
                     quote_excerpt(name)
                 )
             });
-            return Some("the process has too many names of metrics");
+            return Some("the process has too many distinct names of metrics");
         }
 
         let (tokens, previous_time) = self.token_bucket;
@@ -497,8 +498,8 @@ impl RecorderState {
         if tokens < 1.0 {
             self.warn_once("rate", || {
                 format!(
-                    "some points of metrics are not kept: a process can write {MAX_BURST_POINTS} at once and then {MAX_POINTS_PER_SECOND} a \
-                     second; write them less often"
+                    "some metric points were dropped: a process can write {MAX_BURST_POINTS} at \
+                     once and then {MAX_POINTS_PER_SECOND} per second; write them less often"
                 )
             });
             return Some("the process wrote points too fast");

@@ -284,7 +284,7 @@ impl TensorBoardReader {
 
         if is_ours && self.files.len() >= MAX_FILES {
             recorder.warn_once("files", || {
-                format!("only {MAX_FILES} event files of TensorBoard are read; use fewer writers")
+                format!("only {MAX_FILES} TensorBoard event files are read; use fewer writers")
             });
         } else if is_ours {
             let folder = path.parent().unwrap_or(&path).to_owned();
@@ -329,7 +329,7 @@ impl TensorBoardReader {
         if let Some(offset) = cursor.first_corrupt_offset {
             recorder.note_once("damage", || {
                 let name = quote_excerpt(file_name(path));
-                format!("the event file {name} is damaged or cut off at byte {offset}; its intact records are read")
+                format!("the event file {name} is damaged or truncated at byte {offset}; its intact records are read")
             });
         }
         // Ignore read errors, since the next call resumes from the cursor.

@@ -123,7 +123,7 @@ fn response_is_sent_only_in_its_own_session() {
     let messages = drain(&ledger);
     assert_eq!(messages[0], (2, response(5)), "it does not wait for what is kept");
     assert_eq!(summary(&messages[1..]), ["3 r0 started"]);
-    assert_eq!(ledger.pending_fact_count(), 1, "it is no fact");
+    assert_eq!(ledger.pending_fact_count(), 1, "it is not a fact");
 
     ledger.queue_response(&response(6));
     ledger.begin_session();

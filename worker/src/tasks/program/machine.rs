@@ -77,9 +77,9 @@ impl HostShare<'_> {
             );
         }
         if requested_gpus > 0 && self.gpus == 0 {
-            notes.push("without a GPU, it computes on the processor".into());
+            notes.push("without a GPU, it runs on the CPU".into());
         } else if self.gpus > 0 && !self.has_driver && !self.has_other_accelerators {
-            notes.push("this host has no NVIDIA driver, so the program cannot use its GPUs and computes on the processor".into());
+            notes.push("this host has no NVIDIA driver, so the program cannot use its GPUs and runs on the CPU".into());
         }
 
         if let Some(InstanceType { name, size }) = &spec.instance
@@ -102,7 +102,7 @@ impl HostShare<'_> {
                 1 => format!("1 {noun}"),
                 _ => format!("{number} {noun}s"),
             };
-            let cpus = count(cpus, "processor");
+            let cpus = count(cpus, "CPU");
             let gib = memory.0 as f64 / f64::from(1 << 30);
             match size.gpus {
                 0 => format!("{cpus} and {gib:.1} GiB of memory"),
@@ -170,9 +170,10 @@ mod tests {
 
     #[test]
     fn undersized_instance_reports_its_resources() {
-        let expected = "ml.x has 48 processors, 192.0 GiB of memory and 4 GPUs, but this instance runs with 4 processors, \
-                        15.5 GiB of memory and no GPU; other GPUs of this host are in use, or there are too few for all \
-                        instances; without a GPU, it computes on the processor";
+        let expected = "ml.x has 48 CPUs, 192.0 GiB of memory and 4 GPUs, but this instance \
+                        runs with 4 CPUs, 15.5 GiB of memory and no GPU; other GPUs of this \
+                        host are in use, or there are too few for all instances; without a GPU, \
+                        it runs on the CPU";
         assert_eq!(threads_and_notes(instance(48, "192GiB", 4), 2, 0), (4, expected.to_owned()));
         assert!(
             threads_and_notes(instance(8, "16GiB", 4), 1, 2)

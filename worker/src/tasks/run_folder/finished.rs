@@ -64,8 +64,8 @@ pub(crate) fn reason_to_run_again(tree: &FileTree) -> Option<&'static str> {
 
     Some(match tree.entries.contains_key(INCOMPLETE_MARKER) {
         true => {
-            "a restarted worker could not upload all results, such as a link that leads out of their \
-             folder, and keeps them in its folder `unclaimed`"
+            "a restarted worker could not upload all results, such as a link that points outside \
+             their folder, and keeps them in its folder `unclaimed`"
         }
         false => "only some of its processes were recorded as finished before the stop or restart",
     })

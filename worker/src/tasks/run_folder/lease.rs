@@ -166,7 +166,7 @@ impl RunFolderLease {
                         && !stop.is_cancelled()
                         && let Err(error) = run.save(files, run.view(), None).await
                     {
-                        warn!(%error, "cannot save the files of a command: the next attempt follows");
+                        warn!(%error, "cannot save the files of a command: will retry");
                         run.notes.add(save_failure_note(&error));
                     }
                 }
@@ -231,7 +231,7 @@ impl RunFolderLease {
         };
 
         if let Some(reason) = files.reason_to_run_again().filter(|_| !self.is_joining) {
-            notes.add(format!("the program runs again: {reason}"));
+            notes.add(format!("the program will run again: {reason}"));
         }
         if let Some(model) = files.finished_model().filter(|_| !self.is_joining) {
             while let Err(error) = model.restore(store, &layout.model(), true).await {
@@ -240,8 +240,8 @@ impl RunFolderLease {
             self.run.backlog.was_finished.store(true, Ordering::Relaxed);
         } else if had_model {
             notes.add(
-                "CLUSTER_MODEL_DIR is emptied for this start; what must survive a restart belongs \
-                 in CLUSTER_CHECKPOINT_DIR"
+                "CLUSTER_MODEL_DIR is emptied for this start; anything that must survive a \
+                 restart belongs in CLUSTER_CHECKPOINT_DIR"
                     .into(),
             );
         }
@@ -284,7 +284,7 @@ impl RunFolderLease {
             return Err(error);
         }
 
-        warn!(task = %self.task, %error, "waiting for the store to take the results of a command");
+        warn!(task = %self.task, %error, "waiting for the store to accept the results of a command");
         self.run.notes.add(save_failure_note(&error));
         tokio::time::sleep(RETRY_DELAY).await;
         Ok(())
@@ -411,8 +411,8 @@ impl RunFolderLease {
             && run.layout.has_model()
         {
             run.notes.add(
-                "no rank is left on this host, so what it has in CLUSTER_MODEL_DIR may be lost: write the model \
-                 after the training loop"
+                "no rank is left on this host, so its files in CLUSTER_MODEL_DIR may be lost: \
+                 write the model after the training loop"
                     .into(),
             );
         }
@@ -431,8 +431,8 @@ impl RunFolderLease {
         let is_disposable = self.is_joining && save_result.is_ok();
         if changes.iter().any(|folder| StoredData::was_changed(&folder.join(STORED_DATA_DIR))) {
             run.notes.add(
-                "the changes to its data are dropped, because other runs read them, too: results belong in \
-                 CLUSTER_OUTPUT_DIR"
+                "the changes to its data are dropped, because other runs also read that data: \
+                 results belong in CLUSTER_OUTPUT_DIR"
                     .into(),
             );
         }
@@ -457,7 +457,7 @@ impl RunFolderLease {
             if is_disposable { force_remove_dir(&layout.root) } else { Ok(()) }
         });
         if let Err(error) = cleanup.await {
-            warn!(%task, %error, "cannot tidy the folders of a command");
+            warn!(%task, %error, "cannot clean up the folders of a command");
         }
 
         save_result
@@ -522,7 +522,7 @@ impl RunFolderLease {
         let mut listing = FolderListing::scan(layout, view.clone(), notes).await?;
         let is_empty = listing.tree.total_bytes() == 0;
         if is_empty && listing.tree.entries.values().any(|entry| *entry != TreeEntry::Folder) {
-            notes.add("empty files and links to nothing make no model, and CLUSTER_MODEL_DIR has nothing else".into());
+            notes.add("empty files and broken links do not count as a model, and CLUSTER_MODEL_DIR has nothing else".into());
         }
         if listing.tree.files().next().is_none() {
             return Ok(None);
@@ -550,7 +550,7 @@ impl RunFolderLease {
         tree.compute_keys(&locations, &key).await?;
         let changed_files = tree.upload(store, &locations, |_| false, &mut |_| ()).await?;
         if let Some(path) = changed_files.first() {
-            let problem = "a process still writes to it".to_owned();
+            let problem = "a process is still writing to it".to_owned();
             return Err(StoreError::Host {
                 path: locations.locate(path).display().to_string(),
                 problem,

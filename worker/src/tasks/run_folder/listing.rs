@@ -180,7 +180,7 @@ impl PartWalker<'_> {
             match self.follow_link(&root_entry) {
                 Ok(Some(target)) => root_entry = target,
                 Ok(None) => {
-                    return self.note_skipped(&root_entry.process_path, "it is a link to nothing");
+                    return self.note_skipped(&root_entry.process_path, "it is a broken link");
                 }
                 Err(reason) => {
                     self.listing.unreadable.push(root_entry.name);
@@ -213,7 +213,7 @@ impl PartWalker<'_> {
             self.followed_count += 1;
             if self.followed_count > MAX_FOLLOWED_ENTRIES {
                 let reason = format!("links lead to more than {MAX_FOLLOWED_ENTRIES} files");
-                self.notes.add(format!("`{}` is saved only in part: {reason}", link.display()));
+                self.notes.add(format!("`{}` is only partially saved: {reason}", link.display()));
                 return Ok(());
             }
         }
@@ -276,15 +276,15 @@ impl PartWalker<'_> {
         if let Some(relative) = self.internal_target(link, &target).filter(stays_inside) {
             target = relative;
         } else if !self.part.follows_links && !is_output {
-            note("a link, without that content");
+            note("a link, without the content of its target");
         } else {
             match self.follow_link(link) {
                 Ok(Some(content)) => {
-                    note("a copy of that");
+                    note("a copy of the target");
                     self.pending.push(content);
                     return Ok(None);
                 }
-                Ok(None) if is_output => note("a link, because there is nothing"),
+                Ok(None) if is_output => note("a link, because its target does not exist"),
                 Ok(None) => {}
                 Err(reason) => note(&format!("a link, because {reason}")),
             }
@@ -334,7 +334,7 @@ impl PartWalker<'_> {
         if KERNEL_FOLDERS.iter().any(|folder| process_path.starts_with(folder))
             && !process_path.starts_with("/dev/shm")
         {
-            return Err("its target is no ordinary file".into());
+            return Err("its target is not a regular file".into());
         }
 
         Ok(Some(PendingEntry {

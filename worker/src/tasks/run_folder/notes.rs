@@ -28,7 +28,7 @@ impl LogNotes {
         let mut state = lock(&self.0);
         let text = match state.seen.len() < MAX_NOTES || state.seen.contains(&text) {
             true => text,
-            false => format!("more files have such problems; only {MAX_NOTES} are named"),
+            false => format!("more files have such problems; only {MAX_NOTES} are listed"),
         };
         if state.seen.insert(text.clone()) {
             state.pending.push(format!("cluster: {}", text.replace('\n', "\\n")));

@@ -90,21 +90,21 @@ pub(crate) async fn upload_queued(
                     preserve("the command has continued elsewhere")
                 }
                 Ok(UploadOutcome::All | UploadOutcome::Partial) => {
-                    info!(%task, "uploaded the results of an ended task")
+                    info!(%task, "uploaded the results of a finished task")
                 }
                 Ok(UploadOutcome::Nothing) => {
-                    warn!(%task, folder, "results are not uploaded: their command is gone, or has continued elsewhere")
+                    warn!(%task, folder, "results are not uploaded: their command no longer exists, or has continued elsewhere")
                 }
                 Err(error) if is_store_error(&error) => {
                     if round % WARNING_ROUNDS == 0 {
-                        warn!(%task, folder, %error, "waiting for the store to take the results of an ended task");
+                        warn!(%task, folder, %error, "waiting for the store to accept the results of a finished task");
                     }
                     folders.pending.record_failure(task, error);
                     continue;
                 }
                 Err(error) if must_preserve => preserve(&error.to_string()),
                 Err(error) => {
-                    warn!(%task, folder, %error, "cannot upload the results of an ended task")
+                    warn!(%task, folder, %error, "cannot upload the results of a finished task")
                 }
             }
 

@@ -84,7 +84,7 @@ async fn killed_program_finds_previous_checkpoint() {
     let contents = ["step-1", "step-2", "latest"].map(|name| second.read_file(name));
     assert_eq!(contents, [Some("1".into()), None, Some("old".into())]);
     assert_eq!(second.read_file("last"), Some("1".into()));
-    assert!(first.notes.take().concat().contains("the last change of `step-2` is not saved"));
+    assert!(first.notes.take().concat().contains("the last change to `step-2` is not saved"));
     assert_eq!(second.stored, second.base);
 }
 

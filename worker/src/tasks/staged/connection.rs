@@ -86,7 +86,7 @@ pub(super) async fn serve(task: Arc<StagingContext>, mut stream: UnixStream) {
         let budgeted_bytes = line.len().saturating_sub(UNBUDGETED_RESPONSE_BYTES);
         let permit = budget.try_acquire_many(u32::try_from(budgeted_bytes).unwrap_or(u32::MAX));
         if permit.is_err() {
-            let error = "too many lists of tensors wait for the program to read them";
+            let error = "too many tensor lists are waiting for the program to read them";
             line = format!("{}\n", json!({ "error": error, "retryable": false }));
         }
 
@@ -209,7 +209,7 @@ impl CheckpointConnection {
             Some(latest_step) => {
                 shard_to_upload = None;
                 self.task.warn_not_saved(format!(
-                    "step {} is not saved, because step {} has a checkpoint already: steps must increase",
+                    "step {} is not saved, because step {} already has a checkpoint: steps must increase",
                     step.0, latest_step.0
                 ));
             }
@@ -219,7 +219,7 @@ impl CheckpointConnection {
         // Hold the lock, so that a process exit either counts this upload or prevents it.
         let state = lock(&self.task.state);
         if state.has_exited {
-            return Err(save_error("the command's process has ended".into()).into());
+            return Err(save_error("the command's process has exited".into()).into());
         }
 
         self.task.pending_uploads.send_modify(|pending| *pending += 1);

@@ -70,7 +70,7 @@ pub(super) async fn receive_request(
 ) -> Result<Option<ReceivedRequest>, String> {
     let reserve_chunk = || {
         let reservation = budget.clone().try_acquire_many_owned(CHUNK_BYTES);
-        reservation.map_err(|_| "the checkpoints that wait for their upload have too many tensors")
+        reservation.map_err(|_| "the checkpoints waiting to be uploaded have too many tensors")
     };
 
     let mut line = Vec::new();
@@ -89,7 +89,7 @@ pub(super) async fn receive_request(
         if !files.is_empty() {
             // Closing a file other than a memfd can block indefinitely.
             tokio::task::spawn_blocking(move || drop(files));
-            return Err("expected at most one descriptor, of a memfd".into());
+            return Err("expected at most one file descriptor, for a memfd".into());
         }
 
         if line.len() + bytes_read > permit.num_permits() {

@@ -207,7 +207,7 @@ impl TaskHandle {
         tokio::spawn(async move {
             let send_request = || is_rank && orders.try_send(RankOrder::Stacks).is_ok();
             let dump = match process_identity.pid {
-                0 => Err("it is being started".to_owned()),
+                0 => Err("it is starting".to_owned()),
                 _ => {
                     stacks::collect_stacks(
                         process_identity,
@@ -232,7 +232,7 @@ impl TaskHandle {
             return;
         }
         if let Err(mpsc::error::TrySendError::Full(_)) = self.orders.try_send(order) {
-            self.kill(&format!("it has not read its last {ORDER_QUEUE_CAPACITY} orders"));
+            self.kill(&format!("it has not read its last {ORDER_QUEUE_CAPACITY} control messages"));
         }
     }
 

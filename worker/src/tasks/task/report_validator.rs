@@ -94,7 +94,7 @@ impl ReportValidator {
                 // This exact text pauses the time limits. Alter it, so that a program cannot pause
                 // its own limits.
                 if activity == RankReport::BUSY_WITH_STORE {
-                    activity.push_str(" (says the program)");
+                    activity.push_str(" (reported by the program)");
                 }
                 return Ok(true);
             }
@@ -138,7 +138,7 @@ impl ReportValidator {
             RankReport::Listening { address, .. } if address.ip() != link.offer.host => {
                 let listen_ip = address.ip();
                 let host = link.offer.host;
-                return Err(format!("it listens on {listen_ip}, but must on {host}"));
+                return Err(format!("it listens on {listen_ip}, but must listen on {host}"));
             }
             RankReport::Listening { fingerprint, .. } | RankReport::Ready { fingerprint } => {
                 *fingerprint = truncate_message(fingerprint);
@@ -176,9 +176,9 @@ impl ReportValidator {
         self.state_reports = (identity.generation, previous_count + 1);
         match previous_count < MAX_STATE_REPORTS {
             true => Ok(true),
-            false => Err(format!(
-                "it sent more than {MAX_STATE_REPORTS} reports of its state in {generation}"
-            )),
+            false => {
+                Err(format!("it sent more than {MAX_STATE_REPORTS} state reports in {generation}"))
+            }
         }
     }
 }

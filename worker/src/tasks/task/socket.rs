@@ -107,7 +107,7 @@ async fn handle_handshake(mut stream: UnixStream, link: Arc<ProgramLink>, rank_s
         (None, _) => r#"expected a first line such as {"hello":"rank"}"#,
         (Some(Hello::Progress), _) => return link.report_progress(),
         _ if !link.offer.is_supported_by_leader => {
-            "the coordinators have an earlier release; upgrade them"
+            "the coordinators run an earlier release; upgrade them"
         }
         (Some(Hello::Checkpoints), _) => {
             if let Some(staged) = link.staged_checkpoints.get() {

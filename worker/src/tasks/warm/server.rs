@@ -37,7 +37,7 @@ const MAX_RECORDS: usize = 16;
 const MAX_BANS: usize = 8;
 
 const NOT_READY_REASON: &str = "its libraries are not imported yet on this host";
-const SERVER_EXITED_REASON: &str = "the process with its imported libraries has ended";
+const SERVER_EXITED_REASON: &str = "the process with its preloaded libraries has exited";
 
 /// All fork servers on a worker.
 #[derive(Default)]
@@ -157,7 +157,7 @@ impl ForkServer {
 
         let can_retry = self.imports.borrow().bans.len() <= MAX_BANS;
         if !can_retry {
-            self.state = ServerState::Unsupported("its imports differ from start to start".into());
+            self.state = ServerState::Unsupported("its imports differ between starts".into());
         }
         can_retry
     }
@@ -343,7 +343,7 @@ async fn run_server(
                     "ready" => ServerState::Ready(endpoint.clone()),
                     _ => return Ok(message),
                 };
-                debug!(%command, pid, state = message.0.as_str(), "server of warm restarts");
+                debug!(%command, pid, state = message.0.as_str(), "warm restart server");
                 if let Some(server) = server.upgrade() {
                     lock(&server).state = state;
                 }

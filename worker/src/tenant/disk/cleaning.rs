@@ -47,7 +47,7 @@ pub(super) fn delete_caches(project: &Path, mut needs_space: impl FnMut() -> boo
         let cache = fd_path(&parent_dir).join(name);
         let display_path = project.join(parent).join(name);
         if cache.symlink_metadata().is_ok_and(|it| it.is_dir()) && needs_space() {
-            warn!(folder = %display_path.display(), "deleting a cache of a project to free disk space");
+            warn!(folder = %display_path.display(), "deleting a project cache to free disk space");
             if let Err(error) = force_remove_dir(&cache) {
                 warn!(folder = %display_path.display(), %error, "cannot delete a folder");
             }

@@ -80,15 +80,16 @@ impl Merger<'_> {
                     let write_record = self.build_write_record(path, run_metadata, true);
                     self.journal.record_mixed_write(path, write_record);
                     self.notes.add(format!(
-                        "warning: this run has begun `{display_path}` anew and then appended to it; others have written to it, too, \
-                         so it has the lines of all; write each run's results to $CLUSTER_OUTPUT_DIR, or create a shared \
-                         log before the runs start"
+                        "warning: this run recreated `{display_path}` and then appended to it; \
+                         others also wrote to it, so it has the lines from all of them; write \
+                         each run's results to $CLUSTER_OUTPUT_DIR, or create a shared log before \
+                         the runs start"
                     ));
                 } else if append_offset < user_metadata.len()
                     && (is_hidden_from_run || is_appended != Some(true))
                 {
                     self.notes.add(format!(
-                        "others have written to `{display_path}`, too: the lines of this run are added to its end"
+                        "others have written to `{display_path}`, too: the lines from this run are appended to it"
                     ));
                 }
                 return self.append(path, append_offset, run_metadata);
@@ -144,8 +145,9 @@ impl Merger<'_> {
                 self.journal.record_write(path, WriteRecord { is_contested, ..previous });
             }
             self.notes.add(format!(
-                "warning: {writer_name} has written the database `{display_path}`, too, so that of this run is kept for a week as `{}`; \
-                 runs share a database if it exists before they start",
+                "warning: {writer_name} has written the database `{display_path}`, too, so the \
+                 version from this run is kept for a week as `{}`; runs share a database if it \
+                 exists before they start",
                 backup.display()
             ));
             return Ok(());
@@ -167,7 +169,7 @@ impl Merger<'_> {
             let backup_note = backup
                 .map(|it| format!(", whose version is kept for a week as `{}`", it.display()));
             self.notes.add(format!(
-                "warning: this run has replaced `{display_path}` of {writer_name}{}; write each run's results to $CLUSTER_OUTPUT_DIR",
+                "warning: this run has replaced `{display_path}` from {writer_name}{}; write each run's results to $CLUSTER_OUTPUT_DIR",
                 backup_note.unwrap_or_default()
             ));
         }

@@ -113,8 +113,8 @@ impl Metric {
 
         let names = [("namespace", &self.namespace), ("name of a metric", &self.name)].into_iter();
         let names = names.chain(self.unit.iter().map(|unit| ("unit", unit)));
-        let names = names.chain(self.dimensions.keys().map(|name| ("name of a dimension", name)));
-        let values = self.dimensions.values().map(|it| ("value of a dimension", it));
+        let names = names.chain(self.dimensions.keys().map(|name| ("dimension name", name)));
+        let values = self.dimensions.values().map(|it| ("dimension value", it));
         let values = values.map(|text| (text, MAX_VALUE_CHARS));
         for ((label, text), max_chars) in names.map(|text| (text, MAX_NAME_CHARS)).chain(values) {
             if !(1..=max_chars).contains(&text.chars().count()) || text.contains(char::is_control) {

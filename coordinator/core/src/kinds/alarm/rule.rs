@@ -96,7 +96,7 @@ impl AlarmRule {
         }
         if !(1..=MAX_LOOKBACK_SECONDS).contains(&seconds.saturating_mul(periods.into())) {
             return Err(format!(
-                "found {} of {seconds} s, expected 1 second to 7 days in all",
+                "found {} of {seconds} s, expected 1 second to 7 days in total",
                 format_count(periods, "period")
             ));
         }

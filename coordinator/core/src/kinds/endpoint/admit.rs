@@ -105,7 +105,7 @@ pub(super) fn admit(
         });
         if abandons_rollout && deployment.strategy.is_some() {
             return Err(Rejection::Conflict(format!(
-                "endpoint `{name}` is trying another model: wait until that has ended, or run `cluster rollback {name}`"
+                "endpoint `{name}` is trying another model: wait for that to finish, or run `cluster rollback {name}`"
             )));
         }
 
@@ -143,7 +143,7 @@ fn check_variants(variants: &[VariantSpec]) -> Result<(), String> {
         let has_valid_chars = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         if !has_valid_chars || !(1..=MAX_NAME_CHARS).contains(&name.len()) {
             return Err(format!(
-                "`{name:.80}` is not a name of a variant: expected 1 to {MAX_NAME_CHARS} letters, digits and `-`"
+                "`{name:.80}` is not a valid variant name: expected 1 to {MAX_NAME_CHARS} letters, digits and `-`"
             ));
         }
         if !names.insert(name) {

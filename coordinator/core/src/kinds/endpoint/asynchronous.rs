@@ -9,7 +9,7 @@ pub(super) fn validate(serving: &ServingOptions) -> Result<(), String> {
     let Some(settings) = &serving.asynchronous else { return Ok(()) };
     for (setting, value, max) in [
         ("concurrency", settings.concurrency, AsyncInferenceConfig::MAX_CONCURRENCY),
-        ("largest backlog", settings.backlog_max, AsyncInferenceConfig::MAX_BACKLOG),
+        ("maximum backlog", settings.backlog_max, AsyncInferenceConfig::MAX_BACKLOG),
     ] {
         if !(1..=max).contains(&value) {
             return Err(format!(

@@ -57,6 +57,8 @@ pub(super) fn admit(
     let was_host = previous.map_or(spec.is_host(), |it| it.spec.is_host());
     let has_models = !deployment.variants.is_empty() || deployment.shadow.is_some();
 
+    // Reusing a name updates the existing endpoint, and an update cannot change its type. The
+    // errors therefore suggest another name.
     if was_host && (has_models || !spec.is_host() || spec.component.is_some()) {
         return reject("is for inference components, so it cannot have a model of its own: create a component, or choose another name".into());
     }
@@ -71,7 +73,7 @@ pub(super) fn admit(
     if let Some(host) = spec.host_id().filter(|_| is_host_endpoint_gone(record, view)) {
         let host = quoted(host);
         return reject(format!(
-            "is a component of {host}, which is no running endpoint for components"
+            "is a component of {host}, which is not a running endpoint for components"
         ));
     }
 
@@ -80,6 +82,7 @@ pub(super) fn admit(
     }
 
     for component in list_components(record, view) {
+        // A component has one variant, named after the host variant that it runs on.
         let mut used_variants =
             component.spec.deployment.variants.iter().take(1).map(|it| &it.name);
         if let Some(name) =
@@ -118,7 +121,7 @@ pub(super) fn reconcile(host: &mut EndpointRecord, view: &ReconcileView<'_>) -> 
 
     status.reason = match has_components {
         true => truncate_for_record(&format!(
-            "requests must name an inference component: {}",
+            "requests must specify an inference component: {}",
             names.join(", ")
         )),
         false => "it has no inference component yet".into(),

@@ -224,7 +224,7 @@ fn roll_back(endpoint: &mut EndpointRecord, records: &Records) -> Result<Option<
     }
 
     let reason = first_error.unwrap_or_else(|| {
-        format!("it has no earlier model; `cluster deploy MODEL --name {name}` deploys any")
+        format!("it has no earlier model; `cluster deploy MODEL --name {name}` deploys a model of your choice")
     });
     Err(Rejection::Invalid(format!("endpoint `{name}` cannot be rolled back: {reason}")))
 }

@@ -60,8 +60,8 @@ impl RequestCounts {
         // (new errors, old errors, description, is server error)
         let error_kinds = [
             (self.failed, old.failed, "failed", true),
-            (self.rejected, old.rejected, "were refused with 4xx", false),
-            (self.abandoned, old.abandoned, "were not answered in time", false),
+            (self.rejected, old.rejected, "were rejected with 4xx", false),
+            (self.abandoned, old.abandoned, "timed out", false),
         ];
 
         let new_total = self.requests;
@@ -72,7 +72,7 @@ impl RequestCounts {
             // the callers may be to blame.
             let has_enough_data = new_errors >= MIN_FAILURES && (is_server_error || old_total > 0);
             (all_failed || (has_enough_data && has_higher_error_rate([new_errors, new_total], [old_errors, old_total])))
-                .then(|| format!("{new_errors} of its {new_total} requests {description}, and {old_errors} of {old_total} with the old model"))
+                .then(|| format!("{new_errors} of its {new_total} requests {description}, compared with {old_errors} of {old_total} with the old model"))
         })
     }
 }

@@ -161,7 +161,7 @@ impl<'a> EndpointReconciler<'a> {
             Some(child) if child.status.phase.is_terminal() => Err(child.status.reason.clone()),
             Some(child) => Ok(child),
             None => {
-                Err(format!("its replicas have ended: see `cluster logs {}`", variant.workload))
+                Err(format!("its replicas have exited: see `cluster logs {}`", variant.workload))
             }
         }
     }
@@ -386,7 +386,7 @@ impl<'a> EndpointReconciler<'a> {
                 }
             } else if let Err(reason) = self.live_workload(shadow) {
                 shadow.state = VariantState::Failed;
-                status.failure = Some(format!("the shadow has ended: {reason}"));
+                status.failure = Some(format!("the shadow has stopped: {reason}"));
             }
         }
 

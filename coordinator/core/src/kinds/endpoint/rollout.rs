@@ -137,7 +137,7 @@ impl EndpointReconciler<'_> {
                     let share = rollout.format_share();
                     let workload = id.unwrap_or_default();
                     format!(
-                        "{reason}; it had {share} of the requests: see `cluster logs {workload}`"
+                        "{reason}; it was receiving {share} of the requests: see `cluster logs {workload}`"
                     )
                 }
                 false => reason,
@@ -235,7 +235,7 @@ impl EndpointReconciler<'_> {
         if let Some(seconds) = rollout.strategy.limit_seconds {
             let deadline = started_at.plus(seconds.saturating_mul(1_000));
             if now >= deadline {
-                return Err(format!("the update was not complete after {seconds} s"));
+                return Err(format!("the update did not finish within {seconds} s"));
             }
             self.wake_at(deadline);
         }
@@ -288,7 +288,7 @@ impl EndpointReconciler<'_> {
         if let Some(failure) =
             failures.find(|failure| !matches!(failure.cause, ExitCause::WorkerLost { .. }))
         {
-            return Err(format!("a replica has ended: {}", failure.cause));
+            return Err(format!("a replica has exited: {}", failure.cause));
         }
 
         new_counts

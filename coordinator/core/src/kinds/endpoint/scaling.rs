@@ -203,7 +203,7 @@ impl Variant {
                 (
                     "Replicas",
                     format!(
-                        "serverless, one for {} at a time",
+                        "serverless, one replica per {} at a time",
                         api::format_count(serverless.per_replica, "request")
                     ),
                 ),
@@ -217,7 +217,7 @@ impl Variant {
                 ),
             ]);
             details.extend(
-                serverless.memory.map(|memory| ("Memory", format!("{memory} for each replica"))),
+                serverless.memory.map(|memory| ("Memory", format!("{memory} per replica"))),
             );
             provisioned
         } else {
@@ -231,7 +231,7 @@ impl Variant {
         if min_replicas == 0 {
             details.push((
                 "Idle",
-                format!("no replica after {} without a request", serving.idle_timeout()),
+                format!("scales to zero after {} without a request", serving.idle_timeout()),
             ));
         }
 

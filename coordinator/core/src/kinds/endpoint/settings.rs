@@ -27,12 +27,12 @@ pub(super) fn admit(endpoint: &str, variant: &mut VariantSpec) -> Result<(), Str
     if serving.features.len() > MAX_FEATURE_LOOKUPS {
         let count = serving.features.len();
         return Err(format!(
-            "variant {name} looks up {count} groups: expected at most {MAX_FEATURE_LOOKUPS}"
+            "variant {name} looks up {count} feature groups: expected at most {MAX_FEATURE_LOOKUPS}"
         ));
     }
     if !serving.features.is_empty() && serving.asynchronous.is_some() {
         return Err(
-            "an asynchronous endpoint cannot look features up: choose one of the two".into()
+            "an asynchronous endpoint cannot look up features: choose one of the two".into()
         );
     }
 
@@ -50,9 +50,7 @@ fn check_capture(
         return Err(format!("cannot capture {percent} % of the requests: expected 0 to 100"));
     }
     if !(*input || *output) {
-        return Err(
-            "capture keeps neither requests nor answers: choose one of them, or both".into()
-        );
+        return Err("capture includes neither requests nor responses: choose one or both".into());
     }
 
     match super::asynchronous::is_valid_folder_uri(uri) {

@@ -68,10 +68,10 @@ pub(super) fn check_no_change_in_progress(
 ) -> Result<(), Rejection> {
     let reason = match status.change {
         _ if status.variants.is_empty() => "serves no model yet: deploy one first",
-        Some(_) => "is being changed: wait until that has ended, or roll it back",
+        Some(_) => "is being updated: wait for the update to finish, or roll it back",
         None => return Ok(()),
     };
-    Err(Rejection::Conflict(format!("a shadow needs an endpoint that runs, and `{name}` {reason}")))
+    Err(Rejection::Conflict(format!("a shadow needs a running endpoint, and `{name}` {reason}")))
 }
 
 /// Turns the newly deployed first variant into the shadow, and restores the previous first variant
@@ -90,7 +90,7 @@ pub(super) fn convert_to_shadow(
     }
     if spec.scaling.iter().any(|(name, scaling)| previous_spec.scaling.get(name) != Some(scaling)) {
         return Err(Rejection::Invalid(
-            "a shadow is not scaled automatically: give it one number of replicas".into(),
+            "a shadow cannot be autoscaled: set a fixed number of replicas".into(),
         ));
     }
 
@@ -127,7 +127,7 @@ pub(super) fn validate(Deployment { shadow, variants, .. }: &Deployment) -> Resu
     let total: f64 = variants.iter().map(|variant| variant.weight).sum();
     if *weight > total {
         return Err(format!(
-            "the shadow {name} has the weight {weight}: expected at most {total}, with which it gets all requests"
+            "the shadow {name} has the weight {weight}: expected at most {total}, which mirrors all requests"
         ));
     }
     Ok(())

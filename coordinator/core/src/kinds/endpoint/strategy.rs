@@ -111,7 +111,7 @@ impl RolloutStrategy {
             variants.find_map(|it| Some((&it.name, it.single_replica_set_reason()?)))
         {
             return Err(format!(
-                "variant {name} {reason}, so its requests cannot move step by step"
+                "variant {name} {reason}, so its traffic cannot be shifted gradually"
             ));
         }
 
@@ -122,7 +122,7 @@ impl RolloutStrategy {
             let unit =
                 if denominator == 100 { "%".into() } else { format!("of {denominator} replicas") };
             return Err(format!(
-                "the first step would be {numerator} {unit}: expected more than none, at most all, and less than all for a canary"
+                "the first step would be {numerator} {unit}: expected more than 0, at most 100 %, and less than 100 % for a canary"
             ));
         }
 
@@ -145,10 +145,11 @@ impl RolloutStrategy {
         }
         for title in &self.alarms {
             let problem = match find_active_alarm(title, view) {
-                None => "does not exist, or was stopped: `cluster alarm list` shows all".to_owned(),
+                None => "does not exist, or was stopped: `cluster alarm list` lists all alarms"
+                    .to_owned(),
                 Some(record) if record.status.state == alarm::AlarmState::Alarm => {
                     format!(
-                        "is raised already, so the update would be rolled back at once: {}",
+                        "is raised already, so the update would be rolled back immediately: {}",
                         record.status.reason
                     )
                 }

@@ -56,18 +56,18 @@ impl fmt::Display for VariantUsage {
             self.replica_seconds
         )?;
         if let Some(per_request) = self.replica_seconds_per_request {
-            write!(f, ", {} for each", format_metric(per_request))?;
+            write!(f, ", {} per request", format_metric(per_request))?;
         }
 
         let Some(paid) = self.paid else { return Ok(()) };
         write!(f, "; paid {}", format_money(paid))?;
         if let Some(per_request) = self.paid_per_request {
-            write!(f, ", {} for 1,000 requests", format_money(per_request * 1e3))?;
+            write!(f, ", {} per 1,000 requests", format_money(per_request * 1e3))?;
         }
 
         match self.unpriced_replica_seconds {
             0.0 => Ok(()),
-            seconds => write!(f, ", without {seconds:.1} replica-seconds that have no price"),
+            seconds => write!(f, ", excluding {seconds:.1} replica-seconds that have no price"),
         }
     }
 }

@@ -102,7 +102,7 @@ impl LabelingSpec {
         let length = self.instructions.len();
         for (label, actual, min, max) in [
             ("classes", classes.len(), if has_regions { 1 } else { 2 }, MAX_CLASSES),
-            ("people for each item", *labelers_per_item as usize, 1, MAX_LABELERS as usize),
+            ("annotators per item", *labelers_per_item as usize, 1, MAX_LABELERS as usize),
             ("bytes of instructions", length, 0, MAX_INSTRUCTIONS_BYTES),
         ] {
             if !(min..=max).contains(&actual) {

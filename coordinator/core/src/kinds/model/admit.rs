@@ -108,7 +108,7 @@ fn find_version_for_source(
                 && fingerprint(model) != source.fingerprint.as_ref();
             Ok((!is_stale).then(|| model.id.clone()))
         }
-        _ => Err(Rejection::NotFound(format!("model `{name}` was deleted meanwhile"))),
+        _ => Err(Rejection::NotFound(format!("model `{name}` was deleted in the meantime"))),
     }
 }
 
@@ -203,7 +203,7 @@ fn resolve_files(model: &mut RecordOf<Model>, view: &ReconcileView<'_>) -> Resul
     let files = match state(&original) {
         _ if original.desired_state == DesiredState::Deleted => return reject("it was deleted"),
         ModelState::Importing => {
-            return reject("its data are still being imported; try again later");
+            return reject("its data is still being imported; try again later");
         }
         ModelState::Failed(reason) => return reject(reason),
         ModelState::Ready(files) => files,
@@ -215,7 +215,7 @@ fn resolve_files(model: &mut RecordOf<Model>, view: &ReconcileView<'_>) -> Resul
     // The request may carry its own `files`, because SageMaker's `CreateModel` can add environment
     // variables to the program.
     if spec.files.get_or_insert_with(|| files.clone()).artifact.key != files.artifact.key {
-        return reject("the request names other files");
+        return reject("the request specifies other files");
     }
 
     (spec.from, spec.job) = (Some(original.id.clone()), original.spec.job.clone());

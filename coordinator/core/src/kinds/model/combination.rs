@@ -135,9 +135,11 @@ pub fn to_container(
 ) -> Result<ChainContainer, CombinationError> {
     let id = model.id().to_string();
     let reason = match &model.fact {
-        ModelArtifact { chain: Some(_), .. } => "it has several itself; name their models",
+        ModelArtifact { chain: Some(_), .. } => {
+            "it already has several containers; specify their models instead"
+        }
         ModelArtifact { program: None, .. } if model.algorithm.is_empty() => {
-            "it was made in a container image, or by an older version"
+            "it was created in a container image, or by an older version"
         }
         _ => {
             return Ok(ChainContainer {

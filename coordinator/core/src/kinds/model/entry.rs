@@ -172,7 +172,7 @@ impl ModelAnnotations {
         }
 
         if self.metrics.contains_key("") || self.metadata.contains_key("") {
-            return Err("a metric or a key of its metadata has no name".into());
+            return Err("a metric or a metadata key has no name".into());
         }
         match json!(self).to_string().len() {
             ..=MAX_ANNOTATION_BYTES => Ok(()),

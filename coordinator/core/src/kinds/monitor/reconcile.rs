@@ -177,7 +177,7 @@ fn evaluate_alarm(spec: &MonitorSpec, status: &MonitorStatus) -> AlarmVerdict {
     let violation_count =
         status.recent_violations.iter().rev().take(runs).filter(|it| **it).count();
     let (state, reason) = match &status.last_run {
-        None => (AlarmState::InsufficientData, "its monitor has checked nothing yet".into()),
+        None => (AlarmState::InsufficientData, "its monitor has not checked anything yet".into()),
         Some(last_run)
             if violation_count >= threshold && last_run.outcome == AnalysisOutcome::Violations =>
         {
@@ -287,7 +287,7 @@ fn next_analysis_request(
         let main_variant = variants.max_by(|a, b| a.spec.weight.total_cmp(&b.spec.weight));
         let main_model = main_variant.map(|it| it.spec.model.to_string());
         let missing_endpoint_error =
-            || "the endpoint is gone, so there is no model to ask".to_owned();
+            || "the endpoint no longer exists, so there is no model to query".to_owned();
         queries_model.then(|| main_model.ok_or_else(missing_endpoint_error)).transpose()
     };
 

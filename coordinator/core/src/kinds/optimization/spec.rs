@@ -251,11 +251,14 @@ pub(super) fn unsupported_reason(
 
     let problems = [
         (artifact.chain.is_some(), "it has several containers: optimise each of their models"),
-        (artifact.multi_model_uri.is_some(), "it stands for many models: optimise each of them"),
-        (program.module().is_some(), "it is optimised already"),
+        (
+            artifact.multi_model_uri.is_some(),
+            "it is a multi-model artifact: optimise each model separately",
+        ),
+        (program.module().is_some(), "it is already optimised"),
         (
             program.image.is_some() || !program.argv.is_empty(),
-            "a server of its own answers for it, expected Python functions such as model_fn",
+            "it uses a custom server, expected Python functions such as model_fn",
         ),
     ];
     problems.into_iter().find(|(applies, _)| *applies).map(|(_, text)| text.to_owned())

@@ -44,7 +44,7 @@ pub(super) fn admit(
     spec.pipeline = pipeline.name.clone();
 
     if *spec.revision.get_or_insert(pipeline.revision) != pipeline.revision {
-        let text = format!("pipeline `{}` was changed meanwhile: try again", key.id);
+        let text = format!("pipeline `{}` was changed concurrently: try again", key.id);
         return Err(Rejection::Conflict(text));
     }
     // The request is a retry, but the run does not exist.
@@ -74,7 +74,7 @@ fn admit_update(run: &mut RunRecord, previous: &RunRecord) -> Result<(), Rejecti
     let reject = |reason: &str| Err(Rejection::Conflict(format!("run `{}` {reason}", previous.id)));
     if run.spec != (PipelineRunSpec { parallel, retries, sender, request, ..previous.spec.clone() })
     {
-        return reject("keeps its pipeline and its parameters: start another run");
+        return reject("cannot change its pipeline or parameters: start another run");
     }
     if retries == previous.spec.retries {
         run.desired_state = previous.desired_state;
@@ -84,7 +84,7 @@ fn admit_update(run: &mut RunRecord, previous: &RunRecord) -> Result<(), Rejecti
     match previous.status.phase {
         Phase::Failed | Phase::Stopped => {}
         Phase::Succeeded => return reject("has succeeded: there is nothing to retry"),
-        _ => return reject("has not ended: stop it first, or wait for its end"),
+        _ => return reject("has not finished: stop it first, or wait for it to finish"),
     }
 
     run.status.phase = Phase::Running;
@@ -147,10 +147,10 @@ fn select_steps(
 
         let requirement = format!("the selected steps need the result of step `{name}`");
         let source =
-            source.as_ref().ok_or_else(|| format!("{requirement}: name a run that has it"))?;
+            source.as_ref().ok_or_else(|| format!("{requirement}: specify a run that has it"))?;
         let result = source.status.steps.get(name).filter(|it| it.state.is_success());
-        let result =
-            result.ok_or_else(|| format!("{requirement}, which run `{}` lacks", source.id))?;
+        let result = result
+            .ok_or_else(|| format!("{requirement}, which run `{}` does not have", source.id))?;
 
         let elements =
             (0..result.each_items().map_or(0, <[_]>::len)).map(|index| element_name(name, index));

@@ -62,7 +62,7 @@ impl Kind for CallbackResponseKind {
     ) -> Result<String, Rejection> {
         match view.get::<IgnoredAny>(Self::NAME, token.as_str()) {
             Some(_) => {
-                Err(Rejection::Conflict(format!("callback `{token}` has its answer already")))
+                Err(Rejection::Conflict(format!("callback `{token}` already has a response")))
             }
             None => Ok(token.to_string()),
         }
@@ -86,7 +86,7 @@ impl Kind for CallbackResponseKind {
                 Some((run.id, step_name))
             });
         let not_found =
-            || Rejection::NotFound(format!("no callback waits for the token `{token}`"));
+            || Rejection::NotFound(format!("no callback is waiting for the token `{token}`"));
         (response.run, response.step) = waiting_step.ok_or_else(not_found)?;
 
         let invalid = |problem| Rejection::Invalid(format!("step `{}`: {problem}", response.step));

@@ -157,7 +157,7 @@ pub(super) fn unknown_name_error(role: &str, name: &str, known_names: &[&str]) -
             format!("there is no {role} {}: did you mean `{suggestion}`?", quoted(name))
         }
         None if known_names.is_empty() => {
-            format!("there is no {role} {}, nor any other", quoted(name))
+            format!("there is no {role} {}: none are defined", quoted(name))
         }
         None => format!(
             "there is no {role} {}, only {}",
@@ -193,7 +193,7 @@ impl ParameterType {
 
     fn description(self) -> &'static str {
         match self {
-            Self::String => "a text",
+            Self::String => "a string",
             Self::Integer => "an integer",
             Self::Float => "a finite number",
             Self::Boolean => "true or false",
@@ -255,7 +255,7 @@ impl StepValidator<'_> {
         if let Some(branch) = &step.branch {
             if !matches!(self.step(&branch.step)?.action, StepAction::Condition(_)) {
                 return Err(format!(
-                    "step `{}` is no condition, so it has no branches",
+                    "step `{}` is not a condition, so it has no branches",
                     branch.step
                 ));
             }

@@ -256,7 +256,10 @@ impl<'a> PipelineEngine<'a> {
             condition.is_some_and(|it| it.properties[OUTCOME_PROPERTY] == !branch.outcome)
         });
         let skip_reason = match (untaken_branch, skipped) {
-            (Some(branch), _) => Some(format!("`{}` is {}", branch.step, !branch.outcome)),
+            (Some(branch), _) => Some(format!(
+                "branch not taken: condition `{}` is {}",
+                branch.step, !branch.outcome
+            )),
             (None, skipped) => skipped.map(|name| format!("`{name}` was skipped")),
         };
         if let Some(reason) = skip_reason {
@@ -395,7 +398,7 @@ impl<'a> PipelineEngine<'a> {
             None => {
                 let parts = [
                     ("running", running),
-                    ("waiting for an answer to", waiting),
+                    ("waiting for a response to", waiting),
                     ("waiting to retry", names_in_state(StepState::Retrying)),
                 ];
                 let parts = parts.iter().filter(|(_, names)| !names.is_empty());

@@ -125,14 +125,14 @@ impl<'a> Expression<'a> {
 
         let (expression, expected) = match name.as_str() {
             "Get" => {
-                (inner.as_str().map(GetExpression::parse).transpose()?.map(Self::Get), "a text")
+                (inner.as_str().map(GetExpression::parse).transpose()?.map(Self::Get), "a string")
             }
             "Std:Join" => {
                 let separator = inner.get("On").map_or(Some(""), Value::as_str);
                 let operands = separator.zip(inner["Values"].as_array());
                 (
                     operands.map(|(separator, values)| Self::Join(separator, values)),
-                    "a text `On` and a list `Values`",
+                    "a string `On` and a list `Values`",
                 )
             }
             "Std:Address" => {
@@ -311,7 +311,7 @@ impl StepScope<'_> {
                 || {
                     let max_mib = MAX_RESOLVED_BYTES >> 20;
                     format!(
-                        "its expressions give more than {max_mib} MiB: pass large values in files"
+                        "its expressions produce more than {max_mib} MiB: pass large values in files"
                     )
                 },
             )
@@ -333,7 +333,7 @@ impl StepScope<'_> {
                     joined if let Err(problem) = consume_budget(folder.len() + joined.len()) => {
                         Err(problem)
                     }
-                    empty if empty.is_empty() => Err("an address is empty".to_owned()),
+                    empty if empty.is_empty() => Err("a URI is empty".to_owned()),
                     uri if uri.contains("://") => Ok(json!(uri)),
                     path if path.starts_with('/') => Ok(json!(format!("file://{path}"))),
                     path => Ok(json!(format!("file://{folder}/{path}"))),

@@ -352,7 +352,7 @@ impl CacheKeyParts {
             if self.inputs.mentioned.len() + 2 > MAX_MENTIONS
                 || self.add_mention(mention, false).is_err()
             {
-                self.inputs.mark_unchecked(format!("some of what {path} names"));
+                self.inputs.mark_unchecked(format!("some inputs that {path} refers to"));
             }
         }
 
@@ -368,7 +368,7 @@ impl CacheKeyParts {
         mention: Mention<'_>,
         is_service: bool,
     ) -> Result<(), UncacheableError> {
-        let describe_server = |scheme: &str| format!("the server of its {scheme:.20}:// address");
+        let describe_server = |scheme: &str| format!("the server of its {scheme:.20}:// URL");
         let (uri, is_guess) = match mention {
             Mention::Uri(uri) => (uri.to_owned(), false),
             Mention::Database(path) if is_service => {
@@ -453,7 +453,7 @@ impl CacheKeyParts {
     }
 }
 
-const UNVERIFIABLE_MANIFEST: &str = "the cache cannot see the files that its manifest names";
+const UNVERIFIABLE_MANIFEST: &str = "the cache cannot see the files that its manifest lists";
 
 /// Returns the statuses of a step and its elements.
 fn with_elements<'a>(
@@ -512,7 +512,9 @@ impl StepInputs {
         let mut uris = compared_data.map(|it| it.uri.trim_start_matches("file://"));
         let listed_uris = Vec::from_iter(uris.by_ref().take(3)).join(", ");
         match uris.count() {
-            _ if listed_uris.is_empty() => "what it reads by itself (it names no data)".into(),
+            _ if listed_uris.is_empty() => {
+                "files that the step reads directly (it declares no data)".into()
+            }
             0 => format!("what it reads besides {listed_uris}"),
             remaining => format!("what it reads besides {listed_uris} and {remaining} more"),
         }

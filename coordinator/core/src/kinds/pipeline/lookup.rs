@@ -101,7 +101,10 @@ impl<'a> PipelineEngine<'a> {
         let needs_approval = [KIND_TRANSFORM, Analysis::NAME].contains(&entry.record.kind.as_str());
         for (name, version) in &entry.inputs.models {
             if self.model_version_identity(name) != *version {
-                return Err(format!("`{name}` means another model than in run `{}`", entry.run));
+                return Err(format!(
+                    "`{name}` refers to a different model than in run `{}`",
+                    entry.run
+                ));
             }
             if let Some(record) = self.find_model(name).filter(|_| needs_approval) {
                 model::check_approved(self.view.records(), &record).map_err(|it| it.to_string())?;
@@ -140,7 +143,7 @@ impl<'a> PipelineEngine<'a> {
         let item = instance.item.as_ref();
         let scope = StepScope { steps, item, ..self.context.scope() };
         let resolve_name = |(key, name): (&str, &Value)| {
-            let unresolved_error = |_| format!("its {key} is not known before it begins");
+            let unresolved_error = |_| format!("its {key} is not known before it starts");
             let name = to_plain_string(&scope.resolve(name).map_err(unresolved_error)?);
             if key == "FunctionName" {
                 let id = function::record_name(&name);
@@ -192,7 +195,7 @@ impl<'a> PipelineEngine<'a> {
             ..self.context.scope()
         };
         let resolve_string = |name: &Value| {
-            let unresolved_error = |_| "its image is not known before it begins".to_owned();
+            let unresolved_error = |_| "its image is not known before it starts".to_owned();
             scope.resolve(name).map(|it| to_plain_string(&it)).map_err(unresolved_error)
         };
 

@@ -89,7 +89,7 @@ pub(super) fn check_path(step: &PipelineStep, path: &[Part]) -> Result<(), Strin
 
     match (path, single_result_type(step, &path[..1])) {
         ([Part::Name(name), _, ..], Some(_)) => {
-            Err(format!("the property `{name}` of step `{}` has no parts", step.name))
+            Err(format!("the property `{name}` of step `{}` has no fields", step.name))
         }
         _ => Ok(()),
     }

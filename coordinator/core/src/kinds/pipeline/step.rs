@@ -466,7 +466,7 @@ impl<'a> PipelineEngine<'a> {
         else {
             let has_timed_out = status.due_ms.is_some_and(|due| due <= view.now.0);
             return if has_timed_out {
-                Err("no answer has come in time".to_owned().into())
+                Err("timed out waiting for a response".to_owned().into())
             } else {
                 Ok(())
             };
@@ -583,7 +583,7 @@ fn parse_child(value: &Value) -> Result<ChildSpec, String> {
         Some(_) => api::json::convert(value).map(ChildSpec::Record),
         None => api::json::convert(value).map(ChildSpec::Workload),
     };
-    child.map_err(|error| format!("a value does not fit its place: {error}"))
+    child.map_err(|error| format!("a value is invalid for its field: {error}"))
 }
 
 /// Expands a command's channel `NAME` that holds a list of URIs into the channels `NAME_0`,

@@ -27,7 +27,7 @@ pub enum RecommendationSpecError {
         rate: f64,
     },
     /// The load tests are too short or too long.
-    #[error("found tests of {duration}, expected 100ms to {MAX_DURATION}")]
+    #[error("found a test duration of {duration}, expected 100ms to {MAX_DURATION}")]
     DurationOutOfRange {
         /// The duration of each test.
         duration: TimeSpan,

@@ -122,7 +122,7 @@ impl LoadTestResult {
 
         let costs =
             measured_tests().map(|(index, test, metrics)| (index, cost(test), metrics)).collect();
-        (costs, if is_priced { "price per hour" } else { "processor cores" })
+        (costs, if is_priced { "price per hour" } else { "CPU cores" })
     }
 
     /// The column headers for [`Self::cells`].
@@ -134,7 +134,7 @@ impl LoadTestResult {
         "Price per hour",
         "Median",
         "99th percentile",
-        "Most per second",
+        "Max requests/s",
         "Result",
     ];
 
@@ -146,7 +146,7 @@ impl LoadTestResult {
         let result = match &self.metrics {
             None => self.failure.clone().unwrap_or_default(),
             Some(_) if is_best => "recommended".into(),
-            Some(_) if self.meets_targets => "good enough".into(),
+            Some(_) if self.meets_targets => "meets targets".into(),
             Some(metrics) if metrics.errors > 0 => {
                 format!("{} of {} requests failed", metrics.errors, metrics.requests)
             }
@@ -190,7 +190,7 @@ pub(super) fn final_state(tests: &[LoadTestResult]) -> (Phase, String) {
     let reason = match (best_index(tests), highest_throughput) {
         (Some(best), _) => format!("recommends {}", tests[best].setting),
         (None, Some((index, _, metrics))) => format!(
-            "no setting is good enough; the strongest is {}: at most {:.0} requests per second, and {:.1} ms for the 99th percentile",
+            "no setting meets the targets; the most capable is {}: at most {:.0} requests per second, and {:.1} ms at the 99th percentile",
             tests[*index].setting, metrics.capacity, metrics.p99_ms
         ),
         (None, None) => {

@@ -150,7 +150,7 @@ pub(crate) fn change_details(
         |(name, value): &(&String, &Value)| details.get(*name).unwrap_or(&Value::Null) != *value;
     if let Some((name, _)) = expected.iter().find(differs) {
         return Err(Rejection::Conflict(format!(
-            "{} was changed meanwhile: try again",
+            "{} was changed concurrently: try again",
             quoted(name)
         )));
     }

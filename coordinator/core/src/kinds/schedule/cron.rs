@@ -37,7 +37,7 @@ impl Cron {
                     "cron(MINUTE HOUR DAY MONTH WEEKDAY YEAR), such as `cron(30 2 ? * MON-FRI *)`"
                 }
                 None if text.starts_with("rate(") || text.starts_with("at(") => {
-                    "MINUTE HOUR DAY MONTH WEEKDAY; a rate belongs in --every, and one time in --at"
+                    "MINUTE HOUR DAY MONTH WEEKDAY; use --every for a rate, or --at for a single run"
                 }
                 None if text.contains('?') => {
                     "MINUTE HOUR DAY MONTH WEEKDAY, or AWS's form inside cron(…), such as `cron(0 12 * * ? *)`"
@@ -111,7 +111,9 @@ impl Cron {
 
         let last_day_offset = aws_body.and_then(|_| days_before_last(fields[DAY_FIELD]));
         if last_day_offset.is_some() && !matches!(fields[WEEKDAY_FIELD], "?" | "*") {
-            return Err(syntax_error("names both a day before the last one and a weekday".into()));
+            return Err(syntax_error(
+                "specifies both an offset from the last day of the month and a weekday".into(),
+            ));
         }
         let pattern = parser.parse(&pattern).map_err(|_| syntax_error("is invalid".into()))?;
         Ok(Self { pattern, last_day_offset })

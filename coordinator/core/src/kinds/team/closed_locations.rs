@@ -41,9 +41,9 @@ impl Kind for ClosedLocations {
     const NAME: &'static str = "places";
     const IS_RECONCILED: bool = false;
     const IS_FOR_ADMINISTRATORS: bool = true;
-    const PLURAL: Option<&'static str> = Some("closed places");
+    const PLURAL: Option<&'static str> = Some("closed locations");
     const EMPTY_LIST_HELP: [&'static str; 2] =
-        ["Backups and former stores are closed to all projects.", "cluster roles close PLACE"];
+        ["Backups and previous stores are closed to all projects.", "cluster roles close PLACE"];
     const HOOKS: &'static KindHooks = &KindHooks {
         defines_permissions: true,
         on_delete: |_, _, _| {
@@ -115,7 +115,7 @@ pub fn close(locations: &mut Vec<String>, uri: &str) {
 fn validate(locations: &[String]) -> Result<(), String> {
     if locations.len() > MAX_CLOSED_LOCATIONS {
         return Err(format!(
-            "{MAX_CLOSED_LOCATIONS} places are closed already: close the folder that has them all with `cluster roles close`"
+            "{MAX_CLOSED_LOCATIONS} locations are already closed: close their common parent folder with `cluster roles close`"
         ));
     }
 
@@ -124,7 +124,7 @@ fn validate(locations: &[String]) -> Result<(), String> {
         path.is_some_and(|path| path.split('/').all(|part| !matches!(part, "" | "." | "..")))
     };
     locations.iter().find(|location| !is_valid(location)).map_or(Ok(()), |location| {
-        let expected = "expected a folder, or a place in a bucket such as s3://backups/monday";
+        let expected = "expected a folder, or a bucket location such as s3://backups/monday";
         Err(format!("cannot close {}: {expected}", quoted(location)))
     })
 }
@@ -155,7 +155,7 @@ pub(crate) fn find_overlap(records: &Records, uri: &str) -> Option<String> {
 pub(crate) fn overlap_error(records: &Records, uri: &str) -> Option<String> {
     let (uri, location) = (quoted(uri), quoted(&find_overlap(records, uri)?));
     Some(format!(
-        "{uri} reaches {location}, which is closed to all projects because it has a backup or a former store: name a \
-         place beside it"
+        "{uri} overlaps {location}, which is closed to all projects because it contains a backup \
+         or a previous store: choose a location outside it"
     ))
 }

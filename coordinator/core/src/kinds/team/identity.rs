@@ -115,7 +115,8 @@ impl Kind for WorkerIdentity {
             Some(previous) => record.spec.invitation.clone_from(&previous.spec.invitation),
             // The invitation expired or was revoked while the host was joining.
             None if record.spec.invitation.as_ref().is_some_and(is_expired_or_revoked) => {
-                let message = "the invitation has ended: `cluster invite` creates another one";
+                let message =
+                    "the invitation is no longer valid: `cluster invite` creates another one";
                 return Err(Rejection::Conflict(message.into()));
             }
             None => {}

@@ -96,11 +96,11 @@ impl Kind for ApiKey {
         }
         let user = &key.spec.user;
         if user.is_empty() {
-            return Err(Rejection::Invalid("a key needs a user: name one with --user".into()));
+            return Err(Rejection::Invalid("a key needs a user: specify one with --user".into()));
         }
         if read::<User>(view.records(), user).is_none() {
             return Err(Rejection::NotFound(format!(
-                "no user {}: name one with --user, or add one with `cluster user add`",
+                "no user {}: specify one with --user, or add one with `cluster user add`",
                 quoted(user)
             )));
         }

@@ -198,7 +198,7 @@ impl Project {
     /// Builds the error for removing a project that still has this record.
     pub fn not_empty_error(name: &str, kind: &str, id: &str) -> Rejection {
         Rejection::Conflict(format!(
-            "project `{name}` is not empty, it has the {kind} `{id}`: delete what belongs to it first"
+            "project `{name}` is not empty, it has the {kind} `{id}`: delete its contents first"
         ))
     }
 }

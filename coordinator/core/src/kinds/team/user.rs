@@ -55,7 +55,7 @@ fn check_not_last_administrator(records: &Records, name: &str) -> Result<(), Rej
     match &users[..] {
         [last] if last.id == name && team::roles_enabled(records) => {
             Err(Rejection::Conflict(format!(
-                "`{name}` is the last administrator: first make another one with `cluster user set NAME --administrator`"
+                "`{name}` is the last administrator: first appoint another one with `cluster user set NAME --administrator`"
             )))
         }
         _ => Ok(()),
@@ -86,7 +86,7 @@ impl Kind for User {
         let is_too_long = |text: &String| text.chars().count() > MAX_TEXT_CHARS;
         if is_too_long(&spec.title) || is_too_long(&spec.subject) || spec.roles.len() > MAX_ROLES {
             return Err(Rejection::Invalid(format!(
-                "user `{name}` can have a title and a subject of {MAX_TEXT_CHARS} characters, and {MAX_ROLES} roles"
+                "user `{name}` can have a title and a subject of at most {MAX_TEXT_CHARS} characters, and at most {MAX_ROLES} roles"
             )));
         }
 
@@ -94,7 +94,7 @@ impl Kind for User {
             project::check_exists(records, project_name)?;
             if *role == Role::Administrator {
                 return Err(Rejection::Invalid(format!(
-                    "an administrator is one of the whole cluster, not of project `{project_name}`: use --administrator"
+                    "the administrator role applies to the whole cluster, not to project `{project_name}`: use --administrator"
                 )));
             }
         }

@@ -139,7 +139,7 @@ pub(crate) fn check_host(records: &Records, host: &str) -> Result<(), String> {
     match rules.iter().filter_map(|it| AllowRule::parse(it)).any(could_allow) {
         true => Ok(()),
         false => Err(format!(
-            "webhooks may not go to {}: an administrator can allow that with `cluster roles allow-webhooks`",
+            "webhooks may not be sent to {}: an administrator can allow that with `cluster roles allow-webhooks`",
             quoted(host)
         )),
     }
@@ -149,14 +149,14 @@ pub(crate) fn check_host(records: &Records, host: &str) -> Result<(), String> {
 pub(super) fn validate_allowlist(rules: &[String]) -> Result<(), String> {
     if rules.len() > MAX_RULES {
         return Err(format!(
-            "{MAX_RULES} places take webhooks already: name a domain or a network"
+            "{MAX_RULES} webhook destinations are already allowed: specify a domain or a network"
         ));
     }
 
     rules.iter().find(|rule| AllowRule::parse(rule).is_none()).map_or(Ok(()), |rule| {
         Err(format!(
-            "cannot allow webhooks to {}: expected a host such as hooks.example.com, *.example.com or 10.1.0.0/16, \
-             perhaps with :PORT",
+            "cannot allow webhooks to {}: expected a host such as hooks.example.com, \
+             *.example.com or 10.1.0.0/16, optionally with :PORT",
             quoted(rule)
         ))
     })

@@ -32,16 +32,18 @@ pub enum TransformSpecError {
         payload: ByteSize,
     },
     /// Data capture is requested outside buckets or with a manifest.
-    #[error("a capture needs a bucket for itself, the data and the output, and no manifest")]
+    #[error(
+        "data capture needs its destination, the input and the output in buckets, and does not support a manifest"
+    )]
     CaptureUnsupported,
     /// The output has the same address as the data.
-    #[error("the output would replace the data: choose another address")]
+    #[error("the output would replace the data: choose another URI")]
     OutputReplacesData,
     /// The minimum number of instances exceeds the maximum.
-    #[error("the range of instances is empty")]
+    #[error("the instance range is empty")]
     EmptyInstanceRange,
     /// The request timeout is zero.
-    #[error("the time-out is 0")]
+    #[error("the timeout is 0")]
     ZeroTimeout,
     /// Filters or joins are applied to binary records.
     #[error("filters and joins need CSV or JSON")]

@@ -85,7 +85,7 @@ impl TriggerEvent {
 impl Kind for TriggerEvent {
     const NAME: &'static str = "event";
     const EMPTY_LIST_HELP: [&'static str; 2] =
-        ["Events are here while they wait for their trigger.", "cluster trigger list"];
+        ["Events appear here while they are waiting for their trigger.", "cluster trigger list"];
     type Spec = EventSpec;
     type Status = EventStatus;
 

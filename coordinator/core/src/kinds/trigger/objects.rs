@@ -105,7 +105,8 @@ impl ObjectWatch {
             || scan_interval.max(settle_time) > &MAX_DURATION
         {
             return Err(format!(
-                "it looks every {scan_interval}, and objects settle for {settle_time}: expected {MIN_SCAN_INTERVAL_MS}ms to {MAX_DURATION}, and \
+                "it scans every {scan_interval}, and objects settle for {settle_time}: expected \
+                 an interval of {MIN_SCAN_INTERVAL_MS}ms to {MAX_DURATION}, and a settle time of \
                  at most {MAX_DURATION}"
             ));
         }
@@ -127,7 +128,7 @@ impl ObjectWatch {
             "uris" | "count" | "bytes" | "prefix" => Ok(()),
             "uri" | "key" | "path" if self.batch_size == 1 => Ok(()),
             "uri" | "key" | "path" => {
-                Err("it names one object: set the batch to 1, or pass `uris`".into())
+                Err("it refers to a single object: set the batch size to 1, or pass `uris`".into())
             }
             _ => Err("expected uris, count, bytes, prefix, uri, key, path, time, event or trigger"
                 .into()),

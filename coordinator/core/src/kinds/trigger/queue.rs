@@ -159,7 +159,7 @@ pub(super) fn process_next_event(
             if runs_in_window >= MAX_RUNS_PER_HOUR {
                 queue.plan.wake_at = Some(Millis(window_start_ms + HOUR_MS));
                 return Some(format!(
-                    "it has started {MAX_RUNS_PER_HOUR} runs in an hour, and continues at {}",
+                    "it has started {MAX_RUNS_PER_HOUR} runs in an hour, and will continue at {}",
                     format_utc(window_start_ms + HOUR_MS).unwrap_or_default()
                 ));
             }
@@ -220,7 +220,7 @@ impl EventQueue<'_> {
         }
 
         self.remove(&RecordKey::new(TriggerEvent::NAME, &event.id));
-        let reason = format!("the event of {} was given up: {error}", quoted(&failure.event));
+        let reason = format!("the event from {} was dropped: {error}", quoted(&failure.event));
         self.status.runs.record_rejection(&reason, self.now);
         self.status.failures.insert(0, failure);
         self.status.failures.truncate(MAX_RECORDED_FAILURES);

@@ -45,7 +45,9 @@ pub struct RecordWatch {
 impl RecordWatch {
     fn parse_conditions(&self) -> Result<Vec<Condition>, String> {
         let conditions = self.filter.as_deref().map(parse).transpose();
-        Ok(conditions.map_err(|error| format!("the filter is wrong: {error}"))?.unwrap_or_default())
+        Ok(conditions
+            .map_err(|error| format!("the filter is invalid: {error}"))?
+            .unwrap_or_default())
     }
 
     fn available_fields(&self) -> Result<Vec<&'static str>, String> {
@@ -59,9 +61,7 @@ impl RecordWatch {
             .iter()
             .find(|kind| [Trigger::NAME, TriggerEvent::NAME].contains(&kind.as_str()))
         {
-            return Err(format!(
-                "a trigger cannot wait for the kind `{kind}`: it would fire itself"
-            ));
+            return Err(format!("a trigger cannot watch the kind `{kind}`: it would fire itself"));
         }
 
         let known_fields = self.available_fields()?;
@@ -79,7 +79,7 @@ impl RecordWatch {
                 non_numeric_value.filter(|_| condition.field == "experiment")
             {
                 return Err(format!(
-                    "the filter names the experiment {}: expected its id, which `cluster experiments` shows",
+                    "the filter refers to experiment {}: expected its id, which `cluster experiments` shows",
                     quoted(non_numeric_value)
                 ));
             }

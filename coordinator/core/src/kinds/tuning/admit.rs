@@ -59,7 +59,7 @@ pub fn validate_spec(spec: &TuningSpec) -> Result<(), TuningSpecError> {
         check_count("patience", patience as usize, MAX_TRIALS as usize)?;
     }
     if let Some(warm_start) = &spec.warm_start {
-        check_count("searches of a warm start", warm_start.parents.len(), MAX_WARM_START_PARENTS)?;
+        check_count("searches in a warm start", warm_start.parents.len(), MAX_WARM_START_PARENTS)?;
     }
     if spec.completion.target.is_some_and(|target| !target.is_finite()) {
         return Err(TuningSpecError::NonFiniteTarget);
@@ -121,7 +121,7 @@ fn check_definition(spec: &TuningSpec, definition: &TrialDefinition) -> Result<(
     let total_bytes: usize = ranges.iter().map(parameter_bytes).sum();
     if total_bytes > MAX_TRIAL_PARAMETER_BYTES {
         return Err(format!(
-            "the names and values of a trial's parameters can have {total_bytes} bytes, expected at most {MAX_TRIAL_PARAMETER_BYTES}"
+            "a trial's parameter names and values can reach {total_bytes} bytes, expected at most {MAX_TRIAL_PARAMETER_BYTES}"
         ));
     }
 
@@ -154,10 +154,10 @@ fn apply_warm_start(
         };
 
         if !seen_ids.insert(id) {
-            return Err(reject("it is named twice".into()));
+            return Err(reject("it is listed twice".into()));
         }
         if parent.status.ended_ms.is_none() {
-            return Err(reject("it has not ended; wait for it, or stop it".into()));
+            return Err(reject("it has not finished; wait for it, or stop it".into()));
         }
         if describe_goal(&parent.spec) != describe_goal(spec) {
             let parent_goal = describe_goal(&parent.spec);
@@ -166,7 +166,7 @@ fn apply_warm_start(
         }
         let matched_definitions = super::propose::match_definitions(&parent.spec, spec);
         if matched_definitions.iter().all(Option::is_none) {
-            return Err(reject("it has no job definition with the name of one of this search, and a parameter in common".into()));
+            return Err(reject("it has no job definition that shares both its name and a parameter with a definition in this search".into()));
         }
 
         let best = parent.status.best.filter(|_| !warm_start.is_transfer);

@@ -174,14 +174,14 @@ pub(super) fn update_phase_and_reason(record: &mut RecordOf<Tuning>, now: Millis
             let total = if end_reason.is_some() { counts.created } else { spec.planned_trials() };
             let warning = status.warning.iter().map(|it| format!("; {it}")).collect::<String>();
             let progress =
-                format!("{} of {} ended", counts.finished_count(), format_count(total, "trial"));
+                format!("{} of {} finished", counts.finished_count(), format_count(total, "trial"));
             (Phase::Running, format!("{progress}{failed_suffix}{best_suffix}{warning}"))
         }
         Some(SearchEndReason::Stopped) => (Phase::Stopped, format!("stopped {summary}")),
         Some(SearchEndReason::Error(reason)) => (Phase::Failed, reason.clone()),
         _ if !has_best => (Phase::Failed, explain_missing_objective(spec, status)),
         Some(SearchEndReason::Exhausted) => {
-            (Phase::Succeeded, format!("no combination is left {summary}"))
+            (Phase::Succeeded, format!("ran out of combinations {summary}"))
         }
         Some(SearchEndReason::Target) => {
             (Phase::Succeeded, format!("reached the target {summary}"))
@@ -190,7 +190,7 @@ pub(super) fn update_phase_and_reason(record: &mut RecordOf<Tuning>, now: Millis
             (Phase::Succeeded, format!("reached its time limit {summary}"))
         }
         Some(SearchEndReason::Patience) => {
-            (Phase::Succeeded, format!("no longer improved {summary}"))
+            (Phase::Succeeded, format!("stopped improving {summary}"))
         }
         Some(SearchEndReason::Convergence) => (Phase::Succeeded, format!("converged {summary}")),
         Some(SearchEndReason::Trials) | None => (Phase::Succeeded, format!("finished {summary}")),
@@ -213,7 +213,7 @@ fn explain_missing_objective(spec: &TuningSpec, status: &TuningStatus) -> String
 
     truncate_for_record(&match counts {
         _ if counts.created == 0 && status.end_reason == Some(SearchEndReason::Exhausted) => {
-            "the searches of its warm start have tried every combination".into()
+            "the searches in its warm start have already tried every combination".into()
         }
         _ if counts.with_objective > 0 || counts.succeeded == 0 => {
             format!("no value of {objective} after {trials}{last_reason}")
@@ -229,9 +229,12 @@ fn explain_missing_objective(spec: &TuningSpec, status: &TuningStatus) -> String
 pub(super) fn describe_reported_metrics(status: &TuningStatus) -> String {
     let names: Vec<String> = status.other_metrics.iter().map(|name| quoted(name)).collect();
     match names.is_empty() {
-        true => "no metric was found; print it and give its pattern, write it to $CLUSTER_METRICS_FILE, or log it \
-                 with MLflow"
+        true => "no metric was found; print it and set its pattern, write it to \
+                 $CLUSTER_METRICS_FILE, or log it with MLflow"
             .into(),
-        false => format!("found only {}", format_name_list(&Vec::from_iter(names.iter().map(String::as_str)))),
+        false => format!(
+            "found only {}",
+            format_name_list(&Vec::from_iter(names.iter().map(String::as_str)))
+        ),
     }
 }

@@ -44,7 +44,7 @@ impl Kind for TrialPage {
         _: &ReconcileView<'_>,
     ) -> Result<(), Rejection> {
         let no_parent_error =
-            || Rejection::Invalid("only a search writes the pages of its trials".into());
+            || Rejection::Invalid("only a search can write its trial pages".into());
         page.parent.as_ref().map(drop).ok_or_else(no_parent_error)
     }
 }

@@ -145,7 +145,7 @@ fn warm_start_trials(
         let parent = view.get::<RecordOf<Tuning>>(Tuning::NAME, id);
         // A newer search may have reused the name.
         let Some(parent) = parent.filter(|parent| parent.created_ms <= record.created_ms) else {
-            record.status.warning = Some(format!("`{id}` of its warm start was deleted"));
+            record.status.warning = Some(format!("`{id}` from its warm start was deleted"));
             continue;
         };
 

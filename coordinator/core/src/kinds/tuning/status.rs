@@ -49,8 +49,8 @@ pub struct TuningStatus {
     /// The metric names that trials reported. Cleared once a trial reports the objective.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_metrics: Vec<String>,
-    /// Recent trials' losses for early stopping, keyed by how many times they had reported the
-    /// objective.
+    /// Recent trials' losses at each rung, a point where early stopping compares trials. Rung `n`
+    /// is a trial's `n`th report of the objective.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub rungs: BTreeMap<u64, Vec<f64>>,
 }
@@ -124,9 +124,10 @@ pub enum SearchEndReason {
 pub struct Trial {
     /// The trial number, starting at 1.
     pub number: u32,
-    /// The name of the trial's run. A SageMaker job name keeps its capitals.
+    /// The name of the trial's run. It may contain uppercase letters if it is a SageMaker job name.
     pub name: String,
-    /// The index of the trial's definition.
+    /// An index into `TuningSpec::definitions`. Each definition has its own search space and
+    /// objective.
     pub definition: usize,
     /// The hyperparameter values, as passed to the program.
     pub parameters: ParameterValues,

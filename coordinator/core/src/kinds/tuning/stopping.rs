@@ -68,7 +68,7 @@ fn apply_successive_halving(
     let last_rung = status.trials[trial_index].rung;
     for report in run.milestones.iter().filter(|report| Some(report.count) > last_rung) {
         if let Some(max) = spec.resource.max.filter(|max| report.count > *max) {
-            return Some((format!("it used max-resource = {max}"), false));
+            return Some((format!("it reached max-resource = {max}"), false));
         }
 
         status.trials[trial_index].rung = Some(report.count);
@@ -84,7 +84,7 @@ fn apply_successive_halving(
         let trial_count = losses.len();
         if better_count >= (trial_count / REDUCTION_FACTOR as usize).max(1) {
             let rank =
-                format!("{} is number {} of {trial_count}", format_metric(value), better_count + 1);
+                format!("{} ranks {} of {trial_count}", format_metric(value), better_count + 1);
             return Some((format!("{rank} {rung_suffix}"), true));
         }
     }

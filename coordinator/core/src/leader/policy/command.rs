@@ -41,11 +41,11 @@ const EARLY_KILL_RETRIES: u32 = 5;
 
 pub(super) fn validate_spec(spec: &CommandSpec) -> Result<(), Rejection> {
     if spec.argv.is_empty() && spec.image.is_none() {
-        return Err(Rejection::Invalid("no program is given".into()));
+        return Err(Rejection::Invalid("no program was specified".into()));
     }
     if spec.app && spec.ranks.max() > 1 {
         return Err(Rejection::Invalid(format!(
-            "an app has one process, found {}",
+            "an app must have exactly one process, found {}",
             spec.ranks.max()
         )));
     }
@@ -293,7 +293,7 @@ impl Leader {
             // A rank that is waiting for its next process group never exits on its own.
             gang.must_be_killed |= gang.has_waiting_rank();
             self.send_stop_with_reason(draft, command, description);
-            let reason = format!("{description}; waiting for the remaining processes to end");
+            let reason = format!("{description}; waiting for the remaining processes to exit");
             if command.status.reason != reason {
                 self.update_status(draft, command, |status| status.reason = reason);
             }
@@ -313,7 +313,7 @@ impl Leader {
                     && outcome.cause.as_ref().is_some_and(was_killed) =>
             {
                 let summary = format!(
-                    "{description}; {early_failures} failures in a row came soon after a start"
+                    "{description}; {early_failures} failures in a row occurred soon after startup"
                 );
                 (
                     Phase::Queued,
@@ -325,13 +325,14 @@ impl Leader {
                 if outcome.cause.as_ref().is_some_and(|cause| is_external_cause(&cause.cause)) =>
             {
                 let summary = format!(
-                    "{description}; {failure_count} processes were killed soon after their start"
+                    "{description}; {failure_count} processes were killed soon after starting"
                 );
                 (Phase::Failed, format!("{summary}: the host may have too little memory for them"))
             }
-            (false, _) if spec.retries > 0 && outcome.error_count > spec.retries => {
-                (Phase::Failed, format!("{description}; no retries are left of {}", spec.retries))
-            }
+            (false, _) if spec.retries > 0 && outcome.error_count > spec.retries => (
+                Phase::Failed,
+                format!("{description}; no retries are left (limit: {})", spec.retries),
+            ),
             (false, _) => (Phase::Failed, description.to_owned()),
         };
 

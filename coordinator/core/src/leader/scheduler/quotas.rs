@@ -111,8 +111,9 @@ impl Scheduler {
         }
 
         Err(Rejection::Invalid(format!(
-            "`{}` has {}, but the quota of project `{project}` has room for {fitting_replicas} of the new size: ask for fewer or smaller \
-             ones, or ask an administrator for a larger quota",
+            "`{}` has {}, but the quota of project `{project}` has room for {fitting_replicas} of \
+             the new size: request fewer or smaller replicas, or ask an administrator for a \
+             larger quota",
             endpoint.name,
             format_count(replicas, "replica")
         )))
@@ -144,21 +145,21 @@ impl Scheduler {
             Quota { cpus: Some(cpus), .. }
                 if demand.cpus > ResourceAmount::from_quota(quota).cpus =>
             {
-                let violation = format!("needs {}", format_count(demand.cores(), "processor"));
+                let violation = format!("needs {}", format_count(demand.cores(), "CPU"));
                 (violation, format!("a quota of {cpus}"), "cpus")
             }
             Quota { priority_max: Some(max_priority), .. }
                 if has_priority && priority > max_priority =>
             {
                 let violation = format!("has priority {priority}");
-                (violation, format!("a highest priority of {max_priority}"), "priority-max")
+                (violation, format!("a maximum priority of {max_priority}"), "priority-max")
             }
             _ => return Ok(()),
         };
 
         Err(Rejection::Invalid(format!(
-            "`{name}` {violation}, but project `{project}` has {limit}: ask for less, or ask an administrator for \
-             `cluster project set {project} --{flag} N`"
+            "`{name}` {violation}, but project `{project}` has {limit}: request less, or ask an \
+             administrator to run `cluster project set {project} --{flag} N`"
         )))
     }
 }

@@ -248,7 +248,7 @@ impl WorkerRegistry {
     pub(in crate::leader) fn expire_cordons(&mut self, now: Millis) {
         for Worker { health, .. } in self.workers.values_mut() {
             if health.cordon.start_probation_if_due(now) {
-                health.require_check("its cordon has run out", std::iter::empty(), now);
+                health.require_check("its cordon has expired", std::iter::empty(), now);
             }
         }
     }
@@ -272,7 +272,7 @@ impl WorkerRegistry {
 
         match check.requested_at {
             Some(requested_at) if now.since(requested_at) >= CHECK_RESPONSE_TIMEOUT_MS => {
-                let error = format!("no answer within {} s", CHECK_RESPONSE_TIMEOUT_MS / 1_000);
+                let error = format!("no response within {} s", CHECK_RESPONSE_TIMEOUT_MS / 1_000);
                 self.handle_failed_check(draft, name, &error, now)
             }
             Some(_) => None,

@@ -152,7 +152,7 @@ impl Worker {
     pub(super) fn departure_phrase(&self) -> String {
         let verb = match self.leave_state.notice.as_ref().map(|notice| notice.scope) {
             Some(LeaveScope::Drain) => "is draining",
-            Some(LeaveScope::Cordon) => "is avoided",
+            Some(LeaveScope::Cordon) => "is cordoned",
             Some(LeaveScope::Exit) | None => "is leaving",
         };
         match self.leave_state.cause() {
@@ -281,7 +281,7 @@ impl WorkerRegistry {
         let worker = self.attached_worker(name)?;
         if worker.leave_state.is_shutting_down() {
             let departure = worker.departure_phrase();
-            let text = format!("worker `{name}` {departure}: it need not be drained");
+            let text = format!("worker `{name}` {departure}: it does not need to be drained");
             return Err(Rejection::Conflict(text));
         }
 
@@ -296,7 +296,7 @@ impl WorkerRegistry {
 
         let tasks = format_count(worker.tasks.len(), "task");
         let record = request.to_record(worker.incarnation);
-        draft.explain_decision(format!("a user drains worker `{name}` with {tasks}"));
+        draft.explain_decision(format!("a user is draining worker `{name}` with {tasks}"));
         self.persist_drain_request(draft, records, name, record);
         Ok(RecordKey::new(KIND_WORKER, name.as_str()))
     }
@@ -317,7 +317,9 @@ impl WorkerRegistry {
                     draft.send(session, DrainRequest::Undrain.to_message(now));
                 }
                 let record = DrainRequest::Undrain.to_record(worker.incarnation);
-                draft.explain_decision(format!("a user lets worker `{name}` accept tasks again"));
+                draft.explain_decision(format!(
+                    "a user allowed worker `{name}` to accept tasks again"
+                ));
                 self.persist_drain_request(draft, records, name, record);
             }
             WorkerState::Attached
@@ -330,7 +332,7 @@ impl WorkerRegistry {
             }
             WorkerState::Leaving | WorkerState::Avoided => {
                 let text = format!(
-                    "worker `{name}` {}: only a drain by a user can be undone",
+                    "worker `{name}` {}: only a drain started by a user can be undone",
                     worker.departure_phrase()
                 );
                 return Err(Rejection::Conflict(text));

@@ -93,7 +93,7 @@ impl WorkerRegistry {
                 true if worker.leave_state.is_departure_announced() => {
                     (WorkerState::Left, worker.leave_state.cause())
                 }
-                true => (WorkerState::Lost, "it has stopped answering"),
+                true => (WorkerState::Lost, "it has stopped responding"),
                 false if is_unchanged => continue,
                 false => (WorkerState::Attached, ""),
             };
@@ -190,7 +190,7 @@ impl WorkerRegistry {
         }
 
         draft.delete(roster_key(name));
-        draft.explain_decision(format!("a user removes worker `{name}` from the list"));
+        draft.explain_decision(format!("a user removed worker `{name}` from the list"));
         Ok(RecordKey::new(KIND_WORKER, name.as_str()))
     }
 }

@@ -72,9 +72,9 @@ impl WorkerRegistry {
         let has_recent_heartbeat = silence_ms <= self.heartbeat_ms * LIVENESS_HEARTBEATS;
         if is_connected && has_recent_heartbeat && previous.incarnation != hello.incarnation {
             return Err(format!(
-                "another worker named `{}` runs on host `{}` and reported {silence_ms} ms ago: give each \
-                 worker its own worker.name, or stop one; after a restart, the worker can attach as \
-                 soon as the session of its former process has ended",
+                "another worker named `{}` runs on host `{}` and reported {silence_ms} ms ago: \
+                 give each worker its own worker.name, or stop one; after a restart, the worker \
+                 can attach as soon as the session of its previous process has ended",
                 hello.name, hello.host
             ));
         }
@@ -156,7 +156,7 @@ impl WorkerRegistry {
         let lost_starts = unstarted_tasks.map(|(task, _)| task).collect();
         let lost_tasks = lost_in_restart.unwrap_or_else(|| LostTasks {
             tasks: known_tasks,
-            reason: format!("`{name}` came back without it"),
+            reason: format!("`{name}` reconnected without it"),
         });
 
         if self.unlisted_lost_workers.remove(&name) {
@@ -207,7 +207,7 @@ impl WorkerRegistry {
             let lease = TimeSpan::millis(self.lease_ms);
             draft.explain_inaction(match worker.is_lost {
                 true => format!("worker `{name}` has left"),
-                false => format!("worker `{name}` disconnected: its lease ends in {lease}"),
+                false => format!("worker `{name}` disconnected: its lease expires in {lease}"),
             });
         }
     }

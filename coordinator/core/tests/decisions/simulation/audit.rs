@@ -163,7 +163,7 @@ impl Audit {
         let mut new_history = new.history.iter().skip(old.history.len());
         coverage.count_if(
             "went back",
-            new_history.any(|it| it.text.contains("going back to the checkpoint")),
+            new_history.any(|it| it.text.contains("falling back to the checkpoint")),
         );
     }
 }

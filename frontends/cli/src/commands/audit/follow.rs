@@ -49,7 +49,7 @@ impl<'a> AuditFollower<'a> {
                 let entry = serde_json::from_slice(&contents.or_usage(&error_context)?)
                     .or_usage(&error_context);
                 entry.map_err(|error| {
-                    error.with_hint("name a new file, or one that --cursor has written")
+                    error.with_hint("specify a new file, or one written by --cursor")
                 })?
             }
         };
@@ -112,9 +112,9 @@ impl<'a> AuditFollower<'a> {
                 && page.entries.last() != Some(last_entry)
             {
                 let message = format!(
-                    "entry {last_number} of the audit log is not the one that was read last: the cluster was restored, or is another one"
+                    "audit log entry {last_number} does not match the last entry read: the cluster was restored, or this is a different cluster"
                 );
-                let hint = "start again with a new --cursor file, and with --since to leave out what you have";
+                let hint = "start again with a new --cursor file, and use --since to skip entries you already have";
                 return Err(CliError::new(ExitClass::Conflict, message).with_hint(hint));
             }
 

@@ -56,7 +56,7 @@ impl BucketMetadata {
                     // not copied.
                     let key = output::sanitize(&key);
                     eprintln!(
-                        "warning: `{key}` is not in the backup: it has the name of an unfinished file"
+                        "warning: `{key}` is not in the backup: it is named like a partially written file"
                     );
                 }
                 Ok(())
@@ -88,7 +88,7 @@ impl BucketMetadata {
             .filter(|(key, _)| is_inside_root(key) && !existing_keys.contains(*key))
         {
             let result = File::open(root.join(key)).and_then(|file| file.set_modified(*time));
-            result.or_usage(format!("cannot set the time of `{key}`"))?;
+            result.or_usage(format!("cannot set the modification time of `{key}`"))?;
         }
         Ok(())
     }

@@ -71,7 +71,7 @@ pub(super) async fn copy_store(
         if (is_complete && missing.is_empty()) || round == MAX_ROUNDS {
             if !is_complete {
                 eprintln!(
-                    "warning: objects were replaced in each of {MAX_ROUNDS} rounds: the backup may lack the newest logs and metrics"
+                    "warning: objects were replaced in each of {MAX_ROUNDS} rounds: the backup may be missing the latest logs and metrics"
                 );
             }
             break (records.count_all(), missing);

@@ -145,7 +145,9 @@ impl BackupFolder {
         }
         if ObjectChecksum::from_content(envelope.content.get().as_bytes()).sha256 != envelope.sha256
         {
-            return Err(self.corruption_error(&format!("`{MANIFEST_FILE}` has a wrong checksum")));
+            return Err(
+                self.corruption_error(&format!("`{MANIFEST_FILE}` has a checksum mismatch"))
+            );
         }
 
         let mut manifest: BackupManifest =
@@ -181,7 +183,7 @@ impl BackupFolder {
         Err(self.corruption_error(&match actual {
             Some(actual) if actual == expected => return Ok(()),
             Some(actual) if actual.bytes == expected.bytes => {
-                format!("`{key}` has a wrong checksum")
+                format!("`{key}` has a checksum mismatch")
             }
             Some(actual) => {
                 format!("`{key}` has {} bytes, expected {}", actual.bytes, expected.bytes)

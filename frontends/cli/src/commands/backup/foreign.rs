@@ -74,7 +74,8 @@ fn check_no_overlap(manifest: &BackupManifest, existing_keys: &BTreeSet<String>)
     let mut backup_ids = manifest.objects.keys().filter_map(|key| keys::workload_id(key));
     let Some(id) = backup_ids.find(|id| existing_ids.contains(id)) else { return Ok(()) };
 
-    let message = format!("another cluster has `jobs/{id}` in this store, and so has the backup");
+    let message =
+        format!("another cluster has `jobs/{id}` in this store, which conflicts with the backup");
     Err(CliError::new(ExitClass::Conflict, message)
         .with_hint("restore to another prefix or folder"))
 }

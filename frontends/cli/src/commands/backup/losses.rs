@@ -84,8 +84,9 @@ impl PreviousBackup {
             marker_checksums.is_empty() || marker_checksums.contains(&checksum.sha256)
         }) {
             return Ok(Some(format!(
-                "what the store had at backup {number}, because it was emptied, is not mounted or is another one (mount or \
-                 restore it; to go on with what it has now, give the schedule a new place)"
+                "the store contents as of backup {number}, because it was emptied, is not mounted \
+                 or is a different store (mount or restore it; to continue with its current \
+                 contents, give the schedule a new location)"
             )));
         }
 
@@ -109,8 +110,8 @@ impl PreviousBackup {
                 let ended_ms = record.status["ended_ms"].as_u64();
                 if record.id == *id && ended_ms.is_some_and(|ms| ms < self.created_ms) {
                     return Ok(Some(format!(
-                        "the files of `{id}`, which backup {number} has (mount or restore `jobs/{id}` of the store, or run \
-                         `cluster delete {id}`)"
+                        "the files of `{id}`, which backup {number} contains (mount or restore \
+                         `jobs/{id}` in the store, or run `cluster delete {id}`)"
                     )));
                 }
             }

@@ -96,8 +96,9 @@ fn warn_about_buckets(relocation: &StoreMove, manifest: &BackupManifest) {
 
     for name in buckets.iter().filter(|_| relocation.from.starts_with("file://")) {
         eprintln!(
-            "warning: the bucket `{name}` was a folder of the former store, and s3://{name} now means one on the S3 server: \
-             create it there before you start the cluster, and copy its objects from a cluster that is restored to a folder"
+            "warning: the bucket `{name}` was a folder of the previous store, and s3://{name} now \
+             refers to a bucket on the S3 server: create it there before you start the cluster, \
+             and copy its objects from a cluster restored to a folder"
         );
     }
 }

@@ -86,9 +86,9 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     let dir = &config.cluster.dir;
     let raft_dir = dir.join(format!("raft/{node}"));
     if !args.check && !args.list && raft_dir.exists() {
-        let message = format!("`{}` has the records of a cluster already", raft_dir.display());
+        let message = format!("`{}` already contains the records of a cluster", raft_dir.display());
         return Err(CliError::new(ExitClass::Conflict, message).with_hint(
-            "restore to an empty folder, or stop the coordinator and move this one away",
+            "restore to an empty folder, or stop the coordinator and move this folder away",
         ));
     }
 
@@ -116,7 +116,7 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
         &manifest.records,
     )?;
     let records = coordinator::unpack_records(&packed_records);
-    let mut records = records.or_usage(format!("a newer release has written `{}`", args.backup))?;
+    let mut records = records.or_usage(format!("a newer release wrote `{}`", args.backup))?;
     let backup_store = folder.open_objects(&config.store, "")?;
     // Without a destination, this only verifies the objects.
     copy_and_verify(&folder, &manifest, &backup_store, None, &BTreeSet::new()).await?;
@@ -127,8 +127,8 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     json_result["has_store"] = json!(manifest.has_store);
 
     if args.check && !missing.is_empty() {
-        let message = format!("backup {id} lacks {}", missing.join(", "));
-        let hint = "the rest can be restored; --list shows the backups that are whole";
+        let message = format!("backup {id} is missing {}", missing.join(", "));
+        let hint = "the rest can be restored; --list shows which backups are complete";
         return Err(CliError::new(ExitClass::Corrupt, message).with_hint(hint));
     }
     if args.check {
@@ -209,8 +209,8 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     // schedule.
     if !backup::stop_all(&records).is_empty() {
         eprintln!(
-            "warning: the backup schedules are now stopped, so that a trial replaces no real backup: `cluster backup-schedule run` \
-             continues them"
+            "warning: the backup schedules are now stopped, so that a test restore cannot replace \
+             real backups: `cluster backup-schedule run` resumes them"
         );
     }
 
@@ -218,8 +218,9 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     Coordinator::restore(&config, records, manifest.term, &restore_marker, &manifest.token_id)?;
     for project in cleanup_rules.keys() {
         eprintln!(
-            "warning: the rules for old runs and models of project `{project}` are now off, because they would delete \
-             what was restored: tag that with `keep`, and set them again"
+            "warning: the cleanup rules for old runs and models of project `{project}` are now \
+             disabled, because they would delete what was restored: tag the restored items with \
+             `keep`, then set the rules again"
         );
     }
 
@@ -228,8 +229,8 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     let has_token = matching_token_file.as_ref() == Some(token_file);
     if !has_token {
         eprintln!(
-            "warning: `{}` is not the token of the former cluster{}: copy {} there before you start it, or users' keys and \
-             the secrets of commands do not work",
+            "warning: `{}` is not the token of the previous cluster{}: copy {} there before you \
+             start the cluster, or user keys and command secrets will not work",
             token_file.display(),
             if token_file.exists() { "" } else { " (the file is missing)" },
             matching_token_file.map_or(format!("its token {}", manifest.token_id), |path| format!(
@@ -242,7 +243,7 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
     json_result["has_token"] = json!(has_token);
     json_result["node"] = json!(node);
     let message = format!(
-        "restored backup {id} in `{}`; {start_instructions}\nusers, keys, the token and the signing keys are as they were then: revoke, renew and retire again what you have since",
+        "restored backup {id} in `{}`; {start_instructions}\nusers, keys, the token and the signing keys were reset to the time of the backup: repeat any revocations, renewals and key retirements made since then",
         dir.display()
     );
     output::print_result(global, &json_result, &message);
@@ -260,14 +261,14 @@ async fn open_repository(
         (false, None) => Ok(None),
         (true, Some(file)) => {
             let key = store::repository::read_key(file)?;
-            let advice = "give --key-file the file with which their schedule was set";
+            let advice = "set --key-file to the key file used for the backup schedule";
             Ok(Some(BackupRepository::open(folder.root.clone(), &key, advice).await?))
         }
         (true, None) => Err(CliError::usage(format!(
-            "`{location}` has scheduled backups, which are encrypted: give their key with --key-file"
+            "`{location}` has scheduled backups, which are encrypted: pass their key with --key-file"
         ))),
         (false, Some(_)) => Err(CliError::usage(format!(
-            "`{location}` has no scheduled backups: correct the place, or leave out --key-file for one of `cluster backup`"
+            "`{location}` has no scheduled backups: check the location, or omit --key-file for a backup made by `cluster backup`"
         ))),
     }
 }
@@ -345,13 +346,14 @@ async fn choose_backup(
     let Some(backup_header) = backup_list.readable.into_iter().rfind(is_requested) else {
         if number.is_none() && !backups.is_empty() {
             let message = format!(
-                "`{location}` has no whole backup: --list shows the others, and --number restores one"
+                "`{location}` has no complete backup: --list shows the others, and --number restores one"
             );
             return Err(CliError::new(ExitClass::Corrupt, message));
         }
         let number_suffix = number.map(|it| format!(" {it}")).unwrap_or_default();
-        let message =
-            format!("`{location}` has no backup{number_suffix}: --list shows those that it has");
+        let message = format!(
+            "`{location}` has no backup{number_suffix}: --list shows the available backups"
+        );
         return Err(CliError::new(ExitClass::NotFound, message));
     };
 
@@ -359,7 +361,7 @@ async fn choose_backup(
     // between two restores, and the coordinators would then restore different backups.
     if number.is_none() && config.coordinator.members.len() > 1 {
         return Err(CliError::usage(format!(
-            "all coordinators must restore the same backup: add --number {} for the newest whole one",
+            "all coordinators must restore the same backup: add --number {} for the latest complete one",
             backup_header.number
         )));
     }
@@ -374,14 +376,14 @@ async fn choose_backup(
 
     if !global.json {
         eprintln!(
-            "reading number {}, which was made {}",
+            "reading backup {}, created {}",
             backup_header.number,
             output::format_ago(backup_header.created_ms)
         );
     }
     if !backup_header.missing.is_empty() && !args.check {
         eprintln!(
-            "warning: it lacks {}; --list shows the backups that are whole",
+            "warning: the backup is missing {}; --list shows which backups are complete",
             backup_header.missing.join(", ")
         );
     }
@@ -411,7 +413,7 @@ fn location_to_restrict(
     }
     if roles_enabled(records) {
         eprintln!(
-            "warning: if `{backup}` is in a folder of a project, close it with `cluster roles close {location}`"
+            "warning: if `{backup}` is in a project folder, block access to it with `cluster roles close {location}`"
         );
     }
     Ok(None)
@@ -426,7 +428,7 @@ fn resolve_restore_target(
     let mut config = load_config(global)?;
     let mut start_instructions = match config.coordinator.members.len() {
         0 | 1 => "start the coordinator",
-        _ => "restore it for the other coordinators, too, and then start all of them",
+        _ => "restore it on the other coordinators too, then start them all",
     }
     .to_owned();
 
@@ -502,7 +504,7 @@ async fn check_original_cluster_stopped(
     let message = match status_result {
         // These coordinators belong to the new cluster: they were restored from this same backup.
         Some(Ok(status)) if status.restored_from == id => return Ok(()),
-        Some(Ok(_)) => format!("the former cluster still runs with the store `{store}`"),
+        Some(Ok(_)) => format!("the previous cluster is still running with the store `{store}`"),
         Some(Err(ClientError::NoMajority(_) | ClientError::Unavailable(_))) => return Ok(()),
         // The status request fails if the original cluster has another token or other certificates,
         // such as those of `cluster up`. Probe its ports instead.
@@ -511,7 +513,7 @@ async fn check_original_cluster_stopped(
                 return Ok(());
             };
             let message = format!(
-                "the former cluster may still run with the store `{store}`, because {address} is in use"
+                "the previous cluster may still run with the store `{store}`, because {address} is in use"
             );
             // Only warn about a remote address, because another program may have taken it over
             // permanently.

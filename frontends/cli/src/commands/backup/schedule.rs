@@ -96,7 +96,7 @@ impl SetScheduleArgs {
         };
         if existing_schedule.is_none() && (self.place.is_none() || self.key_file.is_none()) {
             return Err(CliError::usage(format!(
-                "there is no backup schedule `{}` yet: give its place and --key-file",
+                "there is no backup schedule `{}` yet: specify its location and --key-file",
                 self.name
             )));
         }
@@ -123,7 +123,7 @@ impl SetScheduleArgs {
 
         if let Some(file) = &self.key_file {
             let add_hint = |error: StoreError| {
-                CliError::from(error).with_hint("`openssl rand -hex 32` makes a new one")
+                CliError::from(error).with_hint("`openssl rand -hex 32` generates a new key")
             };
             spec.key = client.encrypt_secret(KEY_NAME, &read_key(file).map_err(add_hint)?).await?;
         }
@@ -166,10 +166,10 @@ fn warn_about_deletions(
     {
         let next_run = timetable.format_local(*next_run);
         eprintln!(
-            "warning: nothing is deleted now, but the next backup, at {next_run}, deletes these, unless you raise a --keep option before:"
+            "warning: nothing is deleted now, but the next backup, at {next_run}, will delete the following unless you raise a --keep option first:"
         );
         expiring_backups.iter().for_each(|it| {
-            eprintln!("  backup {} of {}", it.number, timetable.format_local(it.created_ms))
+            eprintln!("  backup {} from {}", it.number, timetable.format_local(it.created_ms))
         });
     }
 
@@ -204,16 +204,17 @@ pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Res
             json!(warn_about_deletions(&spec, known_backups, &[now, next_run]));
     }
 
-    let progress_message = format!("making a backup in `{}`", output::sanitize(&spec.destination));
+    let progress_message =
+        format!("creating a backup in `{}`", output::sanitize(&spec.destination));
     if is_detached {
         let message =
-            format!("{progress_message}; `cluster backup-schedule list` says how it goes");
+            format!("{progress_message}; `cluster backup-schedule list` shows its progress");
         output::print_result(global, &json_result, &message);
         return Ok(());
     }
 
     if !global.json {
-        eprintln!("{progress_message}; it goes on if you interrupt this command");
+        eprintln!("{progress_message}; it continues if you interrupt this command");
     }
 
     let has_finished = |record: &RecordOf<BackupSchedule>| {
@@ -224,7 +225,7 @@ pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Res
     let Some(status) =
         final_record.map(|it| it.status).filter(|it| it.completed_revision >= revision)
     else {
-        let message = format!("backup schedule `{id}` was stopped or deleted meanwhile");
+        let message = format!("backup schedule `{id}` was stopped or deleted in the meantime");
         return Err(CliError::new(ExitClass::Conflict, message));
     };
 
@@ -240,7 +241,7 @@ pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Res
 
     let Some(newest_backup) = status.newest_complete().filter(|_| status.failure.is_none()) else {
         let hint = format!(
-            "the schedule stays, and tries again; `cluster backup-schedule run {id}` does so at once"
+            "the schedule is kept and will retry; `cluster backup-schedule run {id}` retries immediately"
         );
         let reason = status.failure.as_deref().unwrap_or_default();
         return Err(CliError::new(ExitClass::Unavailable, output::sanitize(reason)).with_hint(hint));
@@ -260,7 +261,7 @@ pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Res
     );
     let BackupRetention { last, daily, weekly, monthly } = spec.keep;
     let message = format!(
-        "{message}\nits rules: --keep-last {last} --keep-daily {daily} --keep-weekly {weekly} --keep-monthly {monthly}"
+        "{message}\nretention: --keep-last {last} --keep-daily {daily} --keep-weekly {weekly} --keep-monthly {monthly}"
     );
 
     (json_result["number"], json_result["bytes"]) =

@@ -57,8 +57,8 @@ async fn create_backup(
         PreviousBackup::read(&repository, &backup_list, store_base.as_ref()).await?;
     if spec.without_store && previous_backup.as_ref().is_some_and(PreviousBackup::has_store) {
         let message = format!(
-            "`{}` has backups with the store, which those without it would replace: choose another place, or set \
-             --without-store=false",
+            "`{}` has backups that include the store, which backups without it would replace: \
+             choose another location, or set --without-store=false",
             spec.destination
         );
         return Err(CliError::new(ExitClass::Conflict, message));
@@ -119,7 +119,7 @@ async fn create_backup(
     let missing = backup_header.missing.join(", ");
     backup_list.readable.push(backup_header);
     if !missing.is_empty() {
-        let problem = Some(format!("backup {number} lacks {missing}"));
+        let problem = Some(format!("backup {number} is missing {missing}"));
         return Ok(BackupResult {
             backups: summarize_backups(&backup_list),
             bytes_written,
@@ -189,7 +189,7 @@ async fn open_repository(
 ) -> Result<BackupRepository> {
     let location = schedule.spec.destination.as_str();
     let decryption_error = || {
-        let message = "the key of the backups cannot be decrypted: give it again with `cluster backup-schedule set --key-file FILE`";
+        let message = "the backup key cannot be decrypted: set it again with `cluster backup-schedule set --key-file FILE`";
         CliError::usage(message)
     };
     let key = store::decrypt_for_project(None, &options.keys, KEY_NAME, &schedule.spec.key);
@@ -197,14 +197,14 @@ async fn open_repository(
 
     let root = open_destination(&options.store, store, &options.store.uri, location)?.root;
     if BackupRepository::exists_in(&root).await? {
-        let advice = "give their key; a new key needs a new place";
+        let advice = "pass the key of the existing backups; a new key needs a new location";
         return Ok(BackupRepository::open(root, &key, advice).await?);
     }
 
     // There is no repository here, so fail if the schedule has already written backups.
     check_location(schedule, &BackupList::default(), "")?;
     if !is_empty(&root, location).await? {
-        let message = format!("`{location}` has other files: a schedule needs a place of its own");
+        let message = format!("`{location}` has other files: a schedule needs its own location");
         return Err(CliError::new(ExitClass::Conflict, message));
     }
     Ok(BackupRepository::create(root, &key).await?)
@@ -220,11 +220,12 @@ fn check_location(
     let last_number = schedule.status.backups.last().map(|it| it.number);
     let message = match last_number {
         _ if backup_list.readable.last().is_some_and(|it| it.cluster != cluster_marker) => {
-            format!("`{location}` has the backups of another cluster: choose another place")
+            format!("`{location}` contains backups of another cluster: choose another location")
         }
         Some(number) if backup_list.newest_number() < Some(number) => format!(
-            "`{location}` lacks backup {number}, which was made there: a folder must be mounted on all coordinators; if it was \
-             deleted on purpose, run `cluster backup-schedule set --key-file FILE`"
+            "`{location}` is missing backup {number}, which was written there: a folder must be \
+             mounted on all coordinators; if it was deleted on purpose, run `cluster \
+             backup-schedule set --key-file FILE`"
         ),
         _ => return Ok(()),
     };

@@ -207,7 +207,7 @@ impl CheckpointReport {
             limits.extend([
                 (
                     stall_ms > 50.0,
-                    format!("a checkpoint stops training for {stall_ms:.0} ms, limit 50 ms"),
+                    format!("a checkpoint pauses training for {stall_ms:.0} ms, limit 50 ms"),
                 ),
                 (
                     slowdown_percent > 3.0,
@@ -235,15 +235,15 @@ fn print_report(global: &GlobalArgs, report: &CheckpointReport) {
     let row = |name: &str, [median, range]: [String; 2]| vec![name.to_owned(), median, range];
     let mut rows = vec![
         row(
-            "copy in memory, while training waits",
+            "in-memory copy (blocks training)",
             report.staging_time.format_cells(format_milliseconds),
         ),
         row("write", report.write_time.format_cells(format_milliseconds)),
         row("plain write", report.plain_write_time.format_cells(format_milliseconds)),
-        row("speed of writing / of a plain write", report.write_ratio.format_cells(format_ratio)),
+        row("write speed vs. plain write", report.write_ratio.format_cells(format_ratio)),
         row("read, not cached", report.read_time.format_cells(format_milliseconds)),
         row("plain read, not cached", report.plain_read_time.format_cells(format_milliseconds)),
-        row("time of reading / of a plain read", report.read_ratio.format_cells(format_ratio)),
+        row("read time vs. plain read", report.read_ratio.format_cells(format_ratio)),
     ];
 
     if let Some(training) = &report.training {
@@ -257,9 +257,9 @@ fn print_report(global: &GlobalArgs, report: &CheckpointReport) {
                 training.checkpointed_step_time.format_cells(format_milliseconds),
             ),
             row("pause for a checkpoint", training.stall.format_cells(format_milliseconds)),
-            row("slowdown of the whole run", training.slowdown.format_cells(format_percent)),
+            row("overall slowdown", training.slowdown.format_cells(format_percent)),
             row(
-                "share of the time for checkpoints",
+                "share of time spent checkpointing",
                 training.overhead.format_cells(format_percent),
             ),
         ]);

@@ -226,7 +226,7 @@ impl StoreBenchmark {
         let elapsed_seconds = started_at.elapsed().as_secs_f64();
 
         if values != self.values {
-            return Err(CliError::internal("the state that was read differs from the written one"));
+            return Err(CliError::internal("the state read back differs from the state written"));
         }
         Ok(elapsed_seconds)
     }

@@ -66,8 +66,9 @@ impl JobObserver {
     pub async fn next_event(&mut self) -> Result<JobEvent> {
         let event = tokio::time::timeout(HANG_TIMEOUT, self.events.next()).await;
         let closed_error = || CliError::internal("the connection closed before the job ended");
-        let hang_error =
-            |_| CliError::internal(format!("the job did nothing for {} s", HANG_TIMEOUT.as_secs()));
+        let hang_error = |_| {
+            CliError::internal(format!("the job made no progress for {} s", HANG_TIMEOUT.as_secs()))
+        };
         let event = event.map_err(hang_error)?.ok_or_else(closed_error)??;
 
         match &event {

@@ -296,9 +296,9 @@ impl RecoveryReport {
         }
 
         Err(CliError::internal(format!(
-            "{}: the pause is {:.2} s in the median (limit {median_limit} s) and {:.2} s in the \
-             worst case (limit {worst_case_limit} s), {} lost at once (limit {lost_steps_limit}), {} replaced \
-             (limit 0)",
+            "{}: the pause is {:.2} s at the median (limit {median_limit} s) and {:.2} s in the \
+             worst case (limit {worst_case_limit} s), {} lost at once (limit {lost_steps_limit}), \
+             {} replaced (limit 0)",
             self.fault,
             self.stall_median,
             self.stall_max,

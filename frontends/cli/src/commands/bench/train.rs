@@ -124,7 +124,7 @@ pub async fn run(global: &GlobalArgs, args: BenchTrainArgs) -> Result<()> {
         "tokens/s",
         "communication",
         "between steps",
-        "first step after",
+        "time to first step",
         "peak memory of rank 0",
     ];
     output::print_list(global, &[report], &header, format_row, "");

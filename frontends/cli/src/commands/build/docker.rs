@@ -84,7 +84,8 @@ pub fn install_shim(
     let has_cluster_files = [CLIENT_FILE, LOGIN_FILE].iter().any(|file| dir.join(file).exists());
     let dir = login_folder().filter(|_| !has_cluster_files && global.dir.is_none()).unwrap_or(dir);
 
-    let mut command_words = vec![std::env::current_exe().or_internal("cannot find this program")?];
+    let mut command_words =
+        vec![std::env::current_exe().or_internal("cannot find the current executable")?];
     for (flag, path) in [("--dir", Some(&dir)), ("--config", global.config.as_ref())] {
         let path = path.map(std::path::absolute).transpose().or_usage(flag)?;
         command_words.extend(path.into_iter().flat_map(|path| [flag.into(), path]));
@@ -157,8 +158,9 @@ fn handle_unsupported_command(words: &[String]) -> Result<()> {
         eprintln!("note: nothing to remove here; `cluster delete NAME --kind image` deletes one");
     } else {
         return Err(CliError::usage(format!(
-            "`docker {verb}` needs a Docker daemon, and this is the `docker` of `cluster env --docker`: \
-             `cluster run --image NAME` runs an image, and `cluster get image NAME` describes it"
+            "`docker {verb}` needs a Docker daemon, and this is the `docker` shim from `cluster \
+             env --docker`: `cluster run --image NAME` runs an image, and `cluster get image \
+             NAME` describes it"
         )));
     }
     Ok(())
@@ -174,7 +176,7 @@ async fn run_registry_command(global: &GlobalArgs, command: DockerCommand) -> Re
             Some(source) => registry.add_tag(&source, registry.parse_tag(&target)?).await?,
             // Use an external image as the base of an empty build, so that a worker fetches it.
             None => {
-                let empty_context = tempfile::tempdir().or_internal("cannot make a folder")?;
+                let empty_context = tempfile::tempdir().or_internal("cannot create a folder")?;
                 let folder = empty_context.path().to_owned();
                 let build = BuildArgs { folder, tag: vec![target], ..BuildArgs::default() };
                 build_image(global, &build, format!("FROM {source}\n"), Vec::new()).await?;
@@ -192,7 +194,7 @@ async fn run_registry_command(global: &GlobalArgs, command: DockerCommand) -> Re
             Some(reference) => {
                 output::print_line(&format!("Digest: {}", registry.find_image(&reference).await?.0))
             }
-            None => eprintln!("note: a worker fetches `{name}` when it is used"),
+            None => eprintln!("note: a worker pulls `{name}` when it is used"),
         },
         DockerCommand::Build { .. } | DockerCommand::Images | DockerCommand::Other(_) => {}
     }

@@ -56,7 +56,7 @@ impl<'a> ImageRegistry<'a> {
         let record = record.filter(|it| it.project() == self.project);
 
         let tagged_image = record.as_ref().and_then(|it| it.status.find(name.version()));
-        let message = format!("the cluster keeps no image `{name}`: build it first");
+        let message = format!("the cluster has no image `{name}`: build it first");
         let (digest, image) =
             tagged_image.ok_or_else(|| CliError::new(ExitClass::NotFound, message))?;
         Ok((digest.clone(), image.clone()))

@@ -282,7 +282,7 @@ impl FaultInjector {
             count_reachable(&self.coordinators).saturating_sub(killed_coordinators.len());
         if live_count <= total / 2 + 1 {
             return skip(format!(
-                "{live_count} of {total} coordinators run: no majority would be left"
+                "{live_count} of {total} coordinators are running: no majority would be left"
             ));
         }
 
@@ -326,7 +326,7 @@ fn skip_busy_process(process: Process) -> InjectionResult {
 }
 
 fn skip_missing_target(target: &FaultTarget) -> InjectionResult {
-    skip(format!("no {} runs on this host now", target.role))
+    skip(format!("no {} is running on this host", target.role))
 }
 
 #[cfg(test)]
@@ -385,12 +385,12 @@ mod tests {
         let kill = scheduled_fault(FaultKind::KillCoordinator, TargetRole::Coordinator);
 
         // All three accept connections, but no coordinator runs.
-        assert_eq!(skip_reason(injector.inject(&kill)), "no coordinator runs on this host now");
+        assert_eq!(skip_reason(injector.inject(&kill)), "no coordinator is running on this host");
 
         let [first, _second, _third] = sockets;
         drop(first);
         let reason = skip_reason(injector.inject(&kill));
-        assert_eq!(reason, "2 of 3 coordinators run: no majority would be left");
+        assert_eq!(reason, "2 of 3 coordinators are running: no majority would be left");
     }
 
     #[test]

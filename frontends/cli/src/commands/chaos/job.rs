@@ -23,7 +23,7 @@ pub async fn select_job(client: &ClusterClient, name: Option<&str>) -> Result<Jo
     if let Some(name) = name {
         let (_, job) = client.job(name).await?;
         if job.status.phase.is_terminal() {
-            let message = format!("job `{name}` has ended already ({})", job.status.phase);
+            let message = format!("job `{name}` has already finished ({})", job.status.phase);
             return Err(CliError::new(ExitClass::Conflict, message));
         }
         return Ok(job);

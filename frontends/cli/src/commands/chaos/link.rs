@@ -54,15 +54,14 @@ pub fn has_own_namespace(process: &Process) -> bool {
 /// Returns the reason why this host cannot cut a network, if there is one.
 pub fn missing_prerequisite() -> Option<&'static str> {
     if !nix::unistd::geteuid().is_root() {
-        return Some("this needs root");
+        return Some("requires root");
     }
 
     let is_installed = |program: &str| {
         let mut version = Command::new(program);
         version.arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
     };
-    (!is_installed("nsenter") || !is_installed("ip"))
-        .then_some("this needs the programs `nsenter` and `ip`")
+    (!is_installed("nsenter") || !is_installed("ip")).then_some("requires `nsenter` and `ip`")
 }
 
 impl NetworkOutage {

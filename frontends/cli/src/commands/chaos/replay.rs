@@ -99,10 +99,9 @@ fn reject_unused_flags(
         return Ok(());
     }
 
-    let reason =
-        if is_mode_explicit { "" } else { ", which a trace of this length gets by default" };
+    let reason = if is_mode_explicit { "" } else { ", the default for a trace of this length" };
     let message = format!(
-        "{}: for --scale {other_mode} only, and this is --scale {current_mode}{reason}",
+        "{}: only valid with --scale {other_mode}, but this run uses --scale {current_mode}{reason}",
         unused_flags.join(", ")
     );
     Err(CliError::usage(message).with_hint(format!("remove it, or use --scale {other_mode}")))
@@ -114,7 +113,10 @@ fn read_trace(path: &Path) -> Result<Trace> {
     let metadata = std::fs::metadata(path).map_err(|e| read_error(e.to_string()))?;
     if metadata.len() > MAX_TRACE_BYTES {
         let limit = output::format_bytes(MAX_TRACE_BYTES);
-        return Err(read_error(format!("it has {} bytes, at most {limit}", metadata.len())));
+        return Err(read_error(format!(
+            "found {} bytes, expected at most {limit}",
+            metadata.len()
+        )));
     }
 
     let text = std::fs::read_to_string(path).map_err(|e| read_error(e.to_string()))?;

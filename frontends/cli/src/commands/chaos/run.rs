@@ -89,8 +89,8 @@ pub async fn run(global: &GlobalArgs, args: &ChaosRunArgs) -> Result<()> {
                 "event": "end", "broken_off": true, "struck": injected_count, "missed": skipped_count,
             });
             // This fails if the terminal has closed. The error does not matter then.
-            let _ =
-                execution.print_event(document, "interrupted; all faults except kills are undone");
+            let _ = execution
+                .print_event(document, "interrupted; all faults except kills were reverted");
             std::process::exit(EXIT_INTERRUPTED);
         }
         Some(result) => result?,
@@ -98,7 +98,7 @@ pub async fn run(global: &GlobalArgs, args: &ChaosRunArgs) -> Result<()> {
 
     let status_request = tokio::time::timeout(FINAL_STATUS_TIMEOUT, client.job(&job.spec.name));
     let timeout_error =
-        |_| CliError::internal("no coordinator answers, so the state of the job is unknown");
+        |_| CliError::internal("no coordinator is responding, so the state of the job is unknown");
     let (_, job) = signals.or_exit(status_request).await.map_err(timeout_error)??;
 
     if global.json {
@@ -109,7 +109,7 @@ pub async fn run(global: &GlobalArgs, args: &ChaosRunArgs) -> Result<()> {
         output::print_json(&document);
     } else {
         output::print_line(&format!(
-            "injected {}, {skipped_count} more were not possible; all faults except kills are undone",
+            "injected {}, {skipped_count} more were not possible; all faults except kills were reverted",
             output::format_count(injected_count, "fault")
         ));
         job::print_summary(&job);
@@ -176,7 +176,7 @@ fn unsupported_reason(
             }
         }
         FaultKind::Cut if !processes.workers.iter().any(link::has_own_namespace) => (
-            "no worker on this host has a network namespace of its own",
+            "no worker on this host has a network namespace to itself",
             "start workers with `ip netns exec NAME cluster worker …`",
         ),
         FaultKind::Cut => (
@@ -207,7 +207,7 @@ fn unsupported_reason(
             }
         }
         FaultKind::KillCoordinator if processes.embedded.is_some() => (
-            "the whole cluster is one process",
+            "the whole cluster runs in a single process",
             "start three coordinators with `cluster coordinator`, so that one can fail",
         ),
         FaultKind::KillCoordinator if processes.coordinators.is_empty() => (

@@ -79,7 +79,7 @@ pub async fn replay(global: &GlobalArgs, args: &ChaosReplayArgs, trace: &Trace) 
     };
     match (result, retained_folder) {
         (Some(Err(error)), Some(folder)) => {
-            Err(error.with_hint(format!("logs and state are left in `{}`", folder.display())))
+            Err(error.with_hint(format!("logs and state were kept in `{}`", folder.display())))
         }
         (Some(result), _) => result,
         (None, _) => std::process::exit(EXIT_INTERRUPTED),
@@ -225,9 +225,7 @@ fn print_goodput(global: &GlobalArgs, job: &JobRecord, node_seconds: f64) -> Res
     job::print_summary(job);
     output::try_print_line("")?;
     let fraction = goodput.map_or_else(|| "-".into(), |fraction| format!("{fraction:.3}"));
-    output::try_print_line(&format!(
-        "goodput of the nodes: {fraction} of {node_seconds:.1} node-seconds"
-    ))
+    output::try_print_line(&format!("node goodput: {fraction} of {node_seconds:.1} node-seconds"))
 }
 
 /// Returns the overrides that make a job elastic up to `peak_nodes` ranks and keep it from ending
@@ -353,7 +351,7 @@ async fn connect(access: &ClusterAccess, coordinator: &mut Child) -> Result<Clus
         }
         exit_status = coordinator.wait() => {
             let exit_status = exit_status.map_or_else(|e| e.to_string(), |status| status.to_string());
-            Err(CliError::internal(format!("the coordinator ended: {exit_status}")))
+            Err(CliError::internal(format!("the coordinator exited: {exit_status}")))
         }
     }
 }
@@ -428,7 +426,7 @@ impl SpotNodes {
 
         let (number, exit_status) = select_first(waits).await;
         let exit_status = exit_status.map_or_else(|e| e.to_string(), |status| status.to_string());
-        CliError::internal(format!("the worker n{number} ended by itself: {exit_status}"))
+        CliError::internal(format!("worker n{number} exited unexpectedly: {exit_status}"))
     }
 
     fn node_seconds_until(&self, now: Instant) -> f64 {

@@ -103,10 +103,10 @@ pub async fn check_cluster(
     for worker in ready_workers.into_iter().filter(|worker| worker.slots < eligible_gpus(worker)) {
         let unused_gpus = format_count(eligible_gpus(worker) - worker.slots, "GPU");
         let slots = format_count(worker.slots, "slot");
-        skip(worker, format!("{unused_gpus} left out, because the worker has only {slots}"));
+        skip(worker, format!("{unused_gpus} skipped, because the worker has only {slots}"));
     }
     for worker in unavailable_workers {
-        skip(worker, format!("the worker takes no work (state: {})", worker.state));
+        skip(worker, format!("the worker accepts no work (state: {})", worker.state));
     }
 
     report.finish()
@@ -115,8 +115,8 @@ pub async fn check_cluster(
 /// Returns the command spec, in which the caller sets the rank count. The command runs each
 /// worker's own `cluster` binary through `COHORT_PROGRAM`, because its path differs between hosts.
 async fn command_spec(args: &CheckGpuArgs, access: &ClusterAccess) -> Result<CommandSpec> {
-    let suffix = random_hex::<4>().or_internal("cannot name the command")?;
-    let secret = Secret::new(random_hex::<SECRET_BYTES>().or_internal("cannot make a secret")?);
+    let suffix = random_hex::<4>().or_internal("cannot generate a command name")?;
+    let secret = Secret::new(random_hex::<SECRET_BYTES>().or_internal("cannot generate a secret")?);
 
     let CheckGpuArgs { time, timeout, max_size, .. } = args;
     let script = format!(
@@ -219,7 +219,7 @@ fn report_outcome(
 
     if !is_complete && failures.is_empty() {
         let message = match status.phase {
-            Phase::Succeeded => "lines of the command's log are missing".to_owned(),
+            Phase::Succeeded => "the command log is incomplete".to_owned(),
             phase => format!("the command {}", format_status(phase, &status.reason)),
         };
         report.add_check(CheckState::Failed, ALL_REDUCE, None, &message);

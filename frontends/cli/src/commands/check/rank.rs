@@ -52,7 +52,8 @@ async fn measure(args: &CheckGpuArgs) -> Result<(), String> {
     // TF_CONFIG is the only variable with the addresses of all ranks.
     let peers: Value = serde_json::from_str(&read_env("TF_CONFIG")?).unwrap_or_default();
     let peers = Vec::<SocketAddr>::deserialize(&peers["cluster"]["worker"]).unwrap_or_default();
-    let address = *peers.get(rank as usize).ok_or("TF_CONFIG lacks the address of this process")?;
+    let address =
+        *peers.get(rank as usize).ok_or("TF_CONFIG is missing the address of this process")?;
 
     if gpu == 0 {
         print_message(&RankMessage::Host(describe_host().await?, LockedMemory::raise_limit()));

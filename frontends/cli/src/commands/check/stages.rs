@@ -49,7 +49,7 @@ pub async fn check_operations(report: &mut GpuReport, args: &CheckGpuArgs, gpus:
                 let listed_mismatches =
                     mismatches[..mismatches.len().min(MAX_LISTED_MISMATCHES)].join("; ");
                 let detail = format!(
-                    "{} of {} cases differ from the processor: {listed_mismatches}",
+                    "{} of {} cases differ from the CPU: {listed_mismatches}",
                     mismatches.len(),
                     cases.len()
                 );
@@ -62,7 +62,7 @@ pub async fn check_operations(report: &mut GpuReport, args: &CheckGpuArgs, gpus:
                         .fold(0.0, f32::max);
                 let cases = format_count(cases.len(), "case");
                 let detail = format!(
-                    "{cases} as on the processor, within {tolerance_percent:.0} % of the tolerance"
+                    "{cases} as on the CPU, within {tolerance_percent:.0} % of the tolerance"
                 );
                 report.add_check(CheckState::Passed, &name, Some(gpu), &detail);
             }
@@ -83,7 +83,7 @@ pub async fn check_serving(report: &mut GpuReport, args: &CheckGpuArgs, gpus: &[
                 Ok(difference) => (
                     CheckState::Passed,
                     format!(
-                        "the same logits alone and in a batch, within {difference:.1e} of the processor's"
+                        "identical logits batched and unbatched, within {difference:.1e} of the CPU result"
                     ),
                 ),
                 Err(reason) => (CheckState::Failed, reason),
@@ -104,7 +104,7 @@ pub async fn check_speed(report: &mut GpuReport, args: &CheckGpuArgs, gpus: &[u3
             match finding {
                 CheckEvent::Speed(speed) => {
                     let MatmulSpeed { precision, side, tflops } = &speed;
-                    let detail = format!("{tflops:.1} TFLOP/s with matrices of {side} x {side}");
+                    let detail = format!("{tflops:.1} TFLOP/s with {side} x {side} matrices");
                     report.add_check(
                         CheckState::Passed,
                         &format!("speed in {precision}"),
@@ -189,7 +189,7 @@ pub fn report_all_reduce(
         // --max-size.
         let is_truncated = 2 * largest_bytes <= args.max_size.0;
         let truncation_note =
-            if is_truncated { "; larger ones did not fit into --time or the memory" } else { "" };
+            if is_truncated { "; larger sizes did not fit in --time or in memory" } else { "" };
         report.add_check(
             CheckState::Passed,
             ALL_REDUCE,

@@ -97,9 +97,9 @@ pub async fn check_training(
             add_outcome(
                 "repeated training",
                 match first_digest == second_digest && !first_digest.is_empty() {
-                    true => Ok(format!("the same weights after {step_count}")),
+                    true => Ok(format!("identical weights after {step_count}")),
                     false => Err(format!(
-                        "after {step_count}, the weights have the digests {first_digest} and {second_digest}"
+                        "after {step_count}, the weight digests differ: {first_digest} and {second_digest}"
                     )),
                 },
             );
@@ -116,7 +116,7 @@ pub async fn check_training(
             CheckState::Skipped,
             &name,
             None,
-            "there is no undisturbed job to compare with",
+            "there is no fault-free job to compare with",
         ),
         (Err(error), _) => add_outcome(&name, Err(error.message().into())),
     }
@@ -143,16 +143,16 @@ fn compare_with_cpu(gpu_run: &TrainingResult, cpu_run: &TrainingResult) -> Resul
     let distance =
         |(actual, expected): &(&StepMetrics, &StepMetrics)| (loss(actual) - loss(expected)).abs();
     let worst_pair = pairs.clone().max_by(|a, b| distance(a).total_cmp(&distance(b)));
-    let worst_pair = worst_pair.ok_or("the jobs have reported no step")?;
+    let worst_pair = worst_pair.ok_or("the jobs reported no steps")?;
     let steps = format_count(pairs.count(), "step");
     let (actual, expected) = worst_pair;
 
     match distance(&worst_pair) {
         distance @ ..=LOSS_TOLERANCE => {
-            Ok(format!("the losses of {steps} are within {distance:.1e} of the processor's"))
+            Ok(format!("the losses of {steps} are within {distance:.1e} of the CPU result"))
         }
         _ => Err(format!(
-            "the loss of step {} is {}, but {} on the processor",
+            "the loss of step {} is {}, but {} on the CPU",
             actual.step.0,
             loss(actual),
             loss(expected)
@@ -167,10 +167,10 @@ fn compare_with_reference(
     let step = actual.step.0;
     let expected = reference
         .matching_step(actual)
-        .ok_or(format!("the undisturbed job has not reported step {step}"))?;
+        .ok_or(format!("the fault-free job did not report step {step}"))?;
     match [actual, expected].map(|step| step.loss.zip(step.gradient_norm).unwrap_or_default()) {
         [a, b] if a == b => {
-            Ok(format!("after a rank was killed, step {step} has the bits of an undisturbed job"))
+            Ok(format!("after a rank was killed, step {step} is bit-identical to a fault-free job"))
         }
         [a, b] => Err(format!(
             "after a rank was killed, step {step} has the loss and norm {a:?}, expected {b:?}"
@@ -281,7 +281,7 @@ async fn wait_for_worker(client: &ClusterClient, gpus: u32) -> Result<()> {
             Some(worker) if worker.resources.gpus.len() < gpus as usize => {
                 let gpu_count = format_count(worker.resources.gpus.len(), "GPU");
                 return Err(CliError::internal(format!(
-                    "a worker finds {gpu_count} with `nvidia-smi`, expected {gpus}: install it, or set worker.gpus in cluster.toml"
+                    "a worker found {gpu_count} with `nvidia-smi`, expected {gpus}: install it, or set worker.gpus in cluster.toml"
                 )));
             }
             Some(_) => return Ok(()),

@@ -53,7 +53,7 @@ impl Redactor {
             .secrets
             .extend(matching_variables(&SECRET_WORDS).into_iter().map(|(_, value)| value));
         let patterns = SECRET_PATTERNS.into_iter().map(Regex::new).collect::<Result<Vec<_>, _>>();
-        Ok(Self { settings, patterns: patterns.or_internal("cannot look for secrets")? })
+        Ok(Self { settings, patterns: patterns.or_internal("cannot scan for secrets")? })
     }
 
     pub(super) fn redact(&self, text: &str) -> String {
@@ -90,16 +90,18 @@ pub(super) fn write_bundle(path: &Path, mut facts: DoctorFacts, redactor: &Redac
     // instead of writing to it.
     if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         let message = format!("--bundle {}: found a folder, a link or a device", path.display());
-        return Err(CliError::usage(message).with_hint("name a file, such as cohort-doctor.json"));
+        return Err(
+            CliError::usage(message).with_hint("specify a file, such as cohort-doctor.json")
+        );
     }
 
     let is_bundle = |text: &[u8]| {
         serde_json::from_slice::<Value>(text).is_ok_and(|it| it["findings"].is_array())
     };
     if fs::read(path).is_ok_and(|contents| !contents.is_empty() && !is_bundle(&contents)) {
-        let message = format!("--bundle {}: this file exists, and is no bundle", path.display());
+        let message = format!("--bundle {}: this file exists and is not a bundle", path.display());
         return Err(
-            CliError::usage(message).with_hint("name a new file, such as cohort-doctor.json")
+            CliError::usage(message).with_hint("specify a new file, such as cohort-doctor.json")
         );
     }
 

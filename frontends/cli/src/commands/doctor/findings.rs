@@ -91,9 +91,9 @@ pub(super) fn run_checks(facts: &DoctorFacts) -> Vec<Finding> {
     let mut hosts = facts.coordinators.iter().flat_map(|it| &it.hosts).chain([&facts.local_host]);
     let store_advice = match hosts.any(|it| !it.store_uri.is_empty() && it.store_error.is_none()) {
         true => {
-            "give this host the store.uri, the credentials and the encryption key of those where it works; a folder must be shared by all"
+            "use the same store.uri, credentials and encryption key as the hosts where the store works; a folder store must be shared by all hosts"
         }
-        false => "correct what this names, or [store] in cluster.toml; see docs/guides/storage.md",
+        false => "fix the reported problem, or [store] in cluster.toml; see docs/guides/storage.md",
     };
     collector.check_host(THIS_HOST, &facts.local_host, true, store_advice);
 
@@ -173,16 +173,16 @@ impl FindingCollector {
             (Some(error), _) => (
                 Failed,
                 error.as_str(),
-                "correct this, or choose the cluster with --config FILE or --dir FOLDER; no coordinator was asked",
+                "fix this, or select the cluster with --config FILE or --dir FOLDER; no coordinator was contacted",
             ),
             (None, _) if facts.lacks_token => (
                 Warning,
-                "the file of cluster.token_file does not exist yet",
+                "the file set in cluster.token_file does not exist yet",
                 "`cluster up` creates it; for `cluster coordinator` and `cluster worker`, use `cluster certs`",
             ),
             (None, CheckScope::NoCluster) => (
                 Skipped,
-                "no cluster is known here, so only this host is checked",
+                "no cluster is configured here, so only this host is checked",
                 "start one with `cluster up`, or choose one with `cluster login`, --config FILE or --dir FOLDER",
             ),
             (None, CheckScope::Stopped) => (
@@ -226,8 +226,7 @@ impl FindingCollector {
         needs_python: bool,
         store_advice: &str,
     ) {
-        let renewal_advice =
-            "give it a new one with `cluster certs --renew --hosts NAME`, and copy ca.pem with it";
+        let renewal_advice = "issue a new certificate with `cluster certs --renew --hosts NAME`, and copy ca.pem with it";
         match &host.certificate {
             None => {}
             Some(CertificateState::Valid) => {
@@ -274,7 +273,7 @@ impl FindingCollector {
         }
 
         for problem in &host.python_problems {
-            let advice = "do this if jobs are to use these packages; see docs/guides/python.md";
+            let advice = "do this if jobs need these packages; see docs/guides/python.md";
             self.add(CheckKind::Python, Warning, host_name, problem, advice);
         }
         if needs_python && host.python_problems.is_empty() {
@@ -282,7 +281,7 @@ impl FindingCollector {
                 CheckKind::Python,
                 Passed,
                 host_name,
-                "every feature has a Python that fits",
+                "every feature has a compatible Python",
                 "",
             );
         }
@@ -293,7 +292,7 @@ impl FindingCollector {
             (None, _) => (
                 Warning,
                 "it has no HTTP port for the console, the APIs and endpoints",
-                "its log says why; set http.listen to a free port",
+                "see its log for the cause; set http.listen to a free port",
             ),
             (Some(url), _) if url.starts_with("http:") && node_facts.is_public => (
                 Warning,
@@ -303,12 +302,12 @@ impl FindingCollector {
             (_, Some(cause)) if cause.contains("not valid for name") => (
                 Warning,
                 cause.as_str(),
-                "browsers and boto3 refuse it: add this name to its certificate with `cluster certs --names`",
+                "browsers and boto3 reject it: add this name to its certificate with `cluster certs --names`",
             ),
             (_, Some(cause)) => {
                 (Warning, cause.as_str(), "open this port in the firewall, or correct http.listen")
             }
-            (Some(_), None) => (Passed, "both ports answer", ""),
+            (Some(_), None) => (Passed, "both ports respond", ""),
         };
         self.add(CheckKind::Addresses, state, &coordinator_label(node_facts), detail, advice);
     }
@@ -333,11 +332,12 @@ impl FindingCollector {
         let has_response = facts.coordinators.iter().any(|it| it.error.is_none());
         let cause = match &facts.status {
             Some(status) if !has_majority => Some(status.to_string()),
-            None if has_response => Some("the coordinators answer too slowly".to_owned()),
+            None if has_response => Some("the coordinators respond too slowly".to_owned()),
             _ => facts.cluster_error.clone(),
         };
         if let Some(cause) = cause {
-            let advice = "`cluster status` shows which coordinators are down; their logs say why";
+            let advice =
+                "`cluster status` shows which coordinators are down; see their logs for the cause";
             self.add(CheckKind::Addresses, Failed, "", &cause, advice);
         }
     }
@@ -375,20 +375,25 @@ impl FindingCollector {
 
             let direction = if offset_ms > reference_offset { "ahead of" } else { "behind" };
             let detail = format!(
-                "its clock is {} {direction} that of {reference_label}",
+                "its clock is {} {direction} the clock of {reference_label}",
                 format_duration(Duration::from_millis(skew))
             );
             let state = if skew > MAX_SKEW_MS { Failed } else { Warning };
-            let advice = "synchronise both clocks, as with `timedatectl set-ntp true`";
+            let advice = "synchronise both clocks, for example with `timedatectl set-ntp true`";
             self.add(CheckKind::Clocks, state, &host, &detail, advice);
         }
     }
 
     fn check_workers(&mut self, cluster: &ClusterFacts, reachable_nodes: &[&CoordinatorFacts]) {
         if !cluster.is_administrator {
-            let detail =
-                "the hosts of coordinators and workers are examined only for administrators";
-            self.add(CheckKind::Workers, Skipped, "", detail, "ask one to run `cluster doctor`");
+            let detail = "coordinator and worker hosts are checked only for administrators";
+            self.add(
+                CheckKind::Workers,
+                Skipped,
+                "",
+                detail,
+                "ask an administrator to run `cluster doctor`",
+            );
         }
         if cluster.workers.is_empty() {
             let advice = "start one with `cluster worker` or `cluster join`";
@@ -406,8 +411,9 @@ impl FindingCollector {
             let label = format!("worker {name}");
             if hosts.len() > 1 && resources.address.is_some_and(|it| it.is_loopback()) {
                 let detail =
-                    "its ranks listen on loopback, where those on other hosts cannot reach them";
-                let advice = "set worker.data_address to an address that the other workers reach";
+                    "its ranks listen on loopback, where ranks on other hosts cannot reach them";
+                let advice =
+                    "set worker.data_address to an address that the other workers can reach";
                 self.add(CheckKind::Addresses, Warning, &label, detail, advice);
             }
 
@@ -427,22 +433,22 @@ impl FindingCollector {
                 (WorkerState::Away, _) => (
                     Warning,
                     "it is not connected",
-                    "start it, or read in its log why it cannot connect",
+                    "start it, or check its log to see why it cannot connect",
                 ),
                 (WorkerState::Unhealthy, _) => (
                     Failed,
                     unhealthy_detail.as_str(),
-                    "fix this; the worker repeats its check by itself",
+                    "fix this; the worker rechecks automatically",
                 ),
                 (_, None) if cluster.is_administrator => (
                     Warning,
-                    "it has not reported on its host",
-                    "try again, as it may be busy; else upgrade it and the coordinators, or run `cluster doctor --host-only` there",
+                    "it has not sent a host report",
+                    "try again, as it may be busy; otherwise upgrade it and the coordinators, or run `cluster doctor --host-only` there",
                 ),
                 (_, Some(host)) if cluster.are_roles_strict && is_dedicated && !host.is_root => (
                     Warning,
-                    "it serves one project and is not root, so the jobs of that project can read its keys and those of the store",
-                    "run the worker as root, or give it an identity instead of the token, and no more of the store than that project may have",
+                    "it serves one project and is not root, so the jobs of that project can read the worker and store keys",
+                    "run the worker as root, or give it an identity instead of the token, and limit its store access to what that project may use",
                 ),
                 _ if cluster.are_roles_strict && is_dedicated => {
                     (Passed, restriction_detail.as_str(), "")
@@ -450,7 +456,7 @@ impl FindingCollector {
                 (_, Some(host)) if cluster.are_roles_on && !host.is_root => (
                     Failed,
                     "it is not root, so every job there can read the cluster's token and the files of other projects",
-                    "run the worker as root, which gives each project a user of its own",
+                    "run the worker as root, which gives each project its own user",
                 ),
                 _ if restricted_isolation.is_some() && !is_dedicated => (
                     if cluster.are_roles_strict { Failed } else { Warning },
@@ -477,7 +483,7 @@ impl FindingCollector {
 
         for worker in cluster.workers.iter().filter(|it| it.is_connected && !it.has_identity) {
             let detail =
-                "it has the cluster's token, so its host can do everything, and cannot be revoked";
+                "it has the cluster's token, so its host has full access and cannot be revoked";
             let advice = "give it its own identity with `cluster certs --workers`; see docs/guides/workers.md";
             self.add(
                 CheckKind::Secrets,
@@ -508,7 +514,7 @@ impl FindingCollector {
                 let advice = format!(
                     "see what needs it with `cluster {command} list`, then run `cluster {command} retire`"
                 );
-                let detail = format!("a former {noun} is still accepted");
+                let detail = format!("a previous {noun} is still accepted");
                 self.add(CheckKind::Secrets, Warning, "", &detail, &advice);
             }
         }
@@ -531,8 +537,8 @@ impl FindingCollector {
         for node_facts in
             reachable_nodes.iter().filter(lacks_landlock).filter(|_| cluster.are_roles_on)
         {
-            let detail = "its kernel has no Landlock, so the leader's tasks follow a link that appears while they run";
-            let advice = "use Linux 5.13 or later with `landlock` in `lsm=`, or let only people whom you trust with this host write to the folders of projects";
+            let detail = "its kernel has no Landlock, so the leader's tasks follow symlinks created while they run";
+            let advice = "use Linux 5.13 or later with `landlock` in `lsm=`, or let only people you trust with this host write to project folders";
             self.add(
                 CheckKind::Secrets,
                 Warning,
@@ -555,16 +561,16 @@ impl FindingCollector {
             let run_command = format!("`cluster backup-schedule run {name}`");
             let (state, detail, advice) = match &status.failure {
                 _ if *is_stopped => {
-                    (Warning, "is stopped".into(), format!("{run_command} continues it"))
+                    (Warning, "is stopped".into(), format!("{run_command} resumes it"))
                 }
                 Some(cause) => (
                     Failed,
                     format!("has failed: {cause}"),
-                    format!("correct this, then {run_command}"),
+                    format!("fix this, then {run_command}"),
                 ),
                 None if status.is_overdue(Millis(cluster.now_ms)) => (
                     Warning,
-                    "still makes a backup, although it is time for the next".into(),
+                    "is still running a backup, although it is time for the next".into(),
                     "check that its location is reachable, or back up less often".into(),
                 ),
                 None => match status.damage_report() {
@@ -593,7 +599,7 @@ impl FindingCollector {
         );
 
         let mut summary = match (cluster.is_administrator, names.is_empty()) {
-            (false, _) => "an administrator's doctor names them".to_owned(),
+            (false, _) => "run doctor as an administrator to list them".to_owned(),
             (true, true) => "found none".to_owned(),
             (true, false) => format!("found {}", names.join(", ")),
         };
@@ -610,9 +616,10 @@ impl FindingCollector {
                 format!(
                     "members of the project `default` can use every bucket that no project has claimed; {summary}"
                 ),
-                "claim those in use with `cluster project set NAME --bucket BUCKET`, close backups of earlier releases with \
-                 `cluster roles close ADDRESS`, then run `cluster roles on --strict`, which also keeps jobs from the \
-                 host's loopback and metadata service, and limits their disk and processes",
+                "claim the buckets in use with `cluster project set NAME --bucket BUCKET`, block \
+                 access to backups from earlier releases with `cluster roles close ADDRESS`, then \
+                 run `cluster roles on --strict`, which also blocks jobs from the host's loopback \
+                 and metadata service, and limits their disk and processes",
             ),
             (false, _) if cluster.user_count > 0 => (
                 Warning,

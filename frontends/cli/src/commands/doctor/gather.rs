@@ -110,7 +110,7 @@ async fn find_store_error(config: &ClusterConfig) -> Option<String> {
     };
     match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
         Ok(result) => result.err().map(|error| error.message().to_owned()),
-        Err(_) => Some(format!("its test has not ended within {} s", PROBE_TIMEOUT.as_secs())),
+        Err(_) => Some(format!("its test did not finish within {} s", PROBE_TIMEOUT.as_secs())),
     }
 }
 
@@ -228,7 +228,7 @@ async fn query_coordinator(access: ClusterAccess, address: Address) -> Coordinat
     facts.open_buckets = reply.open_buckets;
     facts.buckets_error = reply.buckets_error;
     if reply.time_ms == 0 {
-        facts.buckets_error = "a coordinator is of an earlier release".to_owned();
+        facts.buckets_error = "a coordinator is running an earlier release".to_owned();
     }
     facts.clock_offset_ms =
         (reply.time_ms > 0).then(|| reply.time_ms.wrapping_sub(api::now_ms()).cast_signed());

@@ -62,7 +62,8 @@ impl MultiModelFlags {
         }
         let message =
             format!("`{id}` is a single model, so --model-memory and --model-disk have no effect");
-        Err(CliError::usage(message).with_hint("they are for `cluster deploy FOLDER --many`"))
+        Err(CliError::usage(message)
+            .with_hint("these options apply to `cluster deploy FOLDER --many`"))
     }
 
     /// Registers one model that represents all the models at `location`. Registering the same
@@ -113,7 +114,7 @@ impl MultiModelFlags {
     fn resolve_prefix(&self, location: &str) -> Result<String> {
         let usage_error = |problem: &str| {
             CliError::usage(format!("--many: `{location}` {problem}"))
-                .with_hint("give a folder or s3://BUCKET/PREFIX that contains the models")
+                .with_hint("pass a folder or s3://BUCKET/PREFIX that contains the models")
         };
         if location.contains("://") {
             store::buckets::split_uri(location)
@@ -123,13 +124,13 @@ impl MultiModelFlags {
 
         let folder = Path::new(location).canonicalize().ok();
         let folder = folder.filter(|folder| folder.is_dir() && folder.parent().is_some());
-        let folder = folder.ok_or_else(|| usage_error("is no folder"))?;
+        let folder = folder.ok_or_else(|| usage_error("is not a folder"))?;
 
         let mut scripts =
             ["inference.py", SCRIPT_PATH].into_iter().map(|it| Path::new(location).join(it));
         if let Some(script) = scripts.find(|script| self.code.is_none() && script.is_file()) {
             let message = format!("found {}, which no model would use", script.display());
-            return Err(CliError::usage(message).with_hint("name it, or its folder, with --code"));
+            return Err(CliError::usage(message).with_hint("pass it, or its folder, with --code"));
         }
 
         Ok(format!("file://{}/", folder.to_str().ok_or_else(|| usage_error("is not UTF-8"))?))
@@ -141,7 +142,7 @@ pub(super) fn endpoint_name(location: &str) -> Result<Name> {
     let last_component = location.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     last_component.parse().map_err(|_| {
         CliError::usage(format!(
-            "`{last_component}` cannot be the name of an endpoint: give one with --name"
+            "`{last_component}` is not a valid endpoint name: set one with --name"
         ))
     })
 }

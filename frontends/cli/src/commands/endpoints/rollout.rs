@@ -18,7 +18,7 @@ use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
 
-const HELP_HEADING: &str = "Safe changes";
+const HELP_HEADING: &str = "Safe rollouts";
 /// How long each rollout step is monitored before the next one starts.
 const DEFAULT_BAKE_TIME: TimeSpan = TimeSpan::seconds(60);
 
@@ -151,7 +151,7 @@ pub async fn shadow(global: &GlobalArgs, args: &ShadowArgs) -> Result<()> {
         let error =
             CliError::new(api::ExitClass::NotFound, format!("endpoint `{name}` has no shadow"));
         return Err(
-            error.with_hint(format!("`cluster deploy MODEL --name {name} --shadow` gives it one"))
+            error.with_hint(format!("`cluster deploy MODEL --name {name} --shadow` adds one"))
         );
     };
 
@@ -179,7 +179,7 @@ pub async fn shadow(global: &GlobalArgs, args: &ShadowArgs) -> Result<()> {
         format_percent(share)
     ));
     if let Some(failure) = &endpoint.status.failure {
-        output::print_line(&format!("the last failure: {}", output::sanitize(failure)));
+        output::print_line(&format!("last failure: {}", output::sanitize(failure)));
     }
 
     let outcomes = report
@@ -188,7 +188,7 @@ pub async fn shadow(global: &GlobalArgs, args: &ShadowArgs) -> Result<()> {
     output::print_table(&["answers", "count", "share"], outcomes.into(), "");
     if report.skipped > 0 {
         output::print_line(&format!(
-            "{} not compared: the shadow was busy, or the caller had left",
+            "{} not compared: the shadow was busy, or the client disconnected",
             report.skipped
         ));
     }
@@ -201,7 +201,7 @@ pub async fn shadow(global: &GlobalArgs, args: &ShadowArgs) -> Result<()> {
     output::print_table(
         &["latency", "median", "p99"],
         latencies.collect(),
-        "both have not answered the same request yet",
+        "no request has been served by both models yet",
     );
 
     output::print_line(&match args.end {

@@ -31,7 +31,7 @@ const TABLE_CHANNEL: &str = "table";
 /// The file with the typed rows of a table.
 const RECORDS_FILE: &str = "records";
 const READ_ERROR: &str = "cannot read the records";
-const ROW_NUMBERING_NOTE: &str = "(rows are counted without the header and the lines above it)";
+const ROW_NUMBERING_NOTE: &str = "(row numbers exclude the header and any lines above it)";
 
 /// Flags that control how a table is parsed.
 #[derive(Debug, Args)]
@@ -241,7 +241,7 @@ pub(super) async fn write_records(
         lanes.iter().map(|files| send_records(client, group, files, target_store, false, &totals));
     let upload_result = futures::future::try_join_all(uploads).await;
     let (records, superseded_count) = totals.get();
-    let hint = format!("at least {records} rows were written: repeat the load");
+    let hint = format!("at least {records} rows were written: rerun the load");
     upload_result.map_err(|error| error.with_hint(hint))?;
 
     let mut message = format!("wrote {} to `{group}`", api::format_count(records, "row"));
@@ -282,7 +282,7 @@ async fn run_to_file(
     let match_counts = summary.details["matched"].as_object().cloned().unwrap_or_default();
     let mut message = format!("wrote {} to {uri}", api::format_count(summary.rows, "row"));
     for (group, count) in &match_counts {
-        message += &format!("\n{count} of them have values of `{}`", output::sanitize(group));
+        message += &format!("\n{count} of them have values from `{}`", output::sanitize(group));
     }
     let document = json!({ "output": uri, "rows": summary.rows, "matched": match_counts });
     output::print_result(global, &document, &message);

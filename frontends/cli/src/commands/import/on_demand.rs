@@ -61,7 +61,7 @@ pub(in crate::commands) async fn import_to_local_cache(
     }
 
     let write_error =
-        format!("cannot write to `{}` (HF_HOME chooses the folder)", cache_dir.display());
+        format!("cannot write to `{}` (set HF_HOME to change the folder)", cache_dir.display());
     let staging_dir =
         std::fs::create_dir_all(&cache_dir).and_then(|()| StagingDir::new(&cache_dir));
     let staging_dir = staging_dir.or_usage(&write_error)?;
@@ -170,7 +170,7 @@ pub async fn convert_for_sagemaker(model: LanguageModelConversion) -> Result<()>
             let hub_uri = HubUri::parse(&format!("hf://{name}{revision}")).ok().flatten();
             let hub_uri = hub_uri.ok_or_else(|| {
                 let message =
-                    format!("`{name}{revision}` is no model of the hub, expected ORG/NAME");
+                    format!("`{name}{revision}` identifies no model on the hub, expected ORG/NAME");
                 CliError::new(ExitClass::NotFound, message)
             })?;
             let hub = HuggingFaceHub::new(token.as_deref(), Some(&cache))?;

@@ -106,7 +106,7 @@ impl ListLayout for JobsLayout {
                     self.include_finished,
                 ) {
                     (true, _) => "no jobs",
-                    (false, false) => "no jobs; --all lists the commands that have ended",
+                    (false, false) => "no jobs; --all lists finished commands",
                     (false, true) => "no jobs match",
                 },
             );

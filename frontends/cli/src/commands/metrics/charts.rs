@@ -61,7 +61,7 @@ impl PlotTarget<'_> {
         if omitted_count > 0 {
             eprintln!(
                 "note: {} not drawn; choose with --metric",
-                api::format_count(omitted_count, "further metric")
+                api::format_count(omitted_count, "more metric")
             );
         }
         Ok(())
@@ -114,7 +114,7 @@ fn build_chart<'a>(
         let metric = output::sanitize(metric);
         let count = curves.len();
         return Err(CliError::usage(format!(
-            "`{metric}` has {count} curves: a chart can have {MAX_LINES}; name fewer runs, or a rank with --rank"
+            "`{metric}` has {count} curves: a chart can show at most {MAX_LINES}; select fewer runs, or a rank with --rank"
         )));
     }
 
@@ -140,7 +140,7 @@ fn build_chart<'a>(
         }
         _ if has_time_axis => format!("{unit} since the start"),
         _ if curves.iter().any(|(.., curve)| curve.has_steps) => "step".into(),
-        _ => "number of the point".into(),
+        _ => "point index".into(),
     };
 
     let has_multiple_ranks = curves.iter().any(|(.., curve)| curve.rank > 0);

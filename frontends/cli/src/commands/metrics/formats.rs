@@ -15,7 +15,7 @@ const CSV_LINES_PER_WRITE: usize = 4_096;
 /// Explains why a run has no curves. Returns `None` if it has metrics or known gaps.
 pub(super) fn empty_run_note(run: &RunCurves) -> Option<&'static str> {
     (run.metric_names.is_empty() && run.gaps.is_empty()).then_some(match run.state.is_terminal() {
-        true if run.has_streams => "it has no points: it has reported none",
+        true if run.has_streams => "it has no points: none were reported",
         true => "it has no points: it has not run, its hosts could not write to the store, or it ran with a release that did not keep them",
         false => "it has no points yet",
     })

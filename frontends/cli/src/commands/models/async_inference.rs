@@ -74,7 +74,7 @@ pub(super) async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<(
 async fn queue_url(global: &GlobalArgs, name: &str) -> Result<String> {
     let url = endpoint_url(global, name.trim_end_matches("/async-invocations")).await?;
     let not_running_error = || {
-        CliError::usage(format!("there is no endpoint `{name}` that runs"))
+        CliError::usage(format!("there is no running endpoint `{name}`"))
             .with_hint("`cluster deploy MODEL --async` starts one")
     };
     Ok(format!(
@@ -119,7 +119,7 @@ async fn send_checked(url: &str, request: RequestBuilder) -> Result<Response> {
     let error_body: Value = response.json().await.unwrap_or_default();
     let reason = error_body["error"]
         .as_str()
-        .map_or_else(|| format!("{url} answered {status}"), str::to_owned);
+        .map_or_else(|| format!("{url} returned {status}"), str::to_owned);
     Err(CliError::new(class, reason))
 }
 
@@ -200,7 +200,7 @@ async fn fetch_result(
                         ExitClass::Unavailable,
                         format!("request {id} has not ended"),
                     );
-                    return Err(error.with_hint("--wait waits for it"));
+                    return Err(error.with_hint("pass --wait to wait for the result"));
                 }
                 Err(error)
                     if should_wait
@@ -301,7 +301,7 @@ async fn list_backlog(global: &GlobalArgs, name: &str, url: &str) -> Result<()> 
     output::print_table(
         &["request", "received", "expires in"],
         listing.requests.iter().map(format_row).collect(),
-        "no request waits",
+        "no request is waiting",
     );
 
     if listing.backlog > listing.requests.len() {

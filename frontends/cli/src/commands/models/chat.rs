@@ -59,7 +59,7 @@ pub async fn chat(global: &GlobalArgs, args: &ChatArgs) -> Result<()> {
     let is_interactive = std::io::stdin().is_terminal();
     if is_interactive {
         eprintln!(
-            "Ctrl-C stops an answer, {NEW_CONVERSATION_COMMAND} starts a new conversation, and Ctrl-D ends the chat."
+            "Ctrl-C stops a response, {NEW_CONVERSATION_COMMAND} starts a new conversation, and Ctrl-D ends the chat."
         );
     }
 
@@ -105,7 +105,7 @@ pub async fn chat(global: &GlobalArgs, args: &ChatArgs) -> Result<()> {
             })),
             Ok(Some(finish_reason)) if finish_reason == "length" => {
                 eprintln!(
-                    "warning: the answer was cut off by --max-tokens or by the model's context"
+                    "warning: the response was cut off by --max-tokens or by the model's context length"
                 );
             }
             Err(error) if is_interactive => eprintln!("error: {error}"),
@@ -189,8 +189,8 @@ impl<'a> ChatServer<'a> {
         if let Some(url) = endpoint_url(global, name).await? {
             if let Some(newest_version) = undeployed_newest_version(global, name).await {
                 eprintln!(
-                    "note: the endpoint `{name}` answers, and it does not serve the newest version: \
-                     `cluster chat {newest_version}` talks to that"
+                    "note: the endpoint `{name}` is responding, but it does not serve the newest \
+                     version: `cluster chat {newest_version}` uses that version"
                 );
             }
             let url =
@@ -228,7 +228,7 @@ impl<'a> ChatServer<'a> {
         match self.is_local {
             true => {
                 let client = reqwest::Client::builder().no_proxy().build();
-                Ok(client.or_internal("cannot make requests")?.post(url))
+                Ok(client.or_internal("cannot create an HTTP client")?.post(url))
             }
             false => post_request(self.global, self.name, &url),
         }

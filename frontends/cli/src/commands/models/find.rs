@@ -36,7 +36,7 @@ use crate::output;
 use crate::reader::RecordReader;
 
 const MODEL_REFERENCE_HINT: &str =
-    "name a model, a job or a run of the cluster, a folder with a model, or hf://ORG/NAME";
+    "specify a model, job or run in the cluster, a model folder, or hf://ORG/NAME";
 
 /// The source that a model reference resolves to.
 enum ModelSource {
@@ -54,7 +54,7 @@ fn resolve_outside_cluster(reference: &str) -> Result<Option<ModelSource>> {
         return Err(CliError::new(
             ExitClass::NotFound,
             format!(
-                "no model `{reference}`: copy its files to a folder, and name that; `cluster deploy` also takes the addresses that `cluster store runs` shows"
+                "no model `{reference}`: copy its files to a folder and pass that folder; `cluster deploy` also accepts the URIs that `cluster store runs` shows"
             ),
         ));
     }
@@ -86,7 +86,7 @@ fn fall_back_to_folder(reference: &str, not_found: CliError) -> Result<ModelSour
     reject_unimported_model(path)?;
     match path.is_dir() {
         true if folder::has_model_marker(path) => {
-            eprintln!("note: `{reference}` means the folder, as no model has this name");
+            eprintln!("note: `{reference}` refers to the folder, as no model has this name");
             Ok(ModelSource::Folder(path.to_owned()))
         }
         true if folder::has_model(path) => {
@@ -139,7 +139,7 @@ pub(in crate::commands) async fn resolve_ready_version(
         ModelSource::Folder(path) => folder::import_folder(global, client, &path).await?,
         ModelSource::InCluster(ResolvedModel::Logged(logged_model)) if !is_cluster_running => {
             let message =
-                format!("only a cluster that runs can import the model `{}`", logged_model.id);
+                format!("only a running cluster can import the model `{}`", logged_model.id);
             return Err(CliError::new(ExitClass::Unavailable, message)
                 .with_hint("start it with `cluster up`"));
         }
@@ -172,7 +172,7 @@ pub(in crate::commands) async fn resolve_for_pipeline_step(
     else {
         if has_placeholder(mlflow_uri) {
             return Err(CliError::usage(format!(
-                "`{mlflow_uri}` cannot have a placeholder: pass `registered_model_name` to `log_model`, and name that"
+                "`{mlflow_uri}` cannot have a placeholder: pass `registered_model_name` to `log_model`, and use that name"
             )));
         }
         return Ok(resolve_deployable_id(global, &connect(global).await?, mlflow_uri)
@@ -208,7 +208,7 @@ pub(in crate::commands) async fn resolve_for_pipeline_step(
             Ok(format!("{name}:{version_or_alias}"))
         }
         _ => Err(CliError::usage(format!(
-            "a step cannot follow the stage in `{mlflow_uri}`: name a version, `latest`, or an alias as in `{name}@champion`"
+            "a step cannot resolve the stage in `{mlflow_uri}`: specify a version, `latest`, or an alias as in `{name}@champion`"
         ))),
     }
 }
@@ -328,7 +328,7 @@ impl LocatedModel {
     ) -> Result<()> {
         match &self.location {
             ModelLocation::Folder(_) => {
-                Err(CliError::usage(format!("`{}` is a folder with these files already", self.id)))
+                Err(CliError::usage(format!("`{}` is already a folder with these files", self.id)))
             }
             ModelLocation::Store => {
                 let store = self.open_store()?;

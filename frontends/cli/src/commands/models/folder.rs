@@ -104,7 +104,7 @@ pub(super) fn detect_model(path: &Path) -> Result<(String, Option<CommandSpec>)>
 
     if !has_model(path) {
         let problem = match path.is_file() {
-            true => "that is a file; name a folder that has only this model",
+            true => "that is a file; specify a folder that contains only this model",
             false => {
                 "the folder has no model.json, MLmodel or inference.py, and no file such as model.joblib"
             }
@@ -196,7 +196,7 @@ pub(super) async fn import_folder(
             let token = access.token_file.canonicalize().unwrap_or_default();
             if token.starts_with(folder) || folder.join(DEFAULT_DIR).exists() {
                 return Err(CliError::usage(format!(
-                    "`{}` contains a cluster's folder, with its keys: put the model into a folder of its own",
+                    "`{}` contains a cluster's folder, with its keys: put the model in a separate folder",
                     path.display()
                 )));
             }

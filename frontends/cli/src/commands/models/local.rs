@@ -116,8 +116,8 @@ pub(super) async fn start_program_server(
 
     let Some(main_program) = &model_info.program else {
         return Err(CliError::usage(format!(
-            "model `{id}` cannot be served, as it was made in a container image or by an older version: \
-             `cluster export {id} --format files` writes its files"
+            "model `{id}` cannot be served, as it was created in a container image or by an older \
+             version: `cluster export {id} --format files` writes its files"
         )));
     };
 
@@ -127,7 +127,7 @@ pub(super) async fn start_program_server(
     });
     if has_own_server || model_info.multi_model_uris().next().is_some() {
         let reason =
-            if has_own_server { "has a server of its own" } else { "stands for many models" };
+            if has_own_server { "has its own server" } else { "is a multi-model collection" };
         let message =
             format!("model `{id}` {reason}, so it needs an endpoint: `cluster deploy {id}`");
         return Err(CliError::usage(message));
@@ -138,7 +138,7 @@ pub(super) async fn start_program_server(
         && !trusts_code
     {
         let message = format!(
-            "model `{id}` would run code of {owner} here, with your rights: add --trust-code, or use `cluster deploy`"
+            "model `{id}` would run code from {owner} here, with your permissions: add --trust-code, or use `cluster deploy`"
         );
         return Err(CliError::new(ExitClass::Denied, message));
     }

@@ -148,9 +148,9 @@ impl StoredModelUri {
         let object = match store.open_object(&format!("{}/{name}", self.key)).await {
             Err(error) if error.is_not_found() => {
                 let message =
-                    format!("no model at `{}/{}`: it lacks {name}", self.store_uri, self.key);
+                    format!("no model at `{}/{}`: it is missing {name}", self.store_uri, self.key);
                 return Err(CliError::new(ExitClass::NotFound, message)
-                    .with_hint("`cluster store runs` shows the addresses of finished models"));
+                    .with_hint("`cluster store runs` shows the URIs of finished models"));
             }
             result => result?,
         };

@@ -46,8 +46,8 @@ pub(super) async fn print_stream(
 }
 
 pub(super) fn interrupted_error() -> CliError {
-    let hint = "the log of the endpoint says why: `cluster logs ENDPOINT`";
-    CliError::new(ExitClass::Unavailable, "the answer has broken off").with_hint(hint)
+    let hint = "the log of the endpoint shows the cause: `cluster logs ENDPOINT`";
+    CliError::new(ExitClass::Unavailable, "the response was interrupted").with_hint(hint)
 }
 
 /// Calls `on_line` for each line of the response, as soon as that line is complete.
@@ -77,7 +77,7 @@ pub(super) fn parse_event(line: &str) -> Result<(&str, Value)> {
     let data = line.strip_prefix("data:").map_or("", str::trim);
     let event: Value = serde_json::from_str(data).unwrap_or_default();
     if let Some(error) = error_message(&event) {
-        let message = format!("the answer has broken off: {}", worker::strip_escapes(error));
+        let message = format!("the response was interrupted: {}", worker::strip_escapes(error));
         return Err(CliError::new(ExitClass::Unavailable, message));
     }
     Ok((data, event))

@@ -148,7 +148,7 @@ impl ClarifyArgs {
         let has_facet = !self.columns.facet.is_empty();
         if !has_model && !has_facet {
             return Err(CliError::usage(
-                "name a model to explain, or groups to compare with --facet",
+                "specify a model to explain, or groups to compare with --facet",
             ));
         }
         if !has_facet && self.columns.positive.is_some() {
@@ -186,7 +186,7 @@ pub fn parse_step(origin: &str, kind: &str, mut table: toml::Table) -> Result<Ch
         |key: &str| table.remove(key).and_then(|it| Some(it.as_str()?.to_owned()));
     let request = match kind {
         "compare" => {
-            let usage_error = || CliError::usage("expected the addresses `baseline` and `data`");
+            let usage_error = || CliError::usage("expected URIs for `baseline` and `data`");
             let positional_args = [
                 take_string("baseline").ok_or_else(usage_error)?,
                 take_string("data").ok_or_else(usage_error)?,

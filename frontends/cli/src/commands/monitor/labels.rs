@@ -31,9 +31,8 @@ pub(super) async fn upload_labels(global: &GlobalArgs, name: &str, file: &Path) 
             "monitor `{name}` watches {}, and reads no labels",
             monitor.spec.subject.name()
         );
-        return Err(
-            CliError::usage(message).with_hint("those with --watch quality or --watch bias do")
-        );
+        return Err(CliError::usage(message)
+            .with_hint("only monitors with --watch quality or --watch bias read labels"));
     };
 
     let key = format!("{}/{}.jsonl", hour_folder(api::now_ms()), store::nonce());
@@ -60,9 +59,7 @@ fn to_ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
         return Err(format!("found {column_count}, expected 2: the id and the label"));
     };
     if !table.layout.has_header || table_reader::parse_number(&label_column.name, '.').is_some() {
-        return Err(
-            "its first line is a label: begin with a line of names, such as `id,label`".into()
-        );
+        return Err("its first line is a label: start with a header row, such as `id,label`".into());
     }
     table.notes.iter().for_each(|note| eprintln!("note: {note}"));
 
@@ -72,7 +69,7 @@ fn to_ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
         let id = row.raw_cell(0);
         let normalized_label = row.cells().nth(1).unwrap_or_default();
         if id.is_empty() || normalized_label.is_empty() {
-            return Err(format!("row {} lacks its id or its label", label_count + 1));
+            return Err(format!("row {} is missing its id or label", label_count + 1));
         }
 
         // Class labels keep their original spelling, such as `True`.

@@ -66,7 +66,7 @@ fn list_current_folder(access: &ClusterAccess) -> Result<(PathBuf, FileTree)> {
     // The home folder holds the user's keys, and all project members can open the notebook.
     let home = std::env::var_os("HOME").and_then(|home| Path::new(&home).canonicalize().ok());
     if home.is_some_and(|home| home.starts_with(&folder)) {
-        return Err(CliError::usage("this folder is your home, or contains it"));
+        return Err(CliError::usage("this folder is your home directory, or contains it"));
     }
 
     if worker::source_files(&folder, |it| it.file_name() != DEFAULT_DIR).nth(MAX_FILES).is_some() {

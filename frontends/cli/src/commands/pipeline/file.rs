@@ -82,7 +82,7 @@ enum CacheSetting {
 }
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a text or a list of texts")]
+#[serde(untagged, expecting = "expected a string or a list of strings")]
 enum StringOrList {
     One(String),
     Many(Vec<String>),
@@ -475,9 +475,9 @@ impl ValidatedPipeline {
         }
         if outputs.is_none() && store.encryption != Default::default() {
             return Err(CliError::usage(
-                "the store is encrypted, but the files that steps pass on are not",
+                "the store is encrypted, but the files passed between steps are not",
             )
-            .with_hint("say where they may be, as in: outputs = \"s3://bucket/folder\""));
+            .with_hint("set a location for them, for example: outputs = \"s3://bucket/folder\""));
         }
         outputs.get_or_insert_with(|| {
             format!("{}/{}", store.uri.trim_end_matches('/'), runs_folder(&self.name))

@@ -121,7 +121,7 @@ impl MarkerTable {
             Value::Object(members) => {
                 if let Some(key) = members.keys().find(|key| MARKER.is_match(key)) {
                     return Err(format!(
-                        "`{}`: a placeholder can only be in a value",
+                        "`{}`: a placeholder can only appear in a value",
                         self.restore_placeholders(key)
                     ));
                 }
@@ -231,7 +231,7 @@ pub(super) fn parse_conditions(text: &str) -> Result<Vec<Condition>> {
                 markers.expand_typed(word.into())
             }
             None => Err(syntax_error(&format!(
-                "quotes around the text in `{}`",
+                "quotes around the string in `{}`",
                 markers.restore_placeholders(word)
             ))),
         }
@@ -264,7 +264,7 @@ pub(super) fn parse_conditions(text: &str) -> Result<Vec<Condition>> {
     };
     match (words.contains(&"or"), words.contains(&"and")) {
         (true, true) => {
-            Err(syntax_error("either `and` or `or`; all conditions of a list must hold"))
+            Err(syntax_error("either `and` or `or`; all conditions in a list must hold"))
         }
         (true, false) => Ok(vec![Condition::Or(parse_joined_by("or")?)]),
         (false, _) => parse_joined_by("and"),

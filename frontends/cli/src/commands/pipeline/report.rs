@@ -170,7 +170,8 @@ async fn print_wait_reasons(
     }
 }
 
-/// Formats the score of an `automl` training step, such as "test auc 0.9313, baseline 0.5000".
+/// Formats the score of an `automl` training step, such as "test auc 0.9313, baseline 0.5000
+/// (gain 0.8626)". The gain is the number that the pipeline's quality check compares.
 fn format_score(step: &StepStatus) -> Option<String> {
     // Skip the step that registers the model, which has the same metrics but no output.
     step.properties.get("output")?;
@@ -178,7 +179,11 @@ fn format_score(step: &StepStatus) -> Option<String> {
     let name = metrics.keys().find_map(|name| name.strip_prefix("gain:"))?;
     let metric_for =
         |part: &str| metrics.get(&format!("{part}:{name}"))?.as_f64().map(output::format_metric);
-    Some(format!("test {name} {}, baseline {}", metric_for("test")?, metric_for("baseline")?))
+
+    let test_score = metric_for("test")?;
+    let baseline_score = metric_for("baseline")?;
+    let gain = metric_for("gain")?;
+    Some(format!("test {name} {test_score}, baseline {baseline_score} (gain {gain})"))
 }
 
 /// Formats the details that are shown next to a step's state.

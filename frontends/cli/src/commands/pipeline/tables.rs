@@ -117,9 +117,7 @@ pub(super) async fn build_action(
         }
         if !is_placed {
             let key = path.join(".");
-            return Err(CliError::usage(format!(
-                "`{key}` cannot be a placeholder: write a number"
-            )));
+            return Err(CliError::usage(format!("`{key}` cannot be a placeholder: use a number")));
         }
     }
 

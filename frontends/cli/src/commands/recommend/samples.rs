@@ -40,7 +40,7 @@ pub(super) fn from_files(files: &[PathBuf], content_type: Option<&str>) -> Resul
             let file = file.display();
             let first_type = &samples.content_type;
             return Err(CliError::usage(format!(
-                "`{file}` has the type {file_type}, expected {first_type} as the first request"
+                "`{file}` has the type {file_type}, expected {first_type} to match the first request"
             )));
         }
 
@@ -93,11 +93,11 @@ pub(super) async fn default_samples(
         }
         _ => {
             let message = format!("there is no request for `{model}`");
-            return Err(CliError::usage(message).with_hint("give one with --input FILE, or let an endpoint capture some: `cluster deploy --capture 100`"));
+            return Err(CliError::usage(message).with_hint("pass one with --input FILE, or let an endpoint capture some: `cluster deploy --capture 100`"));
         }
     };
 
-    eprintln!("using a made-up request, {description}; --input gives real ones");
+    eprintln!("using a synthetic request, {description}; pass real ones with --input");
     Ok(SampleRequests { content_type: content_type.into(), bodies: vec![STANDARD.encode(body)] })
 }
 

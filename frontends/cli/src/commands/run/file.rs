@@ -37,8 +37,8 @@ pub fn take_command(origin: &str, table: &mut toml::Table) -> Result<Vec<String>
 fn shell_operator_error(table: &toml::Table) -> Option<String> {
     let operator = find_shell_operator(table.get("command")?.as_str()?)?;
     Some(format!(
-        "the command has `{operator}`, but no shell runs it: write sh -c '…', or a list of words if the program \
-         should get `{operator}` as it is"
+        "the command contains `{operator}`, but is not run in a shell: write sh -c '…', or a list \
+         of arguments if the program should get `{operator}` as it is"
     ))
 }
 

@@ -50,7 +50,7 @@ pub fn build_spec(args: &RunArgs) -> Result<CommandSpec> {
         && args.ranks.max() > 1
         && (args.gpus > 1 || args.cpus.is_some() || args.memory.is_some())
     {
-        let message = "`mpirun` cannot share limits among processes: leave out --cpus and --memory, and use --gpus 1";
+        let message = "`mpirun` cannot share limits among processes: omit --cpus and --memory, and use --gpus 1";
         return Err(CliError::usage(message)
             .with_hint("with one rank, `mpirun -np N` starts N processes that share its limits"));
     }
@@ -160,9 +160,8 @@ fn collect_rules(named_rules: &[(String, Rule)]) -> Result<Rules> {
     let mut rules = Rules::new();
     for (name, rule) in named_rules {
         if rules.insert(name.clone(), rule.clone()).is_some() {
-            return Err(CliError::usage(format!("--rule {name} is given twice")).with_hint(
-                "give one a name of your own, as in `--rule hung:check=stall,time=1h`",
-            ));
+            return Err(CliError::usage(format!("--rule {name} is given twice"))
+                .with_hint("give one a custom name, as in `--rule hung:check=stall,time=1h`"));
         }
     }
     Ok(rules)

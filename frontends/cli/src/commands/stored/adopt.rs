@@ -71,7 +71,7 @@ pub async fn adopt_run(
                     .iter()
                     .for_each(|warning| eprintln!("warning: {}", output::sanitize(warning)));
                 let start_point = match (step, &run.spec) {
-                    (Some(step), _) => format!("it continues at step {}", step.0),
+                    (Some(step), _) => format!("it resumes at step {}", step.0),
                     (None, WorkloadSpec::Job(_)) => {
                         "it has no checkpoint, and starts at step 0".to_owned()
                     }
@@ -101,11 +101,12 @@ fn check_secrets(run: &StoredRun, spec: &WorkloadSpec) -> Result<()> {
 
     if missing_secrets.clone().any(|name| name.starts_with(GIT_SECRET_PREFIX)) {
         let message = format!(
-            "`{}` needs git's credentials for its packages, which are never stored",
+            "`{}` needs git credentials for its packages, which are never stored",
             run.name
         );
-        return Err(CliError::usage(message)
-            .with_hint("repeat its `cluster run` with --resume where git has them"));
+        return Err(CliError::usage(message).with_hint(
+            "repeat its `cluster run` with --resume on a host that has the git credentials",
+        ));
     }
 
     let secret_flags: Vec<String> = missing_secrets
@@ -115,7 +116,7 @@ fn check_secrets(run: &StoredRun, spec: &WorkloadSpec) -> Result<()> {
         return Ok(());
     }
     Err(CliError::usage(format!(
-        "`{}` needs secrets, which are never stored: give them again with {}",
+        "`{}` needs secrets, which are never stored: pass them again with {}",
         run.name,
         output::sanitize(&secret_flags.join(" "))
     )))

@@ -112,9 +112,7 @@ pub(super) async fn delete_cluster(global: &GlobalArgs, args: &DeleteClusterArgs
         announce_if_slow("the list of its runs", OwnedObjects::find(&store, other)).await?;
     check_unused(&client, &objects).await?;
     if other.heartbeat.is_none() {
-        eprintln!(
-            "note: its release has not recorded which runs it owns, so these stay in `jobs/`"
-        );
+        eprintln!("note: its release did not record which runs it owns, so these stay in `jobs/`");
     }
     if args.yes {
         check_dead(&store, other, args.force).await?;
@@ -158,7 +156,7 @@ async fn check_dead(store: &Store, other: &OtherCluster, force: bool) -> Result<
     }
 
     if heartbeat.is_some_and(|beat| beat.is_busy)
-        && announce_if_slow("a heartbeat of the cluster", Heartbeat::is_alive(store, &other.mark))
+        && announce_if_slow("a heartbeat from the cluster", Heartbeat::is_alive(store, &other.mark))
             .await?
     {
         return reject("is still running: shut it down first".to_owned());

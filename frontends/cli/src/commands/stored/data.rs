@@ -88,7 +88,7 @@ async fn has_same_content(
     };
 
     digests_match(expected, &actual).or_else(|| {
-        eprintln!("warning: the files of channel `{name}` have their former size, but were copied or rewritten since");
+        eprintln!("warning: the files of channel `{name}` have the same size as before, but were copied or rewritten since");
         Some(true)
     })
 }

@@ -80,7 +80,7 @@ impl Launcher<'_> {
         let record = match self.client.submit(spec).await {
             Err(error @ ClientError::Exists(_)) => {
                 return Err(CliError::from(error)
-                    .with_hint("--resume continues an unfinished run of this name"));
+                    .with_hint("--resume continues an unfinished run with this name"));
             }
             result => result?,
         };
@@ -247,7 +247,7 @@ impl Launcher<'_> {
         }
 
         let message = format!(
-            "cannot resume `{}`: {}; undo that, or leave out --resume to start from the beginning",
+            "cannot resume `{}`: {}; undo the change, or omit --resume to start from the beginning",
             new_spec.name(),
             output::sanitize(&changes.join("; "))
         );
@@ -257,7 +257,7 @@ impl Launcher<'_> {
                 if old_spec.stop != new_spec.stop =>
             {
                 error.with_hint(format!(
-                    "`cluster resume {} --set stop.max_steps=N` trains it to another end",
+                    "`cluster resume {} --set stop.max_steps=N` resumes it with a different step limit",
                     new_spec.name
                 ))
             }
@@ -296,9 +296,7 @@ impl Launcher<'_> {
         }
         output::print_result(self.global, &document, &message);
         if matches!(spec, WorkloadSpec::Command(_)) {
-            eprintln!(
-                "note: --resume does not compare code; leave it out to run an edited program"
-            );
+            eprintln!("note: --resume does not compare code; omit it to run an edited program");
         }
         Ok(())
     }

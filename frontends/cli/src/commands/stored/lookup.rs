@@ -32,8 +32,8 @@ pub async fn find_candidates(client: &ClusterClient, filter: RunFilter) -> Resul
         && listing.has_undescribed_files
     {
         eprintln!(
-            "note: the store has `jobs/{name}` from an earlier release, which stays as it is; only its own cluster or \
-             a backup can continue it"
+            "note: the store has `jobs/{name}` from an earlier release, which is left unchanged; \
+             only its own cluster or a backup can resume it"
         );
     }
     Ok(stored_run::adoption_candidates(listing.runs))

@@ -28,7 +28,7 @@ pub async fn resume_from_store(
     if has_record(client, &args.name).await {
         if !args.secret.is_empty() || args.ranks.is_some() {
             let message = format!(
-                "--secret and --ranks are for runs of other clusters, and `{}` is one of this cluster",
+                "--secret and --ranks are for runs of other clusters, and `{}` belongs to this cluster",
                 args.name
             );
             return Err(
@@ -117,9 +117,7 @@ fn check_resumable(run: &StoredRun, args: &ResumeArgs) -> Result<()> {
     }
     if !is_job && !args.overrides.is_empty() {
         let message = format!("--set is for jobs, and `{name}` is a command");
-        return Err(
-            CliError::usage(message).with_hint("--ranks changes the number of its processes")
-        );
+        return Err(CliError::usage(message).with_hint("--ranks changes the number of processes"));
     }
 
     let trains_further = args.overrides.iter().any(|text| text.trim().starts_with("stop."));
@@ -153,7 +151,7 @@ async fn access_for_target_project(
 
     if client.whoami().await?.are_roles_on {
         return Err(CliError::usage(format!(
-            "`{}` belongs to project `{}`, which this cluster lacks: create it, or choose another one with --project",
+            "`{}` belongs to project `{}`, which does not exist in this cluster: create it, or choose another one with --project",
             run.name,
             output::sanitize(&run.project)
         )));

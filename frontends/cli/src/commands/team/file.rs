@@ -308,7 +308,7 @@ fn validate_team_file(
     store_uri: &str,
 ) -> Result<(), String> {
     if prune && team.users.is_empty() && team.projects.is_empty() {
-        return Err("it has no users and no projects, so --prune would remove all".into());
+        return Err("it has no users and no projects, so --prune would remove all of them".into());
     }
 
     let mut owners = BTreeMap::new();
@@ -393,7 +393,7 @@ async fn apply_team_file(
             permissions.caller.user
         );
         return Err(CliError::usage(text)
-            .with_hint("let another administrator apply it, or use the cluster's token"));
+            .with_hint("ask another administrator to apply it, or use the cluster's token"));
     }
 
     // Warn only in a dry run.
@@ -415,7 +415,7 @@ async fn apply_team_file(
         output::print_line(&format!("{verb} {}", output::format_count(changes.len(), "change")));
     }
     for (kind, name) in current.missing_from_file(&team).into_iter().filter(|_| !prune) {
-        eprintln!("note: {kind} `{name}` is not in the file, and stays; --prune removes it");
+        eprintln!("note: {kind} `{name}` is not in the file and was kept; --prune removes it");
     }
     Ok(())
 }

@@ -99,7 +99,7 @@ pub async fn execute(global: &GlobalArgs, command: KeyCommand) -> Result<()> {
                 false => output::print_table(
                     &["id", "user", "label", "expiry", "limits"],
                     keys.iter().map(format_row).collect(),
-                    "no keys yet: `cluster key create` makes one",
+                    "no keys yet: `cluster key create` creates one",
                 ),
             }
             Ok(())
@@ -162,12 +162,13 @@ async fn create_key(
     if !global.json {
         let user = &key.spec.user;
         let expiry = format_expiry(expires_ms);
-        eprintln!("this key of `{user}` {expiry}; save it now, because it cannot be shown again");
+        eprintln!("this key for `{user}` {expiry}; save it now, because it cannot be shown again");
         if let Some(name) = spec.endpoint.as_ref().filter(|_| is_endpoint_missing) {
             let target = match &spec.project {
-                Some(project) => format!("that of project `{project}`"),
+                Some(project) => format!("the one in project `{project}`"),
                 None => {
-                    "the first one of this name, unless you choose a project with --project".into()
+                    "the first endpoint with this name, unless you choose a project with --project"
+                        .into()
                 }
             };
             eprintln!("warning: there is no endpoint `{name}` yet: the key will call {target}");

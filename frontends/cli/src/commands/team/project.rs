@@ -174,7 +174,7 @@ async fn wait_for_removal(client: &ClusterClient, id: &str) -> Result<()> {
         match client.record::<Project>(id).await {
             Ok(project) if project.desired_state == DesiredState::Deleted => {
                 if let Some(reason) = project.status.warning {
-                    let message = format!("project `{id}` is not removed yet: {reason}");
+                    let message = format!("project `{id}` has not been removed yet: {reason}");
                     let hint = "the leader keeps trying, and the name stays taken until then";
                     return Err(CliError::new(ExitClass::Unavailable, message).with_hint(hint));
                 }
@@ -220,8 +220,9 @@ fn warn_about_projects_without_quota(projects: Vec<RecordOf<Project>>) {
             }
         };
         eprintln!(
-            "warning: `{first}` {subject_suffix} no quota, so endpoints and work that is not preemptible there can keep \
-             what others are guaranteed: `cluster project set {first} --gpus N --cpus N` limits them"
+            "warning: `{first}` {subject_suffix} no quota, so endpoints and non-preemptible work \
+             there can hold resources guaranteed to other projects: `cluster project set {first} \
+             --gpus N --cpus N` limits them"
         );
     }
 }
@@ -259,7 +260,7 @@ async fn list_projects(global: &GlobalArgs, client: &ClusterClient) -> Result<()
     output::print_table(
         &header,
         projects.iter().map(format_row).collect(),
-        "you have a role in no project",
+        "you have no role in any project",
     );
     Ok(())
 }

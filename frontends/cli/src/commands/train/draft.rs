@@ -87,9 +87,7 @@ pub(super) async fn run(
                 wait_time,
             })
         }
-        (Phase::Stopped, _) => {
-            Err(CliError::new(ExitClass::JobStopped, "stopped before the training"))
-        }
+        (Phase::Stopped, _) => Err(CliError::new(ExitClass::JobStopped, "stopped before training")),
         (_, Some(ExitCause::Code { code: EXIT_TABLE_REJECTED, message, .. })) => {
             Err(CliError::usage(output::sanitize(message)))
         }

@@ -43,16 +43,16 @@ pub struct TrainOptions {
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
     /// A separate test table. All other rows are then used for training.
-    #[arg(long, value_name = "FILE", help_heading = "The test")]
+    #[arg(long, value_name = "FILE", help_heading = "Test set")]
     pub test: Option<String>,
     /// The fraction of rows held out for testing [default: 0.2].
-    #[arg(long, value_name = "FRACTION", help_heading = "The test")]
+    #[arg(long, value_name = "FRACTION", help_heading = "Test set")]
     pub test_fraction: Option<f64>,
     /// Test on the latest rows by this column.
-    #[arg(long, value_name = "COLUMN", help_heading = "The test")]
+    #[arg(long, value_name = "COLUMN", help_heading = "Test set")]
     pub split_time: Option<String>,
     /// Keep rows with the same value in this column together, such as those of one customer.
-    #[arg(long, value_name = "COLUMN", help_heading = "The test")]
+    #[arg(long, value_name = "COLUMN", help_heading = "Test set")]
     pub split_group: Option<String>,
     /// Forecast the target this many steps ahead.
     #[arg(long, value_name = "N", help_heading = "Forecasts", value_parser = clap::value_parser!(u32).range(1..))]

@@ -60,7 +60,7 @@ pub(super) fn describe_split(report: &Value) -> String {
     let rows = &report["rows"];
     let format_part =
         |(key, purpose): (&str, &str)| Some(format!("{} for {purpose}", rows[key].as_u64()?));
-    let parts = [("train", "training"), ("test", "the test")].into_iter().filter_map(format_part);
+    let parts = [("train", "training"), ("test", "testing")].into_iter().filter_map(format_part);
     let total = output::format_count(to_plain_string(&rows["source"]), "row");
     format!("{total}: {}", Vec::from_iter(parts).join(", ")).trim_end_matches([':', ' ']).to_owned()
 }
@@ -90,7 +90,7 @@ pub(super) fn warn_of_short_search(report: &mut Value, max_trials: Option<u32>) 
     if let Some((trials, warnings)) = trials.zip(report["warnings"].as_array_mut()) {
         let trials = output::format_count(trials, "trial");
         let message = format!(
-            "the search has ended after {trials}: a longer --time may give a much better model"
+            "the search finished after {trials}: a longer --time may give a much better model"
         );
         warnings.push(json!({ "column": "", "kind": "time", "message": message }));
     }
@@ -173,7 +173,7 @@ fn importance_table(report: &Value) -> TableRows {
 fn leakage_reminder(report: &Value) -> Option<&'static str> {
     let already_warned = warnings(report).iter().any(|it| it.contains("almost perfect"));
     (!already_warned && report["problem"] != "forecast").then_some(
-        "Are the most important columns known when you predict? If not, use --ignore, or drop them in the flow.",
+        "Are the most important columns available at prediction time? If not, use --ignore, or drop them in the flow.",
     )
 }
 
@@ -210,7 +210,7 @@ pub(super) fn render_html(report: &Value, charts_json: &str) -> String {
         warnings: warnings(report),
         tables: vec![
             ("Scores", scores_table(report)),
-            ("Members of the model", ensemble_table(report)),
+            ("Ensemble members", ensemble_table(report)),
         ],
         notes: array_items(&report["notes"])
             .iter()

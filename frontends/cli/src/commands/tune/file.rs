@@ -46,7 +46,7 @@ pub(super) async fn read_search_file(
     let origin = format!("`{}`", path.display());
     if path.extension().is_none_or(|extension| extension != "toml") {
         return Err(CliError::usage(format!("{origin} is not a job file: expected NAME.toml"))
-            .with_hint("a command follows `--`, as in: -- python3 train.py --lr {lr}"));
+            .with_hint("put the command after `--`, as in: -- python3 train.py --lr {lr}"));
     }
 
     let file = document::read_text(path).and_then(|text| document::parse(&text, &name));
@@ -70,14 +70,16 @@ pub(super) async fn read_search_file(
 
     let tune = args_from_table(&origin, keys)?;
     if !tune.files.is_empty() || tune.show.is_some() || !tune.overrides.is_empty() {
-        return Err(usage_error("`job`, `set` and `show` are no keys of a file's [tune]".into()));
+        return Err(usage_error(
+            "`job`, `set` and `show` are not allowed in a file's [tune]".into(),
+        ));
     }
 
     if !tune.run.command.is_empty() || tune.run.image.is_some() {
         return match file.keys().next() {
             None => Ok((tune, None)),
             Some(other) => Err(usage_error(format!(
-                "a file with a command has only [run] and [tune]: move `{other}` there, or remove it"
+                "a file with a command can only have [run] and [tune]: move `{other}` there, or remove it"
             ))),
         };
     }

@@ -13,7 +13,7 @@ use crate::args::RunArgs;
 /// Arguments of `cluster tune`.
 #[derive(Clone, Debug, Args)]
 #[command(mut_arg("command", |_| command_arg()))]
-#[command(mut_arg("name", |it| it.help("Name of the search [default: that of the job or program, and a number]")))]
+#[command(mut_arg("name", |it| it.help("Name of the search [default: the job or program name plus a number]")))]
 #[command(mut_arg("detach", |it| it.help("Do not wait for the search")))]
 #[command(mut_arg("local", |it| it.help("Run the search on this machine without a cluster")))]
 pub struct TuneArgs {

@@ -112,7 +112,8 @@ impl SearchPlan {
             // A search's record stays after it ends, so add a random suffix to the job's name. A
             // command's default name already has a suffix.
             (None, job) if sources[0].1.is_some() => {
-                let suffix = api::random::random_hex::<4>().or_internal("cannot choose a name")?;
+                let suffix =
+                    api::random::random_hex::<4>().or_internal("cannot generate a name")?;
                 format!("{:.40}-{suffix}", job.name().as_str()).parse()?
             }
             (None, command) => command.name().clone(),
@@ -240,7 +241,7 @@ fn tags_from_run_options(args: &RunArgs) -> Result<BTreeMap<String, String>> {
     };
     if command != default_command || !secrets.is_empty() || args.shared_folder {
         let text =
-            "of the options of `cluster run`, a job file takes only name, experiment and tag";
+            "the only `cluster run` options that a job file accepts are name, experiment and tag";
         return Err(CliError::usage(text).with_hint(
             "--set changes the file, as in `--set resources.ranks=2` or `--set run.gpus=1`",
         ));

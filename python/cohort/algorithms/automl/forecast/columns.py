@@ -45,7 +45,7 @@ def find_columns(table: FlowTable, settings: Mapping[str, Any]) -> ForecastColum
         # `doubt` is the reader's explanation of why the column's type is uncertain.
         reason = column.doubt or f"it has the type {column.type}"
         raise InputError(
-            f"the target {format_value(target)} does not consist of numbers ({reason}): a forecast needs them"
+            f"the target {format_value(target)} does not consist of numbers ({reason}): a forecast needs a numeric target"
         )
 
     other_columns = {
@@ -135,4 +135,4 @@ def suggest_series_columns(table: FlowTable, columns: ForecastColumns) -> str:
         ):
             return f"--series is probably missing; try {format_value(','.join([*columns.series, *combination]))}"
 
-    return "name the columns that tell the series apart with --series, or add the rows up with a flow's step `aggregate`"
+    return "specify the columns that identify each series with --series, or sum the rows with an `aggregate` flow step"

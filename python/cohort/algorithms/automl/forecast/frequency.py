@@ -195,8 +195,8 @@ def infer_frequency(series: Sequence[Any], requested_frequency: str, column_name
             frequency = replace(frequency, is_at_end=False, is_rounded=True)
         if frequency.fit(series)[1] < MIN_ADJACENT_FRACTION_EXPLICIT:
             raise InputError(
-                f"hardly any times of {format_value(column_name)} are {frequency} apart, as the frequency says "
-                f"(the usual distance is {Frequency(SECONDS, modal_distance)}): choose another --frequency"
+                f"almost no timestamps in {format_value(column_name)} are {frequency} apart, as the frequency requires "
+                f"(the usual interval is {Frequency(SECONDS, modal_distance)}): choose another --frequency"
             )
         return frequency
 
@@ -230,5 +230,5 @@ def infer_frequency(series: Sequence[Any], requested_frequency: str, column_name
     examples = ", ".join(format_time(it) for it in series[-1][:3])
     raise InputError(
         f"the times of {format_value(column_name)} are irregular ({examples}, …), expected equal steps: "
-        "give a --frequency such as 1h or 1D, and the values in each step are averaged"
+        "pass a --frequency such as 1h or 1D, and the values in each step are averaged"
     )

@@ -92,19 +92,19 @@ def check(settings: Mapping[str, Any], paths: Mapping[str, Path], flow: Settings
     unsupported_options = [f"`{it}`" for it in ("split_time", "split_group") if settings[it]]
     unsupported_options += ["a test table"] * ("test" in paths)
     unsupported_options += [
-        "the flow's step `split`" for it in flow.get("steps") or () if it.get("type") == "split"
+        "the flow's `split` step" for it in flow.get("steps") or () if it.get("type") == "split"
     ]
 
     if unsupported_options:
         raise InputError(
-            f"a forecast is tested on the last steps of each series: leave out {unsupported_options[0]}"
+            f"a forecast is tested on the last steps of each series: remove {unsupported_options[0]}"
         )
     if (
         settings["problem"] not in (None, "regression")
         or settings["metric"] in CLASSIFICATION_METRICS
     ):
         raise InputError(
-            "a forecast gives numbers, not classes: its metric is mae, rmse, mse or r2"
+            "a forecast predicts numbers, not classes: its metric must be mae, rmse, mse or r2"
         )
 
 
@@ -118,9 +118,9 @@ def draft_forecast_flow(table: FlowTable, settings: Mapping[str, Any]) -> FlowDr
             majority_type in NUMERIC_TYPES if name == table.target else is_time
         ):
             kind = majority_type if is_time else "number"
-            reason = "A few cells do not fit the others."
+            reason = "A few cells do not match the column type."
             draft.add(reason, "convert", columns=[name], to=kind, invalid="missing")
-            draft.warn(name, "type", f"has cells that count as missing: {column['doubt']}")
+            draft.warn(name, "type", f"has cells that are treated as missing: {column['doubt']}")
 
     text_columns = [it for it in draft.features("text") if settings["time_column"] in ("", it)]
     if settings["time_column"] or not draft.features(*columns.TIME_TYPES):
@@ -129,9 +129,11 @@ def draft_forecast_flow(table: FlowTable, settings: Mapping[str, Any]) -> FlowDr
         )
         for name in filter(are_months.__getitem__, text_columns):
             day = f"CAST(left({quoted(name)}, 7) || '-01' AS DATE)"
-            draft.add("A month counts as its first day.", "formula", name=name, expression=day)
+            draft.add(
+                "A month is represented by its first day.", "formula", name=name, expression=day
+            )
 
-    draft.add("Left out as you have asked.", "drop", columns=draft.ignored_columns)
+    draft.add("Excluded as requested.", "drop", columns=draft.ignored_columns)
     return draft
 
 
@@ -142,8 +144,8 @@ def serving_table(
     table.show({name: table.column(name) for name in forecast_columns.names})
     if table.unservable_reason:
         notes.append(
-            f"the flow cannot prepare a request ({table.unservable_reason}), so requests must be like its "
-            f"result, with the columns {format_list(forecast_columns.names)}"
+            f"the flow cannot prepare a request ({table.unservable_reason}), so requests must match its "
+            f"output, with the columns {format_list(forecast_columns.names)}"
         )
         text_columns = {
             name: replace(it, sql=zones.text_output_sql(it)) for name, it in table.columns.items()
@@ -188,12 +190,12 @@ def read(
     series, messages = observations.series(step)
     if missing := table.rows - len(observations.times):
         messages.append(
-            f"the time or the target is missing in {format_count(missing, 'row')}: such rows are left out"
+            f"the time or the target is missing in {format_count(missing, 'row')}: these rows are dropped"
         )
     if gaps := sum(int(numpy.isnan(it.values).sum()) for it in series):
         steps = sum(len(it.values) for it in series)
         messages.append(
-            f"{gaps:,} of {steps:,} steps have no value, and count as unknown: if they mean 0, add rows with 0"
+            f"{gaps:,} of {steps:,} steps have no value, and are treated as unknown: if they mean 0, add rows with 0"
         )
     return step, series, messages
 
@@ -219,7 +221,7 @@ def build_search_data(
         )
         raise InputError(
             f"{describe_series(longest_series.key)} has no value between {before} and {after}, so its end cannot be "
-            "tested: correct these times, or leave out the rows after the gap"
+            "tested: fix these timestamps, or remove the rows after the gap"
         )
 
     def build_split(queries: ForecastQueries, is_test: bool = False) -> ForecastSplit:
@@ -232,8 +234,8 @@ def build_search_data(
             if mask.any():
                 return split.where(mask)
         raise InputError(
-            f"{format_value(target.name)} has too few different values in a row for training, validation "
-            "and a test: add earlier rows, or lower --horizon"
+            f"{format_value(target.name)} has too few consecutive non-constant values for training, validation "
+            "and testing: add earlier rows, or lower --horizon"
         )
 
     train = build_split(splits.train)
@@ -290,7 +292,7 @@ def build_search_data(
             else "a sample"
         )
         report["notes"].append(
-            f"the test has {len(splits.test.owners):,} of the {len(series):,} series ({reason})"
+            f"the test set covers {len(splits.test.owners):,} of the {len(series):,} series ({reason})"
         )
 
     return PreparedSeries(
@@ -383,7 +385,7 @@ def prepare_forecast(
         )
         if unused_columns := [it for it in table.columns if it not in forecast_columns.names]:
             notes.append(
-                f"a forecast uses only the past of its target, and not {format_list(unused_columns)}"
+                f"a forecast uses only the target's history, not {format_list(unused_columns)}"
             )
 
         with attribute_errors(len(flow.get("steps") or ()), "the result"):

@@ -75,7 +75,7 @@ class Observations:
             return ""
         return (
             f"{describe_series(self.keys[self.owners[conflicts[0]]])} has several values at "
-            f"{format_time(self.times[conflicts[0]])}, expected one for each time"
+            f"{format_time(self.times[conflicts[0]])}, expected one per timestamp"
         )
 
     def series(self, frequency: Frequency, max_steps: int = 0) -> tuple[list[Series], list[str]]:
@@ -104,7 +104,7 @@ class Observations:
             start = int(max(steps[0], steps[-1] + 1 - max_steps) if max_steps else steps[0])
             if (step_budget := step_budget - (steps[-1] - start)) < 0:
                 raise InputError(
-                    f"{describe_series(key)} lasts from {format_time(times[0])} to {format_time(times[-1])}, and "
+                    f"{describe_series(key)} runs from {format_time(times[0])} to {format_time(times[-1])}, and "
                     f"nearly all steps of {frequency} are empty: check its first and last times"
                 )
 
@@ -123,17 +123,17 @@ class Observations:
         warnings = []
         if duplicate_count := sum(map(len, self.repeats())):
             warnings.append(
-                f"a time is repeated in {format_count(duplicate_count, 'row')}: its values are averaged, not added"
+                f"a timestamp is repeated in {format_count(duplicate_count, 'row')}: its values are averaged, not added"
             )
         if off_grid_count:
             warnings.append(
-                f"times such as {first_off_grid} lie between the steps of {frequency}, and count for "
-                f"the nearest: {format_count(off_grid_count, 'row')}"
+                f"times such as {first_off_grid} lie between the steps of {frequency}, and are rounded to "
+                f"the nearest step: {format_count(off_grid_count, 'row')}"
             )
         if merged_count:
             warnings.append(
                 f"the values in the same step of {frequency} are averaged, not added: "
-                f"{format_count(len(self.times), 'row')} give {format_count(len(self.times) - merged_count - duplicate_count, 'value')}"
+                f"{format_count(len(self.times), 'row')} are merged into {format_count(len(self.times) - merged_count - duplicate_count, 'value')}"
             )
 
         return all_series, warnings

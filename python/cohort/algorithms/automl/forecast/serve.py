@@ -68,11 +68,11 @@ class Served(table.Served):
         if not valid_rows:
             raise InputError(
                 f"no row has both {format_value(time)} and {format_value(target)}: send the known history, "
-                "and the answer has the steps after it"
+                "and the response contains the steps that follow it"
             )
         if missing := len(rows) - len(valid_rows):
             tables.notes.append(
-                f"the time or the target is missing in {format_count(missing, 'row')}: such rows are left out"
+                f"the time or the target is missing in {format_count(missing, 'row')}: these rows are dropped"
             )
 
         keys: dict[SeriesKey, int] = {}
@@ -89,7 +89,7 @@ class Served(table.Served):
             it for it in time_strings if not it[:4].isdigit() or it[4:5] not in ("", "-")
         ]:
             raise InputError(
-                f"{format_value(time)} is {format_value(invalid_times[0])}, expected a year of four digits"
+                f"{format_value(time)} is {format_value(invalid_times[0])}, expected a four-digit year"
             )
         times = to_epoch_seconds(numpy.array([it[:19] for it in time_strings], "datetime64[s]"))
         zones = [utc_offset_suffix(it) for it in time_strings]
@@ -129,11 +129,11 @@ class Served(table.Served):
                 for it, original in zip(extended_series, request_series, strict=True)
                 if it is not original
             ],
-            "the values before the request's first one are taken from the table of the training",
+            "history before the first value in the request is taken from the training data",
         )
         add_series_note(
             [it.key for it in extended_series if it.key not in self.training_history],
-            "not known from training, so forecast only from the request",
+            "not seen in training, so the forecast uses only the request",
         )
         return extended_series
 
@@ -158,7 +158,7 @@ class Served(table.Served):
         )
         add_series_note(
             [key for key, it in counts.items() if MIN_RECENT_VALUES <= it < lags.window / 2],
-            f"few recent values, so the forecast is less sure; the model reads the last {lags.lookback:,} steps of {step}",
+            f"few recent values, so the forecast is less certain; the model reads the last {lags.lookback:,} steps of {step}",
         )
 
         queries = ForecastQueries.every(

@@ -109,7 +109,7 @@ class ForecastTraining(Training):
     def check_coverage(self, coverage: float, expected: float) -> None:
         names = self.forecaster.names
         report = self.rows.report
-        message = f"{coverage:.0%} of the test's values lie between {names[0]} and {names[-1]}, expected {expected:.0%}"
+        message = f"{coverage:.0%} of the test values lie between {names[0]} and {names[-1]}, expected {expected:.0%}"
         self.job.log(message)
         if coverage < expected - 0.2 and len(self.prepared.tested.truth) >= MIN_COVERAGE_SAMPLES:
             message += ": the quantiles may be too narrow"
@@ -151,7 +151,7 @@ class ForecastTraining(Training):
             )
 
         self.job.finish(
-            [*charts, pictures.bar_chart("Importance of the columns", result.report["importances"])]
+            [*charts, pictures.importance_chart("columns", result.report["importances"])]
         )
         marker = {"cohort_module": self.job.module, "cohort_server": "forecast.serve"}
         (self.job.model / ALGORITHM_FILE).write_text(json.dumps(marker))

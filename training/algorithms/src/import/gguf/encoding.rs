@@ -58,8 +58,8 @@ impl TensorEncoding {
                     _ => "unknown",
                 };
                 return Err(format!(
-                    "its numbers have type {other} ({name}), which is not supported: use a file with \
-                     F16, BF16, Q8_0, Q6_K, Q5_K, Q4_K or Q4_0"
+                    "its values have type {other} ({name}), which is not supported: use a file \
+                     with F16, BF16, Q8_0, Q6_K, Q5_K, Q4_K or Q4_0"
                 ));
             }
         }))

@@ -93,13 +93,11 @@ type ParsedHeader = (BTreeMap<String, Value>, BTreeMap<String, TensorLocation>);
 impl HeaderReader {
     fn read(&mut self) -> Result<ParsedHeader, String> {
         if self.file_size < 4 || self.read_array()? != *b"GGUF" {
-            return Err(
-                "this is not a GGUF file; for a model in safetensors, give its folder".into()
-            );
+            return Err("this is not a GGUF file; for a safetensors model, pass its folder".into());
         }
         let version = self.read_u32()?;
         if !(2..=3).contains(&version) {
-            return Err(format!("version {version} of GGUF, expected 2 or 3"));
+            return Err(format!("GGUF version {version}, expected 2 or 3"));
         }
 
         let tensor_count = self.read_u64()?;
@@ -129,7 +127,7 @@ impl HeaderReader {
             let end = location.offset.saturating_add(location.bytes as u64);
             if end > self.file_size {
                 return Err(format!(
-                    "tensor `{name}` ends at byte {end}, and the file has only {}: download it again",
+                    "tensor `{name}` ends at byte {end}, but the file has only {}: download it again",
                     self.file_size
                 ));
             }
@@ -205,7 +203,7 @@ impl HeaderReader {
         self.advance(length)?;
         let mut bytes = vec![0; length as usize];
         self.input.read_exact(&mut bytes).map_err(|error| error.to_string())?;
-        String::from_utf8(bytes).map_err(|_| "a text that is not UTF-8".into())
+        String::from_utf8(bytes).map_err(|_| "a string that is not UTF-8".into())
     }
 
     fn read_u32(&mut self) -> Result<u32, String> {
@@ -228,7 +226,7 @@ impl HeaderReader {
         let end = self.position.saturating_add(bytes);
         if end > self.file_size {
             return Err(format!(
-                "{bytes} bytes expected, and the file ends before: download it again"
+                "{bytes} bytes expected, but the file is truncated: download it again"
             ));
         }
         if end > MAX_HEADER_BYTES {

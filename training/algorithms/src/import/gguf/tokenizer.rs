@@ -103,9 +103,9 @@ pub(super) fn tokenizer_json(metadata: &BTreeMap<String, Value>) -> Result<Strin
     let mut vocabulary = Map::new();
     let mut added_tokens = Vec::new();
     for (id, token) in tokens.iter().enumerate() {
-        let token = token.as_str().ok_or_else(|| format!("token {id} is not a text"))?;
+        let token = token.as_str().ok_or_else(|| format!("token {id} is not a string"))?;
         if vocabulary.insert(token.to_owned(), id.into()).is_some() {
-            return Err(format!("token {id} `{token}` is there twice"));
+            return Err(format!("token {id} `{token}` appears twice"));
         }
         let token_type = token_types.get(id).and_then(Value::as_u64);
         if matches!(token_type, Some(CONTROL | USER_DEFINED)) {
@@ -125,7 +125,7 @@ pub(super) fn tokenizer_json(metadata: &BTreeMap<String, Value>) -> Result<Strin
     let start = find("bos_token_id").and_then(Value::as_u64).filter(|_| adds_start);
     let start = start.and_then(|id| Some((id, tokens.get(id as usize)?)));
     if start.is_none() && find("add_bos_token") == Some(&Value::Bool(true)) {
-        return Err("`add_bos_token` is set, but `bos_token_id` names no token".into());
+        return Err("`add_bos_token` is set, but `bos_token_id` does not refer to a token".into());
     }
 
     let mut tokenizer = json!({

@@ -205,8 +205,8 @@ impl RequestPreprocessor {
             logprob_entries += sequence.max_logprob_entries();
             if logprob_entries > MAX_LOGPROB_ENTRIES {
                 return Err(invalid_request(format!(
-                    "the body asks for the log-probabilities of more than {MAX_LOGPROB_ENTRIES} tokens and \
-                     alternatives: ask for fewer alternatives, or send several bodies"
+                    "the body requests the log-probabilities of more than {MAX_LOGPROB_ENTRIES} \
+                     tokens and alternatives: request fewer alternatives, or send several requests"
                 )));
             }
             sequences.push(sequence);
@@ -336,7 +336,7 @@ impl RequestPreprocessor {
             }
         };
         if tokens.is_empty() {
-            return Err(format!("`{field}` has no tokens: give it some text").into());
+            return Err(format!("`{field}` has no tokens: provide some text").into());
         }
 
         tokens.splice(0..0, start_token);

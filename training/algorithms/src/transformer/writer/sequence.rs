@@ -315,7 +315,7 @@ impl SequenceState {
         let random =
             random::sample_unit_interval(&mut random::derive_rng("cohort generated token", &parts));
         self.sampler.sample(logits, random).ok_or_else(|| {
-            "no token can come next: `min_tokens` or the format of the answer rules out all".into()
+            "no valid next token: `min_tokens` or the response format rules out every token".into()
         })
     }
 

@@ -30,7 +30,7 @@ pub enum ToolsError {
         problem: String,
     },
     /// Two tools have the same name.
-    #[error("`{key}[{index}]` has the name of an earlier tool, `{name}`")]
+    #[error("`{key}[{index}]` has the same name as an earlier tool, `{name}`")]
     DuplicateName {
         /// The JSON key of the list.
         key: String,

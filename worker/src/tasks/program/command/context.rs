@@ -49,7 +49,7 @@ impl CommandContext<'_> {
         let spec = &assignment.spec;
         let rejections = [
             (Launcher::detect(&spec.argv).is_some(), STARTED_BY_LAUNCHER),
-            (spec.network_isolation, "an isolated network cannot change its members"),
+            (spec.network_isolation, "the members of an isolated network cannot change"),
             (spec.app, "it is an app"),
         ];
 

@@ -12,7 +12,7 @@ pub enum MetricError {
         count: usize,
     },
     /// A name or value is empty, too long or unprintable.
-    #[error("{text} is no {part}: expected 1 to {max_chars} printable characters")]
+    #[error("{text} is not a valid {part}: expected 1 to {max_chars} printable characters")]
     InvalidText {
         /// The rejected text, quoted.
         text: String,

@@ -86,7 +86,7 @@ fn check_names<'a>(names: impl Iterator<Item = &'a String>) -> Result<(), String
         {
             let name = crate::text::quoted(name);
             return Err(format!(
-                "{name} is no name of a rule: expected 1 to {MAX_NAME_CHARS} characters"
+                "{name} is not a valid rule name: expected 1 to {MAX_NAME_CHARS} characters"
             ));
         }
         if !seen_names.insert(name) {
@@ -137,7 +137,7 @@ pub(in super::super) fn validate_variant(
 
     if let Some(idle) = serving.idle_timeout.filter(|idle| *idle < MIN_IDLE_TIMEOUT) {
         return Err(format!(
-            "variant {name} has the idle time {idle}: expected at least {MIN_IDLE_TIMEOUT}"
+            "variant {name} has an idle timeout of {idle}: expected at least {MIN_IDLE_TIMEOUT}"
         ));
     }
 
@@ -154,10 +154,10 @@ pub(in super::super) fn validate_variant(
 /// may get.
 fn check_serverless(serverless: &ServerlessConfig, provisioned: u32) -> Result<(), String> {
     let ServerlessConfig { max_concurrency, per_replica, memory, .. } = *serverless;
-    for (scope, count) in [("in all", max_concurrency), ("for each replica", per_replica)] {
+    for (scope, count) in [("in total", max_concurrency), ("per replica", per_replica)] {
         if !(1..=MAX_CONCURRENCY).contains(&count) {
             return Err(format!(
-                "has {count} requests at a time {scope}: expected 1 to {MAX_CONCURRENCY}"
+                "has {count} concurrent requests {scope}: expected 1 to {MAX_CONCURRENCY}"
             ));
         }
     }
@@ -169,7 +169,7 @@ fn check_serverless(serverless: &ServerlessConfig, provisioned: u32) -> Result<(
     let provisioned = provisioned.max(serverless.provisioned);
     match provisioned > max_concurrency {
         true => Err(format!(
-            "would have {provisioned} provisioned replicas for at most {max_concurrency} requests at a time: raise the limit of concurrency"
+            "would have {provisioned} provisioned replicas for at most {max_concurrency} concurrent requests: raise the concurrency limit"
         )),
         false => Ok(()),
     }

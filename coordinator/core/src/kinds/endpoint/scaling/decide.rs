@@ -77,7 +77,7 @@ pub(in super::super) fn scale(
         (None, Some(scaling)) => scaler.scale_within_limits(scaling),
         (None, None) => {
             scaler.state = ScalingState::default();
-            scaler.cause = "it is no longer scaled".into();
+            scaler.cause = "it is no longer autoscaled".into();
             current_replicas.max(1)
         }
     };
@@ -317,7 +317,7 @@ impl VariantScaler<'_> {
                     continued_step.map_or(replicas, |(_, base_replicas)| base_replicas),
                 ));
                 self.state.low_load = None;
-                self.cause = format!("alarm `{alarm}` has started policy `{}`", policy.name);
+                self.cause = format!("alarm `{alarm}` triggered policy `{}`", policy.name);
                 return proposed_replicas;
             }
         }
@@ -339,7 +339,7 @@ impl VariantScaler<'_> {
             now.0,
         ));
         self.record_cause(replicas, target_replicas, || {
-            format!("policy `{}` keeps {}", requirement.policy.name, requirement.policy)
+            format!("policy `{}` targets {}", requirement.policy.name, requirement.policy)
         })
     }
 

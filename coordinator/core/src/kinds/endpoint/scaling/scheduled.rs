@@ -58,12 +58,12 @@ impl ScheduledAction {
         let times = ScheduleTimes::parse(self.timing())
             .map_err(|error| format!("action `{name}`: {error}"))?;
         match (self.min, self.max) {
-            (None, None) => Err(format!("action `{name}` sets no limit: give one or both")),
+            (None, None) => Err(format!("action `{name}` sets no limit: set one or both")),
             (Some(min), Some(max)) if min > max => {
-                Err(format!("action `{name}` has the minimum {min} above the maximum {max}"))
+                Err(format!("action `{name}` has a minimum of {min} above its maximum of {max}"))
             }
             _ if is_new && times.next_after(now_ms).is_none() => {
-                Err(format!("action `{name}` has no time in the future: {}", self.timing()))
+                Err(format!("action `{name}` has no future run time: {}", self.timing()))
             }
             _ => Ok(()),
         }

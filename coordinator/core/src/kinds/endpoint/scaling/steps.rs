@@ -86,7 +86,7 @@ impl StepPolicy {
         } else if ranges.windows(2).any(|pair| pair[0].1 != pair[1].0) {
             "has steps that overlap or leave a gap: each must begin where another one ends"
         } else if is_exact && self.steps.iter().any(|step| step.amount < 0) {
-            "asks for a negative number of replicas"
+            "requests a negative number of replicas"
         } else {
             return Ok(());
         };

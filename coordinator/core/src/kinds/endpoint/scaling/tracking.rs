@@ -96,9 +96,9 @@ impl fmt::Display for TargetPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let target = self.target;
         match &self.metric {
-            TrackedMetric::Requests => write!(f, "{target} requests per minute for each replica"),
-            TrackedMetric::Concurrency => write!(f, "{target} requests at a time for each replica"),
-            TrackedMetric::Backlog => write!(f, "a backlog of {target} for each replica"),
+            TrackedMetric::Requests => write!(f, "{target} requests per minute per replica"),
+            TrackedMetric::Concurrency => write!(f, "{target} concurrent requests per replica"),
+            TrackedMetric::Backlog => write!(f, "a backlog of {target} per replica"),
             TrackedMetric::Utilization => {
                 write!(f, "{target} of the provisioned concurrency in use")
             }

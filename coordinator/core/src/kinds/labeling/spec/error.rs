@@ -39,7 +39,7 @@ pub enum LabelingSpecError {
     },
     /// The attribute has a name that manifests reserve.
     #[error(
-        "the attribute is {name}, but manifests reserve `source` and the endings `-ref` and \
+        "the attribute is {name}, but manifests reserve `source` and the suffixes `-ref` and \
          `-metadata`"
     )]
     ReservedAttribute {
@@ -47,7 +47,7 @@ pub enum LabelingSpecError {
         name: String,
     },
     /// The task type does not support active learning.
-    #[error("active learning works only for classes of texts and images")]
+    #[error("active learning works only for text and image classification")]
     ActiveLearningUnsupported,
     /// The target accuracy is not within `[0.5, 1)`.
     #[error("the accuracy is {accuracy}, expected at least 0.5 and less than 1")]

@@ -26,10 +26,10 @@ pub enum OptimizationSpecError {
         shape: String,
     },
     /// Neither data nor input shapes are given.
-    #[error("expected data to verify it with")]
+    #[error("expected data to verify the model with")]
     MissingData,
     /// Quantization is requested without data.
-    #[error("int8 needs data to verify it with")]
+    #[error("int8 needs data to verify the model with")]
     Int8WithoutData,
     /// A label is named without data.
     #[error("a label needs data")]

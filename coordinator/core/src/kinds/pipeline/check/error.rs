@@ -18,7 +18,7 @@ pub enum PipelineError {
         bytes: usize,
     },
     /// The limit of parallel steps is zero.
-    #[error("the limit of parallel steps is 0, expected at least 1")]
+    #[error("the parallel step limit is 0, expected at least 1")]
     ZeroParallelism,
     /// A step is invalid.
     #[error("step `{name}`: {problem}")]
@@ -39,7 +39,7 @@ pub enum PipelineError {
         max_bytes: usize,
     },
     /// A name is declared twice.
-    #[error("{role} `{name}` is there twice: rename one")]
+    #[error("{role} `{name}` is defined twice: rename one")]
     DuplicateName {
         /// The role of the name: step, parameter or output.
         role: &'static str,

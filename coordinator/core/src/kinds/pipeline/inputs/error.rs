@@ -21,19 +21,21 @@ pub enum UncacheableError {
     #[error("its commands run in different folders")]
     SeveralSources,
     /// The step asks for the latest packages or image.
-    #[error("it asks for the newest packages or the newest image")]
+    #[error("it requests the latest packages or image")]
     UnpinnedEnvironment,
     /// A registry URI does not identify a fixed version.
-    #[error("the cache cannot tell which version {uri} means")]
+    #[error("the cache cannot tell which version {uri} refers to")]
     UnpinnedVersion {
         /// The registry URI.
         uri: String,
     },
     /// The step names more URIs and paths than the cache tracks.
-    #[error("it names more than {MAX_MENTIONS} addresses and paths")]
+    #[error("it refers to more than {MAX_MENTIONS} URIs and paths")]
     TooManyInputs,
     /// The step reads an input whose changes cannot be detected.
-    #[error("the cache cannot see {input}; with `cache = \"12h\"`, it uses a result for so long")]
+    #[error(
+        "the cache cannot see {input}; with `cache = \"12h\"`, it reuses a result for that long"
+    )]
     UntrackedInput {
         /// A description of the input.
         input: String,

@@ -14,7 +14,7 @@ pub enum TimingError {
         interval: TimeSpan,
     },
     /// The schedule does not have exactly one of a cron expression, a rate and a time.
-    #[error("expected either a cron expression, a rate or one time")]
+    #[error("expected either a cron expression, a rate or a single time")]
     AmbiguousTiming,
     /// The time zone is unknown but resembles a known one.
     #[error("there is no time zone `{name}`: did you mean `{suggestion}`?")]
@@ -31,7 +31,7 @@ pub enum TimingError {
         name: String,
     },
     /// A start, end or single time cannot be parsed.
-    #[error("{text} is no time: expected one such as 2026-03-30T02:30")]
+    #[error("{text} is not a valid time: expected one such as 2026-03-30T02:30")]
     InvalidTime {
         /// The rejected time, quoted.
         text: String,

@@ -18,7 +18,7 @@ pub enum TuningSpecError {
     NonFiniteTarget,
     /// Median stopping is combined with Hyperband.
     #[error(
-        "early stopping by the median rule cannot be combined with Hyperband, which has its own"
+        "early stopping by the median rule cannot be combined with Hyperband, which has its own early stopping"
     )]
     EarlyStoppingWithHyperband,
     /// Resource bounds are set for a strategy other than Hyperband.

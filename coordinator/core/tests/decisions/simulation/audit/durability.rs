@@ -36,8 +36,9 @@ impl Audit {
             Command::Stop { .. } => record.is_none_or(|record| match &record.workload {
                 Some(workload) if !workload.status.phase.is_terminal() => {
                     self.pending_stops.insert(key.clone());
-                    // Replicas are stopped through their endpoint. The endpoint may have to wait
-                    // for the archive index first, so it is enough that it is marked as stopping.
+                    // Replicas are stopped through their endpoint, which may not act until the
+                    // leader has indexed the archived records. It is therefore enough that the
+                    // endpoint is marked as stopping.
                     let is_ending = |parent: &MirroredRecord| {
                         parent.record.desired_state != DesiredState::Running
                     };

@@ -108,7 +108,7 @@ impl World {
         self.tasks.cancel(ticket);
         // A lost task does its work but reports a failure. With `task-fails`, no work is done.
         let output = (verb != "task-fails").then(|| self.perform_task(&task));
-        let result = output.filter(|_| verb == "task").ok_or_else(|| "it has failed".to_owned());
+        let result = output.filter(|_| verb == "task").ok_or_else(|| "it failed".to_owned());
         self.coverage.count_if("failed tasks", result.is_err());
 
         if result.is_err() || !["read a metric", "look for new objects"].contains(&task.work_type) {

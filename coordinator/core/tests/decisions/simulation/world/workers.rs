@@ -423,7 +423,7 @@ impl World {
             });
             assert!(
                 worker.tasks[&other].state_step.is_none() || !is_member,
-                "`{task}` is started before {other} hears that it goes on"
+                "`{task}` is started before {other} hears that it continues"
             );
             let reason = format!("superseded by {}", task.generation);
             worker.exit_process(&other, ExitCause::Killed { reason });

@@ -328,7 +328,7 @@ fn unchecked_components_do_not_pass_silently() {
             };
         },
     );
-    assert_findings("failed store [this host]", "403 correct what this names", |facts| {
+    assert_findings("failed store [this host]", "403 fix the reported problem", |facts| {
         let local_host = HostFacts { store_error: Some("403".into()), ..healthy_host("") };
         *facts = DoctorFacts { scope: CheckScope::Host, local_host, ..DoctorFacts::default() };
     });

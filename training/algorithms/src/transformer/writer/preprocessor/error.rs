@@ -38,19 +38,19 @@ pub enum GenerateInputError {
         value: f32,
     },
     /// An optional limit is zero.
-    #[error("`{field}` is 0, expected at least 1, or leave it out")]
+    #[error("`{field}` is 0, expected at least 1, or omit it")]
     ZeroLimit {
         /// The request field.
         field: &'static str,
     },
     /// There are more stop sequences than allowed.
-    #[error("`stop` has {count} texts, expected at most {MAX_STOP_SEQUENCES}")]
+    #[error("`stop` has {count} strings, expected at most {MAX_STOP_SEQUENCES}")]
     TooManyStops {
         /// The number of stop sequences.
         count: usize,
     },
     /// A stop sequence is empty or too long.
-    #[error("`stop` has a text of {bytes} bytes, expected 1 to {MAX_STOP_BYTES}")]
+    #[error("`stop` has a string of {bytes} bytes, expected 1 to {MAX_STOP_BYTES}")]
     StopLength {
         /// The sequence's length.
         bytes: usize,
