@@ -3,7 +3,8 @@
 
 mod error;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use api::Name;
@@ -255,7 +256,9 @@ impl Flow {
         let output_files = Vec::from_iter(output_files);
         for (name, uri) in &channels {
             let input_prefix = format!("{}/", uri.trim_end_matches('/'));
-            if output_files.iter().any(|file| file.starts_with(&input_prefix)) {
+            let overlaps_input =
+                |file: &String| file.starts_with(&input_prefix) || replaces_local_input(file, uri);
+            if output_files.iter().any(overlaps_input) {
                 return Err(FlowError::OutputOverlapsInput { name: name.to_string() });
             }
         }
@@ -267,9 +270,8 @@ impl Flow {
             when: PublishTime::UnlessFailed,
         });
         let output_claim = output.map(|uri| {
-            let folder = format!("{uri}/");
             let inputs_to_keep =
-                Vec::from_iter(channels.values().filter_map(|it| it.strip_prefix(&folder)));
+                Vec::from_iter(channels.values().flat_map(|input| paths_in_folder(input, uri)));
             (
                 OUTPUT_CLAIM_VARIABLE.to_owned(),
                 json!({ "name": name, "kept": inputs_to_keep }).to_string(),
@@ -302,4 +304,34 @@ impl Flow {
             ..CommandSpec::from_module(name, MODULE, [""; 0])
         })
     }
+}
+
+/// Resolves the symlinks in a `file://` URI. Returns `None` for other URIs and for missing files.
+fn canonical_path(uri: &str) -> Option<PathBuf> {
+    Path::new(uri.strip_prefix("file://")?).canonicalize().ok()
+}
+
+/// Returns whether writing `output_file` would replace an existing file of `input`, even if a
+/// symlink gives the two URIs different spellings.
+fn replaces_local_input(output_file: &str, input: &str) -> bool {
+    // Only the output's folder is resolved, because publishing replaces a link and not its target.
+    let Some((folder, name)) = output_file.trim_end_matches('/').rsplit_once('/') else {
+        return false;
+    };
+    let Some(folder) = canonical_path(folder) else { return false };
+
+    let destination = folder.join(name);
+    destination.exists()
+        && canonical_path(input).is_some_and(|input| destination.starts_with(input))
+}
+
+/// Returns the path of `input` relative to `folder`, both as written and with symlinks resolved.
+/// The result is empty if the input is outside the folder.
+fn paths_in_folder(input: &str, folder: &str) -> BTreeSet<String> {
+    let written = input.strip_prefix(&format!("{folder}/")).map(str::to_owned);
+    let resolved = canonical_path(input).and_then(|input| {
+        let relative = input.strip_prefix(canonical_path(folder)?).ok()?;
+        relative.to_str().map(str::to_owned)
+    });
+    written.into_iter().chain(resolved).collect()
 }

@@ -279,8 +279,7 @@ impl Publisher {
         }
 
         let staging_folder = self.stage(&readable_tree).await?;
-        self.apply_claim(tree, &staging_folder.path().join("files"), uri).await?;
-        self.move_objects(tree, &staging_folder, uri).await
+        self.publish_staged(tree, &staging_folder, uri).await
     }
 
     async fn move_objects(
@@ -616,6 +615,29 @@ mod tests {
             assert!(fs::read(bucket.join("a")).expect("readable").starts_with(b"COHORT"));
             assert_eq!(bucket.join("b").exists(), has_b, "{files}");
         }
+    }
+
+    #[tokio::test]
+    async fn claim_deletes_stale_outputs_only_after_the_new_ones_are_published() {
+        let mut fixture = Fixture::new();
+        fixture.publication.outputs[0].form = OutputFormat::Objects;
+        fixture.publication.is_last = true;
+        let bucket = fixture.folder.path().join("buckets/mine");
+        let bucket_has = |name: &str| bucket.join(name).exists();
+        fixture.save(r#"old=1 .published.json={"name":"flow","files":["old"],"kept":[]}"#).await;
+        fixture.publish_and_list(fixture.new_publisher().await).await;
+
+        // Publishing fails, because the staged file is missing.
+        fixture.save(r#"new=2 .published.json={"name":"flow","files":["new"],"kept":[]}"#).await;
+        let publisher = fixture.new_publisher().await;
+        let tree = publisher.saved_tree.subtree("checkpoints");
+        let staging_folder = publisher.stage(&tree).await.expect("staged");
+        fs::remove_file(staging_folder.path().join("files/new")).expect("removed");
+        assert!(publisher.publish_staged(&tree, &staging_folder, "s3://mine").await.is_err());
+        assert_eq!(["old", "new"].map(bucket_has), [true, false]);
+
+        fixture.publish_and_list(fixture.new_publisher().await).await;
+        assert_eq!(["old", "new"].map(bucket_has), [false, true]);
     }
 
     #[tokio::test]

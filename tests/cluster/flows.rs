@@ -118,6 +118,15 @@ fn a_flow_prepares_the_training_data_and_the_requests() {
     .expect_code(0);
     assert_eq!(["data.csv", "data.parquet"].map(table_exists), [true, true]);
 
+    // An input that is named through a symlink is neither deleted nor overwritten.
+    std::os::unix::fs::symlink("tables", example_dir.join("link")).expect("linked");
+    run_cli("flow run whole.toml --output tables --data source=link/data.parquet").expect_code(0);
+    assert!(table_exists("data.parquet"));
+    for paths in ["tables --data source=link/data.csv", "link --data source=tables"] {
+        let rejection = run_cli(&format!("flow run whole.toml --output {paths}"));
+        assert!(rejection.stderr.contains("would write into its table `source`"), "{rejection:?}");
+    }
+
     fs::write(example_dir.join("pipeline.toml"), PIPELINE).expect("written");
     run_cli("pipeline run pipeline.toml").expect_code(0);
 }

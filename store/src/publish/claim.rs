@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::path::Path;
 
 use serde::Deserialize;
+use tempfile::TempDir;
 
 use super::{PublishTarget, Publisher, READ_CHUNK_BYTES, join_key};
 use crate::confined;
@@ -37,18 +37,23 @@ struct OutputClaim {
 type PublishedIndex = BTreeMap<String, BTreeMap<String, String>>;
 
 impl Publisher {
-    /// Deletes the files that the staged claim supersedes, and overwrites the claim with the
-    /// updated index.
-    pub(super) async fn apply_claim(
+    /// Publishes the staged files. If they include a claim, deletes the files that it supersedes.
+    pub(super) async fn publish_staged(
         &self,
         tree: &FileTree,
-        staging_folder: &Path,
+        staging_folder: &TempDir,
         uri: &str,
     ) -> Result<(), StoreError> {
-        let path = staging_folder.join(PUBLISHED_INDEX_FILE);
+        let path = staging_folder.path().join("files").join(PUBLISHED_INDEX_FILE);
         let claim =
             fs::read(&path).ok().and_then(|it| serde_json::from_slice::<OutputClaim>(&it).ok());
-        let Some(claim) = claim else { return Ok(()) };
+        let Some(claim) = claim else { return self.move_objects(tree, staging_folder, uri).await };
+
+        // The new files go first, so that a failed upload deletes nothing. The index goes last, so
+        // that a retry still finds the stale files in the previous index.
+        let (index_entries, output_entries) =
+            tree.entries.clone().into_iter().partition(|(name, _)| name == PUBLISHED_INDEX_FILE);
+        self.move_objects(&FileTree { entries: output_entries }, staging_folder, uri).await?;
 
         let target = self.open_target(uri)?;
         let index_json = target.read_file(PUBLISHED_INDEX_FILE).await?.unwrap_or_default();
@@ -62,7 +67,9 @@ impl Publisher {
         // These are `(path, is_file)` pairs.
         let mut stale_files = Vec::new();
         for (name, hash) in replaced_runs.into_values().flatten() {
-            let is_used = claim.files.contains(&name) || claim.input_files.contains(&name);
+            let is_used = claim.files.contains(&name)
+                || tree.entries.contains_key(&name)
+                || claim.input_files.contains(&name);
             if !is_used && !name.contains('/') && target.hash_file(&name).await? == Some(hash) {
                 stale_files.push((name, true));
             }
@@ -74,7 +81,8 @@ impl Publisher {
             claimed_files.map(|(name, file)| (name.clone(), file.hash().to_owned())).collect();
         index.insert(claim.name, file_hashes);
         let result = fs::write(&path, serde_json::json!(index).to_string());
-        result.map_err(|error| StoreError::from_local_io(&path, &error))
+        result.map_err(|error| StoreError::from_local_io(&path, &error))?;
+        self.move_objects(&FileTree { entries: index_entries }, staging_folder, uri).await
     }
 }
 
