@@ -33,7 +33,8 @@ impl ProgramServer {
     /// If the port is taken, or the model cannot be loaded.
     pub async fn start(
         ServerOptions { listen, config }: ServerOptions,
-        model: (&ModelArtifact, ModelPlans),
+        artifact: &ModelArtifact,
+        plans: ModelPlans,
         store: StoreSection,
         gpu: Option<Gpu>,
     ) -> Result<Self, ServeError> {
@@ -42,7 +43,6 @@ impl ProgramServer {
         let serving = ServingOptions::default();
         let metrics = frontend.metrics.clone();
         let context = ReplicaContext { config, serving, store, metrics, gpu, failure_sender };
-        let (artifact, plans) = model;
         ContainerServer::start(frontend, artifact, plans, context, failure_receiver).await.map(Self)
     }
 

@@ -77,7 +77,7 @@ enum ProvenancePart {
     Other(Provenance),
 }
 
-/// The stores that provenance is collected from.
+/// The stores used to hash a task's data, and to save its code snapshot and package list.
 pub(crate) struct ProvenanceStores {
     /// The worker's store for this task.
     pub(crate) store: Store,

@@ -33,10 +33,13 @@ pub fn linear(
     activation: Activation,
 ) -> Tensor<2> {
     let op = Linear { activation, is_transposed: false };
-    let sizes = (x.dims(), weight.dims()[0]);
+    let input_shape = x.dims();
+    let weight_len = weight.dims()[0];
     match bias {
-        None => op.run(sizes, [op_input(x), op_input(weight)]),
-        Some(bias) => op.run(sizes, [op_input(x), op_input(weight), op_input(bias)]),
+        None => op.run(input_shape, weight_len, [op_input(x), op_input(weight)]),
+        Some(bias) => {
+            op.run(input_shape, weight_len, [op_input(x), op_input(weight), op_input(bias)])
+        }
     }
 }
 
@@ -44,7 +47,7 @@ pub fn linear(
 /// table.
 pub fn linear_transposed(x: Tensor<2>, weight: Tensor<1>) -> Tensor<2> {
     let op = Linear { activation: Activation::None, is_transposed: true };
-    op.run((x.dims(), weight.dims()[0]), [op_input(x), op_input(weight)])
+    op.run(x.dims(), weight.dims()[0], [op_input(x), op_input(weight)])
 }
 
 #[derive(Clone, Debug)]
@@ -136,15 +139,23 @@ impl Activation {
 }
 
 impl Linear {
-    /// Runs the layer on the inputs' device. `sizes` holds the shape of `x` and the weight's
-    /// length.
-    fn run<const N: usize>(self, sizes: ([usize; 2], usize), inputs: [OpInput; N]) -> Tensor<2> {
+    /// Runs the layer on the inputs' device.
+    fn run<const N: usize>(
+        self,
+        input_shape: [usize; 2],
+        weight_len: usize,
+        inputs: [OpInput; N],
+    ) -> Tensor<2> {
         let Self { activation, is_transposed } = self;
         match inputs.iter().find_map(OpInput::gpu) {
             Some(gpu) => {
-                let (shape, weight_len) = sizes;
-                let op =
-                    gpu::linear::GpuLinear::new(gpu, shape, weight_len, activation, is_transposed);
+                let op = gpu::linear::GpuLinear::new(
+                    gpu,
+                    input_shape,
+                    weight_len,
+                    activation,
+                    is_transposed,
+                );
                 apply_op(op, inputs)
             }
             None => apply_op(self, inputs),

@@ -20,7 +20,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 pub use self::error::IssueError;
-use super::settings::{STS_VARIABLE, aws_endpoint, is_aws_endpoint, non_empty, read_env_var};
+use super::settings::{
+    STS_VARIABLE, aws_endpoint, check_endpoint, is_aws_endpoint, load_ca_bundle, non_empty,
+    read_env_var, resolve_settings, server_url,
+};
 use crate::default_bucket::default_uri;
 use crate::error::{root_cause, xml_element_text};
 use crate::transport::{self, CONNECT_TIMEOUT, IDLE_TIMEOUT};
@@ -184,7 +187,7 @@ pub async fn issue_credentials(
     }
 
     let bucket = store.uri.split('/').nth(2).unwrap_or_default();
-    let settings = super::resolve_settings(config, bucket, &read_env_var)?;
+    let settings = resolve_settings(config, bucket, &read_env_var)?;
     let server = match non_empty(&config.sts_endpoint).or_else(|| read_env_var(STS_VARIABLE)) {
         Some(endpoint) => endpoint,
         None if is_aws_endpoint(settings.endpoint.as_deref()) => {
@@ -194,12 +197,12 @@ pub async fn issue_credentials(
             )?;
             aws_endpoint(&settings.region).replace("//s3.", "//sts.")
         }
-        None => super::server_url(&settings),
+        None => server_url(&settings),
     };
-    super::check_endpoint("STS", "s3", &server, config.allow_http)?;
+    check_endpoint("STS", "s3", &server, config.allow_http)?;
 
     super::install_crypto();
-    let ca_bundle = super::load_ca_bundle(config, &settings)?;
+    let ca_bundle = load_ca_bundle(config, &settings)?;
     let client = ca_bundle.connect(&transport::client_options(&server))?;
     let provider = super::credential_provider(&settings, bucket, ca_bundle)?;
     let request_error =

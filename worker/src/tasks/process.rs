@@ -197,7 +197,7 @@ pub(crate) struct ProcessGroup {
     /// `None` once the process has been reaped and its PID may be reused.
     pid: Arc<Mutex<Option<Pid>>>,
     /// The group that the main process moved to, as its leader's PID and `start_ticks`.
-    followed_group: Arc<OnceLock<(Pid, u64)>>,
+    redirect_target: Arc<OnceLock<(Pid, u64)>>,
     /// All processes of the task, also those that have left the group.
     pub(crate) descendants: DescendantTracker,
 }
@@ -207,7 +207,7 @@ impl ProcessGroup {
         let pid = i32::try_from(pid).ok().map(Pid::from_raw);
         Self {
             pid: Arc::new(Mutex::new(pid)),
-            followed_group: Arc::default(),
+            redirect_target: Arc::default(),
             descendants: DescendantTracker::default(),
         }
     }
@@ -229,13 +229,13 @@ impl ProcessGroup {
 
     /// Directs future signals to `group`, which the main process is moving to.
     pub(crate) fn redirect_signals_to(&self, group: u32, start_ticks: u64) {
-        self.followed_group.get_or_init(|| (Pid::from_raw(group.cast_signed()), start_ticks));
+        self.redirect_target.get_or_init(|| (Pid::from_raw(group.cast_signed()), start_ticks));
     }
 
     /// Signals the group. The caller must hold the lock on `main_pid`.
     fn signal(&self, main_pid: &Option<Pid>, signal: Signal) {
         let Some(main_pid) = *main_pid else { return };
-        let Some(&(group, start_ticks)) = self.followed_group.get() else {
+        let Some(&(group, start_ticks)) = self.redirect_target.get() else {
             return signal_group(main_pid, signal);
         };
 
@@ -296,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn followed_group_is_not_signalled_after_pid_reuse() {
+    fn redirect_target_is_not_signalled_after_pid_reuse() {
         let sleeper = || Command::new("sleep").arg("600").process_group(0).spawn().expect("starts");
         // An offset of 1 simulates PID reuse. `other` then survives the kill, and dies from the
         // later SIGTERM.

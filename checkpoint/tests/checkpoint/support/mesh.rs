@@ -20,8 +20,8 @@ pub struct Tensor {
 }
 
 impl Tensor {
-    pub fn random(random: &mut XorShiftRng, index: usize) -> Self {
-        let dims = random.next() % 5;
+    pub fn random(rng: &mut XorShiftRng, index: usize) -> Self {
+        let dims = rng.next() % 5;
         // The first three tensors are large, as in a model. The rest are small, and some are empty.
         let extent = |rng: &mut XorShiftRng| match (index < 3, rng.next() % 8) {
             // The base extent for 1 to 4 dimensions, chosen to give roughly 100,000 elements.
@@ -31,13 +31,13 @@ impl Tensor {
             (false, _) => 1 + rng.next() % 12,
         };
         let shape: Vec<u64> = match (index < 3, dims) {
-            (true, 0) => vec![extent(random)],
-            _ => (0..dims).map(|_| extent(random)).collect(),
+            (true, 0) => vec![extent(rng)],
+            _ => (0..dims).map(|_| extent(rng)).collect(),
         };
 
-        let dtype = DTYPES[(random.next() % 7) as usize];
+        let dtype = DTYPES[(rng.next() % 7) as usize];
         let bytes = shape.iter().product::<u64>() * dtype.bytes();
-        let data = (0..bytes.div_ceil(8)).flat_map(|_| random.next().to_le_bytes());
+        let data = (0..bytes.div_ceil(8)).flat_map(|_| rng.next().to_le_bytes());
         let data = data.take(bytes as usize).collect();
         Self { name: format!("t{index}"), dtype, shape, data }
     }
@@ -71,16 +71,15 @@ pub struct Mesh {
 }
 
 impl Mesh {
-    pub fn random(random: &mut XorShiftRng) -> Self {
+    pub fn random(rng: &mut XorShiftRng) -> Self {
         loop {
-            let mut random_axis_size =
-                || 1 + random.next() % [1, 2, 4, 16][(random.next() % 4) as usize];
+            let mut random_axis_size = || 1 + rng.next() % [1, 2, 4, 16][(rng.next() % 4) as usize];
             let mesh = Self {
                 data: random_axis_size(),
                 zero: random_axis_size(),
                 tensor: random_axis_size(),
                 pipeline: random_axis_size(),
-                is_one_buffer: random.next().is_multiple_of(2),
+                is_one_buffer: rng.next().is_multiple_of(2),
             };
             if mesh.data * mesh.zero * mesh.tensor * mesh.pipeline <= MAX_RANKS {
                 return mesh;

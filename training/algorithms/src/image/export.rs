@@ -193,7 +193,7 @@ mod tests {
     const NETWORK: ResNetConfig = ResNetConfig { width: 12, stages: 2, blocks: 2, stem_stride: 0 };
 
     fn test_model() -> (ModelDescriptor, WeightFile) {
-        // Arguments: `[height, width, channels]`, class count, `(mean, std)`.
+        // Arguments: `[height, width, channels]`, class count, pixel mean, pixel std.
         let geometry = test_geometry([17, 18, 3], 3, 90.0, 70.0);
         let model = NETWORK.build_model(&geometry);
         let weights = to_weight_file(&model, &perturbed_params(&model, 0.1));

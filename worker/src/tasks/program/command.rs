@@ -2,7 +2,7 @@
 //! Cohort-specific code, since it gets everything through its environment.
 //!
 //! The *exec plan* tells the launcher, `cluster exec`, how to prepare and start the program. A
-//! *jail* is a project's sandbox, and a *spare* is a standby process that can replace a lost rank.
+//! *spare* is a standby process that can replace a lost rank.
 
 mod context;
 

@@ -119,7 +119,7 @@ pub(super) fn validate(Deployment { shadow, variants, .. }: &Deployment) -> Resu
 
     let mut all_variants = variants.iter().chain(shadow);
     if let Some((name, reason)) =
-        all_variants.find_map(|it| Some((&it.name, it.single_replica_set_reason()?)))
+        all_variants.find_map(|it| Some((&it.name, it.side_by_side_blocker()?)))
     {
         return Err(format!("variant {name} {reason}, so the endpoint cannot have a shadow"));
     }

@@ -108,7 +108,7 @@ impl RolloutStrategy {
         view: &ReconcileView<'_>,
     ) -> Result<(), String> {
         if let Some((name, reason)) =
-            variants.find_map(|it| Some((&it.name, it.single_replica_set_reason()?)))
+            variants.find_map(|it| Some((&it.name, it.side_by_side_blocker()?)))
         {
             return Err(format!(
                 "variant {name} {reason}, so its traffic cannot be shifted gradually"
@@ -170,7 +170,7 @@ pub(super) fn find_active_alarm(title: &str, view: &ReconcileView<'_>) -> Option
 
 impl VariantSpec {
     /// Returns why a second set of replicas cannot run alongside this variant, or `None` if it can.
-    pub(super) fn single_replica_set_reason(&self) -> Option<&'static str> {
+    pub(super) fn side_by_side_blocker(&self) -> Option<&'static str> {
         let serverless = self.serving.serverless.as_ref().map(|_| "is serverless");
         serverless.or(self.serving.asynchronous.as_ref().map(|_| "is asynchronous"))
     }

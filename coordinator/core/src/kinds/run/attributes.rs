@@ -395,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_variables_are_hidden_in_any_letter_case() {
+    fn lowercase_secret_variables_are_hidden_too() {
         for (name, expected) in [
             ("environment.HF_TOKEN", REDACTED),
             ("environment.hf_token", REDACTED),

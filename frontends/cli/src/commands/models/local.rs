@@ -161,7 +161,7 @@ pub(super) async fn start_program_server(
     // This process needs the GPU only for built-in containers, which have no program.
     let gpu = open_requested_gpu(on_gpu && programs().count() < containers.len()).await?;
     Ok((
-        ProgramServer::start(options, (model_info, exec_plan), model.store.clone(), gpu).await?,
+        ProgramServer::start(options, model_info, exec_plan, model.store.clone(), gpu).await?,
         workspace,
     ))
 }

@@ -357,7 +357,7 @@ impl VariantScaler<'_> {
 
         let alarms: Vec<AlarmRecord> = self.view.list_live(Alarm::NAME);
         let endpoint = self.workload.parent.as_ref().map_or("", |parent| parent.id.as_str());
-        let scaling_target = (endpoint, self.variant.spec.name.as_str());
+        let variant = self.variant.spec.name.as_str();
 
         for policy in &scaling.steps {
             if let Some(name) = &policy.alarm
@@ -368,7 +368,7 @@ impl VariantScaler<'_> {
             }
 
             for breach in
-                alarms.iter().filter_map(|alarm| policy.find_breach(alarm, scaling_target))
+                alarms.iter().filter_map(|alarm| policy.find_breach(alarm, endpoint, variant))
             {
                 // Do not scale to zero if this alarm would immediately add replicas again.
                 self.blocks_scale_to_zero |= policy

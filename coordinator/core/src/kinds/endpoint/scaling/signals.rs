@@ -100,9 +100,9 @@ impl StepPolicy {
     pub(super) fn find_breach(
         &self,
         alarm: &AlarmRecord,
-        scaling_target: (&str, &str),
+        endpoint: &str,
+        variant: &str,
     ) -> Option<AlarmBreach> {
-        let (endpoint, variant) = scaling_target;
         let spec = &alarm.spec;
         let status = &alarm.status;
         let is_own_alarm_raised =
