@@ -638,6 +638,11 @@ mod tests {
 
         fixture.publish_and_list(fixture.new_publisher().await).await;
         assert_eq!(["old", "new"].map(bucket_has), [false, true]);
+
+        // A run that has read the whole folder deletes nothing.
+        fixture.save(r#"old=3 .published.json={"name":"flow","files":["old"],"kept":[""]}"#).await;
+        fixture.publish_and_list(fixture.new_publisher().await).await;
+        assert_eq!(["old", "new"].map(bucket_has), [true, true]);
     }
 
     #[tokio::test]

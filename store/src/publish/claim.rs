@@ -28,7 +28,8 @@ const PUBLISHED_INDEX_FILE: &str = ".published.json";
 struct OutputClaim {
     name: String,
     files: BTreeSet<String>,
-    /// Files at the destination that the run read, which must not be deleted.
+    /// Files at the destination that the run read, which must not be deleted. An empty name stands
+    /// for the whole destination.
     #[serde(rename = "kept")]
     input_files: BTreeSet<String>,
 }
@@ -44,9 +45,10 @@ impl Publisher {
         staging_folder: &TempDir,
         uri: &str,
     ) -> Result<(), StoreError> {
-        let path = staging_folder.path().join("files").join(PUBLISHED_INDEX_FILE);
-        let claim =
-            fs::read(&path).ok().and_then(|it| serde_json::from_slice::<OutputClaim>(&it).ok());
+        let index_path = staging_folder.path().join("files").join(PUBLISHED_INDEX_FILE);
+        let claim = fs::read(&index_path)
+            .ok()
+            .and_then(|it| serde_json::from_slice::<OutputClaim>(&it).ok());
         let Some(claim) = claim else { return self.move_objects(tree, staging_folder, uri).await };
 
         // The new files go first, so that a failed upload deletes nothing. The index goes last, so
@@ -69,7 +71,8 @@ impl Publisher {
         for (name, hash) in replaced_runs.into_values().flatten() {
             let is_used = claim.files.contains(&name)
                 || tree.entries.contains_key(&name)
-                || claim.input_files.contains(&name);
+                || claim.input_files.contains(&name)
+                || claim.input_files.contains("");
             if !is_used && !name.contains('/') && target.hash_file(&name).await? == Some(hash) {
                 stale_files.push((name, true));
             }
@@ -80,8 +83,8 @@ impl Publisher {
         let file_hashes =
             claimed_files.map(|(name, file)| (name.clone(), file.hash().to_owned())).collect();
         index.insert(claim.name, file_hashes);
-        let result = fs::write(&path, serde_json::json!(index).to_string());
-        result.map_err(|error| StoreError::from_local_io(&path, &error))?;
+        let result = fs::write(&index_path, serde_json::json!(index).to_string());
+        result.map_err(|error| StoreError::from_local_io(&index_path, &error))?;
         self.move_objects(&FileTree { entries: index_entries }, staging_folder, uri).await
     }
 }
