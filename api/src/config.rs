@@ -33,6 +33,8 @@ use crate::document::{self, DocumentError};
 use crate::ids::Secret;
 use crate::resources::InstanceSize;
 
+const MIN_STREAM_CACHE_BYTES: u64 = 64 << 20;
+
 /// The contents of cluster.toml.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -157,6 +159,15 @@ impl ClusterConfig {
             return fail(format!(
                 "serve.body_max = {} must not be more than serve.queue_bytes = {}",
                 self.serve.body_max, self.serve.queue_bytes
+            ));
+        }
+
+        if let Some(size) = self.worker.stream_cache_size
+            && (1..MIN_STREAM_CACHE_BYTES).contains(&size.0)
+        {
+            return fail(format!(
+                "worker.stream_cache_size = \"{size}\" is too small for the blocks that a stream \
+                 reads ahead: expected at least 64MiB, or \"0B\" for no cache"
             ));
         }
 

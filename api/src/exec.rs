@@ -4,7 +4,7 @@
 
 mod sections;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::RawFd;
 use std::path::PathBuf;
 
@@ -38,6 +38,9 @@ pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     /// The object selection rules of the channels that have one.
     #[serde(default)]
     pub selections: BTreeMap<String, ObjectSelection>,
+    /// The channels that are fetched while the program reads them.
+    #[serde(default)]
+    pub streaming: StreamingSettings,
     /// The store settings for downloading the channels.
     pub store: StoreSection,
     /// The program's Python environment.
@@ -130,16 +133,73 @@ pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     pub is_standalone: bool,
 }
 
-/// The inputs that were downloaded from the store for a program.
+/// The channels that a program asked to stream.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct StreamingSettings {
+    /// The names of the channels.
+    pub channels: BTreeSet<String>,
+    /// Holds the files that the program writes into those channels.
+    pub changes_dir: PathBuf,
+    /// The process that streams the channels. `None` if the program has neither streams nor pipes.
+    pub server: Option<ChannelServerAddress>,
+}
+
+/// How `cluster exec` reaches its task's `cluster channel-server` process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ChannelServerAddress {
+    /// The name of an abstract Unix socket, to which any process can connect.
+    pub socket_name: String,
+    /// Proves that a connection comes from `cluster exec`, before it has dropped its privileges.
+    pub secret: String,
+}
+
+/// How a program reaches the process that streams one of its channels.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ChannelStream {
+    /// The folder in which the channel is mounted, or `None` if FUSE is unavailable.
+    pub mount_point: Option<PathBuf>,
+    /// In Pipe mode, an inherited socket for sending pipes to that process.
+    pub pipe_socket: Option<RawFd>,
+}
+
+/// The inputs that were downloaded from the store for a program.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct FetchedInputs {
     /// The local path of each data channel.
     pub channels: BTreeMap<String, PathBuf>,
+    /// The channels of which only this process's shard was fetched.
+    #[serde(default)]
+    pub presharded_channels: BTreeSet<String>,
+    /// The channels that are being streamed.
+    #[serde(default)]
+    pub streams: BTreeMap<String, ChannelStream>,
     /// The folder with the model's files.
     pub model: Option<PathBuf>,
     /// For a rerun, the original run's packages.
     #[serde(rename = "former")]
     pub previous_packages: Option<PackageVersions>,
+}
+
+impl FetchedInputs {
+    /// Returns the folder in which a streamed channel is mounted.
+    pub fn mount_point(&self, channel: &str) -> Option<&PathBuf> {
+        self.streams.get(channel)?.mount_point.as_ref()
+    }
+
+    /// Returns each channel's name, with the path that a sandbox or container must expose for it.
+    pub fn paths_to_expose(&self) -> impl Iterator<Item = (&String, &PathBuf)> {
+        self.channels.iter().map(|(name, path)| (name, self.mount_point(name).unwrap_or(path)))
+    }
+
+    /// Returns the channels that a program can open by path. That excludes a channel which is
+    /// streamed only through pipes.
+    pub fn readable_channels(&self) -> BTreeMap<String, PathBuf> {
+        let mut channels = self.channels.clone();
+        channels.retain(|name, _| {
+            self.streams.get(name).is_none_or(|stream| stream.mount_point.is_some())
+        });
+        channels
+    }
 }
 
 /// The settings that a replica adds to its program's plan.

@@ -10,6 +10,8 @@ import os
 from pathlib import Path
 from typing import Any
 
+from harness.generated_s3 import GeneratedObject, GeneratedS3
+
 from .rig import LimitsCluster, RejectedError
 from .samples import (
     MIB,
@@ -184,8 +186,33 @@ def train_on_conversation(cluster: LimitsCluster, responses: int, length: int = 
     train(cluster, "transformer", data, extra_toml, example_length=length)
 
 
+def stream_many_objects(cluster: LimitsCluster, count: int) -> None:
+    server = GeneratedS3()
+    keys = (f"many/{number:07}" for number in range(count))
+    server.objects = dict.fromkeys(keys, GeneratedObject(1))
+    config = cluster.file(server.cluster_settings())
+
+    try:
+        options = f"--local --config={config} --data=in=s3://generated/many --stream=in"
+        cluster.cli(f"--dir={cluster.name()} run {options} --sagemaker --pipe=in -- true")
+    finally:
+        server.shutdown()
+
+
+def mix_channels(cluster: LimitsCluster, count: int) -> None:
+    text = sample_text_file(cluster)
+    names = ["train", *(f"train-{number}" for number in range(1, count))]
+    lines = ["name = 'mixture'", "algorithm = 'transformer'", "stop.max_steps = 1"]
+    lines += [f"channels.{name} = {{ uri = '{text}', weight = 1 }}" for name in names]
+    cluster.cli("data check", cluster.file("\n".join(lines), "job.toml"))
+
+
 row("decoded pixels")
 rejects_above("4 GiB", "{n} bytes", check_many_pixels, at="untried", is_slow=True)
+row("objects of a channel")
+rejects_above("4,000,000", "more than {n} objects", stream_many_objects, is_slow=True)
+row("channels in a mixture")
+rejects_above("64", "at most {n}", mix_channels)
 row("files in a folder")
 rejects_above("4,000,000", "more than {n} files", check_many_files, at="untried", is_slow=True)
 rejects_above(

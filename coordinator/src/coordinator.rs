@@ -315,6 +315,7 @@ impl Coordinator {
 
         let term_options = TermOptions {
             issues_store_keys: !config.store.s3.role.is_empty(),
+            store_uri: config.store_uri(),
             audit: audit.clone(),
             audit_log: audit_log.clone(),
             leader: leader_options(&config, is_active),

@@ -5,6 +5,7 @@
 
 use std::panic;
 
+use table_reader::ranges::RowSyntax;
 use table_reader::{ModelInputs, ReadOptions, Table, TableSource};
 
 const OPTIONS: [&str; 11] = [
@@ -34,6 +35,8 @@ const WORKBOOK_PARTS: [&str; 5] = [
 cohort_fuzz::fuzz!(fuzz_input, drop(panic::take_hook()));
 
 fn fuzz_input(bytes: &[u8]) {
+    check_row_start(bytes);
+
     let mut options: ReadOptions =
         serde_json::from_str(OPTIONS[bytes.len() % OPTIONS.len()]).unwrap();
     let open = [Table::open, Table::open_sampled][bytes.len() % 2];
@@ -71,6 +74,13 @@ fn fuzz_input(bytes: &[u8]) {
     let options =
         ReadOptions { model, is_request: true, limit: options.limit, ..ReadOptions::default() };
     let _ = open(sources, &options).and_then(|table| table.write_csv(&mut std::io::sink()));
+}
+
+/// Treats the input as the rest of a file, in which a row can only start after a line feed.
+fn check_row_start(bytes: &[u8]) {
+    let syntax = RowSyntax { separator: b',', quote: b'"', width: 2 };
+    let distance = syntax.find_row_start(1, bytes).unwrap() as usize - 1;
+    assert!(distance == bytes.len() || bytes[distance - 1] == b'\n');
 }
 
 /// Builds a ZIP archive with valid checksums, filling in only the fields that the reader uses.

@@ -40,8 +40,8 @@ OBJECTIVES = """binary:logistic binary:logitraw binary:hinge count:poisson multi
     reg:gamma reg:pseudohubererror reg:squaredlogerror reg:absoluteerror reg:tweedie survival:aft
     survival:cox"""
 
-# The hyperparameters of SageMaker's XGBoost 1.7-1 image. A rule is `int` or `float` with an interval, or a list of
-# choices. An empty rule leaves validation to the library.
+# The hyperparameters of SageMaker's XGBoost 1.7-1 image, and `data_loading`. A rule is `int` or `float` with an
+# interval, or a list of choices. An empty rule leaves validation to the library.
 PARAMETER_RULES = {
     **dict.fromkeys(("num_round", "early_stopping_rounds", "nthread"), "int [1, inf)"),
     **dict.fromkeys(("num_parallel_tree", "_num_cv_round"), "int [1, inf)"),
@@ -59,6 +59,7 @@ PARAMETER_RULES = {
     "aft_loss_distribution": "normal logistic extreme",
     "aft_loss_distribution_scale": "float [0, inf)",
     "booster": "gbtree gblinear dart",
+    "data_loading": "auto whole partitioned external",
     "deterministic_histogram": "true false",
     "dsplit": "row col",
     "grow_policy": "depthwise lossguide",
@@ -98,6 +99,7 @@ OWN = (
     *("num_round", "early_stopping_rounds", "csv_weights", "eval_metric", "_kfold"),
     *("_num_cv_round", "_tuning_objective_metric", "save_model_on_termination"),
     "use_dask_gpu_training",
+    "data_loading",
     *TABLE_PARAMETERS,
 )
 

@@ -51,12 +51,21 @@ class Table:
 
     def place(self, row: int) -> str:
         """Returns the source location of a zero-based row, such as `train.csv, line 17`."""
-        if not self._origins:
-            return f"row {row + 1}"
-        first_row, file_index, line = self._origins[
-            bisect.bisect_left(self._origins, [row + 1]) - 1
-        ]
-        return f"{self.places[file_index]}{line + row - first_row}"
+        return _locate_row(self.places, self._origins, 0, row)
+
+    def locator(self, first_row: int, row_count: int) -> Callable[[int], str]:
+        """Returns `place` for a range of rows. It holds only that range's origins, and can be pickled."""
+        start = max(0, bisect.bisect_left(self._origins, [first_row + 1]) - 1)
+        end = bisect.bisect_left(self._origins, [first_row + row_count])
+        return functools.partial(_locate_row, self.places, self._origins[start:end], first_row)
+
+
+def _locate_row(places: list[str], origins: list[list[int]], row_offset: int, row: int) -> str:
+    row += row_offset
+    if not origins:
+        return f"row {row + 1}"
+    first_row, file_index, line = origins[bisect.bisect_left(origins, [row + 1]) - 1]
+    return f"{places[file_index]}{line + row - first_row}"
 
 
 class _ReaderProcess:
@@ -166,6 +175,22 @@ def read(
         "direct": direct,
     }
     return Table(_READER.ask(request, _without_none(options), b""))
+
+
+def row_start(
+    path: Path, offset: int, root: Path | None = None, **options: Any
+) -> tuple[int, int] | None:
+    """Returns the size of a text file's header, and the start of a row near a byte offset.
+
+    Returns None if the file cannot be cut, for example because it is compressed.
+    """
+    request = {
+        "files": [os.path.abspath(path)],
+        "root": os.path.abspath(root or path),
+        "row_starts": [offset],
+    }
+    response = _READER.ask(request, _without_none(options), b"")
+    return (response["data_start"], response["row_starts"][0]) if response["row_starts"] else None
 
 
 def parse(body: bytes, content_type: str, **options: Any) -> Table:

@@ -42,6 +42,9 @@ pub struct LibraryAlgorithm {
     pub module: String,
     /// The hyperparameters that select this library over a built-in algorithm of the same name.
     pub chosen_by: Vec<String>,
+    /// Whether each instance reads only its share of a large table. Workers then mount the
+    /// channels instead of downloading them.
+    pub partitions_tables: bool,
     is_cpu_only: bool,
 }
 
@@ -56,6 +59,8 @@ struct SchemaFile {
     request_types: Vec<String>,
     #[serde(default)]
     chosen_by: Vec<String>,
+    #[serde(default)]
+    partitions_tables: bool,
     #[serde(default)]
     #[serde(rename = "is_for_processor")]
     is_cpu_only: bool,
@@ -137,7 +142,13 @@ impl LibraryAlgorithm {
             request_types,
             engine: Engine::Library,
         };
-        Self { schema, module: format!("algorithms.{folder}"), chosen_by, is_cpu_only }
+        Self {
+            schema,
+            module: format!("algorithms.{folder}"),
+            chosen_by,
+            partitions_tables: file.partitions_tables,
+            is_cpu_only,
+        }
     }
 
     /// Returns the algorithm with this name.
@@ -231,6 +242,7 @@ impl LibraryAlgorithm {
                 .collect(),
             channels: job.channel_uris(),
             selections: job.selections(),
+            streamed_channels: job.streamed_channels().cloned().collect(),
             sagemaker: true,
             hyperparameters: Some(hyperparameter_strings.filter(should_pass).collect()),
             rules: job.rules.clone(),

@@ -5,14 +5,20 @@
 //! skip it. Reading, inference and saving form a pipeline with backpressure, so memory use does not
 //! grow with the files.
 
+mod assignment;
 mod ids;
 mod input;
 mod invoke;
+mod open_file;
+mod peers;
 mod records;
 mod rows;
 mod shape;
+mod shard;
+mod share;
 mod split;
 mod storage;
+mod stored_file;
 mod table;
 
 use std::num::NonZeroU32;
@@ -38,6 +44,7 @@ use table_reader::ModelInputs;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 
 use self::invoke::ModelInvoker;
 use self::split::PipelineStep;
@@ -210,7 +217,7 @@ impl ShardTransformer {
         let limits =
             preferences.split_limits(&shard.batch, files.iter().map(|file| file.bytes).sum());
         let plan = storage
-            .agree_on_plan(TransformPlan { limits, files }, shard.instances)
+            .agree_on_plan(TransformPlan { limits, files, uses_shares: false }, shard.instances)
             .await
             .map_err(classify_store_error)?;
 
@@ -302,7 +309,9 @@ impl ShardTransformer {
             }
         };
 
-        let context = Arc::new(TransformContext { shard, storage, plan, model_inputs, remarks });
+        let ended = CancellationToken::new();
+        let context =
+            Arc::new(TransformContext { shard, storage, plan, model_inputs, remarks, ended });
         let result = tokio::select! {
             // Prefer the server's error, which explains why a request failed.
             biased;
@@ -340,6 +349,8 @@ struct TransformContext {
     /// The model's input columns, if it reports them.
     model_inputs: Option<ModelInputs>,
     remarks: Arc<Mutex<ParseNotes>>,
+    /// Tells the reading threads that nobody needs their records any more.
+    ended: CancellationToken,
 }
 
 impl TransformContext {
@@ -349,13 +360,14 @@ impl TransformContext {
         concurrency: usize,
         progress: &Mutex<TransformProgress>,
     ) -> Result<(), ServeError> {
+        let _end_on_drop = self.ended.clone().drop_guard();
         let (sender, steps) = mpsc::channel(1);
         let context = Arc::clone(&self);
         let runtime = Handle::current();
         let reader = tokio::task::spawn_blocking(move || {
-            let send = |step| sender.blocking_send(Ok(step)).is_ok();
-            let read_result = split::read_shard(&context, &runtime, send);
-            // The error is queued behind the earlier records, so their output is still saved.
+            let mut send = |step| sender.blocking_send(Ok(step)).is_ok();
+            let read_result = shard::read_shard(&context, &runtime, &mut send);
+            // The error is queued behind the records sent so far, so their output is still saved.
             let _ = read_result.map_err(|error| sender.blocking_send(Err(error)).is_ok());
         });
 

@@ -88,6 +88,7 @@ pub fn task_store_keys(task: &TaskId, assignment: &Assignment) -> Vec<(String, b
         Assignment::Train(train) => {
             let job = &train.spec.name;
             folders.extend([(keys::checkpoints(job), true), (keys::models(job), true)]);
+            folders.extend(train.prepared_folder.clone().map(|folder| (folder, true)));
         }
         Assignment::Serve(serve) => {
             folders.extend(model_keys(&serve.model));

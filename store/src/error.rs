@@ -136,7 +136,7 @@ pub enum StoreError {
     },
     /// An object was replaced or removed while it was being read.
     #[error(
-        "`{key}` in {location} changed while it was being read: try again when nothing is writing to it"
+        "`{key}` in {location} changed while it was being read (nothing may write to it while it is in use)"
     )]
     Changed {
         /// The object's key.

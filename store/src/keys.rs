@@ -246,6 +246,17 @@ pub fn images(cluster_marker: &str) -> String {
     format!("images/{cluster_marker}")
 }
 
+/// Returns the folder of a cluster's [prepared data](crate::prepared).
+pub fn prepared_data(cluster_marker: &str) -> String {
+    format!("prepared/{cluster_marker}")
+}
+
+/// Returns the folder of a project's prepared data. The creation time keeps them from a later
+/// project with the same name.
+pub fn project_prepared_data(cluster_marker: &str, project: &str, created_ms: u64) -> String {
+    format!("{}/{project}.{created_ms}", prepared_data(cluster_marker))
+}
+
 /// Returns the folder of a job's flight logs, which record each rank's latest collective
 /// operations.
 pub fn flight_logs(job: &Name) -> String {

@@ -63,6 +63,7 @@ pub(crate) fn open(
 }
 
 /// A low-level connection to a bucket, for requests that `object_store` does not support.
+#[derive(Clone)]
 pub(crate) struct BucketConnection {
     /// Signs every request that it sends.
     pub client: HttpClient,

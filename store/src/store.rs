@@ -30,6 +30,7 @@ use object_store::{
 use tokio::sync::OnceCell;
 
 use self::mount::MountedFolder;
+pub(crate) use self::retries::report_outage;
 use self::retries::{BASE_BACKOFF, OUTAGE_REPORTER, OutageReporter};
 pub use self::retries::{retry_for, with_retries};
 use crate::cloud::CloudBucket;
@@ -175,7 +176,7 @@ impl Store {
     /// Operations with a zero retry window are not affected. This is for processes that hold the
     /// only copy of their results.
     pub fn wait_out_outages(report: impl Fn() + Send + Sync + 'static) {
-        OUTAGE_REPORTER.get_or_init(|| OutageReporter(Box::new(report)));
+        OUTAGE_REPORTER.get_or_init(|| OutageReporter::new(Box::new(report)));
     }
 
     /// Treats a folder-backed store as unavailable while the object `marker` is missing, which

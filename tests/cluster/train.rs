@@ -203,6 +203,36 @@ fn messy_table_trains_a_model_without_a_cluster() {
 }
 
 #[test]
+fn large_table_is_searched_on_a_sample_and_refitted_on_all_rows() {
+    if !has_python() {
+        return;
+    }
+
+    // The rows are sorted by class, so the first ones would be a useless sample.
+    let mut csv = String::from("x,y\n");
+    for row in 0..2_100_000 {
+        let class = row / 1_050_000;
+        let feature = if row % 10 < 7 { class } else { 1 - class };
+        writeln!(csv, "{feature},{class}").expect("a text");
+    }
+    let folder = &*new_scratch_dir();
+    fs::write(folder.join("large.csv"), csv).expect("written");
+
+    let args = ["train", "large.csv", "--target", "y", "--trials", "1", "--json"];
+    let output = run_cli(folder, &args).expect_code(0);
+    let announcement = "the search uses a sample of 420,000 of the 1,680,000 training rows";
+    assert!(output.stderr.contains(announcement), "{}", output.stderr);
+
+    let report = output.last_json();
+    assert_eq!(report["sampling"]["search_rows"], 420_000, "{report}");
+    assert_eq!(report["sampling"]["final_rows"], 1_680_000, "{report}");
+    assert!(report["test"]["auc"].as_f64().expect("a score") > 0.68, "{report}");
+
+    let html = fs::read_to_string(folder.join("large/report.html")).expect("a page");
+    assert_eq!(html.matches("the final fit used all 1,680,000 training rows").count(), 1, "{html}");
+}
+
+#[test]
 fn model_is_deployed_monitored_and_retrained_from_generated_files() {
     if !has_python() {
         return;

@@ -7,6 +7,7 @@
 mod arguments;
 pub(crate) mod build;
 mod cache;
+mod channels;
 mod confinement;
 pub(crate) mod container;
 mod driver;
@@ -38,19 +39,18 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use api::config::StoreSection;
 use api::exec::{FetchedInputs, PlanSections, ReplicaSettings};
 use api::protocol::environment::PRIVATE_DIR_VARIABLE;
 use api::provenance::PackageVersions;
-use api::spec::buckets::ObjectSelection;
 use api::spec::command::{BUILD_MODULE, GIT_SECRET_PREFIX};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
-use store::{Store, StoreError, TrackingIdentity, read_packages};
+use store::{ChannelError, Store, StoreError, TrackingIdentity, read_packages};
 
 pub(crate) use cache::HostCache;
 pub(crate) use cache::cleaner::CacheCleaner;
+pub use channels::serve_channels;
 pub(crate) use confinement::{ClientConfig, Confinement};
 pub(crate) use container::Container;
 pub(crate) use image::Image;
@@ -136,6 +136,17 @@ pub enum ExecError {
     File {
         /// The file.
         path: PathBuf,
+        /// The underlying error.
+        error: io::Error,
+    },
+    /// A data channel cannot be fetched.
+    #[error(transparent)]
+    Channel(#[from] ChannelError),
+    /// The channel server cannot stream a data channel.
+    #[error("channels.{channel}: {error}")]
+    Stream {
+        /// The channel's name.
+        channel: String,
         /// The underlying error.
         error: io::Error,
     },
@@ -239,39 +250,17 @@ impl Executor {
         Ok(Self { plan })
     }
 
-    /// Returns the names and URIs of the data channels that the caller must fetch.
-    pub fn channels(&self) -> &BTreeMap<String, String> {
-        &self.plan.channels
-    }
-
-    /// Returns the object selection rules of the channels that have one.
-    pub fn selections(&self) -> &BTreeMap<String, ObjectSelection> {
-        &self.plan.selections
-    }
-
-    /// Returns the store settings for fetching the channels.
-    pub fn store(&self) -> &StoreSection {
-        &self.plan.store
-    }
-
-    /// Replaces this process with the program, and returns only on failure. `channels` holds each
-    /// data channel's local path. If another process runs `mpirun`, or the program is a server,
-    /// this process waits for it to end and then exits.
-    pub fn exec(&self, channels: &BTreeMap<String, PathBuf>) -> ExecError {
-        let Err(error) = self.plan.start(channels);
+    /// Replaces this process with the program, and returns only on failure. If another process runs
+    /// `mpirun`, or the program is a server, this process waits for it to end and then exits.
+    pub fn exec(&self) -> ExecError {
+        let Err(error) = self.plan.start();
         // A setup failure means that this host could not start the program. Two errors do not
         // qualify: a bad secret would fail on any host, and `mpirun` may already have run the
         // program.
         if !matches!(error, ExecError::Secret(_) | ExecError::Mpi(_)) {
-            self.report_setup_failure();
+            self.plan.write_marker(SetupMarker::Failed);
         }
         error
-    }
-
-    /// Reports to the worker that this process is exiting without having started the user's
-    /// program.
-    pub fn report_setup_failure(&self) {
-        self.plan.write_marker(SetupMarker::Failed);
     }
 }
 
@@ -279,14 +268,10 @@ impl Executor {
 /// the `api` crate.
 trait ExecSteps {
     fn write_marker(&self, marker: SetupMarker);
-    fn start(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Infallible, ExecError>;
-    fn fetch(&self, channels: &BTreeMap<String, PathBuf>) -> Result<FetchedInputs, ExecError>;
+    fn start(&self) -> Result<Infallible, ExecError>;
+    fn fetch(&self) -> Result<FetchedInputs, ExecError>;
     fn read_original_packages(&self) -> Option<PackageVersions>;
-    fn prepare_command(
-        &self,
-        channels: &BTreeMap<String, PathBuf>,
-        original_packages: Option<PackageVersions>,
-    ) -> Result<(String, Command), ExecError>;
+    fn prepare_command(&self, inputs: &FetchedInputs) -> Result<(String, Command), ExecError>;
 }
 
 impl ExecSteps for ExecPlan {
@@ -296,20 +281,15 @@ impl ExecSteps for ExecPlan {
         }
     }
 
-    fn start(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Infallible, ExecError> {
-        let fetched_inputs =
-            self.fetched_inputs.clone().map_or_else(|| self.fetch(channels), Ok)?;
+    fn start(&self) -> Result<Infallible, ExecError> {
+        let mut inputs = self.fetched_inputs.clone().map_or_else(|| self.fetch(), Ok)?;
         if let Some(confinement) = &self.confinement {
-            return confinement
-                .exec_second_stage(self, fetched_inputs)
-                .map_err(ExecError::Confinement);
+            return confinement.exec_second_stage(self, inputs).map_err(ExecError::Confinement);
         }
 
-        let FetchedInputs { mut channels, model, previous_packages: original_packages } =
-            fetched_inputs;
-        if let Some(folder) = model {
-            std::env::set_current_dir(&folder).map_err(file_error(&folder))?;
-            channels.insert(MODEL_CHANNEL.to_owned(), folder);
+        if let Some(folder) = &inputs.model {
+            std::env::set_current_dir(folder).map_err(file_error(folder))?;
+            inputs.channels.insert(MODEL_CHANNEL.to_owned(), folder.clone());
         }
 
         if let Some(client) = &self.client {
@@ -319,7 +299,11 @@ impl ExecSteps for ExecPlan {
             working_folder.enter().map_err(ExecError::Working)?;
         }
         if let Some(stored_data) = &self.protected_data {
-            stored_data.protect(&mut channels)?;
+            stored_data.protect(&mut inputs.channels)?;
+        }
+        // In `/opt/ml`, every channel gets an overlay anyway.
+        if self.opt_ml.is_none() {
+            channels::make_streams_writable(&inputs, &self.streaming);
         }
 
         let isolated_replica = self.replica.as_ref().filter(|_| self.network.is_some());
@@ -327,7 +311,7 @@ impl ExecSteps for ExecPlan {
             .and_then(ReplicaSettings::bind_host_listener)
             .transpose()
             .map_err(ExecError::Network)?;
-        let (program, mut command) = self.prepare_command(&channels, original_packages)?;
+        let (program, mut command) = self.prepare_command(&inputs)?;
         let error = match &self.replica {
             Some(replica) => replica.run(command, host_listener),
             None => {
@@ -338,13 +322,14 @@ impl ExecSteps for ExecPlan {
         Err(ExecError::Program { program, error })
     }
 
-    fn fetch(&self, channels: &BTreeMap<String, PathBuf>) -> Result<FetchedInputs, ExecError> {
+    fn fetch(&self) -> Result<FetchedInputs, ExecError> {
+        let channel_inputs = channels::fetch_channels(self)?;
         let jail = self.confinement.as_ref().and_then(|it| it.jail.as_ref());
         let model = self.model.as_ref().map(|model| model.fetch(&self.store, jail)).transpose()?;
         Ok(FetchedInputs {
-            channels: channels.clone(),
             model,
             previous_packages: self.read_original_packages(),
+            ..channel_inputs
         })
     }
 
@@ -368,11 +353,9 @@ impl ExecSteps for ExecPlan {
         })
     }
 
-    fn prepare_command(
-        &self,
-        channels: &BTreeMap<String, PathBuf>,
-        original_packages: Option<PackageVersions>,
-    ) -> Result<(String, Command), ExecError> {
+    fn prepare_command(&self, inputs: &FetchedInputs) -> Result<(String, Command), ExecError> {
+        let channels = &inputs.readable_channels();
+        let original_packages = inputs.previous_packages.as_ref();
         let mut environment = BTreeMap::<String, OsString>::new();
         let mut argv = match self.expands_arguments {
             true => arguments::expand_folder_variables(&self.argv, channels),
@@ -389,7 +372,7 @@ impl ExecSteps for ExecPlan {
             secrets.into_iter().partition(|(name, _)| name.starts_with(GIT_SECRET_PREFIX));
 
         let opt_ml =
-            self.opt_ml.as_ref().map(|opt_ml| opt_ml.prepare(&argv, channels)).transpose()?;
+            self.opt_ml.as_ref().map(|opt_ml| opt_ml.prepare(&argv, inputs)).transpose()?;
         if let Some((models, opt_ml)) = self.models.as_ref().zip(self.opt_ml.as_ref()) {
             let link = opt_ml.folder.join("models");
             std::os::unix::fs::symlink(models, &link).map_err(file_error(&link))?;
@@ -426,7 +409,8 @@ impl ExecSteps for ExecPlan {
             module::try_unpack_package(self.package.as_ref()?, self.site_dir.as_ref()?)
         });
         if let Some(container) = &self.container {
-            let mounted_paths = channels.values().chain(&self.models).chain(&package);
+            let data_paths = inputs.paths_to_expose().map(|(_, path)| path);
+            let mounted_paths = data_paths.chain(&self.models).chain(&package);
             let container_state = container.enter(&argv, mounted_paths)?;
             // Make Cohort's Python package read-only, because programs outside the image run the
             // same files.
@@ -441,7 +425,7 @@ impl ExecSteps for ExecPlan {
             environment.entry(name.to_owned()).or_insert(value);
         }
         if let Some(python) = python.as_ref().filter(|_| self.container.is_none()) {
-            environment.extend(python.prepare(&git_secrets, original_packages.as_ref())?);
+            environment.extend(python.prepare(&git_secrets, original_packages)?);
         }
         if let Some(RequirementsToKeep { requirements, destination, cache }) =
             &self.saved_requirements
@@ -527,12 +511,7 @@ impl ExecSteps for ExecPlan {
         if let Some(container) = &self.container {
             if let Some(python) = &python {
                 // Install only now, because requirements can name files in `/opt/ml`.
-                python.install_in_image(
-                    &argv,
-                    &environment,
-                    &git_secrets,
-                    original_packages.as_ref(),
-                )?;
+                python.install_in_image(&argv, &environment, &git_secrets, original_packages)?;
             }
             if let Some(folder) = &image_workdir {
                 // Create the folder only now, since it may be in `/opt/ml`. An image may name a

@@ -36,7 +36,7 @@ pub use api::terminal::strip_escapes;
 pub use error::WorkerError;
 pub use exec::{
     DownloadReport, ExecError, Executor, PythonSupport, check_python_support, download_packages,
-    is_mpi, read_requirement_files, start_on_host,
+    is_mpi, read_requirement_files, serve_channels, start_on_host,
 };
 pub use host::health::{GpuTestError, SelfTestError, test_first_gpu};
 pub use host::heap::keep_heap_small;

@@ -3,6 +3,7 @@
 //! A resolved URI is either `file://` with an absolute path, or an object URI. It is never
 //! percent-encoded.
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::buckets::{is_object_uri, object_path};
 
 /// One data channel.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table such as { uri = \"train.csv\" }")]
 pub struct Channel {
     /// A file or folder: a path, `file:///path` or `s3://bucket/key`. A relative path in job.toml
@@ -20,6 +21,66 @@ pub struct Channel {
     /// The format, such as `text/csv`. By default, it is inferred from the file name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
+    /// Whether to read the data while training, even if they would fit in memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stream: bool,
+    /// The channel's share of the samples, relative to the other channels of a mixture.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weight: Option<f64>,
+}
+
+impl Channel {
+    /// Creates a channel with default settings.
+    pub fn new(uri: String) -> Self {
+        Self { uri, content_type: None, stream: false, weight: None }
+    }
+
+    /// Returns whether the job asks for streaming. The channels of a mixture are always streamed.
+    pub fn is_streamed(&self) -> bool {
+        self.stream || self.weight.is_some()
+    }
+}
+
+/// The most channels in a mixture. Each has its own shuffle window in memory.
+const MAX_MIXED_CHANNELS: usize = 64;
+
+/// Returns whether a channel can be part of a training mixture: `train` or `train-NAME`.
+pub fn is_training_channel(name: &str) -> bool {
+    name == "train" || name.starts_with("train-")
+}
+
+/// Checks that either all training channels have a valid weight, or there is no mixture.
+pub(crate) fn check_weights(
+    channels: &BTreeMap<String, Channel>,
+    can_mix: bool,
+) -> Result<(), String> {
+    let source_count = channels.keys().filter(|name| is_training_channel(name)).count();
+    if source_count > MAX_MIXED_CHANNELS {
+        return Err(format!(
+            "{source_count} training channels, expected at most {MAX_MIXED_CHANNELS}: combine some \
+             in one folder"
+        ));
+    }
+
+    for (name, channel) in channels {
+        let is_source = can_mix && is_training_channel(name);
+        let problem = match channel.weight {
+            None if is_source && source_count > 1 => {
+                "is missing: give every training channel of a mixture a weight".to_owned()
+            }
+            Some(_) if !is_source => {
+                "has no effect: only the built-in networks mix data, from the \
+                channels `train` and `train-NAME`"
+                    .to_owned()
+            }
+            Some(weight) if !(1e-9..=1e15).contains(&weight) => {
+                format!("= {weight:?}: expected a number from 1e-9 to 1e15, such as 0.3")
+            }
+            _ => continue,
+        };
+        return Err(format!("channels.{name}.weight {problem}"));
+    }
+    Ok(())
 }
 
 const AZURE_ADVICE: &str = "write `az://container/key`, and set `account` under [store.azure]";

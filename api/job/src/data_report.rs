@@ -36,6 +36,9 @@ pub struct ChannelReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "described")]
     pub sample_description: Option<String>,
+    /// Whether the data are read while training, instead of being held in memory.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub streamed: bool,
     /// Number of classes.
     pub classes: u64,
     /// Sample counts in class order, for at most [`MAX_LISTED_CLASSES`] classes.
@@ -105,7 +108,8 @@ impl fmt::Display for ChannelReport {
         } else if self.shape.is_none() && self.samples > 0 {
             write!(f, " in {} samples", self.samples)?;
         }
-        write!(f, ", from {}", format_count(self.files, "file"))?;
+        let origin = if self.streamed { "streamed from" } else { "from" };
+        write!(f, ", {origin} {}", format_count(self.files, "file"))?;
 
         if !self.class_samples.is_empty() {
             let shown_classes = self.class_samples.iter().take(MAX_CLASSES_SHOWN);

@@ -19,7 +19,7 @@ pub use self::overrides::apply_overrides;
 pub use self::parallel::{Determinism, ParallelConfig, PipelineSchedule, PlanningMode, Recompute};
 pub use self::ranks::{ElasticRange, RankCount};
 use crate::buckets::{self, ObjectSelection, OutputSpec};
-pub use crate::channel::Channel;
+pub use crate::channel::{Channel, is_training_channel};
 use crate::document::{self, DocumentError};
 use crate::ids::{Name, Step};
 use crate::origin::Origin;
@@ -450,6 +450,11 @@ impl JobSpec {
         self.channels.iter().map(|(name, channel)| (name.clone(), channel.uri.clone())).collect()
     }
 
+    /// Returns the names of the channels that must be streamed.
+    pub fn streamed_channels(&self) -> impl Iterator<Item = &String> {
+        self.channels.iter().filter(|(_, channel)| channel.is_streamed()).map(|(name, _)| name)
+    }
+
     /// Returns the object selection of each channel that has a non-default one.
     pub fn selections(&self) -> BTreeMap<String, ObjectSelection> {
         if let Some(requested) = &self.requested {
@@ -520,7 +525,7 @@ impl JobSpec {
 
         let uri = crate::channel::resolve_uri(uri, Path::new("."))
             .map_err(|problem| invalid_uri_error(name, uri, &problem))?;
-        spec.channels.insert(name.to_owned(), Channel { uri, content_type: None });
+        spec.channels.insert(name.to_owned(), Channel::new(uri));
 
         spec.validate()?;
         Ok(spec)

@@ -328,37 +328,49 @@ impl AlgorithmSchema {
             .collect()
     }
 
+    /// Returns whether a job can mix `train` with further channels named `train-NAME`.
+    pub(crate) fn can_mix_channels(&self) -> bool {
+        matches!(self.engine, Engine::Network)
+    }
+
+    /// Returns the schema of a job's channel.
+    fn find_channel(&self, name: &str) -> Option<&ChannelSchema> {
+        let is_mixed = self.can_mix_channels() && crate::channel::is_training_channel(name);
+        let name = if is_mixed { "train" } else { name };
+        self.channels.iter().find(|channel| channel.name == name)
+    }
+
     /// Checks the names and content types of the channels, and that none is missing.
     pub fn check_channels(
         &self,
         job_channels: &BTreeMap<String, crate::channel::Channel>,
     ) -> Result<(), SchemaError> {
         let names: Vec<&str> = self.channels.iter().map(|c| c.name.as_str()).collect();
-        if let Some(name) = job_channels.keys().find(|name| !names.contains(&name.as_str())) {
+        if let Some(name) = job_channels.keys().find(|name| self.find_channel(name).is_none()) {
             let message =
                 unknown_name_message(&format!("channel of `{}`:", self.name), name, &names);
             return Err(SchemaError::Unknown(message));
         }
 
         for channel in &self.channels {
-            let Some(job_channel) = job_channels.get(&channel.name) else {
-                if channel.required {
-                    return Err(SchemaError::MissingChannel {
-                        algorithm: self.name.clone(),
-                        channel: channel.name.clone(),
-                    });
-                }
-                continue;
-            };
+            if channel.required && !job_channels.contains_key(&channel.name) {
+                return Err(SchemaError::MissingChannel {
+                    algorithm: self.name.clone(),
+                    channel: channel.name.clone(),
+                });
+            }
+        }
 
+        for (name, job_channel) in job_channels {
             if let Some(content_type) = &job_channel.content_type
+                && let Some(channel) = self.find_channel(name)
                 && !channel
                     .content_types
                     .iter()
                     .any(|it| content_type.split(';').next().map(str::trim) == Some(it))
             {
                 return Err(SchemaError::ContentType {
-                    channel: channel.name.clone(),
+                    channel: name.clone(),
                     found: content_type.clone(),
                     accepted: channel.content_types.clone(),
                 });

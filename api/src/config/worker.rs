@@ -74,6 +74,10 @@ pub struct WorkerSection {
     /// deleted to stay below it. Default: a quarter of their disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cache_size: Option<ByteSize>,
+    /// Size of this host's cache of streamed training data: at least "64MiB", or "0B" for no cache.
+    /// Default: a quarter of its disk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream_cache_size: Option<ByteSize>,
     /// Hosts that Hugging Face models may contact to fetch a URL in a request: names, "*.domain",
     /// networks, or "public" for all public addresses. Link-local addresses are always rejected. By
     /// default, every other address is allowed.
@@ -155,6 +159,7 @@ impl Default for WorkerSection {
             metrics_listen: None,
             packages: None,
             cache_size: None,
+            stream_cache_size: None,
             media_hosts: None,
             project: None,
             project_disk: None,

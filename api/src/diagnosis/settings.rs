@@ -11,7 +11,7 @@ pub const REDACTED: &str = "(hidden)";
 const MIN_SECRET_BYTES: usize = 6;
 /// The keys whose values are shown. A key whose default is a non-empty string is also shown,
 /// without being listed here.
-const NON_SECRET_KEYS: [&str; 33] = [
+const NON_SECRET_KEYS: [&str; 34] = [
     "account",
     "address",
     "apps_url",
@@ -44,6 +44,7 @@ const NON_SECRET_KEYS: [&str; 33] = [
     "roles",
     "scopes",
     "sources",
+    "stream_cache_size",
     "uri",
 ];
 

@@ -10,6 +10,8 @@ use crate::ids::{Rank, TaskId};
 
 /// The worker's folder for copies of training data.
 pub const SCRATCH_VARIABLE: &str = "COHORT_SCRATCH";
+/// The value of `worker.stream_cache_size` in bytes, if it is set.
+pub const STREAM_CACHE_VARIABLE: &str = "COHORT_STREAM_CACHE_BYTES";
 
 /// Set for a program with a private working folder, where changes stay private until the program
 /// ends. The value is a folder that contains the five `PRIVATE_*` entries below.

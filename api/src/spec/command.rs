@@ -130,6 +130,12 @@ pub struct CommandSpec {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "sharded")]
     pub sharded_channels: BTreeSet<String>,
+    /// The channels that are fetched while the program reads them, instead of before it starts.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub streamed_channels: BTreeSet<String>,
+    /// The seed of each channel whose files are shuffled before they are sharded or piped.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shuffle_seeds: BTreeMap<String, i64>,
     /// Whether the command runs in the environment of a SageMaker training job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sagemaker: bool,
@@ -206,11 +212,17 @@ pub struct CommandSpec {
 
 impl CommandSpec {
     /// The highest [`Self::level`] that this release knows.
-    pub const LEVEL: u32 = 2;
+    pub const LEVEL: u32 = Self::STREAMING_LEVEL;
+    /// The level from which workers can stream and shuffle channels.
+    pub const STREAMING_LEVEL: u32 = 3;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.
     pub fn level(&self) -> u32 {
+        if !self.streamed_channels.is_empty() || !self.shuffle_seeds.is_empty() {
+            return Self::STREAMING_LEVEL;
+        }
+
         let uses_stored_image = self.image.as_ref().is_some_and(|it| it.digest.is_some());
         let uses_level_2_module = matches!(self.module(), Some(BUILD_MODULE | FUNCTION_MODULE));
         let command_level = if uses_stored_image || uses_level_2_module { 2 } else { 0 };
@@ -251,6 +263,8 @@ impl CommandSpec {
             outputs: Vec::new(),
             pipes: BTreeSet::new(),
             sharded_channels: BTreeSet::new(),
+            streamed_channels: BTreeSet::new(),
+            shuffle_seeds: BTreeMap::new(),
             sagemaker: false,
             processing: None,
             hyperparameters: None,

@@ -55,6 +55,7 @@ mod program;
 mod queue;
 mod reconcile;
 mod regroup;
+mod releases;
 mod replicas;
 mod reports;
 mod resource_request;

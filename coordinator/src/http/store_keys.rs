@@ -8,7 +8,7 @@ use std::sync::Arc;
 use api::caller::{AuthMethod, Caller};
 use api::config::StoreSection;
 use api::protocol::session::Assignment;
-use api::protocol::tenant::AccessScope;
+use api::protocol::tenant::{AccessScope, Tenant};
 use api::records::Workload;
 use api::spec::address::{self, SpecAddress};
 use api::spec::command::SourceId;
@@ -100,6 +100,45 @@ pub(crate) fn sign_grant(
         STORE_KEYS_ACTION,
         &serde_json::json!(grant).to_string(),
     )
+}
+
+/// Builds the session policy of a task that uses these object keys and data URIs.
+fn task_policy(tenant: &Tenant, store_uri: &str, mut keys: AccessList, data: AccessList) -> Value {
+    keys.extend(
+        data.iter()
+            .filter_map(|(uri, is_writable)| store_key_for_uri(store_uri, uri, *is_writable)),
+    );
+    let data_uris = Vec::from_iter(data.into_iter().map(|(uri, _)| uri));
+
+    let scope = access_scope::for_project(tenant, store_uri, &[]);
+    sts::session_policy(&scope, store_uri, &keys, &data_uris)
+}
+
+fn is_policy_too_large(
+    tenant: &Tenant,
+    store_uri: &str,
+    task: &TaskId,
+    assignment: &Assignment,
+) -> bool {
+    let keys = access_scope::task_store_keys(task, assignment);
+    let data = access_scope::task_data_uris(assignment);
+    task_policy(tenant, store_uri, keys, data).to_string().len() > sts::MAX_POLICY_BYTES
+}
+
+/// Withholds the folder of prepared data from a rank whose session policy has no room for it. The
+/// rank then prepares its data alone, instead of getting no credentials at all.
+pub(crate) fn fit_policy_limit(
+    tenant: &Tenant,
+    store_uri: &str,
+    task: &TaskId,
+    assignment: &mut Assignment,
+) {
+    if is_policy_too_large(tenant, store_uri, task, assignment)
+        && let Assignment::Train(train) = assignment
+    {
+        tracing::warn!(%task, "prepared data are not shared: the project has too many buckets");
+        train.prepared_folder = None;
+    }
 }
 
 /// Returns the object keys that a worker may use for a workload. A worker that never ran one of the
@@ -225,7 +264,7 @@ impl CredentialIssuer {
         let caller_and_grant = gate.identify_caller(bearer_token).zip(self.verify_grant(body));
         let caller_and_grant = caller_and_grant
             .filter(|(it, grant)| it.auth_method == AuthMethod::Job(grant.task.clone()));
-        let Some((caller, StoreGrant { task, mut keys, data, .. })) = caller_and_grant else {
+        let Some((caller, StoreGrant { task, keys, data, .. })) = caller_and_grant else {
             let message = "only workers and their tasks get keys for the store";
             return Err(gate.reject_unauthenticated(
                 &Caller::default(),
@@ -234,25 +273,12 @@ impl CredentialIssuer {
             ));
         };
 
-        keys.extend(
-            data.iter()
-                .filter_map(|(uri, is_writable)| store_key_for_uri(&store.uri, uri, *is_writable)),
-        );
-        let data_uris = Vec::from_iter(data.into_iter().map(|(uri, _)| uri));
-
         let request = gate.admit(caller, STORE_KEYS_ACTION).await?;
         let tenant =
             coordinator_core::tenant::for_workload(&request.records(), &task.workload, String::new);
         // There is no tenant, and so no restricting policy, if role-based access control has been
         // turned off since the task started.
-        let policy = tenant.map(|it| {
-            sts::session_policy(
-                &access_scope::for_project(&it, &store.uri, &[]),
-                &store.uri,
-                &keys,
-                &data_uris,
-            )
-        });
+        let policy = tenant.map(|it| task_policy(&it, &store.uri, keys, data));
 
         let credentials = self.assume_role(&format!("task.{}", task.workload), policy).await?;
         request.audit_frequent_change(&format!("run/{}", task.workload));
@@ -276,7 +302,7 @@ impl CredentialIssuer {
 
 #[cfg(test)]
 mod tests {
-    use super::store_key_for_uri;
+    use super::*;
 
     #[test]
     fn task_gets_access_only_to_the_outputs_and_models_it_names() {
@@ -295,5 +321,49 @@ mod tests {
                 "{uri}"
             );
         }
+    }
+
+    fn rank_assignment(prepared_folder: Option<&str>) -> Assignment {
+        let text = "name = \"gpt\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1\n";
+        let spec = api::JobSpec::parse(text, "job.toml", std::path::Path::new("/"), &[]);
+        Assignment::Train(api::protocol::session::TrainAssignment {
+            spec: spec.expect("a job"),
+            generation: api::Generation(1),
+            rank: api::Rank(0),
+            world_size: 1,
+            local_rank: 0,
+            local_world_size: 1,
+            restore: None,
+            secret: api::Secret::new(""),
+            elapsed: api::units::TimeSpan::seconds(0),
+            spare: false,
+            watch: Default::default(),
+            prepared_folder: prepared_folder.map(str::to_owned),
+            streamed_channels: Vec::new(),
+        })
+    }
+
+    #[test]
+    fn prepared_folder_is_withheld_only_if_the_policy_has_no_room_for_it() {
+        let store_uri = "s3://b/c";
+        let workload = "gpt".parse().expect("a name");
+        let task = TaskId { workload, generation: api::Generation(1), rank: api::Rank(0) };
+        let with_folder = rank_assignment(Some("prepared/0123456789abcdef/vision.1798241454584"));
+        let without_folder = rank_assignment(None);
+
+        let mut tenant = Tenant { project: "vision".into(), ..Tenant::default() };
+        while !is_policy_too_large(&tenant, store_uri, &task, &with_folder) {
+            let mut assignment = with_folder.clone();
+            fit_policy_limit(&tenant, store_uri, &task, &mut assignment);
+            assert_eq!(assignment, with_folder);
+
+            let bucket = format!("bucket-{}", tenant.buckets.len());
+            tenant.buckets.push(bucket);
+        }
+
+        let mut assignment = with_folder;
+        fit_policy_limit(&tenant, store_uri, &task, &mut assignment);
+        assert_eq!(assignment, without_folder);
+        assert!(!is_policy_too_large(&tenant, store_uri, &task, &assignment));
     }
 }

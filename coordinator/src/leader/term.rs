@@ -129,6 +129,7 @@ pub(crate) struct TermOptions {
     pub(crate) audit_log: AuditLog,
     /// Whether tasks get short-lived keys for the store.
     pub(crate) issues_store_keys: bool,
+    pub(crate) store_uri: String,
     /// The URL at which user programs reach this coordinator's HTTP port.
     pub(crate) http: crate::http::HttpUrl,
 }

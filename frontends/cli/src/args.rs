@@ -413,6 +413,8 @@ pub enum DataCommand {
     Check(DataCheckArgs),
     /// Convert text files into one file of tokens.
     Pack(DataPackArgs),
+    /// Read every sample of a built-in network without training, and measure the speed.
+    Scan(DataScanArgs),
 }
 
 /// Arguments of `cluster data check`.
@@ -430,6 +432,32 @@ pub struct DataCheckArgs {
     /// Read the data as rows of features, even if it could be images or text.
     #[arg(long)]
     pub rows: bool,
+}
+
+/// Keeps the positions of samples from overflowing.
+const MAX_SCAN_STEPS: u64 = 1_000_000_000;
+
+/// Arguments of `cluster data scan`.
+#[derive(Debug, Args)]
+pub struct DataScanArgs {
+    /// The job whose data are read.
+    #[command(flatten)]
+    pub job: JobFileArgs,
+    /// Read only the share of this data-parallel rank.
+    #[arg(long, value_name = "R", default_value_t = 0)]
+    pub rank: u32,
+    /// The number of ranks that share the data.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub ranks: u32,
+    /// Skip this many steps, as a resumed job would.
+    #[arg(long, value_name = "STEP", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=MAX_SCAN_STEPS))]
+    pub start_step: u64,
+    /// The number of steps to read [default: all training data, and then the validation data].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=MAX_SCAN_STEPS))]
+    pub steps: Option<u64>,
+    /// Consume this many samples per second, to see how long a model of that speed would wait.
+    #[arg(long, value_name = "SAMPLES", value_parser = clap::value_parser!(u32).range(1..))]
+    pub rate: Option<u32>,
 }
 
 /// Arguments of `cluster data pack`.

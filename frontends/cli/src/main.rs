@@ -77,6 +77,10 @@ fn main() -> ExitCode {
     match cli.command {
         Command::Exec => return commands::exec(),
         Command::StartOnHost(args) => return commands::start_on_host(&args),
+        Command::ChannelServer => {
+            let result = worker::serve_channels().inspect_err(|error| eprintln!("error: {error}"));
+            return result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        }
         Command::LeaderTask => {
             let result = worker::offload::serve(task_handlers::run_heavy_task);
             let result = result.inspect_err(|error| eprintln!("error: {error}"));
@@ -161,8 +165,9 @@ fn start_logging(global: &GlobalArgs, command: &Command) {
     let level = match global.verbose {
         // Silence duplicate messages. s3s (the S3 server library) logs two errors for each refused
         // request, which is already in the audit log. The TLS verifier logs each bad certificate,
-        // which the connection's own error already reports.
-        0 => "warn,s3s::ops=off,rustls_platform_verifier=off",
+        // which the connection's own error already reports. fuser warns of every optional file
+        // operation that a streamed channel lacks.
+        0 => "warn,fuser=error,s3s::ops=off,rustls_platform_verifier=off",
         1 => "info",
         2 => "debug",
         _ => "trace",

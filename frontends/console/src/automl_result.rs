@@ -54,6 +54,7 @@ struct AutoMlReport {
     #[serde(rename = "positive")]
     positive_class: Option<Value>,
     rows: BTreeMap<String, u64>,
+    sampling: Sampling,
     metric: String,
     validation: Scores,
     test: Scores,
@@ -73,6 +74,13 @@ struct AutoMlReport {
 struct Baseline {
     name: String,
     test: Scores,
+}
+
+/// The sizes of a large table's samples, on which the scores were measured.
+#[derive(Default, Deserialize)]
+struct Sampling {
+    search_rows: Option<u64>,
+    test_rows: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -160,8 +168,14 @@ impl AutoMlResult {
     pub(crate) fn render_summary(&self) -> Markup {
         let AutoMlReport { metric, baseline, .. } = &self.report;
         let report = &self.report;
-        let rows =
-            |split: &str| format_count(report.rows.get(split).copied().unwrap_or_default(), "row");
+        let rows = |split: &str, sample_rows: Option<u64>| {
+            let split_rows = report.rows.get(split).copied().unwrap_or_default();
+            let all_rows = format_count(split_rows, "row");
+            match sample_rows.filter(|count| *count < split_rows) {
+                Some(count) => format!("{} sampled from {all_rows}", format_count(count, "row")),
+                None => all_rows,
+            }
+        };
         let ensemble_size = report.candidates.iter().filter(|it| it.weight > 0.0).count();
         let name = truncate(metric, 30);
         let classes = report.classes.as_deref().unwrap_or_default();
@@ -170,9 +184,9 @@ impl AutoMlResult {
             section #report {
                 h2 { "Quality" }
                 .figures {
-                    (stat_tile(&format!("Test {name}"), format_score(&report.test, metric), &format!("on {} held out from training", rows("test"))))
+                    (stat_tile(&format!("Test {name}"), format_score(&report.test, metric), &format!("on {} held out from training", rows("test", report.sampling.test_rows))))
                     (stat_tile(&format!("Baseline {name}"), format_score(&baseline.test, metric), &truncate(&baseline.name, 80)))
-                    (stat_tile(&format!("Validation {name}"), format_score(&report.validation, metric), &format!("on splits of the {} used for training", rows("train"))))
+                    (stat_tile(&format!("Validation {name}"), format_score(&report.validation, metric), &format!("on splits of the {} used for training", rows("train", report.sampling.search_rows))))
                     (stat_tile("Candidates", report.trials, &format!("in {}; the model has {ensemble_size} of them in its ensemble", parts::format_duration((report.seconds * 1e3) as u64))))
                 }
                 p.muted {

@@ -6,7 +6,7 @@ use api::JobSpec;
 use api::config::StoreSection;
 use api::job::{Channel, JobError};
 use api::records::ModelRecord;
-use api::schema::Engine;
+use api::schema::{AlgorithmSchema, Engine};
 use python::LibraryAlgorithm;
 use store::keys::MODEL_DESCRIPTOR;
 use store::{Store, StoreKey};
@@ -72,8 +72,10 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
     if let Some((uri, descriptor)) = base {
         algorithms::find_algorithm(&spec.algorithm)?
             .inherit_hyperparameters(&descriptor, &mut spec.hyperparameters)?;
-        spec.channels.insert(BASE_CHANNEL.into(), Channel { uri, content_type: None });
+        spec.channels.insert(BASE_CHANNEL.into(), Channel::new(uri));
     }
+
+    check_mixture_names(spec, &schema)?;
 
     let is_batch_size =
         |name: &String| name.ends_with("batch_size") && schema.engine == Engine::Network;
@@ -82,6 +84,26 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
         true => error.with_hint("set the batch size with `global` in the table [batch]"),
         false => error,
     })
+}
+
+/// Rejects a channel such as `train_code`, with the advice to write `train-code`.
+fn check_mixture_names(spec: &JobSpec, schema: &AlgorithmSchema) -> Result<()> {
+    if schema.engine != Engine::Network {
+        return Ok(());
+    }
+
+    for name in spec.channels.keys() {
+        // `train_lst` is a real channel, and the schema suggests it for `train_list`.
+        if let Some(source) = name.strip_prefix("train_")
+            && !matches!(source, "lst" | "list")
+        {
+            let message = format!("unknown channel of `{}`: `{name}`", schema.name);
+            let hint =
+                format!("to mix it with `train`, write `train-{source}`, and give both a `weight`");
+            return Err(RequestError::usage(message).with_hint(&hint));
+        }
+    }
+    Ok(())
 }
 
 /// Plans a resolved job's parallelism and validates the job. If the planner had to make an

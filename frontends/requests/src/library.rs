@@ -102,7 +102,8 @@ pub fn job_from_command(library: &LibraryAlgorithm, command: &CommandSpec) -> Re
     }
 
     for (name, uri) in &command.channels {
-        job.channels.insert(name.clone(), Channel { uri: uri.clone(), content_type: None });
+        let stream = command.streamed_channels.contains(name);
+        job.channels.insert(name.clone(), Channel { stream, ..Channel::new(uri.clone()) });
     }
 
     job.resolve(&library.schema)?;

@@ -70,7 +70,7 @@ pub(crate) async fn build_job(
         sources.add(api, name, &channel["DataSource"]["S3DataSource"]).await?;
         let uri = sources.uris.get(name).cloned().unwrap_or_default();
         let content_type = values::content_type(schema, channel);
-        spec.channels.insert(name.to_owned(), Channel { uri, content_type });
+        spec.channels.insert(name.to_owned(), Channel { content_type, ..Channel::new(uri) });
     }
 
     let instance_count = request["ResourceConfig"]["InstanceCount"].as_u64().unwrap_or(1);

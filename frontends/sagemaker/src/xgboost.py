@@ -2,7 +2,6 @@
 the instances, so that each row counts once. This file is `algorithms/xgboost/__main__.py` of `python/cohort`."""
 
 import hashlib
-import io
 import json
 import os
 import pickle
@@ -20,14 +19,17 @@ import numpy
 import xgboost
 
 from ... import boosting
+from ...files import InputError
 from ...serving import boosters
 from ..job import Job
-from .data import Data, format_of, written_of
+from ..partitioned.reader import IDENTITY_PREFIX, should_partition, warn_about_missing_files
+from ..peers import Peers
+from . import libsvm
+from .data import Data, format_of, to_matrix, written_of
+from .large_tables import PartitionedData
 
 MODEL, CHECKPOINT = "xgboost-model", "xgboost-checkpoint"
 CHECKPOINT_SECONDS = 30
-# A line of libsvm begins with `label` or `label:weight`.
-LABEL = re.compile(rb"^[ \t]*([^\s:#]+)(?::(\S+))?", re.MULTILINE)
 
 
 def read(name, content_type, tables):
@@ -38,17 +40,14 @@ def read(name, content_type, tables):
     kind = format_of(JOB, content_type, files)
     if re.search(r"label_size=(?!1\b)", content_type):
         sys.exit(f"content type {content_type}: label_size must be 1")
+    if isinstance(tables, PartitionedData) and kind in ("libsvm", "csv", "parquet", "jsonlines", "json"):
+        return tables.read(name, files, kind)
     if kind == "libsvm":
-        from sklearn.datasets import load_svmlight_file
-
-        text = b"\n".join(path.read_bytes() for path in files)
         try:
-            data, labels, queries = load_svmlight_file(io.BytesIO(LABEL.sub(rb"\1", text)), zero_based=True, query_id=True)
-        except ValueError as error:
-            sys.exit(f"channel {name} is not libsvm: {str(error)[:200]}; for a table, set its ContentType to text/csv")
-        found = {"data": data, "label": tables.labels(name, labels, data.shape[1])} | ({"qid": queries} if len(queries) else {})
-        if any(weights := [weight for _, weight in LABEL.findall(text)]):
-            found["weight"] = numpy.array([float(weight or 1) for weight in weights])
+            found = libsvm.parse(b"\n".join(path.read_bytes() for path in files))
+        except InputError as error:
+            sys.exit(f"channel {name} {error}")
+        found["label"] = tables.labels(name, found["label"], found["data"].shape[1])
     elif kind in ("csv", "parquet", "jsonlines", "json"):
         found = tables.table(name, files, kind)
     else:
@@ -76,6 +75,12 @@ def identity(given):
             while chunk := file.read(1 << 20):
                 found.update(chunk)
     return " ".join(sorted(set(gather(found.hexdigest()))))
+
+
+def has_whole_table_checkpoint():
+    """Whether there is a checkpoint from a run that read the tables whole."""
+    job = checkpoint.exists() and xgboost.Booster(model_file=bytearray(checkpoint.read_bytes())).attr("job")
+    return bool(job) and not job.startswith(IDENTITY_PREFIX)
 
 
 def former_model(job, rounds):
@@ -225,7 +230,7 @@ def fit(given, data, types, former, job=None, done=0, name=MODEL):
     own = [name for name in metrics if name in boosting.CUSTOM]
     if metrics:
         parameters["eval_metric"] = [name for name in metrics if name not in own]
-    data = {name: xgboost.DMatrix(**rows, **types) for name, rows in data.items()}
+    data = {name: to_matrix(rows, types) for name, rows in data.items()}
     callback = Report(given, job, done, name)
     booster = xgboost.train(
         parameters,
@@ -282,7 +287,7 @@ def train_one(given, data, tables, former, job, done):
     if is_early and not JOB.is_requested:
         report(int(given["num_round"]), values, is_recorded=False)
     names = [[name for name in data if name != "test"][-1], *data.keys() & {"test"}]
-    measured = [tables.measure(name, data[name], tables.predict([booster], data[name]["data"])) for name in names]
+    measured = [tables.evaluate(name, data[name], booster) for name in names]
     # A search compares the models that are kept. In SageMaker's API, the final metrics of the training are those of its last round.
     last = {name: value for name, value in last.items() if JOB.is_requested and not name.startswith("test-")}
     tables.finish(int(given["num_round"]) + is_early, values | last, [booster], measured)
@@ -307,7 +312,9 @@ def train():
         sys.exit("the channel train is missing")
     # Validation comes last, because it is what stops the training.
     names = sorted(channels.keys() - {"model", "code"}, key=lambda name: (name == "validation", name != "train", name))
-    tables = Data(JOB, given, gather)
+    is_partitioned = should_partition(JOB, given.get("data_loading"), gather, has_whole_table_checkpoint)
+    warn_about_missing_files(JOB, gather if is_partitioned else None)
+    tables = (PartitionedData if is_partitioned else Data)(JOB, given, gather)
     data = {name: read(name, channels[name].content_type or channels["train"].content_type, tables) for name in names}
     has_folds = "_kfold" in given
     if "validation" not in names and not has_folds and "early_stopping_rounds" in given:
@@ -317,18 +324,25 @@ def train():
         else:
             del given["early_stopping_rounds"]
             print("early_stopping_rounds has no effect, because there is no channel validation")
-    job = None if has_folds else identity(written | ({"changes": tables.reader.changes} if tables.reader.changes else {}))
-    former, done = gather(former_model(job, int(given["num_round"])) if rank == 0 else None)[0]
+    written = {name: value for name, value in written.items() if name != "data_loading"}
+    job = saved_job = None
+    if not has_folds:
+        if not is_partitioned or gather(rank == 0 and has_whole_table_checkpoint())[0]:
+            saved_job = identity(written | ({"changes": tables.reader.changes} if tables.reader.changes else {}))
+        job = tables.identity(written) if is_partitioned else saved_job
+    former, done = gather(former_model(saved_job or job, int(given["num_round"])) if rank == 0 else None)[0]
     # Files of libsvm can leave out the last columns.
     width = max(gather(max(rows["data"].shape[1] for rows in data.values())))
     width = width if former is None else max(width, former.num_features())
-    for name, rows in data.items():
+    for name, rows in () if is_partitioned else data.items():
         if not isinstance(rows["data"], numpy.ndarray):
             rows["data"].resize(len(rows["label"]), width)
         elif rows["data"].shape[1] != width:
             sys.exit(f"channel {name} has {rows['data'].shape[1]} features, expected {width}")
     tables.settle(width)
     try:
+        if is_partitioned:
+            tables.build_matrices(data, width, former)
         cross_validate(given, data, tables, former) if has_folds else train_one(given, data, tables, former, job, done)
     except xgboost.core.XGBoostError as error:
         # The reason of the failure is the last line, which would be one of the library's stack.
@@ -349,6 +363,10 @@ else:
     if rank == 0:
         tracker = RabitTracker(host_ip=host, n_workers=count, port=port)
         tracker.start(*([] if is_new else [count]))
+    if xgboost.__version__.startswith("2.1."):
+        # This version's tracker ignores `port`, and listens on a random one.
+        tracker_port = tracker.worker_args()["dmlc_tracker_port"] if rank == 0 else None
+        port = Peers(rank, count).gather(tracker_port)[0]
     names = ["dmlc_tracker_uri", "dmlc_tracker_port"]
     arguments = dict(zip(names if is_new else map(str.upper, names), (host, port)))
     with xgboost.collective.CommunicatorContext(**arguments):

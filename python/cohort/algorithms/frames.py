@@ -26,6 +26,7 @@ NUMERIC_TYPES = ("integer", "number", "boolean")
 PASSTHROUGH_ARROW_TYPES = re.compile(r"int\d+|uint(8|16|32)|float|double")
 # Number of Parquet rows sampled to learn how the reader matches and types the columns.
 PARQUET_SAMPLE_ROWS = 200
+NO_ROWS_MESSAGE = "there are no rows; with ShardedByS3Key, each instance needs a file"
 
 
 @dataclass
@@ -52,7 +53,7 @@ def read(files: Sequence[Path], **options: Any) -> Frame:
     options["ragged"] = "fill"
     frame = files and (read_parquet_directly(files, options) or read_via_csv(files, options))
     if not frame or not len(frame.cells):
-        raise InputError("there are no rows; with ShardedByS3Key, each instance needs a file")
+        raise InputError(NO_ROWS_MESSAGE)
     return frame
 
 
@@ -63,22 +64,31 @@ def read_via_csv(files: Sequence[Path], options: Mapping[str, Any]) -> Frame:
         if not result.rows:
             return Frame(pandas.DataFrame(), result.layout, result.notes, result.place)
 
-        column_types = [column["type"] for column in result.columns]
-        cells = pandas.read_csv(
-            path,
-            names=range(len(column_types)),
-            dtype={
-                index: float if it in NUMERIC_TYPES[:2] else object
-                for index, it in enumerate(column_types)
-            },
-            skip_blank_lines=False,
-            keep_default_na=False,
-            na_values=[""],
-        )
-
-    for index in (index for index, kind in enumerate(column_types) if kind == "boolean"):
-        cells[index] = (cells[index] == "true").astype(float).mask(cells[index].isna())
+        cells = convert_booleans(read_normalized_csv(path, result), result)
     return Frame(cells, result.layout, result.notes, result.place)
+
+
+def read_normalized_csv(path: Path, result: table.Table, batch_rows: int | None = None) -> Any:
+    """Loads the table reader's output as a DataFrame or, with `batch_rows`, as an iterator of them."""
+    return pandas.read_csv(
+        path,
+        names=range(len(result.columns)),
+        dtype={
+            index: float if column["type"] in NUMERIC_TYPES[:2] else object
+            for index, column in enumerate(result.columns)
+        },
+        skip_blank_lines=False,
+        keep_default_na=False,
+        na_values=[""],
+        chunksize=batch_rows,
+    )
+
+
+def convert_booleans(cells: pandas.DataFrame, result: table.Table) -> pandas.DataFrame:
+    for index, column in enumerate(result.columns):
+        if column["type"] == "boolean":
+            cells[index] = (cells[index] == "true").astype(float).mask(cells[index].isna())
+    return cells
 
 
 def read_parquet_directly(files: Sequence[Path], options: Mapping[str, Any]) -> Frame | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +13,8 @@ from .job import Job
 
 MAX_LOGGED_IMPORTANCES = 10
 MAX_ROC_CURVES = 10
+# A ROC curve takes about 100 bytes per row.
+MAX_EVALUATED_TRAINING_ROWS = 1_000_000
 
 
 @dataclass
@@ -81,6 +83,22 @@ class Evaluation:
             ]
             charts.append(pictures.roc_chart(self.channel + title_suffix, named_curves))
         return charts
+
+
+def evaluation_sample(
+    job: Job, channel: str, row_count: int, gather: Callable[[int], list[int]] = lambda it: [it]
+) -> numpy.ndarray | slice:
+    """Selects the rows of a large table to evaluate. Only training rows are ever left out."""
+    total_rows = sum(gather(row_count))
+    if channel != "train" or total_rows <= MAX_EVALUATED_TRAINING_ROWS:
+        return slice(None)
+
+    job.log(
+        "the charts, and the metrics that the library does not compute, use about "
+        f"{MAX_EVALUATED_TRAINING_ROWS:,} of the training rows"
+    )
+    draws = numpy.random.default_rng(job.rank).random(row_count, dtype=numpy.float32)
+    return draws < MAX_EVALUATED_TRAINING_ROWS / total_rows
 
 
 def roc_curve(

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -57,6 +58,25 @@ class LabeledRows:
     def __getitem__(self, selection: numpy.ndarray | slice) -> LabeledRows:
         weights = None if self.weights is None else self.weights[selection]
         return LabeledRows(self.features[selection], self.labels[selection], weights)
+
+
+@dataclass
+class CellCounts:
+    rows: int = 0
+    # The cells that are empty or have an unknown category.
+    missing: int = 0
+    # The cells with an unknown category, by column name.
+    unknown: Counter[str] = field(default_factory=Counter)
+
+    def describe(self, width: int) -> str:
+        text = f"{format_count(self.rows, 'row')} of {format_count(width, 'feature')}"
+        unknown_total = sum(self.unknown.values())
+        if empty_count := self.missing - unknown_total:
+            text += f", {format_count(empty_count, 'empty cell')}"
+        if unknown_total:
+            columns = format_list([*self.unknown])
+            text += f", {format_count(unknown_total, 'cell')} with new categories in {columns}"
+        return text
 
 
 def is_data_file(path: Path) -> bool:
@@ -184,7 +204,7 @@ def is_all_missing(cells: pandas.Series) -> bool:
     """Returns whether every cell would count as missing in a numeric column."""
     with suppress(InputError):
         body = json.dumps([[None, *distinct_strings(cells, 20)]]).encode()
-        return not any(table.parse(body, "application/json", rest="number").cells[0])
+        return not any(table.parse(body, "application/json", rest="number", header=False).cells[0])
     return False
 
 
@@ -232,6 +252,17 @@ class TableReader:
 
     def read(self, channel: str, files: Sequence[Path], root: Path) -> LabeledRows:
         """Reads a channel. Directory names below `root` may supply partition columns."""
+        frame, preparation = self.parse(channel, files, root)
+        counts = CellCounts()
+        with exit_on_channel_error(channel):
+            rows = self.encode(frame, preparation, counts)
+        self.log(f"channel {channel}: {counts.describe(len(preparation.features))}")
+        return rows
+
+    def read_frame(self, files: Sequence[Path], **options: Any) -> Frame:
+        return frames.read(files, **options)
+
+    def parse(self, channel: str, files: Sequence[Path], root: Path) -> tuple[Frame, Preparation]:
         files = [path for path in files if is_data_file(path)]
         options = {} if self.is_positional else {"root": root}
         if not options and any("=" in str(path.parent.relative_to(root)) for path in files):
@@ -241,14 +272,14 @@ class TableReader:
 
         with exit_on_channel_error(channel):
             if preparation := self.preparation:
-                frame = frames.read(files, like=self.like(preparation), **options)
+                frame = self.read_frame(files, like=self.like(preparation), **options)
             else:
                 frame, preparation = self.read_training_table(files, options)
             self.preparation = preparation
             for note in dict.fromkeys(it for notes in self.gather(frame.notes) for it in notes):
                 self.log(f"channel {channel}: {note}")
                 self.changes.append(note)
-            return self.encode(channel, frame, preparation)
+            return frame, preparation
 
     def used_columns(self, preparation: Preparation) -> list[int]:
         """Returns the column indices of the label, the features and the weights, in that order."""
@@ -280,7 +311,7 @@ class TableReader:
         options |= {"names": names, "merges": True}
         types = {name: "text" for name in categorical_names if name in names}
 
-        frame = frames.read(files, types=types, **options)
+        frame = self.read_frame(files, types=types, **options)
         if (
             self.is_positional
             and not frame.names
@@ -288,7 +319,7 @@ class TableReader:
         ):
             # SageMaker reads `01` as a number.
             with suppress(InputError):
-                frame = frames.read(files, rest="number", **options)
+                frame = self.read_frame(files, rest="number", **options)
                 options = options | {"rest": "number"}
 
         summaries = self.gather([frame.names, frame.columns, len(frame.cells)])
@@ -337,7 +368,7 @@ class TableReader:
             types |= {
                 frame.columns[index]["name"]: columns[index]["type"] for index in retyped_columns
             }
-            frame = frames.read(files, types=types, **options)
+            frame = self.read_frame(files, types=types, **options)
 
         self.find_categories(frame, preparation, columns, sum(summary[2] for summary in summaries))
         preparation.inputs = table.inputs(frame.layout | {"columns": columns}, features, label)
@@ -448,7 +479,8 @@ class TableReader:
             )
             self.log(f"{preparation.title(index)} has {len(categories):,} categories{advice}")
 
-    def encode(self, channel: str, frame: Frame, preparation: Preparation) -> LabeledRows:
+    def encode(self, frame: Frame, preparation: Preparation, counts: CellCounts) -> LabeledRows:
+        """Converts cells to arrays, and adds them to `counts`."""
         index_by_name = {column["name"]: index for index, column in enumerate(frame.columns)}
         model_columns = preparation.like["layout"]["columns"]
         label, *cells = (
@@ -457,7 +489,6 @@ class TableReader:
         )
         features = numpy.empty((len(frame.cells), len(preparation.features)), order="F")
         separator = frame.layout["separator"]
-        unknown_counts = {}
 
         for index, column in enumerate(preparation.features):
             if preparation.categories[index] is None:
@@ -469,19 +500,10 @@ class TableReader:
             encode_category = partial(preparation.code, index, separator=separator)
             features[:, index], is_new = map_cells(cells[index], encode_category)
             if is_new.any():
-                unknown_counts[preparation.name(index)] = int(is_new.sum())
+                counts.unknown[preparation.name(index)] += int(is_new.sum())
 
-        unknown_total = sum(unknown_counts.values())
-        empty_count = int(numpy.isnan(features).sum()) - unknown_total
-        notes = f", {format_count(empty_count, 'empty cell')}" * bool(empty_count)
-        notes += (
-            f", {format_count(unknown_total, 'cell')} with new categories in {format_list([*unknown_counts])}"
-            * bool(unknown_total)
-        )
-        size = (
-            f"{format_count(len(features), 'row')} of {format_count(features.shape[1], 'feature')}"
-        )
-        self.log(f"channel {channel}: {size}{notes}")
+        counts.rows += len(features)
+        counts.missing += int(numpy.isnan(features).sum())
 
         weights = cells[-1].to_numpy(dtype=float) if self.has_weights else None
         if weights is not None:

@@ -6,6 +6,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import numpy
 
 from ..files import format_list
 from . import results, tables
-from .job import Job
+from .job import Channel, Job
 from .tables import Gather, LabeledRows
 
 LABEL_KIND_BY_PREDICTOR_TYPE = {
@@ -56,6 +57,7 @@ class TabularProblem:
     ) -> None:
         """Reads the channels. `implied_label_kind` is the label kind that other hyperparameters require."""
         self.job = job
+        self.gather = gather
         channels = job.channels
         if unknown_channels := sorted(
             channels.keys() - {"train", "training", "validation", "test", "model", "code"}
@@ -104,9 +106,10 @@ class TabularProblem:
         label_kind = (
             LABEL_KIND_BY_PREDICTOR_TYPE.get(predictor_type) or implied_label_kind or tables.AUTO
         )
-        reader = tables.TableReader(job.settings, label_kind, gather, job)
+        self.reader = reader = self.create_reader(label_kind)
         reader.categorical = set().union(*categorical)
-        self.train = reader.read("train", files["train"], train_channel.folder)
+        self.validation_files = files["validation"]
+        self.train, self.validation = self.read_training_rows(files["train"], train_channel)
         self.is_sharded = train_channel.is_sharded
         self.changes = reader.changes
         assert reader.preparation
@@ -121,32 +124,67 @@ class TabularProblem:
             problem = "classification" if self.classes else "regression"
             job.log(f"treating this as a {problem}; set predictor_type to override")
 
-        self.validation: LabeledRows | None = None
-        if "validation" in channels or any(gather(bool(files["validation"]))):
-            self.validation = reader.read(
-                "validation", files["validation"], validation_channel.folder
+        if self.has_validation_files:
+            self.validation = self.read_evaluation_rows(
+                "validation", files["validation"], validation_channel
             )
-        elif fraction := job.settings["validation_fraction"]:
-            order = numpy.random.default_rng(job.seed).permutation(len(self.train.labels))
-            if len(order) < 2:
-                sys.exit("channel train has 1 row, which is too few")
-            is_validation = numpy.zeros(len(order), dtype=bool)
-            is_validation[order[: max(1, int(fraction * len(order)))]] = True
-            self.train, self.validation = self.train[~is_validation], self.train[is_validation]
+        elif fraction := self.validation_fraction():
             job.log(f"{fraction:.0%} of the rows are held out for validation")
 
-        def gather_rows(rows: LabeledRows, is_sharded: bool) -> LabeledRows:
-            if not is_sharded or job.count == 1:
-                return rows
-            parts = gather([rows.features.tolist(), rows.labels.tolist()])
-            return LabeledRows(*map(numpy.concatenate, zip(*parts, strict=True)))
-
-        self.validation = self.validation and gather_rows(
-            self.validation, validation_channel.is_sharded
-        )
         self.test: LabeledRows | None = None
         if test := channels.get("test"):
-            self.test = gather_rows(reader.read("test", test.files(), test.folder), test.is_sharded)
+            self.test = self.read_evaluation_rows("test", test.files(), test)
+
+    @cached_property
+    def has_validation_files(self) -> bool:
+        """Asks all instances on first use. Older releases expect that after the training rows are read."""
+        return "validation" in self.job.channels or any(self.gather(bool(self.validation_files)))
+
+    def validation_fraction(self) -> float:
+        return (
+            0 if self.has_validation_files else float(self.job.settings["validation_fraction"] or 0)
+        )
+
+    def create_reader(self, label_kind: str) -> tables.TableReader:
+        return tables.TableReader(self.job.settings, label_kind, self.gather, self.job)
+
+    def read_training_rows(
+        self, files: Sequence[Path], channel: Channel
+    ) -> tuple[LabeledRows, LabeledRows | None]:
+        """Returns the rows for training, and those that are held out."""
+        rows = self.reader.read("train", files, channel.folder)
+        validation_fraction = self.validation_fraction()
+        if not validation_fraction:
+            return rows, None
+
+        is_validation = self.choose_validation_rows(len(rows.labels), validation_fraction)
+        return rows[~is_validation], self.gather_rows(rows[is_validation], channel)
+
+    def read_evaluation_rows(
+        self, name: str, files: Sequence[Path], channel: Channel
+    ) -> LabeledRows:
+        return self.gather_rows(self.reader.read(name, files, channel.folder), channel)
+
+    def choose_validation_rows(self, row_count: int, fraction: float) -> numpy.ndarray:
+        """Returns a mask of the rows to hold out."""
+        is_validation = numpy.zeros(row_count, dtype=bool)
+        if fraction:
+            if row_count < 2:
+                sys.exit("channel train has 1 row, which is too few")
+            order = numpy.random.default_rng(self.job.seed).permutation(row_count)
+            is_validation[order[: max(1, int(fraction * row_count))]] = True
+        return is_validation
+
+    def gather_rows(self, rows: LabeledRows, channel: Channel) -> LabeledRows:
+        if not channel.is_sharded or self.job.count == 1:
+            return rows
+        parts = self.gather([rows.features.tolist(), rows.labels.tolist()])
+        return LabeledRows(*map(numpy.concatenate, zip(*parts, strict=True)))
+
+    def evaluate(
+        self, channel: str, rows: LabeledRows, predict: Callable[[Any], Any]
+    ) -> results.Evaluation:
+        return results.Evaluation(channel, rows.labels, predict(rows.features))
 
     def evaluation_sets(self) -> dict[str, LabeledRows]:
         """Returns the rows to evaluate, by channel. The first entry is monitored during training."""
@@ -166,7 +204,7 @@ class TabularProblem:
         `gains` holds each feature's importance, and `names` maps Cohort's metric names to the library's.
         """
         evaluations = [
-            results.Evaluation(channel, rows.labels, predict(rows.features))
+            self.evaluate(channel, rows, predict)
             for channel, rows in self.evaluation_sets().items()
         ]
         results.report(self.job, step, metrics, evaluations, names)

@@ -6,13 +6,15 @@ use std::io::{self, BufRead, BufReader, Read};
 
 use api::spec::transform::{BatchConfig, SplitType};
 use flate2::read::MultiGzDecoder;
-use table_reader::{TableSource, Utf8Reader};
+use serde::{Deserialize, Serialize};
+use table_reader::{TableSource, TextState, Utf8Reader};
 
 use super::ids::InferenceIds;
 use super::records::RecordReader;
 use crate::content::media_type;
 
 const BOM: &str = "\u{feff}";
+const BUFFER_BYTES: usize = 1 << 16;
 
 /// File extensions, with their content type and record splitting.
 const FILE_TYPES: [(&[&str], &str, SplitType); 12] = [
@@ -170,9 +172,57 @@ impl FileFormat {
     }
 }
 
+/// A point between two records, at which another reader can continue.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct InputPosition {
+    /// The number of preceding bytes, after any decoding.
+    pub(super) offset: u64,
+    /// The number of preceding lines or records.
+    read_count: u64,
+    /// `None` if the bytes are not decoded.
+    text_state: Option<TextState>,
+}
+
+enum InputBytes {
+    Raw(BufReader<Box<dyn Read + Send>>),
+    Decoded(Utf8Reader<'static>),
+}
+
+/// Counts the bytes that have been consumed.
+struct CountingReader {
+    bytes: InputBytes,
+    offset: u64,
+}
+
+impl BufRead for CountingReader {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        match &mut self.bytes {
+            InputBytes::Raw(reader) => reader.fill_buf(),
+            InputBytes::Decoded(reader) => reader.fill_buf(),
+        }
+    }
+
+    fn consume(&mut self, length: usize) {
+        self.offset += length as u64;
+        match &mut self.bytes {
+            InputBytes::Raw(reader) => reader.consume(length),
+            InputBytes::Decoded(reader) => reader.consume(length),
+        }
+    }
+}
+
+impl Read for CountingReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.fill_buf()?.read(buffer)?;
+        self.consume(length);
+        Ok(length)
+    }
+}
+
 /// Reads the records of an input file.
 pub(super) struct InputReader {
-    records: RecordReader<Box<dyn BufRead>>,
+    records: RecordReader<CountingReader>,
+    is_compressed: bool,
     /// Whether records are validated as text, and stripped of byte order marks and carriage
     /// returns.
     is_text: bool,
@@ -199,10 +249,13 @@ impl InputReader {
         // A TFRecord file starts with a length, which can look like gzip's magic number. Trust only
         // the extension there.
         let may_be_compressed = format.split != SplitType::TfRecord || format.name.ends_with(".gz");
+        let mut is_compressed = batch.is_gzip;
         let bytes: Box<dyn Read + Send> = if batch.is_gzip && !raw_reader.fill_buf()?.is_empty() {
             Box::new(MultiGzDecoder::new(raw_reader))
         } else if may_be_compressed && !is_verbatim && !model_wants_compressed {
-            source.open()?.0
+            let (content, _, was_decompressed) = source.open()?;
+            is_compressed = was_decompressed;
+            content
         } else {
             Box::new(raw_reader)
         };
@@ -213,17 +266,17 @@ impl InputReader {
                 || batch.has_filters()
                 || batch.adds_ids && format.split == SplitType::Line);
         let mut is_converted = false;
-        let reader: Box<dyn BufRead> = if is_text && !is_verbatim {
+        let bytes = if is_text && !is_verbatim {
             let mut text = Utf8Reader::new(bytes);
             text.fill_buf()?;
             is_converted = text.converted_from().is_some();
-            Box::new(text)
+            InputBytes::Decoded(text)
         } else {
-            Box::new(BufReader::with_capacity(1 << 16, bytes))
+            InputBytes::Raw(BufReader::with_capacity(BUFFER_BYTES, bytes))
         };
 
         let records = RecordReader {
-            reader,
+            reader: CountingReader { bytes, offset: 0 },
             split: format.split,
             tracks_csv_quotes: is_text && format.is_table(),
             keeps_frames: format.max_records > 1,
@@ -233,10 +286,42 @@ impl InputReader {
         };
         Ok(Self {
             records,
+            is_compressed,
             is_text,
             is_converted,
             keeps_blank_lines: !is_verbatim && format.is_plain_text_lines(),
         })
+    }
+
+    /// Returns whether a reader can start in the middle of the file, judging by its start.
+    pub(super) fn can_seek(&self) -> bool {
+        !self.is_compressed && self.position().text_state != Some(TextState::Converted)
+    }
+
+    /// Returns the position after the latest record.
+    pub(super) fn position(&self) -> InputPosition {
+        let CountingReader { bytes, offset } = &self.records.reader;
+        let text_state = match bytes {
+            InputBytes::Raw(_) => None,
+            InputBytes::Decoded(text) => Some(text.state()),
+        };
+        InputPosition { offset: *offset, read_count: self.records.read_count, text_state }
+    }
+
+    /// Continues where another reader of the same uncompressed file was after a record. `open_at`
+    /// opens the file at a byte offset.
+    pub(super) fn seek(
+        &mut self,
+        InputPosition { offset, read_count, text_state }: InputPosition,
+        open_at: impl FnOnce(u64) -> Box<dyn Read + Send>,
+    ) -> io::Result<()> {
+        let bytes = match text_state {
+            Some(state) => InputBytes::Decoded(Utf8Reader::resume(state, offset, open_at)?),
+            None => InputBytes::Raw(BufReader::with_capacity(BUFFER_BYTES, open_at(offset))),
+        };
+        self.records.reader = CountingReader { bytes, offset };
+        self.records.read_count = read_count;
+        Ok(())
     }
 
     /// Reads the next record. Both success and errors carry its line or record number.
@@ -285,6 +370,46 @@ impl InputReader {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_reader_continues_at_any_position() {
+        let filler = format!("{}\r\n\n", "x".repeat(16_381)).repeat(8);
+        let filler = filler.as_bytes();
+        let umlauts = "Köln, Zürich\n".as_bytes();
+        let files = [
+            [BOM.as_bytes(), filler, umlauts].concat(),
+            [filler, umlauts, filler].concat(),
+            // The mark starts a block of the decoder, which removes it.
+            [filler, BOM.as_bytes(), filler].concat(),
+            [filler, b"K\xf6ln\n", filler, b"Z\xfcrich"].concat(),
+        ];
+
+        for (content, is_verbatim) in files.iter().flat_map(|it| [(it, false), (it, true)]) {
+            let batch =
+                BatchConfig { is_verbatim, split: Some(SplitType::Line), ..BatchConfig::default() };
+            let source = TableSource::from_bytes("a.jsonl", content.clone());
+            let format = FileFormat::detect("a.jsonl", &batch, 9, false).expect("known");
+            let open_at = |offset: u64| -> Box<dyn Read + Send> {
+                Box::new(io::Cursor::new(content[offset as usize..].to_vec()))
+            };
+            let open =
+                || InputReader::open(&source, open_at(0), &format, &batch, 1 << 20).expect("open");
+
+            let mut sequential = open();
+            let mut resumed = open();
+            let mut expected = Vec::new();
+            let mut actual = Vec::new();
+            while let Some(line) = sequential.next_record(&mut expected).expect("a record") {
+                assert_eq!(resumed.next_record(&mut actual).expect("a record"), Some(line));
+                assert!(actual == expected, "line {line}");
+
+                let position = resumed.position();
+                resumed = open();
+                resumed.seek(position, open_at).expect("seekable");
+            }
+            assert_eq!(resumed.next_record(&mut actual).expect("the end"), None);
+        }
+    }
 
     #[test]
     fn blank_lines_are_records_in_plain_text_but_not_in_json_lines() {

@@ -3,7 +3,7 @@
 
 use api::spec::transform::{BatchConfig, CsvHeaderMode};
 use table_reader::{
-    Column, ColumnSource, ColumnType, ModelInputs, ReadOptions, Row, Table, TableSource,
+    Column, ColumnSource, ColumnType, ModelInputs, ReadOptions, Row, ScanPeers, Table, TableSource,
 };
 
 use super::table::{ColumnSelector, quote_cell};
@@ -35,9 +35,11 @@ fn read_sample(
     names: Vec<String>,
     options: &ReadOptions,
 ) -> Result<Table, String> {
+    // Parquet's schema suffices, and its first rows would cost a page of every column.
+    let is_parquet = source.open().is_ok_and(|(_, magic, _)| magic.starts_with(b"PAR1\x15"));
     let options = ReadOptions {
         header_names: names,
-        limit: Some(SAMPLE_ROWS),
+        limit: Some(if is_parquet { 0 } else { SAMPLE_ROWS }),
         default_type: Some(ColumnType::Text),
         ..options.clone()
     };
@@ -51,6 +53,29 @@ impl TableReader {
         batch: &BatchConfig,
         model: Option<&ModelInputs>,
     ) -> Result<Self, String> {
+        let (options, notes) = Self::choose_options(source, batch, model)?;
+        let table = Table::open(vec![source.clone()], &options)?;
+        Ok(Self::new(table, batch, &options, notes))
+    }
+
+    /// Like `open`, but reads only this process's share. Returns `None` if the file cannot be shared.
+    pub(super) fn open_share(
+        source: &TableSource,
+        batch: &BatchConfig,
+        model: Option<&ModelInputs>,
+        peers: &dyn ScanPeers,
+    ) -> Result<Option<Self>, String> {
+        let (options, notes) = Self::choose_options(source, batch, model)?;
+        let table = Table::open_share(source.clone(), &options, peers)?;
+        Ok(table.map(|table| Self::new(table, batch, &options, notes)))
+    }
+
+    /// Returns the options for reading the table, and notes on what was guessed.
+    fn choose_options(
+        source: &TableSource,
+        batch: &BatchConfig,
+        model: Option<&ModelInputs>,
+    ) -> Result<(ReadOptions, Vec<String>), String> {
         let header = batch.header.map(|header| header != CsvHeaderMode::No);
         let mut options =
             ReadOptions { is_request: true, is_file: true, header, ..ReadOptions::default() };
@@ -97,7 +122,16 @@ impl TableReader {
         }
 
         options.model = model.cloned();
-        let table = Table::open(vec![source.clone()], &options)?;
+        Ok((options, notes))
+    }
+
+    fn new(
+        table: Table,
+        batch: &BatchConfig,
+        options: &ReadOptions,
+        mut notes: Vec<String>,
+    ) -> Self {
+        let model = options.model.as_ref();
         // Without a layout only decimal commas are converted, so other column notes do not apply.
         let is_relevant = |note: &&String| {
             model.is_some() || !note.starts_with("column ") || note.contains("decimal")
@@ -105,13 +139,17 @@ impl TableReader {
         notes.extend(table.notes.iter().filter(is_relevant).cloned());
 
         let Some(part) = table.parts.first() else {
-            return Ok(Self { table, header_row: None, model_columns: None, notes });
+            return Self { table, header_row: None, model_columns: None, notes };
         };
 
-        let is_positional = filter.is_none() && model.is_some_and(|it| !it.layout.has_header);
-        if is_positional && header.is_none() && part.header.is_none() {
-            let sample =
-                read_sample(source, Vec::new(), &ReadOptions { model: None, ..options.clone() });
+        let is_positional =
+            batch.input_filter.is_none() && model.is_some_and(|it| !it.layout.has_header);
+        if is_positional && batch.header.is_none() && part.header.is_none() {
+            let sample = read_sample(
+                &part.source,
+                Vec::new(),
+                &ReadOptions { model: None, ..options.clone() },
+            );
             if sample.is_ok_and(|sample| sample.parts.iter().any(|it| it.is_header_guessed)) {
                 notes.push(FIRST_ROW_NOTE.into());
             }
@@ -151,7 +189,7 @@ impl TableReader {
             (sent_columns, Some(names))
         });
 
-        Ok(Self { table, header_row, model_columns, notes })
+        Self { table, header_row, model_columns, notes }
     }
 
     /// Calls `visit` with each row's line number, CSV text and normalized cells. Unless

@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use api::config::StoreSection;
 use api::spec::transform::{BatchConfig, TransformShard};
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::{BucketObject, Store, StoreError, TransformInputs, TransformOutputs, keys, retry_for};
 
+use super::assignment::MIN_SHARED_BYTES;
 use super::ids::InferenceIds;
 
 /// Bounded because each process holds all file names in memory, and each file gets a marker.
@@ -31,6 +33,13 @@ const MAX_FILES: usize = 500_000;
 /// than a folder.
 const OUTPUT_FILE_EXTENSIONS: [&str; 6] = ["csv", "jsonl", "ndjson", "json", "txt", "out"];
 const CONCURRENT_LOOKUPS: usize = 32;
+/// The folder of the messages by which processes announce that they can read shares of files.
+const ANNOUNCEMENTS: &str = "started";
+
+/// Returns how long to pause before looking for a message again. It grows with the wait so far.
+pub(super) fn poll_interval(waiting_since: Instant) -> Duration {
+    (waiting_since.elapsed() / 16).clamp(Duration::from_millis(20), Duration::from_millis(500))
+}
 
 /// The limits by which files are split into requests and pieces.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -99,6 +108,9 @@ pub(super) struct TransformPlan {
     #[serde(rename = "cuts")]
     pub(super) limits: SplitLimits,
     pub(super) files: Vec<InputFile>,
+    /// Whether processes read only their shares of files. Earlier releases cannot.
+    #[serde(default)]
+    pub(super) uses_shares: bool,
 }
 
 /// A part of a file whose output is saved as one object.
@@ -129,7 +141,7 @@ pub(super) struct TransformStorage {
 impl TransformStorage {
     /// Opens the storage and lists the input files.
     pub(super) async fn open(
-        TransformShard { batch, command, .. }: &TransformShard,
+        TransformShard { batch, command, rank, instances, .. }: &TransformShard,
         generation: Generation,
         config: &StoreSection,
     ) -> Result<(Self, Vec<InputFile>), StoreError> {
@@ -194,7 +206,11 @@ impl TransformStorage {
             }
             false => None,
         };
-        Ok((Self { inputs, ids, outputs, single_output, store, root, generation }, files.collect()))
+        let storage = Self { inputs, ids, outputs, single_output, store, root, generation };
+        if *instances > 1 {
+            storage.put_message(&format!("{ANNOUNCEMENTS}/{}", rank.0), Bytes::new()).await?;
+        }
+        Ok((storage, files.collect()))
     }
 
     /// Adds the saved progress to a plan. All processes use the plan that was stored first, because
@@ -242,7 +258,58 @@ impl TransformStorage {
         if instances == 1 {
             return Ok(plan);
         }
-        put_or_get(store, &format!("{}/plan-{}.json", self.root, self.generation.0), plan).await
+
+        let plan_key = format!("{}/plan-{}.json", self.root, self.generation.0);
+        let total_bytes: u64 = plan.files.iter().map(|file| file.bytes).sum();
+        plan.uses_shares = total_bytes >= MIN_SHARED_BYTES
+            && self.wait_for_announcements(instances, &plan_key).await?;
+        put_or_get(store, &plan_key, plan).await
+    }
+
+    /// Returns true once all processes have announced themselves, or false if a plan is stored
+    /// first. During a rolling upgrade, an old process never announces itself, but stores a plan.
+    async fn wait_for_announcements(
+        &self,
+        instances: u32,
+        plan_key: &str,
+    ) -> Result<bool, StoreError> {
+        let folder = self.message_key(ANNOUNCEMENTS);
+        let started_at = Instant::now();
+        loop {
+            let announced = retry_for(self.store.retry_window, || self.store.list(&folder)).await?;
+            if announced.len() >= instances as usize {
+                return Ok(true);
+            } else if self.find_object(plan_key).await?.is_some() {
+                return Ok(false);
+            }
+            tokio::time::sleep(poll_interval(started_at)).await;
+        }
+    }
+
+    fn message_key(&self, name: &str) -> String {
+        format!("{}/messages/{}/{name}", self.root, self.generation.0)
+    }
+
+    /// Stores a message for the other processes of this generation.
+    pub(super) async fn put_message(&self, name: &str, content: Bytes) -> Result<(), StoreError> {
+        let key = self.message_key(name);
+        retry_for(self.store.retry_window, || self.store.put(&key, content.clone())).await
+    }
+
+    pub(super) async fn find_message(&self, name: &str) -> Result<Option<Bytes>, StoreError> {
+        self.find_object(&self.message_key(name)).await
+    }
+
+    pub(super) async fn delete_message(&self, name: &str) -> Result<(), StoreError> {
+        let key = self.message_key(name);
+        retry_for(self.store.retry_window, || self.store.delete(&key)).await
+    }
+
+    async fn find_object(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
+        match retry_for(self.store.retry_window, || self.store.get(key)).await {
+            Err(StoreError::NotFound { .. }) => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     fn output_name(&self, file: &InputFile) -> String {

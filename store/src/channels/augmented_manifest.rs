@@ -30,7 +30,7 @@ const MAX_MANIFEST_BYTES: u64 = 512 << 20;
 /// of `uri`, and is returned as is if it is a folder or refers to no files.
 ///
 /// The files must not be modified. They exist for as long as this process runs. This call blocks.
-pub async fn gather_manifest_files(
+pub(super) async fn gather_manifest_files(
     uri: &str,
     manifest: &Path,
     store: &StoreSection,

@@ -14,8 +14,9 @@ use futures::future::BoxFuture;
 use object_store::Error;
 use object_store::client::{HttpRequest, HttpRequestBody, HttpResponse};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
+use super::file_list::ObjectList;
 use crate::cloud;
 use crate::encryption::sealing::is_encrypted;
 use crate::error::{ErrorContext, StoreError, StoreLocation};
@@ -26,13 +27,41 @@ use crate::store::{MAX_LISTED_OBJECTS, retry_for};
 const URL_ENCODE_SET: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
+/// The listing of a channel with this many objects takes about 180 MB in each rank.
+const MAX_CHANNEL_OBJECTS: usize = 4_000_000;
+
+/// How to list a bucket.
+#[derive(Clone, Copy)]
+pub(super) struct ListOptions<'a> {
+    /// The listing may stop once it has this many objects.
+    pub(super) min_objects: usize,
+    /// A server's listing fails if it has more objects.
+    pub(super) max_objects: usize,
+    /// Called from time to time with the number of objects found so far.
+    pub(super) on_progress: &'a (dyn Fn(usize) + Sync),
+}
+
+impl ListOptions<'_> {
+    /// For a complete listing that stays in its compact form.
+    pub(super) fn compact() -> Self {
+        Self { min_objects: usize::MAX, max_objects: MAX_CHANNEL_OBJECTS, on_progress: &|_| () }
+    }
+
+    /// For a complete listing that is expanded into a `Vec`, which takes several times the memory.
+    pub(super) fn expanded() -> Self {
+        Self { max_objects: MAX_LISTED_OBJECTS, ..Self::compact() }
+    }
+}
+
 /// A bucket to read data from.
+#[derive(Clone)]
 pub struct BucketReader {
+    pub(super) name: String,
     connection: BucketConnection,
 }
 
 /// An object in a bucket listing.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BucketObject {
     /// The object's key.
     pub key: String,
@@ -101,7 +130,7 @@ impl fmt::Debug for BucketReader {
 impl BucketReader {
     /// Opens a bucket. Sends no request.
     pub fn open(config: &StoreSection, name: &str) -> Result<Self, StoreError> {
-        Ok(Self { connection: cloud::connect_bucket(config, name)? })
+        Ok(Self { name: name.to_owned(), connection: cloud::connect_bucket(config, name)? })
     }
 
     /// Returns the bucket's location, for error messages.
@@ -116,17 +145,19 @@ impl BucketReader {
 
     /// Lists every object whose key starts with `prefix`, sorted by key.
     pub async fn list(&self, prefix: &str) -> Result<Vec<BucketObject>, StoreError> {
-        self.list_at_least(prefix, usize::MAX).await
+        let objects = self.list_with(prefix, ListOptions::expanded()).await?;
+        Ok(objects.iter().collect())
     }
 
-    /// Lists objects like `list`, but stops paging once it has `min_objects`.
-    pub(crate) fn list_at_least<'a>(
+    /// Lists objects like `list`, in compact form.
+    pub(super) fn list_with<'a>(
         &'a self,
         prefix: &'a str,
-        min_objects: usize,
-    ) -> BoxFuture<'a, Result<Vec<BucketObject>, StoreError>> {
+        options: ListOptions<'a>,
+    ) -> BoxFuture<'a, Result<ObjectList, StoreError>> {
+        let ListOptions { min_objects, max_objects, on_progress } = options;
         Box::pin(async move {
-            let mut objects = Vec::new();
+            let mut objects = ObjectList::default();
             let base_query =
                 format!("?list-type=2&encoding-type=url&prefix={}", url_encode(prefix));
             let mut query = base_query.clone();
@@ -135,13 +166,15 @@ impl BucketReader {
                 let is_encoded = page.encoding_type.as_deref() == Some("url");
                 for ListObjectsEntry { key, size: bytes, etag, .. } in page.contents {
                     let key = if is_encoded { self.decode_key(&key)? } else { key };
-                    objects.push(BucketObject { key, bytes, etag: normalize_etag(&etag) });
+                    objects.push(&BucketObject { key, bytes, etag: normalize_etag(&etag) });
                 }
 
-                if objects.len() > MAX_LISTED_OBJECTS {
+                on_progress(objects.len());
+                if objects.len() > max_objects {
                     return Err(self.unusable_key_error(
                         prefix,
-                        format!("more than {MAX_LISTED_OBJECTS} objects are under this prefix"),
+                        format!("more than {max_objects} objects are under this prefix: use a longer prefix, or \
+                             combine them into larger files"),
                     ));
                 }
 
@@ -157,8 +190,7 @@ impl BucketReader {
             }
 
             // Some servers do not sort.
-            objects.sort();
-            Ok(objects)
+            Ok(objects.into_sorted())
         })
     }
 
@@ -276,7 +308,7 @@ impl BucketReader {
         let expected_bytes = range.end.saturating_sub(range.start);
         let partial_range = (expected_bytes < object.bytes).then_some(&range);
         let response = match self.send_request("GET", &object.key, "", partial_range).await {
-            Err(Error::NotFound { .. }) => return Err(changed_error()),
+            Err(Error::NotFound { .. } | Error::Precondition { .. }) => return Err(changed_error()),
             response => response.map_err(|error| context.convert_error(error))?,
         };
 
@@ -343,6 +375,8 @@ impl BucketReader {
         let path = key.to_owned();
         Err(match status.as_u16() {
             404 => Error::NotFound { path, source },
+            // The object has become too short for the range.
+            416 => Error::Precondition { path, source },
             403 => Error::PermissionDenied { path, source },
             401 => Error::Unauthenticated { path, source },
             _ => Error::Generic { store: "S3", source },

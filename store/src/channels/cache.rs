@@ -31,7 +31,9 @@ const RESERVED_SPACE_DIVISOR: u64 = 10;
 /// Disk space is allocated in blocks of this size.
 const BLOCK_BYTES: u64 = 4096;
 
-const OBJECTS_FOLDER: &str = "objects";
+/// The subfolder of the cache in which streamed channels are mounted. It is not a source.
+pub const MOUNTS_FOLDER: &str = "mounts";
+pub(super) const OBJECTS_FOLDER: &str = "objects";
 const STAGING_FOLDER: &str = "building";
 
 /// Exclusive access to the cached data of one source.
@@ -143,7 +145,7 @@ impl SourceCache {
     /// Returns the other sources, least recently used first.
     fn other_sources(&self) -> Result<Vec<PathBuf>, StoreError> {
         let mut sources = subfolder_paths(&self.scratch)?;
-        sources.retain(|path| *path != self.folder);
+        sources.retain(|path| *path != self.folder && !path.ends_with(MOUNTS_FOLDER));
         sources.sort_by_cached_key(|path| {
             let modified_at =
                 std::fs::metadata(lock_path(path)).and_then(|metadata| metadata.modified());
@@ -153,14 +155,7 @@ impl SourceCache {
     }
 
     fn disk_space(&self) -> Result<DiskSpace, StoreError> {
-        let stats = statvfs(&self.scratch);
-        let stats =
-            stats.map_err(|errno| StoreError::from_local_io(&self.scratch, &errno.into()))?;
-        let free = stats.blocks_available() * stats.fragment_size();
-        Ok(DiskSpace {
-            free,
-            reserve: stats.blocks() * stats.fragment_size() / RESERVED_SPACE_DIVISOR,
-        })
+        disk_space(&self.scratch).map_err(|error| StoreError::from_local_io(&self.scratch, &error))
     }
 
     /// Creates a version from pairs of a relative path and an object. A path without an object is a
@@ -213,10 +208,19 @@ impl SourceCache {
 }
 
 /// Space on the disk, in bytes.
-struct DiskSpace {
-    free: u64,
+pub(super) struct DiskSpace {
+    pub(super) total: u64,
+    pub(super) free: u64,
     /// The space that eviction tries to keep free.
-    reserve: u64,
+    pub(super) reserve: u64,
+}
+
+/// Measures the disk that holds `folder`.
+pub(super) fn disk_space(folder: &Path) -> std::io::Result<DiskSpace> {
+    let stats = statvfs(folder)?;
+    let total = stats.blocks() * stats.fragment_size();
+    let free = stats.blocks_available() * stats.fragment_size();
+    Ok(DiskSpace { total, free, reserve: total / RESERVED_SPACE_DIVISOR })
 }
 
 /// Protects a version from eviction until this process exits, even across `exec`. The caller must
@@ -279,9 +283,17 @@ fn remove_unlinked_objects(
 
     for entry in entries {
         let entry = entry.map_err(to_store_error)?;
-        let is_linked = entry.metadata().map_err(to_store_error)?.nlink() > 1;
-        if !is_linked && !entry.file_name().to_str().is_some_and(should_keep) {
-            std::fs::remove_file(entry.path()).map_err(to_store_error)?;
+        let result = entry.metadata().and_then(|metadata| {
+            let is_linked = metadata.nlink() > 1;
+            match is_linked || entry.file_name().to_str().is_some_and(should_keep) {
+                true => Ok(()),
+                false => std::fs::remove_file(entry.path()),
+            }
+        });
+        match result {
+            // The block cache deletes the file of a failed fetch without the source's lock.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            result => result.map_err(to_store_error)?,
         }
     }
     Ok(())
@@ -299,7 +311,7 @@ fn remove_folder(path: &Path) -> Result<(), StoreError> {
     std::fs::remove_dir_all(path).map_err(|error| StoreError::from_local_io(path, &error))
 }
 
-fn lock_path(folder: &Path) -> PathBuf {
+pub(super) fn lock_path(folder: &Path) -> PathBuf {
     folder.with_extension("lock")
 }
 

@@ -23,7 +23,7 @@ use tokio::task::yield_now;
 
 use crate::blocking::run_off_runtime;
 use crate::buckets::{local_path, resolve_selection};
-use crate::channels::bucket::{BucketObject, BucketReader};
+use crate::channels::bucket::{BucketObject, BucketReader, ListOptions};
 use crate::channels::select::{BucketSource, SelectedObjects, direct_local_path, select_objects};
 use crate::confined::{self, Sandbox};
 use crate::encryption::bucket_files::{self, BucketFileReader};
@@ -105,28 +105,30 @@ async fn compute_digest(
 
         let Some(selection) = selection else {
             let (bucket, key) = bucket_and_key(&uri).unwrap_or((uri.as_str(), ""));
-            let (object, children) =
-                BucketReader::open(&store, bucket)?.object_and_children(key).await?;
+            let (object, children) = BucketReader::open(&store, bucket)?
+                .object_and_children_with(key, ListOptions::compact())
+                .await?;
             let relative_key = |object: &BucketObject| {
                 object.key.strip_prefix(key).unwrap_or(&object.key).to_owned()
             };
-            let objects = object.iter().chain(&children);
+            let objects = object.into_iter().chain(children.iter());
             return Ok(digest_objects(
-                objects.map(|object| (relative_key(object).trim_start_matches('/').into(), object)),
+                objects
+                    .map(|object| (relative_key(&object).trim_start_matches('/').into(), object)),
             ));
         };
 
-        let SelectedObjects { source, objects, .. } =
-            select_objects(&uri, &selection, &store, usize::MAX).await?;
+        let SelectedObjects { source, files, .. } =
+            select_objects(&uri, &selection, &store, ListOptions::compact()).await?;
         let BucketSource::Folder(bucket) = source else {
-            return Ok(digest_objects(objects.iter().map(|(name, object)| (name.clone(), object))));
+            return Ok(digest_objects(files.iter().map(|file| (file.path, file.object))));
         };
 
-        for (name, object) in &objects {
-            let path = bucket.join(&object.key);
+        for file in files.iter() {
+            let path = bucket.join(&file.object.key);
             let metadata =
                 path.metadata().map_err(|error| StoreError::from_local_io(&path, &error))?;
-            builder.add_file(name, path, &metadata);
+            builder.add_file(&file.path, path, &metadata);
             yield_now().await;
         }
         builder.finish().await.map_err(|error| StoreError::from_local_io(&bucket, &error))
@@ -169,7 +171,7 @@ async fn digest_path(mut builder: DigestBuilder, root: &Path) -> io::Result<Data
     builder.finish().await
 }
 
-fn digest_objects<'a>(objects: impl Iterator<Item = (PathBuf, &'a BucketObject)>) -> DataDigest {
+fn digest_objects(objects: impl Iterator<Item = (PathBuf, BucketObject)>) -> DataDigest {
     let mut hasher = Hasher::new();
     let mut files = 0;
     let mut bytes = 0;

@@ -11,10 +11,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::channels::bucket::{BucketObject, BucketReader};
+use crate::channels::bucket::{BucketObject, BucketReader, ListOptions};
 use crate::channels::cache::{SourceCache, append_to_object, pin_version, short_digest};
 use crate::channels::concurrency::{AdaptiveLimiter, MAX_CONCURRENCY};
+use crate::channels::file_list::{ChannelFile, FileList, FilePaths, ObjectList};
+use crate::channels::listing::ChannelListing;
 use crate::channels::local_names::{LocalNameMapper, is_valid_file_name, parent_key};
+use crate::channels::select::BucketSource;
 use crate::error::StoreError;
 
 /// Bytes per request. `MAX_CONCURRENCY` requests of this size take 256 MiB of memory.
@@ -41,7 +44,7 @@ pub enum DownloadProgress {
 /// The objects that a key refers to.
 struct ResolvedKey {
     /// Sorted by key.
-    objects: Vec<BucketObject>,
+    objects: ObjectList,
     is_folder: bool,
 }
 
@@ -72,8 +75,19 @@ impl BucketReader {
         cache_root: &Path,
         on_progress: &mut dyn FnMut(DownloadProgress),
     ) -> Result<PathBuf, StoreError> {
-        let ResolvedKey { objects, is_folder } = self.resolve_key(key).await?;
-        let root = Path::new(if is_folder { folder_name(key) } else { "" });
+        self.list_channel(key, ListOptions::compact())
+            .await?
+            .download(cache_root, on_progress)
+            .await
+    }
+
+    /// Lists the object `key`, or all objects under the folder `key`.
+    pub(super) async fn list_channel(
+        &self,
+        key: &str,
+        options: ListOptions<'_>,
+    ) -> Result<ChannelListing, StoreError> {
+        let ResolvedKey { objects, is_folder } = self.resolve_key(key, options).await?;
         let folder = format!("{key}/");
         let prefix = match is_folder {
             true if key.is_empty() || key.ends_with('/') => key,
@@ -82,14 +96,25 @@ impl BucketReader {
         };
 
         let mut name_mapper = LocalNameMapper::new(&objects, prefix);
-        let to_local_copy = |object| {
-            let id = (!name_mapper.is_folder(object)).then(|| content_id(object));
-            LocalCopy { object, relative_path: root.join(name_mapper.assign_path(object)), id }
-        };
-        let copies: Vec<LocalCopy<'_>> = objects.iter().map(to_local_copy).collect();
+        let mut paths = FilePaths::default();
+        let mut folder_markers = Vec::new();
+        for position in 0..objects.len() {
+            let object_key = objects.key(position);
+            let path = name_mapper.assign_path(position, &object_key);
+            if name_mapper.is_folder(position, &object_key) {
+                folder_markers.push(ChannelFile { path, object: objects.get(position) });
+            } else {
+                paths.add(position, &object_key, path);
+            }
+        }
 
-        let version = self.ensure_version(key, &copies, cache_root, on_progress).await?;
-        Ok(version.join(if is_folder { root } else { &copies[0].relative_path }))
+        Ok(ChannelListing {
+            source: BucketSource::Server(self.clone()),
+            cache_key: key.to_owned(),
+            folder_name: is_folder.then(|| folder_name(key).to_owned()),
+            files: FileList::new(objects, paths).into(),
+            folder_markers: folder_markers.into(),
+        })
     }
 
     /// Returns the cache folder (a *version*) that contains exactly `copies`, building it if
@@ -215,16 +240,29 @@ impl BucketReader {
         &self,
         key: &str,
     ) -> Result<(Option<BucketObject>, Vec<BucketObject>), StoreError> {
+        let (object, children) =
+            self.object_and_children_with(key, ListOptions::expanded()).await?;
+        Ok((object, children.iter().collect()))
+    }
+
+    /// Like `object_and_children`, with the children in compact form.
+    pub(super) async fn object_and_children_with(
+        &self,
+        key: &str,
+        options: ListOptions<'_>,
+    ) -> Result<(Option<BucketObject>, ObjectList), StoreError> {
         if key.is_empty() || key.ends_with('/') {
-            return Ok((None, self.list(key).await?));
+            return Ok((None, self.list_with(key, options).await?));
         }
 
         let object = match self.head_object(key).await {
             Err(error) if !matches!(error, StoreError::Denied { .. }) => return Err(error),
             object => object,
         };
-        match (object, self.list(&format!("{key}/")).await) {
-            (Ok(Some(object)), Err(StoreError::Denied { .. })) => Ok((Some(object), Vec::new())),
+        match (object, self.list_with(&format!("{key}/"), options).await) {
+            (Ok(Some(object)), Err(StoreError::Denied { .. })) => {
+                Ok((Some(object), ObjectList::default()))
+            }
             (Ok(object), children) => Ok((object, children?)),
             (Err(access_error), Ok(children)) if children.is_empty() => Err(access_error),
             (Err(_), children) => Ok((None, children?)),
@@ -232,14 +270,20 @@ impl BucketReader {
     }
 
     /// Finds out whether a key is an object or a folder, and lists the folder.
-    async fn resolve_key(&self, key: &str) -> Result<ResolvedKey, StoreError> {
+    async fn resolve_key(
+        &self,
+        key: &str,
+        options: ListOptions<'_>,
+    ) -> Result<ResolvedKey, StoreError> {
         let key = key.to_owned();
         let location = self.location().clone();
-        let (object, children) = self.object_and_children(&key).await?;
-        let is_folder = !children.iter().all(is_folder_marker);
+        let (object, children) = self.object_and_children_with(&key, options).await?;
+        let is_folder = !children.iter().all(|object| is_folder_marker(&object));
 
         match object {
-            Some(object) if !is_folder => Ok(ResolvedKey { objects: vec![object], is_folder }),
+            Some(object) if !is_folder => {
+                Ok(ResolvedKey { objects: ObjectList::from_iter([object]), is_folder })
+            }
             Some(object) if object.bytes > 0 => {
                 let problem = format!(
                     "it is both an object and a folder ({} objects): write `{key}/` for the folder, or \
@@ -254,7 +298,7 @@ impl BucketReader {
     }
 
     /// Rejects objects that cannot be downloaded or whose changes could not be detected.
-    fn check_downloadable(
+    pub(super) fn check_downloadable(
         &self,
         BucketObject { key, etag, .. }: &BucketObject,
     ) -> Result<(), StoreError> {

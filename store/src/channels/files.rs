@@ -5,21 +5,24 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use api::config::StoreSection;
 use api::spec::buckets::{ObjectSelection, SelectionRule};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 
-use super::bucket::BucketObject;
-use super::select::{BucketSource, select_objects, stat_local_object};
+use super::bucket::{BucketObject, ListOptions};
+use super::file_list::{ChannelFile, FileList};
+use super::listing::ChannelListing;
+use super::reader::ChannelReader;
+use super::select::{BucketSource, read_local_range, select_objects, stat_local_object};
 use crate::broker;
 use crate::buckets::{
     buckets_root_for, find_keys, object_local_path, prepare_object_path, split_uri,
 };
 use crate::confined::{self, Sandbox};
-use crate::encryption::bucket_files::BucketFileReader;
-use crate::error::{StoreError, StoreLocation};
+use crate::error::StoreError;
 use crate::nonce::nonce;
 use crate::publish::{join_key, move_file};
 use crate::store::Store;
@@ -80,13 +83,18 @@ impl TransformInputs {
                 let slash = if rule.is_some() || uri.ends_with('/') { "" } else { "/" };
                 let selection =
                     ObjectSelection { rule: rule.unwrap_or(SelectionRule::Prefix), buckets };
-                let selected =
-                    select_objects(&format!("{uri}{slash}"), &selection, config, usize::MAX)
-                        .await?;
-                let to_entry = |(relative_path, object): (PathBuf, _)| {
-                    (relative_path.display().to_string(), object)
-                };
-                (selected.source, selected.objects.into_iter().map(to_entry).collect())
+                let selected = select_objects(
+                    &format!("{uri}{slash}"),
+                    &selection,
+                    config,
+                    ListOptions::expanded(),
+                )
+                .await?;
+                let entries = selected
+                    .files
+                    .iter()
+                    .map(|file| (file.path.display().to_string(), file.object));
+                (selected.source, entries.collect())
             }
         };
 
@@ -99,6 +107,18 @@ impl TransformInputs {
         format!("{}/{}", self.base_uri.trim_end_matches('/'), object.key)
     }
 
+    /// Returns a reader whose file number 0 is `object`. It reads through this host's block cache.
+    pub fn stream(&self, object: &BucketObject) -> Result<Arc<ChannelReader>, StoreError> {
+        let file = ChannelFile { path: PathBuf::from(&object.key), object: object.clone() };
+        ChannelReader::new(ChannelListing {
+            source: self.source.clone(),
+            cache_key: object.key.clone(),
+            folder_name: None,
+            files: Arc::new(FileList::from_iter([file])),
+            folder_markers: Arc::default(),
+        })
+    }
+
     /// Reads a byte range of a file. Fails if the file has changed since it was listed. This call
     /// blocks.
     pub async fn read(
@@ -106,19 +126,10 @@ impl TransformInputs {
         object: &BucketObject,
         range: Range<u64>,
     ) -> Result<Bytes, StoreError> {
-        let folder = match &self.source {
-            BucketSource::Folder(folder) => folder,
-            BucketSource::Server(bucket) => return bucket.read(object, range).await,
-        };
-
-        let path = folder.join(&object.key);
-        let result = BucketFileReader::open(&path).and_then(|file| file.read(range));
-        if stat_local_object(folder, &object.key).as_ref() != Some(object) {
-            let key = object.key.clone();
-            let location = StoreLocation::Folder(folder.clone());
-            return Err(StoreError::Changed { key, location });
+        match &self.source {
+            BucketSource::Folder(folder) => read_local_range(folder, object, range),
+            BucketSource::Server(bucket) => bucket.read(object, range).await,
         }
-        result.map_err(|error| StoreError::from_local_io(&path, &error))
     }
 }
 

@@ -5,68 +5,75 @@
 //! `train!000001.csv`. Numbers are assigned in key order, so these files keep their order. Names
 //! are unique and never point outside the folder.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 
-use crate::channels::bucket::BucketObject;
+use super::file_list::ObjectList;
 
 /// The longest name that is left unchanged. With a number and an extension, it must still fit in
 /// 255 bytes.
-const MAX_NAME_BYTES: usize = 200;
+pub(super) const MAX_NAME_BYTES: usize = 200;
 /// The longest extension, such as `.tokenized.jsonl.gz`.
 const MAX_EXTENSION_BYTES: usize = 24;
 
 /// Assigns local paths to the objects of one listing.
-pub(crate) struct LocalNameMapper<'a> {
+pub(super) struct LocalNameMapper<'a> {
     /// Sorted by key.
-    objects: &'a [BucketObject],
-    /// Local folder paths, by folder key (with a trailing slash).
-    folders: HashMap<&'a str, PathBuf>,
+    objects: &'a ObjectList,
+    /// The key (with a trailing slash) and local path of each folder above the latest object.
+    folders: Vec<(String, PathBuf)>,
     last_suffix: usize,
 }
 
 impl<'a> LocalNameMapper<'a> {
     /// Creates a mapper. `objects` must be sorted by key. `prefix` is their common folder with a
     /// trailing slash, or empty.
-    pub fn new(objects: &'a [BucketObject], prefix: &'a str) -> Self {
-        Self { objects, folders: HashMap::from([(prefix, PathBuf::new())]), last_suffix: 0 }
+    pub fn new(objects: &'a ObjectList, prefix: &'a str) -> Self {
+        Self { objects, folders: vec![(prefix.to_owned(), PathBuf::new())], last_suffix: 0 }
     }
 
     /// Returns whether an object is only a folder marker. S3 consoles and other tools create such
     /// empty objects, for example `train/`, or `train` next to `train/1.csv`.
-    pub fn is_folder(&self, object: &BucketObject) -> bool {
-        let key = &object.key;
-        object.bytes == 0 && (key.ends_with('/') || self.contains_prefix(&format!("{key}/")))
+    pub fn is_folder(&self, position: usize, key: &str) -> bool {
+        self.objects.size(position) == 0 && (key.ends_with('/') || self.has_children(position, key))
     }
 
-    /// Returns an object's path relative to the common folder. Must be called only once per object.
-    pub fn assign_path(&mut self, object: &'a BucketObject) -> PathBuf {
-        if object.bytes == 0 && object.key.ends_with('/') {
-            return self.folder_path(&object.key);
+    /// Returns an object's path relative to the common folder. Must be called in key order, and only
+    /// once per object.
+    pub fn assign_path(&mut self, position: usize, key: &str) -> PathBuf {
+        self.folders.retain(|(folder, _)| key.starts_with(folder.as_str()));
+        let is_empty = self.objects.size(position) == 0;
+        if is_empty && key.ends_with('/') {
+            return self.folder_path(key);
         }
 
-        let (folder, name) = split_key(&object.key);
-        let name = self.unique_name(folder, name, self.is_folder(object));
+        let (folder, name) = split_key(key);
+        let is_taken = !is_empty && self.has_children(position, key);
+        let name = self.unique_name(folder, name, is_taken);
         self.folder_path(folder).join(name)
     }
 
-    fn folder_path(&mut self, key: &'a str) -> PathBuf {
-        if let Some(path) = self.folders.get(key) {
+    /// Returns whether an object's key is also the name of a folder.
+    fn has_children(&self, position: usize, key: &str) -> bool {
+        // Looking at the next key nearly always saves the search.
+        position + 1 < self.objects.len()
+            && self.objects.key(position + 1).starts_with(key)
+            && self.contains_prefix(&format!("{key}/"))
+    }
+
+    fn folder_path(&mut self, key: &str) -> PathBuf {
+        if let Some((_, path)) = self.folders.iter().find(|(folder, _)| folder == key) {
             return path.clone();
         }
 
         let (parent, name) = split_key(key.strip_suffix('/').unwrap_or(key));
-        let name = self.unique_name(parent, name, true);
+        let name = self.unique_name(parent, name, false);
         let path = self.folder_path(parent).join(name);
-        self.folders.insert(key, path.clone());
+        self.folders.push((key.to_owned(), path.clone()));
         path
     }
 
-    fn unique_name(&mut self, folder: &str, original_name: &str, is_folder: bool) -> String {
-        let key = format!("{folder}{original_name}");
-        if is_valid_file_name(original_name)
-            && (is_folder || !self.contains_prefix(&format!("{key}/")))
-        {
+    fn unique_name(&mut self, folder: &str, original_name: &str, is_taken: bool) -> String {
+        if is_valid_file_name(original_name) && !is_taken {
             return original_name.to_owned();
         }
 
@@ -82,12 +89,11 @@ impl<'a> LocalNameMapper<'a> {
     }
 
     fn contains_key(&self, key: &str) -> bool {
-        self.objects.binary_search_by(|object| object.key.as_str().cmp(key)).is_ok()
+        self.objects.first_key_from(key).is_some_and(|found| found == key)
     }
 
     fn contains_prefix(&self, prefix: &str) -> bool {
-        let first = self.objects.partition_point(|object| object.key.as_str() < prefix);
-        self.objects.get(first).is_some_and(|object| object.key.starts_with(prefix))
+        self.objects.first_key_from(prefix).is_some_and(|found| found.starts_with(prefix))
     }
 }
 
@@ -122,6 +128,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::channels::bucket::BucketObject;
 
     fn assign_names(prefix: &str, keys: &[&str]) -> Vec<(String, String)> {
         let object = |key: &&str| BucketObject {
@@ -129,15 +136,14 @@ mod tests {
             bytes: u64::from(!key.ends_with('/')),
             etag: "e".into(),
         };
-        let mut objects: Vec<BucketObject> = keys.iter().map(object).collect();
-        objects.sort();
+        let objects = ObjectList::from_iter(keys.iter().map(object)).into_sorted();
 
         let mut mapper = LocalNameMapper::new(&objects, prefix);
-        let to_pair = |object| {
-            let path = mapper.assign_path(object).display().to_string();
+        let to_pair = |(position, object): (usize, BucketObject)| {
+            let path = mapper.assign_path(position, &object.key).display().to_string();
             (object.key[prefix.len()..].to_owned(), path)
         };
-        objects.iter().map(to_pair).collect()
+        objects.iter().enumerate().map(to_pair).collect()
     }
 
     #[test]

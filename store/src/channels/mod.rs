@@ -1,12 +1,19 @@
-//! Data channels (a job's named inputs): selecting their objects in buckets, and caching them on
-//! this host.
+//! Data channels (a job's named inputs): selecting their objects in buckets, and downloading or
+//! streaming them to this host.
 
 pub(crate) mod augmented_manifest;
+mod block_cache;
 pub(crate) mod bucket;
 pub(crate) mod cache;
 mod concurrency;
 pub(crate) mod digest;
 pub(crate) mod download;
+pub(crate) mod file_list;
 pub(crate) mod files;
+pub(crate) mod listing;
 pub(crate) mod local_names;
+mod progress;
+pub(crate) mod reader;
+pub(crate) mod request;
 pub(crate) mod select;
+mod string_list;

@@ -4,11 +4,14 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::ErrorKind;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
 use api::spec::buckets::{ObjectSelection, SelectionRule, bucket_uri, is_outside_s3};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
@@ -17,14 +20,16 @@ use crate::buckets::{
     BucketBackend, buckets_root_for, find_keys, has_files, is_valid_path, object_local_path,
     resolve_selection,
 };
-use crate::channels::bucket::{BucketObject, BucketReader};
+use crate::channels::bucket::{BucketObject, BucketReader, ListOptions};
 use crate::channels::cache::{SourceCache, pin_version};
 use crate::channels::download::{
     DownloadProgress, LocalCopy, content_id, folder_name, version_name,
 };
+use crate::channels::file_list::{ChannelFile, FileList, FilePaths, ObjectList};
+use crate::channels::listing::ChannelListing;
 use crate::channels::local_names::{LocalNameMapper, parent_key};
 use crate::encryption::bucket_files::{self, BucketFileReader};
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreLocation};
 
 /// Largest manifest: about a million keys.
 const MAX_MANIFEST_BYTES: u64 = 64 << 20;
@@ -40,48 +45,33 @@ pub async fn check_selection(
     store: &StoreSection,
 ) -> Result<(), StoreError> {
     if direct_local_path(uri, selection).is_none() {
-        select_objects(uri, selection, store, MAX_VALIDATED_OBJECTS).await?;
+        let options = ListOptions { min_objects: MAX_VALIDATED_OBJECTS, ..ListOptions::compact() };
+        select_objects(uri, selection, store, options).await?;
     }
     Ok(())
 }
 
-/// Returns a local file or folder with the selected objects, and a warning if the selection may
-/// surprise the user.
-///
-/// The files must not be modified. They exist for as long as this process runs. This call blocks.
-pub async fn fetch_selection(
+/// Lists the selected objects. Also returns a warning if the selection may surprise the user.
+pub(super) async fn list_selection(
     uri: &str,
     selection: &ObjectSelection,
     store: &StoreSection,
-    cache_root: &Path,
-    on_progress: &mut dyn FnMut(DownloadProgress),
-) -> Result<(PathBuf, Option<String>), StoreError> {
+    options: ListOptions<'_>,
+) -> Result<(ChannelListing, Option<String>), StoreError> {
     let selection = &resolve_selection(selection, uri, store);
-    if let Some(path) = direct_local_path(uri, selection) {
-        return Ok((path, None));
-    }
-
-    let SelectedObjects { source, key, objects, warning } =
-        select_objects(uri, selection, store, usize::MAX).await?;
+    let SelectedObjects { source, key, files, warning } =
+        select_objects(uri, selection, store, options).await?;
     let is_file = selection.rule != SelectionRule::Manifest
-        && objects.values().all(|object| object.key == key);
-    let root = Path::new(if is_file { "" } else { folder_name(&key) });
-    let copies = objects.iter().map(|(relative_path, object)| LocalCopy {
-        object,
-        relative_path: root.join(relative_path),
-        id: Some(content_id(object)),
-    });
-    let copies: Vec<LocalCopy<'_>> = copies.collect();
+        && files.iter().all(|file| file.object.key == key);
 
-    let version = match &source {
-        BucketSource::Server(bucket) => {
-            bucket.ensure_version(&key, &copies, cache_root, on_progress).await?
-        }
-        BucketSource::Folder(bucket) => {
-            link_into_cache(bucket, &key, &copies, cache_root, on_progress)?
-        }
+    let listing = ChannelListing {
+        source,
+        folder_name: (!is_file).then(|| folder_name(&key).to_owned()),
+        cache_key: key,
+        files: files.into(),
+        folder_markers: Vec::new().into(),
     };
-    Ok((version.join(if is_file { &copies[0].relative_path } else { root }), warning))
+    Ok((listing, warning))
 }
 
 /// Returns the file or folder in a local bucket that exactly matches a prefix selection, and so
@@ -105,7 +95,7 @@ pub(super) fn direct_local_path(uri: &str, selection: &ObjectSelection) -> Optio
 /// encrypted bucket.
 ///
 /// The files must not be modified. They exist for as long as this process runs. This call blocks.
-pub fn plaintext_path(
+pub(super) fn plaintext_path(
     path: &Path,
     store: &StoreSection,
     cache_root: &Path,
@@ -209,38 +199,34 @@ pub(super) struct SelectedObjects {
     pub(super) source: BucketSource,
     /// The common key prefix.
     key: String,
-    /// The objects, by path within the channel. Never empty.
-    pub(super) objects: BTreeMap<PathBuf, BucketObject>,
+    /// Never empty.
+    pub(super) files: FileList,
     warning: Option<String>,
 }
 
-/// Selects the objects at `uri`. May stop early once it has `min_objects`.
+/// Selects the objects at `uri`.
 pub(super) fn select_objects<'a>(
     uri: &'a str,
     selection: &'a ObjectSelection,
     store: &'a StoreSection,
-    min_objects: usize,
+    options: ListOptions<'a>,
 ) -> BoxFuture<'a, Result<SelectedObjects, StoreError>> {
     Box::pin(async move {
         let (source, key) = BucketSource::open(uri, selection.buckets.as_deref(), store)?;
         let selected = match selection.rule {
-            SelectionRule::Prefix => select_by_prefix(uri, source, key, min_objects).await?,
+            SelectionRule::Prefix => select_by_prefix(uri, source, key, options).await?,
             SelectionRule::Object | SelectionRule::Augmented => {
-                let relative_path = PathBuf::from(&key[parent_key(&key).len()..]);
-                let objects = source.find_object(&key).await?.map(|object| (relative_path, object));
-                SelectedObjects {
-                    source,
-                    key,
-                    objects: objects.into_iter().collect(),
-                    warning: None,
-                }
+                let path = PathBuf::from(&key[parent_key(&key).len()..]);
+                let file =
+                    source.find_object(&key).await?.map(|object| ChannelFile { path, object });
+                SelectedObjects { source, key, files: FileList::from_iter(file), warning: None }
             }
             SelectionRule::Manifest => {
                 let manifest_error =
                     |problem| StoreError::InvalidAddress(format!("the manifest {uri}: {problem}"));
                 let (prefix, mut names) =
                     read_manifest(&source, &key).await?.map_err(manifest_error)?;
-                names.truncate(min_objects);
+                names.truncate(options.min_objects);
 
                 // A manifest at Google or Azure can name objects in the cluster's own buckets.
                 let buckets = match is_outside_s3(uri) {
@@ -273,17 +259,28 @@ pub(super) fn select_objects<'a>(
                 };
 
                 let lookups = stream::iter(&names).map(look_up_entry).buffered(LOOKUP_CONCURRENCY);
-                let objects = lookups.try_collect().await?;
-                SelectedObjects { source, key, objects, warning: None }
+                let lookups = lookups.enumerate().map(|(position, result)| {
+                    (options.on_progress)(position + 1);
+                    result
+                });
+                // A manifest may name an object twice.
+                let objects: BTreeMap<PathBuf, BucketObject> = lookups.try_collect().await?;
+                let files = objects
+                    .into_iter()
+                    .map(|(path, object)| ChannelFile { path, object })
+                    .collect();
+                SelectedObjects { source, key, files, warning: None }
             }
         };
 
-        // Detect a path that is both a file and a folder. In sorted order, the folder's contents
-        // directly follow the file.
-        let paths = || selected.objects.keys();
-        match paths().zip(paths().skip(1)).find(|(file, next)| next.starts_with(file)) {
-            Some((relative_path, _)) => Err(duplicate_path_error(uri, relative_path)),
-            None if selected.objects.is_empty() => Err(StoreError::InvalidAddress(format!(
+        // Detect a path that occurs twice, or is both a file and a folder. In sorted order, the
+        // folder's contents directly follow the file.
+        let files = &selected.files;
+        let conflict =
+            (1..files.len()).find(|next| files.path(*next).starts_with(files.path(next - 1)));
+        match conflict {
+            Some(next) => Err(duplicate_path_error(uri, &files.path(next - 1))),
+            None if files.is_empty() => Err(StoreError::InvalidAddress(format!(
                 "No S3 objects found under S3 URL \"{uri}\" given in input data source."
             ))),
             None => Ok(selected),
@@ -297,29 +294,31 @@ async fn select_by_prefix(
     uri: &str,
     source: BucketSource,
     key: String,
-    min_objects: usize,
+    options: ListOptions<'_>,
 ) -> Result<SelectedObjects, StoreError> {
-    let (listing, mut warning) = match (source.list(&key, min_objects).await, &source) {
+    let (listing, mut warning) = match (source.list(&key, options).await, &source) {
         // Policies often allow only `folder/*`, or no listing.
         (Err(StoreError::Denied { .. }), BucketSource::Server(bucket)) => {
-            let (object, children) = bucket.object_and_children(&key).await?;
+            let (object, children) = bucket.object_and_children_with(&key, options).await?;
             let warning = format!(
                 "{uri}: listing is denied, so only the folder or object with this name is read"
             );
-            (object.into_iter().chain(children).collect(), Some(warning))
+            let objects = ObjectList::from_iter(object.into_iter().chain(children.iter()));
+            (objects, Some(warning))
         }
         (listing, _) => (listing?, None),
     };
 
     let mut name_mapper = LocalNameMapper::new(&listing, parent_key(&key));
-    let mut objects = BTreeMap::new();
+    let mut paths = FilePaths::default();
     let name_prefix = &key[parent_key(&key).len()..];
-    for object in &listing {
-        if name_mapper.is_folder(object) {
+    for position in 0..listing.len() {
+        let object_key = listing.key(position);
+        if name_mapper.is_folder(position, &object_key) {
             continue;
         }
 
-        let path = name_mapper.assign_path(object);
+        let path = name_mapper.assign_path(position, &object_key);
         let nested_path =
             path.strip_prefix(name_prefix).ok().filter(|rest| !rest.as_os_str().is_empty());
         let relative_path = nested_path.unwrap_or(&path).to_owned();
@@ -329,12 +328,11 @@ async fn select_by_prefix(
                 "{uri} selects every key that begins with it, such as `{relative_path}`"
             ));
         }
-        if objects.insert(relative_path.clone(), object.clone()).is_some() {
-            return Err(duplicate_path_error(uri, &relative_path));
-        }
+        paths.add(position, &object_key, relative_path);
     }
 
-    Ok(SelectedObjects { source, key, objects, warning })
+    let files = FileList::new(listing, paths);
+    Ok(SelectedObjects { source, key, files, warning })
 }
 
 fn duplicate_path_error(uri: &str, relative_path: &Path) -> StoreError {
@@ -377,7 +375,7 @@ fn parse_bucket_uri(uri: &str) -> Result<(&str, &str), StoreError> {
 }
 
 /// A local or remote bucket.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum BucketSource {
     Folder(PathBuf),
     Server(BucketReader),
@@ -407,18 +405,26 @@ impl BucketSource {
     pub(super) async fn list(
         &self,
         prefix: &str,
-        min_objects: usize,
-    ) -> Result<Vec<BucketObject>, StoreError> {
+        options: ListOptions<'_>,
+    ) -> Result<ObjectList, StoreError> {
         let bucket = match self {
             Self::Folder(bucket) => bucket,
-            Self::Server(bucket) => return bucket.list_at_least(prefix, min_objects).await,
+            Self::Server(bucket) => return bucket.list_with(prefix, options).await,
         };
 
         let mut keys = Vec::new();
         find_keys(bucket, "", prefix, &mut keys)
             .map_err(|error| StoreError::from_local_io(bucket, &error))?;
         keys.sort();
-        Ok(keys.iter().take(min_objects).filter_map(|key| stat_local_object(bucket, key)).collect())
+
+        let mut objects = ObjectList::default();
+        for object in
+            keys.iter().take(options.min_objects).filter_map(|key| stat_local_object(bucket, key))
+        {
+            objects.push(&object);
+            (options.on_progress)(objects.len());
+        }
+        Ok(objects)
     }
 
     pub(super) async fn find_object(&self, key: &str) -> Result<Option<BucketObject>, StoreError> {
@@ -444,13 +450,78 @@ impl BucketSource {
     }
 }
 
+/// Reads a byte range of a file in `folder`. Fails if the file has changed since it was listed.
+pub(super) fn read_local_range(
+    folder: &Path,
+    object: &BucketObject,
+    range: Range<u64>,
+) -> Result<Bytes, StoreError> {
+    let path = folder.join(&object.key);
+    let to_store_error = |error| StoreError::from_local_io(&path, &error);
+    let changed_error = || StoreError::Changed {
+        key: object.key.clone(),
+        location: StoreLocation::Folder(folder.to_owned()),
+    };
+
+    let file = match BucketFileReader::open(&path) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            // A folder that is no longer mounted says nothing about the file.
+            folder.metadata().map_err(|error| StoreError::from_local_io(folder, &error))?;
+            return Err(changed_error());
+        }
+        result => result.map_err(to_store_error)?,
+    };
+    let content = file.read(range);
+
+    // Check the file that was read: by now, its path may lead to another one.
+    let metadata = file.current_metadata().map_err(to_store_error)?;
+    let has_same_size = file.bytes == object.bytes && metadata.len() == file.metadata.len();
+    if !has_same_size || local_etag(&metadata) != object.etag {
+        return Err(changed_error());
+    }
+    content.map_err(to_store_error)
+}
+
+fn local_etag(metadata: &fs::Metadata) -> String {
+    format!("{} {} {}", metadata.ino(), metadata.mtime(), metadata.mtime_nsec())
+}
+
+/// Extracts the modification time, in seconds, from a local object's ETag.
+pub(super) fn local_modification_time(object: &BucketObject) -> &str {
+    object.etag.split(' ').nth(1).unwrap_or_default()
+}
+
 pub(super) fn stat_local_object(bucket: &Path, key: &str) -> Option<BucketObject> {
     let path = bucket.join(key);
     let metadata = path.metadata().ok().filter(|_| is_valid_path(key))?;
-    let etag = format!("{} {} {}", metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
+    let etag = local_etag(&metadata);
     Some(BucketObject {
         key: key.to_owned(),
         bytes: bucket_files::plaintext_size(&path, &metadata),
         etag,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_local_read_tells_a_changed_file_from_an_unreadable_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        fs::write(&path, "old").unwrap();
+        let object = stat_local_object(folder.path(), "a").unwrap();
+        let read = || read_local_range(folder.path(), &object, 1..3);
+        assert_eq!(read().unwrap(), "ld");
+
+        fs::rename(&path, folder.path().join("moved")).unwrap();
+        assert!(matches!(read(), Err(StoreError::Changed { .. })));
+        fs::write(&path, "new").unwrap();
+        assert!(matches!(read(), Err(StoreError::Changed { .. })));
+
+        fs::remove_file(&path).unwrap();
+        std::os::unix::fs::symlink("a", &path).unwrap();
+        assert!(matches!(read(), Err(StoreError::Host { .. })));
+    }
 }

@@ -153,6 +153,11 @@ impl BucketFileReader {
         Ok(Self { file, key, metadata, bytes })
     }
 
+    /// Returns the open file's metadata as they are now.
+    pub(crate) fn current_metadata(&self) -> io::Result<Metadata> {
+        self.file.metadata()
+    }
+
     /// Reads a range of the plaintext.
     pub fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.read_into(Vec::new(), range)

@@ -232,7 +232,7 @@ fn encrypted_name_and_path(prefix: &Path, location: &Path) -> Option<(String, Pa
     let stored_path = match (top_folder.as_ref(), subfolder.as_ref()) {
         ("jobs", "artifacts" | "checkpoints" | "files" | "model")
         | ("pipelines", "cache")
-        | ("images" | "runs", _)
+        | ("images" | "prepared" | "runs", _)
         | ("features" | "logged-models" | "queues" | "source" | "records" | "triggers", _) => {
             location.clone()
         }

@@ -33,7 +33,7 @@ pub const CREDENTIALS_PATH: &str = "/store-keys";
 /// The longest session that AWS allows for role chaining.
 const SESSION_SECONDS: u32 = 3_600;
 /// The session policy size limit of both AWS and MinIO.
-const MAX_POLICY_BYTES: usize = 2_048;
+pub const MAX_POLICY_BYTES: usize = 2_048;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]

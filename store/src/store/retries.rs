@@ -1,9 +1,10 @@
 //! Retries store operations after transient errors.
 
 use std::pin::pin;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use api::lock;
 use tokio::time::{sleep, timeout};
 
 use crate::error::StoreError;
@@ -18,10 +19,35 @@ const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A callback that reports that this process is waiting for the store.
-pub(super) struct OutageReporter(pub(super) Box<dyn Fn() + Send + Sync>);
+pub(super) struct OutageReporter {
+    callback: Box<dyn Fn() + Send + Sync>,
+    last_report_at: Mutex<Option<Instant>>,
+}
+
+impl OutageReporter {
+    pub(super) fn new(callback: Box<dyn Fn() + Send + Sync>) -> Self {
+        Self { callback, last_report_at: Mutex::new(None) }
+    }
+
+    /// Calls the callback, unless another waiting request has just done so.
+    fn report(&self) {
+        let mut last_report_at = lock(&self.last_report_at);
+        if last_report_at.is_none_or(|time| time.elapsed() >= REPORT_INTERVAL / 2) {
+            *last_report_at = Some(Instant::now());
+            (self.callback)();
+        }
+    }
+}
 
 /// Set in a process that waits out outages.
 pub(super) static OUTAGE_REPORTER: OnceLock<OutageReporter> = OnceLock::new();
+
+/// Reports that this process is waiting for the store, if it waits out outages.
+pub(crate) fn report_outage() {
+    if let Some(reporter) = OUTAGE_REPORTER.get() {
+        reporter.report();
+    }
+}
 
 /// Runs `work`, retrying transient errors a few times.
 pub async fn with_retries<T, Work>(work: impl FnMut() -> Work) -> Result<T, StoreError>
@@ -72,7 +98,7 @@ async fn with_outage_reports<F: Future + Unpin>(
 ) -> F::Output {
     let Some(reporter) = reporter else { return future.await };
     loop {
-        (reporter.0)();
+        reporter.report();
         if let Ok(output) = timeout(REPORT_INTERVAL, &mut future).await {
             return output;
         }

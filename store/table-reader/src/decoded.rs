@@ -4,6 +4,7 @@ use std::io::{self, BufRead, Cursor, Read};
 
 use encoding_rs::{Encoding, UTF_8};
 use encoding_rs_io::DecodeReaderBytesBuilder;
+use serde::{Deserialize, Serialize};
 
 use crate::encoding::{DecodedContent, decode};
 
@@ -21,6 +22,20 @@ impl std::fmt::Display for NotTextError {
 
 impl std::error::Error for NotTextError {}
 
+/// How the text that a [`Utf8Reader`] has produced so far relates to its input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TextState {
+    /// The text is unchanged, and its encoding is not yet known.
+    Ascii,
+    /// The text is unchanged, except for a byte order mark at its start.
+    Utf8 {
+        /// The size of the byte order mark, or 0.
+        bom_bytes: u64,
+    },
+    /// The text differs, so it can only be read from the start.
+    Converted,
+}
+
 /// Reads text as UTF-8, without a byte order mark. Carriage returns become line feeds if the text
 /// has no line feeds. Invalid UTF-8 is passed through.
 pub struct Utf8Reader<'a> {
@@ -29,6 +44,8 @@ pub struct Utf8Reader<'a> {
     /// file.
     encoding: Option<&'static Encoding>,
     has_cr_line_endings: Option<bool>,
+    /// The size of the byte order mark that detection removed. `None` if it was not at the start.
+    leading_bom_bytes: Option<u64>,
     buffer: Vec<u8>,
     consumed: usize,
 }
@@ -36,7 +53,54 @@ pub struct Utf8Reader<'a> {
 impl<'a> Utf8Reader<'a> {
     /// Creates a reader that detects the encoding.
     pub fn new(reader: Box<dyn Read + Send + 'a>) -> Self {
-        Self { reader, encoding: None, has_cr_line_endings: None, buffer: Vec::new(), consumed: 0 }
+        Self {
+            reader,
+            encoding: None,
+            has_cr_line_endings: None,
+            leading_bom_bytes: Some(0),
+            buffer: Vec::new(),
+            consumed: 0,
+        }
+    }
+
+    /// Passes on bytes from the middle of a UTF-8 file.
+    pub(crate) fn unconverted(reader: Box<dyn Read + Send + 'a>) -> Self {
+        Self { encoding: Some(UTF_8), has_cr_line_endings: Some(false), ..Self::new(reader) }
+    }
+
+    /// Continues the work of a reader from [`Self::new`], which had `state` after it produced at
+    /// least one line and `offset` bytes. `open_at` opens the input at a byte offset.
+    pub fn resume(
+        state: TextState,
+        offset: u64,
+        open_at: impl FnOnce(u64) -> Box<dyn Read + Send + 'a>,
+    ) -> io::Result<Self> {
+        let (mut reader, excess_bytes) = match state {
+            TextState::Ascii => {
+                // Encoding detection must see the same blocks as in a read from the start.
+                let excess_bytes = offset % BUFFER_BYTES;
+                let reader = Self::unconverted(open_at(offset - excess_bytes));
+                (Self { encoding: None, ..reader }, excess_bytes)
+            }
+            TextState::Utf8 { bom_bytes } => {
+                let reader = Self::unconverted(open_at(bom_bytes + offset));
+                (Self { leading_bom_bytes: Some(bom_bytes), ..reader }, 0)
+            }
+            TextState::Converted => (Self::new(open_at(0)), offset),
+        };
+
+        io::copy(&mut reader.by_ref().take(excess_bytes), &mut io::sink())?;
+        Ok(reader)
+    }
+
+    /// Returns what [`Self::resume`] needs to know about the text so far.
+    pub fn state(&self) -> TextState {
+        match (self.encoding, self.leading_bom_bytes) {
+            _ if self.has_cr_line_endings == Some(true) => TextState::Converted,
+            (None, _) => TextState::Ascii,
+            (Some(encoding), Some(bom_bytes)) if encoding == UTF_8 => TextState::Utf8 { bom_bytes },
+            _ => TextState::Converted,
+        }
     }
 
     /// Decodes bytes whose encoding is known, unless a byte order mark names another.
@@ -72,6 +136,11 @@ impl<'a> Utf8Reader<'a> {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, NotTextError));
             }
         };
+
+        if let Some((_, bom_bytes)) = Encoding::for_bom(&self.buffer) {
+            let is_first_line = self.has_cr_line_endings.is_none();
+            self.leading_bom_bytes = is_first_line.then_some(bom_bytes as u64);
+        }
 
         let rest = std::mem::replace(&mut self.reader, Box::new(io::empty()));
         let bytes = Cursor::new(std::mem::take(&mut self.buffer)).chain(rest);

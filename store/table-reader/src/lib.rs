@@ -5,13 +5,18 @@
 //! converted. `head` detects the separator and header, and `tail` finds trailing lines that are not
 //! data. `tally` counts the ways in which cells can be parsed, which gives each column its type.
 //! [`Table`] then normalizes every cell to a canonical form. Every guess is reported as a note.
+//!
+//! Several processes can share a file: `ranges` finds row boundaries, `slice` reads the rows between
+//! them, and `shared_scan` combines what the processes have counted.
 
 #![forbid(unsafe_code)]
 
+mod blocks;
 mod columns;
 mod date;
 mod decoded;
 mod encoding;
+mod extent;
 mod form;
 mod head;
 mod json;
@@ -21,23 +26,28 @@ mod notes;
 mod number;
 mod options;
 pub mod parquet;
+mod parquet_bytes;
 mod parquet_codecs;
 mod parquet_depth;
 mod parquet_file;
 mod parquet_pages;
 mod part;
+pub mod ranges;
 mod rows;
 mod rule;
 pub mod service;
+mod shared_scan;
+mod slice;
 mod source;
 pub mod spelling;
 pub mod split;
 mod table;
 mod tail;
 mod tally;
+mod totals;
 mod xlsx;
 
-pub use decoded::Utf8Reader;
+pub use decoded::{TextState, Utf8Reader};
 pub use encoding::{DecodedContent, decode, is_control};
 pub use form::is_missing;
 pub use json::{OrderedObject as JsonObject, is_json};
@@ -47,6 +57,7 @@ pub use options::{RaggedRows, ReadOptions};
 pub use parquet_file::{ColumnBatch as ParquetCells, ColumnCursor as ParquetColumn, ParquetFile};
 pub use part::{Cell, ColumnSource, RowBlock, TablePart};
 pub use rows::{ReadSummary, Row};
+pub use shared_scan::ScanPeers;
 pub use source::{TableFormat, TableSource};
 pub use table::Table;
 

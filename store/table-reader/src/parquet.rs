@@ -1,6 +1,7 @@
 //! Converts a Parquet file's cells to CSV text, and reads its declared column types.
 
 use std::fmt::Write;
+use std::io::Read;
 
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
@@ -10,6 +11,7 @@ use parquet::record::Field;
 use crate::date::ParsedDate;
 use crate::layout::{Column, ColumnType};
 use crate::options::ReadOptions;
+use crate::parquet_bytes::SourceChunks;
 use crate::parquet_file::{ColumnBatch, ColumnCursor as Reader, ParquetFile};
 use crate::part::RowBlock;
 use crate::source::{CsvBuffer, TableSource, push_quoted, read_error};
@@ -140,6 +142,21 @@ pub fn field_to_f64(field: Field) -> f64 {
 
 /// Opens a file and reads its metadata.
 pub fn open(source: &TableSource) -> Result<ParquetFile, String> {
+    let file = open_all_row_groups(source)?;
+    Ok(match &source.row_groups {
+        Some(groups) => file.with_row_groups(groups.clone()),
+        None => file,
+    })
+}
+
+fn open_all_row_groups(source: &TableSource) -> Result<ParquetFile, String> {
+    if source.path.is_none() && source.size().is_some() {
+        let mut magic = [0; 4];
+        let length = source.read_on_demand(0).read(&mut magic).map_err(read_error)?;
+        if magic[..length] == *b"PAR1" {
+            return ParquetFile::new(SourceChunks(source.clone())).map_err(corruption_message);
+        }
+    }
     ParquetFile::new(source.to_seekable_file().map_err(read_error)?).map_err(corruption_message)
 }
 
@@ -191,12 +208,13 @@ pub(crate) fn read_blocks<'a>(
     let groups = file.metadata.row_groups().iter().filter(move |_| has_readable_columns);
     let mut groups =
         groups.map(|it| usize::try_from(it.num_rows()).unwrap_or(0)).filter(|rows| *rows > 0);
-    let total_rows = row_count(file).min(limit);
-    let mut rows_read = 0;
+    let first_row = file.rows.start;
+    let end_row = first_row + row_count(file).min(limit);
+    let mut rows_read = file.first_group_start;
     let mut rows_left_in_group = 0;
     let mut block_rows = 64;
     let mut next_block = move || {
-        if rows_read >= total_rows {
+        if rows_read.max(first_row) >= end_row {
             return Ok(None);
         } else if rows_left_in_group == 0 {
             rows_left_in_group = groups.next().ok_or_else(|| {
@@ -204,7 +222,8 @@ pub(crate) fn read_blocks<'a>(
             })?;
         }
 
-        let rows = (total_rows - rows_read).min(block_rows.min(rows_left_in_group) as u64) as usize;
+        let stop_row = if rows_read < first_row { first_row } else { end_row };
+        let rows = (stop_row - rows_read).min(block_rows.min(rows_left_in_group) as u64) as usize;
         let numbers =
             number_readers.iter_mut().map(|it| it.read(rows, field_to_f64).map(|it| it.values));
         let numbers = numbers.collect::<Result<Vec<_>, _>>().map_err(corruption_message)?;
@@ -236,28 +255,30 @@ pub(crate) fn read_blocks<'a>(
         Ok(Some(block))
     };
 
-    Ok(std::iter::from_fn(move || next_block().transpose()))
+    // A row group is decoded from its start, even if the selected rows begin later.
+    let blocks = std::iter::from_fn(move || next_block().transpose());
+    Ok(blocks
+        .skip_while(move |block| matches!(block, Ok(RowBlock { line, .. }) if *line <= first_row)))
 }
 
 fn row_count(file: &ParquetFile) -> u64 {
-    u64::try_from(file.metadata.file_metadata().num_rows()).unwrap_or(0)
+    file.rows.end.saturating_sub(file.rows.start)
 }
 
 /// Returns the columns, the first `limit` rows as CSV, and whether those are all the rows.
 pub(crate) fn convert_to_csv(
-    source: &TableSource,
+    file: &ParquetFile,
     limit: u64,
 ) -> Result<(Vec<Column>, CsvBuffer, bool), String> {
-    let file = open(source)?.with_range_index();
     let mut converted = CsvBuffer::default();
     let columns = Vec::from_iter(
-        file.columns().iter().map(|(name, it)| declared_column(&file, name, it.as_ref())),
+        file.columns().iter().map(|(name, it)| declared_column(file, name, it.as_ref())),
     );
 
-    for block in read_blocks(&file, &vec![Some(ColumnType::Text); columns.len()], limit)? {
+    for block in read_blocks(file, &vec![Some(ColumnType::Text); columns.len()], limit)? {
         let rows = String::from_utf8(block?.text).map_err(corruption_message)?;
         converted.text.push_str(&rows[..rows.len() - 1]);
         converted.end_row()?;
     }
-    Ok((columns, converted, row_count(&file) <= limit))
+    Ok((columns, converted, row_count(file) <= limit))
 }

@@ -1,10 +1,7 @@
 //! Checks the nesting depth of a Parquet schema. The `parquet` crate recurses once per level, which
 //! can overflow the stack.
 
-use std::fs::File;
-
-use parquet::file::reader::{ChunkReader, Length};
-
+use crate::parquet_bytes::DynChunkReader;
 use crate::parquet_pages::read_varint;
 
 /// The maximum nesting depth of a schema. Each list counts as two levels.
@@ -12,7 +9,7 @@ pub(crate) const MAX_DEPTH: usize = 200;
 
 /// Returns whether the schema exceeds `MAX_DEPTH`. Returns `None` for a damaged footer, which the
 /// `parquet` crate will report.
-pub(crate) fn is_too_deep(file: &File) -> Option<bool> {
+pub(crate) fn is_too_deep(file: &DynChunkReader) -> Option<bool> {
     // The file ends with the footer's length and a magic number, 4 bytes each.
     let end = file.len().checked_sub(8)?;
     let length = u32::from_le_bytes(*file.get_bytes(end, 4).ok()?.first_chunk()?);

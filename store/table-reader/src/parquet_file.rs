@@ -3,7 +3,7 @@
 //! The `parquet` crate's record reader is avoided because it copies every column name for every
 //! row.
 
-use std::fs::File;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -14,9 +14,11 @@ use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader}
 use parquet::data_type::DataType;
 use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::reader::ChunkReader;
 use parquet::record::Field;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor, Type};
 
+use crate::parquet_bytes::{BoxingChunkReader, DynChunkReader};
 use crate::parquet_depth::{MAX_DEPTH, is_too_deep};
 use crate::parquet_pages::CheckedPageReader;
 
@@ -25,25 +27,61 @@ const MAX_DECIMAL_SCALE: i32 = 1_000;
 
 /// An open Parquet file.
 pub struct ParquetFile {
-    file: Arc<File>,
+    file: Arc<DynChunkReader>,
     /// The footer metadata.
     pub metadata: ParquetMetaData,
     /// A pandas `RangeIndex`, exposed as an extra last column: (descriptor, (start, step)).
     pub(crate) range_index: Option<(ColumnDescPtr, (i64, i64))>,
+    /// The file's rows that are converted to blocks, counted from 0.
+    pub(crate) rows: Range<u64>,
+    /// The row at which the first row group in `metadata` starts.
+    pub(crate) first_group_start: u64,
 }
 
 impl ParquetFile {
     /// Reads the file's footer.
-    pub fn new(file: File) -> Result<Self> {
+    pub fn new(file: impl ChunkReader<T: Send + 'static> + 'static) -> Result<Self> {
+        let file = BoxingChunkReader(file);
         if is_too_deep(&file) == Some(true) {
             let message =
                 format!("its columns are nested more than {MAX_DEPTH} deep: flatten them");
             return Err(ParquetError::General(message));
         }
 
-        let metadata = catch_unwind(|| ParquetMetaDataReader::new().parse_and_finish(&file))
+        let read_footer = || ParquetMetaDataReader::new().parse_and_finish(&file);
+        let metadata = catch_unwind(AssertUnwindSafe(read_footer))
             .map_err(|_| ParquetError::General("its metadata is corrupt".into()))??;
-        Ok(Self { file: Arc::new(file), metadata, range_index: None })
+        let rows = 0..u64::try_from(metadata.file_metadata().num_rows()).unwrap_or(0);
+        Ok(Self { file: Arc::new(file), metadata, range_index: None, rows, first_group_start: 0 })
+    }
+
+    /// Returns the first row of each row group, followed by the end of the last.
+    pub(crate) fn row_group_starts(&self) -> Vec<u64> {
+        let mut row = self.first_group_start;
+        let mut starts = vec![row];
+        for group in self.metadata.row_groups() {
+            row = row.saturating_add(u64::try_from(group.num_rows()).unwrap_or(0));
+            starts.push(row);
+        }
+        starts
+    }
+
+    /// Restricts the column readers to a range of the row groups.
+    pub fn with_row_groups(self, groups: Range<usize>) -> Self {
+        let end = groups.end.min(self.metadata.num_row_groups());
+        let start = groups.start.min(end);
+        let group_starts = self.row_group_starts();
+        let rows = group_starts[start]..group_starts[end];
+
+        let selected_groups = self.metadata.row_groups()[start..end].to_vec();
+        let metadata = ParquetMetaData::new(self.metadata.file_metadata().clone(), selected_groups);
+        Self { metadata, first_group_start: rows.start, rows, ..self }
+    }
+
+    /// Selects the rows that are converted to blocks, and drops the row groups before them.
+    pub(crate) fn with_rows(self, rows: Range<u64>) -> Self {
+        let first_group = self.row_group_starts()[1..].partition_point(|end| *end <= rows.start);
+        Self { rows, ..self.with_row_groups(first_group..usize::MAX) }
     }
 
     /// Adds a named pandas `RangeIndex` as the last column. pandas stores it only as metadata.
@@ -88,11 +126,12 @@ impl ParquetFile {
             .iter()
             .zip(leaf_indices)
             .map(|(field, leaf_indices)| (field.name(), single_leaf_reader(leaf_indices)));
-        let range_index = self.range_index.iter().map(|(descriptor, range)| {
+        let range_index = self.range_index.iter().map(|(descriptor, (start, step))| {
+            let first_value = start.wrapping_add(step.wrapping_mul(self.first_group_start as i64));
             (
                 descriptor.name(),
                 Some(ColumnCursor {
-                    range: Some(*range),
+                    range: Some((first_value, *step)),
                     ..self.cursor_for(0, descriptor.clone())
                 }),
             )

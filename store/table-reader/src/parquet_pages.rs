@@ -4,8 +4,7 @@
 //! codecs it also inflates a page beyond that size without limit, so all pages are decompressed
 //! here.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, Cursor, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,7 +16,9 @@ use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::reader::{ChunkReader, Length};
 use parquet::file::serialized_reader::SerializedPageReader;
 
+use crate::parquet_bytes::DynChunkReader;
 use crate::parquet_codecs::{self, DecompressFn};
+use crate::source::ByteReader;
 
 /// The maximum number of strings in one delta-encoded page. Typical writers produce about 20,000.
 const MAX_DELTA_LENGTHS: u64 = 1 << 26;
@@ -26,6 +27,8 @@ const MAX_DELTA_LENGTHS: u64 = 1 << 26;
 const BASE_PAGE_LIMIT_BYTES: u64 = 256 << 20;
 /// The best ratio that Snappy and LZ4 can reach.
 const MAX_COMPRESSION_RATIO: u64 = 256;
+/// Covers the fields of a page header that [`declared_size`] reads.
+const HEADER_PREFIX_BYTES: u64 = 32;
 
 fn damaged_page_error() -> ParquetError {
     ParquetError::General("a page is damaged".into())
@@ -67,7 +70,7 @@ fn is_plausible(size: u64, compressed_size: u64) -> bool {
 
 /// The file of a column chunk, whose page headers are checked as the crate reads them.
 struct CheckedChunkReader {
-    file: Arc<File>,
+    file: Arc<DynChunkReader>,
     is_compressed: bool,
     /// The uncompressed size from the latest header.
     page_size: Arc<AtomicU64>,
@@ -76,7 +79,7 @@ struct CheckedChunkReader {
 /// Validates a header only when it is read, because the crate also requests readers at offsets
 /// without a header.
 struct HeaderReader {
-    reader: BufReader<File>,
+    reader: ByteReader,
     declared_size: Option<u64>,
     page_size: Arc<AtomicU64>,
 }
@@ -103,10 +106,13 @@ impl ChunkReader for CheckedChunkReader {
     fn get_read(&self, start: u64) -> Result<Self::T> {
         let mut reader = self.file.get_read(start)?;
         if !self.is_compressed {
-            return Ok(Box::new(reader));
+            return Ok(reader);
         }
 
-        let declared_size = declared_size(reader.fill_buf()?);
+        let mut prefix = Vec::new();
+        reader.by_ref().take(HEADER_PREFIX_BYTES).read_to_end(&mut prefix)?;
+        let declared_size = declared_size(&prefix);
+        let reader = Box::new(Cursor::new(prefix).chain(reader));
         Ok(Box::new(HeaderReader { reader, declared_size, page_size: self.page_size.clone() }))
     }
 
@@ -131,7 +137,11 @@ pub(crate) struct CheckedPageReader {
 }
 
 impl CheckedPageReader {
-    pub(crate) fn new(file: Arc<File>, chunk: &ColumnChunkMetaData, rows: usize) -> Result<Self> {
+    pub(crate) fn new(
+        file: Arc<DynChunkReader>,
+        chunk: &ColumnChunkMetaData,
+        rows: usize,
+    ) -> Result<Self> {
         let page_size = Arc::new(AtomicU64::new(0));
         let is_compressed = chunk.compression() != Compression::UNCOMPRESSED;
         let source = CheckedChunkReader { file, is_compressed, page_size: page_size.clone() };

@@ -7,20 +7,19 @@ use std::sync::Arc;
 
 use encoding_rs::{Encoding, UTF_8};
 
-use crate::decoded::{NotTextError, Utf8Reader};
+use crate::decoded::{NotTextError, TextState, Utf8Reader};
+use crate::extent::{BAD_BOUNDARY, Extent};
 use crate::head::{SAMPLE_LINE_RANGE, TableHead};
 use crate::layout::{Column, ColumnType};
 use crate::options::ReadOptions;
 use crate::rule::NormalizationRule;
 use crate::source::{TableFormat, TableSource, read_error};
-use crate::split::{CellParser, DelimiterScanner, complete_rows_end};
-use crate::{excerpt, format_names, json, parquet, tail, xlsx};
+use crate::split::{CellParser, DelimiterScanner};
+use crate::{excerpt, format_names, json, parquet, xlsx};
 
-const BLOCK_BYTES: usize = 1 << 18;
-const MAX_ROW_BYTES: usize = 64 << 20;
+pub(crate) const MAX_ROW_BYTES: usize = 64 << 20;
 /// (Maximum rows, maximum cells) to convert when sampling a Parquet file.
 const SAMPLE_LIMITS: (usize, usize) = (2000, 3 << 17);
-const NEEDS_FULL_SCAN: &str = "its format cannot be inferred from its first rows";
 
 /// Where a file holds a column's values.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,12 +94,15 @@ pub struct TablePart {
     /// point or day-first dates, 1 for a decimal comma or month-first dates.
     pub(crate) styles: Vec<Option<usize>>,
     pub(crate) options: Arc<ReadOptions>,
-    csv_source: TableSource,
+    pub(crate) csv_source: TableSource,
     /// Whether `csv_source` has all rows.
     pub(crate) is_fully_converted: bool,
-    encoding: Option<&'static Encoding>,
+    pub(crate) encoding: Option<&'static Encoding>,
     /// The line number and byte offset of the first data row.
-    data_start: (u64, usize),
+    pub(crate) data_start: (u64, usize),
+    /// The size of the byte order mark. `None` if the content must be decompressed or converted.
+    pub(crate) content_offset: Option<u64>,
+    pub(crate) extent: Extent,
 }
 
 impl TablePart {
@@ -168,6 +170,8 @@ impl TablePart {
                 .map(resolve_encoding)
                 .transpose()?,
             data_start: (1, 0),
+            content_offset: None,
+            extent: Extent::WholeFile,
             source,
         };
 
@@ -193,10 +197,14 @@ impl TablePart {
                 break;
             }
         }
-        text.take(MAX_ROW_BYTES as u64)
+        text.by_ref()
+            .take(MAX_ROW_BYTES as u64)
             .read_until(b'\n', &mut prefix)
             .map_err(read_error_message)?;
         prefix.extend((prefix.last() != Some(&b'\n')).then_some(b'\n'));
+        if text.state() == TextState::Converted {
+            part.content_offset = None;
+        }
 
         let options_with_header_names = previous_header.filter(|it| !it.is_empty()).map(|names| {
             ReadOptions { header_names: names.to_vec(), ..ReadOptions::clone(options) }
@@ -247,13 +255,20 @@ impl TablePart {
     }
 
     /// Detects the format, and converts about `limit` rows to CSV.
-    fn convert_to_csv(&mut self, limit: u64, notes: &mut Vec<String>) -> Result<(), String> {
-        let (bytes, prefix, _) = self.source.open().map_err(read_error)?;
+    pub(crate) fn convert_to_csv(
+        &mut self,
+        limit: u64,
+        notes: &mut Vec<String>,
+    ) -> Result<(), String> {
+        let (bytes, prefix, is_compressed) = self.source.open().map_err(read_error)?;
+        let (bom_encoding, bom_bytes) = Encoding::for_bom(&prefix).unwrap_or((UTF_8, 0));
+        self.content_offset = (!is_compressed && bom_encoding == UTF_8).then_some(bom_bytes as u64);
+
         let converted = match prefix[..] {
             [b'P', b'A', b'R', b'1', 0x15, ..] => {
                 let text;
                 (self.declared_columns, text, self.is_fully_converted) =
-                    parquet::convert_to_csv(&self.source, limit)?;
+                    parquet::convert_to_csv(&self.open_parquet()?, limit)?;
                 self.header =
                     Some(parquet::header_names(&self.declared_columns, &self.options, notes));
                 self.format = TableFormat::Parquet;
@@ -326,7 +341,15 @@ impl TablePart {
             .map_err(|error| format!("{} {error}", self.name))
     }
 
-    fn open_text(&self) -> Result<Utf8Reader<'static>, String> {
+    pub(crate) fn open_text(&self) -> Result<Utf8Reader<'static>, String> {
+        if let Extent::Text(slice) = &self.extent {
+            if slice.bytes.start > slice.bytes.end {
+                return Err(BAD_BOUNDARY.into());
+            }
+            let bytes = self.source.open_range(slice.bytes.clone()).map_err(read_error)?;
+            return Ok(Utf8Reader::unconverted(bytes));
+        }
+
         let bytes = self.csv_source.open().map_err(read_error)?.0;
         Ok(match self.encoding {
             _ if self.format != TableFormat::Csv => Utf8Reader::with_encoding(UTF_8, bytes),
@@ -390,45 +413,10 @@ impl TablePart {
         }
 
         let with_file_name = |error: String| format!("{} {error}", self.name);
-        let file = parquet::open(&self.source).map_err(with_file_name)?.with_range_index();
+        let file = self.open_parquet().map_err(with_file_name)?;
         let blocks =
             parquet::read_blocks(&file, requested_types, u64::MAX).map_err(with_file_name)?;
         consume(&mut blocks.map(|block| block.map_err(with_file_name)))
-    }
-
-    /// Opens a block reader. `is_scan` is set during type inference. The reader then returns only
-    /// rows that are already converted to CSV, and never fails with `NEEDS_FULL_SCAN`.
-    pub(crate) fn block_reader(&self, is_scan: bool) -> Result<BlockReader<'_>, String> {
-        let open = || {
-            let mut text = if self.is_fully_converted
-                || is_scan
-                || self.format != TableFormat::Parquet
-            {
-                self.open_text()?
-            } else {
-                let full_source =
-                    parquet::convert_to_csv(&self.source, self.options.limit.unwrap_or(u64::MAX))?
-                        .1
-                        .finish()?;
-                Utf8Reader::with_encoding(UTF_8, full_source.open().map_err(read_error)?.0)
-            };
-            std::io::copy(&mut text.by_ref().take(self.data_start.1 as u64), &mut std::io::sink())
-                .map_err(read_error)?;
-            Ok(text)
-        };
-
-        let text = open().map_err(|error: String| format!("{} {error}", self.name))?;
-        let verifies_sample =
-            !(is_scan || self.is_fully_scanned) && self.format != TableFormat::Parquet;
-        Ok(BlockReader {
-            part: self,
-            text,
-            buffer: Vec::new(),
-            line: self.data_start.0,
-            is_at_end: false,
-            verifies_sample,
-            has_line_breaks: false,
-        })
     }
 
     /// Calls `visit` with each row's line number, byte range and cells, until it returns false.
@@ -522,143 +510,9 @@ fn trim_fast(text: &str) -> &str {
     }
 }
 
-fn read_error_message(error: std::io::Error) -> String {
+pub(crate) fn read_error_message(error: std::io::Error) -> String {
     match error.get_ref().is_some_and(|cause| cause.is::<NotTextError>()) {
         true => "is not text: expected CSV, JSON, Parquet or .xlsx".into(),
         false => read_error(error),
-    }
-}
-
-fn count_lines(text: &[u8]) -> u64 {
-    // Summing in `u8` chunks lets the compiler vectorize.
-    text.chunks(255)
-        .map(|it| u64::from(it.iter().fold(0_u8, |count, byte| count + u8::from(*byte == b'\n'))))
-        .sum()
-}
-
-/// Splits a file's text into blocks.
-pub(crate) struct BlockReader<'a> {
-    part: &'a TablePart,
-    pub(crate) text: Utf8Reader<'static>,
-    buffer: Vec<u8>,
-    line: u64,
-    is_at_end: bool,
-    /// Whether to fail if later rows contradict what was inferred from a sample.
-    verifies_sample: bool,
-    /// Whether any cell so far spans several lines.
-    pub(crate) has_line_breaks: bool,
-}
-
-impl BlockReader<'_> {
-    pub(crate) fn next_block(&mut self) -> Result<Option<RowBlock>, String> {
-        let result = self.split_block();
-        if result.is_err() {
-            self.is_at_end = true;
-            self.buffer = Vec::new();
-        }
-        result.map_err(|error| format!("{} {error}", self.part.name))
-    }
-
-    /// Reads until `buffer` has whole rows, and returns where they end.
-    fn fill_buffer(&mut self) -> Result<usize, String> {
-        let part = self.part;
-        loop {
-            let read_size = BLOCK_BYTES.max(self.buffer.len());
-            if !self.is_at_end {
-                self.buffer.reserve(if self.line > part.data_start.0 { read_size + 1 } else { 0 });
-                let read = self.text.by_ref().take(read_size as u64).read_to_end(&mut self.buffer);
-                self.is_at_end = read.map_err(read_error_message)? < read_size
-                    || self.text.fill_buf().map_err(read_error_message)?.is_empty();
-            }
-
-            if self.is_at_end {
-                // DOS ends a file with 0x1a.
-                let is_blank = |byte: &u8| {
-                    b"\r\n\x1a ".contains(byte) && !(part.options.is_exact && *byte == b'\n')
-                };
-                let end = self
-                    .buffer
-                    .iter()
-                    .rposition(|byte| !is_blank(byte))
-                    .map_or(0, |index| index + 1);
-                self.buffer.truncate(end);
-                self.buffer
-                    .extend(self.buffer.last().is_some_and(|last| *last != b'\n').then_some(b'\n'));
-            }
-
-            let (mut end, has_line_breaks) =
-                complete_rows_end(&self.buffer, part.separator, part.quote);
-            self.has_line_breaks |= has_line_breaks;
-            if self.is_at_end {
-                return Ok(self.buffer.len());
-            }
-
-            // Leave trailing blank lines in the buffer. They count as rows only if more data
-            // follows.
-            let last = self.buffer[..end].trim_ascii_end().len();
-            end = self.buffer[last..end]
-                .iter()
-                .position(|byte| *byte == b'\n')
-                .filter(|_| last > 0)
-                .map_or(0, |index| last + index + 1);
-            if end > 0 {
-                return Ok(end);
-            } else if self.buffer.len() > MAX_ROW_BYTES {
-                return Err(format!(
-                    "has no row terminator within {} MB after line {}: is there an unclosed quote?",
-                    MAX_ROW_BYTES >> 20,
-                    self.line
-                ));
-            }
-        }
-    }
-
-    fn split_block(&mut self) -> Result<Option<RowBlock>, String> {
-        let part = self.part;
-        loop {
-            let mut end = self.fill_buffer()?;
-            if end == 0 {
-                return Ok(None);
-            }
-
-            let skipped_range =
-                part.skipped_lines.iter().find(|skipped_range| skipped_range.end > self.line);
-            let is_skipped =
-                skipped_range.is_some_and(|skipped_range| skipped_range.start <= self.line);
-            if let Some(skipped_range) = skipped_range {
-                let lines =
-                    if is_skipped { skipped_range.end } else { skipped_range.start } - self.line;
-                let buffered_lines = self.buffer[..end].split_inclusive(|byte| *byte == b'\n');
-                end = buffered_lines
-                    .take(usize::try_from(lines).unwrap_or(usize::MAX))
-                    .map(<[u8]>::len)
-                    .sum();
-            }
-
-            let buffer = self.buffer.split_off(end);
-            let text = std::mem::replace(&mut self.buffer, buffer);
-            let mut block = RowBlock { text, line: self.line, numbers: Vec::new() };
-            self.line += count_lines(&block.text);
-            if part.separator == b' ' {
-                let lines = String::from_utf8_lossy(&block.text);
-                block.text = String::from_iter(
-                    lines.lines().map(|it| Vec::from_iter(it.split_whitespace()).join(" ") + "\n"),
-                )
-                .into();
-            }
-
-            let is_non_utf8_after_sample =
-                !part.is_transcoded && self.text.converted_from().is_some();
-            let has_stray_quote = part.separator == b'\t' && self.has_line_breaks;
-            if self.verifies_sample
-                && (has_stray_quote
-                    || is_non_utf8_after_sample
-                    || (self.is_at_end && tail::may_end_with_footer(part, &block)))
-            {
-                return Err(NEEDS_FULL_SCAN.into());
-            } else if !is_skipped {
-                return Ok(Some(block));
-            }
-        }
     }
 }

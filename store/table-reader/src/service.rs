@@ -5,17 +5,19 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead, BufWriter, Write};
+use std::io::{self, BufRead, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::decoded::Utf8Reader;
+use crate::decoded::{TextState, Utf8Reader};
 use crate::layout::{ColumnType, TableLayout};
 use crate::options::ReadOptions;
-use crate::part::ColumnSource;
-use crate::source::{TableFormat, TableSource};
+use crate::part::{ColumnSource, MAX_ROW_BYTES, TablePart};
+use crate::ranges::RowSyntax;
+use crate::source::{TableFormat, TableSource, read_error};
 use crate::spelling::NameMatcher;
 use crate::table::Table;
 
@@ -43,6 +45,8 @@ struct TableRequest {
     /// Instead of the cells, returns the original spelling of each value in this column.
     #[serde(rename = "spellings")]
     spellings_column: Option<String>,
+    /// Instead of reading the file, finds a row boundary for each of these ascending byte offsets.
+    row_starts: Option<Vec<u64>>,
 }
 
 /// The response fields that follow the cells.
@@ -173,6 +177,45 @@ fn original_spellings(table: &Table, column: &str) -> Result<Value, String> {
     Ok(json!({"spellings": originals}))
 }
 
+/// Returns the offset of a text file's first row, and a row boundary for each of `offsets`.
+/// Returns `None` if the file can only be read from its start.
+fn find_row_starts(
+    source: &TableSource,
+    offsets: &[u64],
+    options: ReadOptions,
+) -> Result<Option<(u64, Vec<u64>)>, String> {
+    let options = Arc::new(ReadOptions { limit: Some(1), ..options });
+    let part = TablePart::open(source.clone(), &options, None, true, b'"', &mut Vec::new())?;
+    let (Some(size), Some(bom_bytes)) = (source.size(), part.content_offset) else {
+        return Ok(None);
+    };
+    let data_start = match part.format {
+        TableFormat::Csv => part.data_offset().min(size),
+        TableFormat::Json if is_utf8_json_lines(source).map_err(read_error)? => bom_bytes,
+        _ => return Ok(None),
+    };
+
+    let mut starts = Vec::new();
+    for offset in offsets.iter().map(|offset| size.min(*offset)) {
+        let start = match part.format {
+            _ if offset == 0 => Ok(0),
+            TableFormat::Csv => part.row_start_after(offset, size),
+            _ => RowSyntax::LINES.find_row_start(offset, source.read_on_demand(offset)),
+        };
+        starts.push(start.map_err(read_error)?);
+    }
+    Ok(starts.is_sorted().then_some((data_start, starts)))
+}
+
+/// Returns whether a file's first line is a complete JSON value that needs no conversion.
+fn is_utf8_json_lines(source: &TableSource) -> io::Result<bool> {
+    let mut text = Utf8Reader::new(source.open()?.0);
+    let mut line = Vec::new();
+    text.by_ref().take(MAX_ROW_BYTES as u64).read_until(b'\n', &mut line)?;
+    let is_value = serde_json::from_slice::<serde::de::IgnoredAny>(&line).is_ok();
+    Ok(is_value && text.state() != TextState::Converted)
+}
+
 fn handle_request(
     request: &TableRequest,
     body: Vec<u8>,
@@ -196,6 +239,13 @@ fn handle_request(
     if let Some(content_type) = &request.content_type {
         options.apply_content_type(content_type);
         sources.push(TableSource::from_bytes("request", body));
+    }
+
+    if let (Some(offsets), [source]) = (&request.row_starts, &sources[..]) {
+        let found = find_row_starts(source, offsets, options);
+        let (data_start, starts) =
+            found.map_err(|error| format!("{} {error}", source.name))?.unzip();
+        return Ok(json!({"row_starts": starts, "data_start": data_start}).to_string());
     }
 
     let is_parquet = |it: &TableSource| it.open().is_ok_and(|it| it.1.starts_with(b"PAR1"));

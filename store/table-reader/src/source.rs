@@ -1,7 +1,8 @@
 //! Reopenable sources of a table's bytes.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Cursor, Read, Write};
+use std::io::{self, BufWriter, Cursor, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ pub enum TableFormat {
     Workbook,
 }
 
-type ByteReader = Box<dyn Read + Send>;
+pub(crate) type ByteReader = Box<dyn Read + Send>;
+type RangeOpener = Arc<dyn Fn(Range<u64>) -> io::Result<ByteReader> + Send + Sync>;
 
 /// A file, or the body of a request.
 #[derive(Clone)]
@@ -33,13 +35,66 @@ pub struct TableSource {
     pub partitions: Vec<(String, String)>,
     /// The path, if the source is a local file.
     pub path: Option<PathBuf>,
+    /// Whether this is an excerpt that ends before its file does, and therefore has no footer.
+    pub has_more_rows: bool,
+    /// Restricts a Parquet file to these row groups.
+    pub row_groups: Option<Range<usize>>,
     opener: Arc<dyn Fn() -> io::Result<ByteReader> + Send + Sync>,
+    /// The size and the opener, if the source was created from ranges.
+    ranges: Option<(u64, RangeOpener)>,
 }
 
 impl TableSource {
     /// Creates a source from a function that reopens the bytes from the start.
     pub fn new(name: &str, opener: Arc<dyn Fn() -> io::Result<ByteReader> + Send + Sync>) -> Self {
-        Self { name: name.into(), partitions: Vec::new(), path: None, opener }
+        Self {
+            name: name.into(),
+            partitions: Vec::new(),
+            path: None,
+            has_more_rows: false,
+            row_groups: None,
+            opener,
+            ranges: None,
+        }
+    }
+
+    /// Creates a source of `size` bytes from a function that opens a byte range. A range is often
+    /// not read to its end, so it should be fetched lazily.
+    pub fn from_ranges(name: &str, size: u64, open_range: RangeOpener) -> Self {
+        let ranges = Some((size, Arc::clone(&open_range)));
+        Self { ranges, ..Self::new(name, Arc::new(move || open_range(0..size))) }
+    }
+
+    /// Returns the stored size, if the source can be read by ranges.
+    pub(crate) fn size(&self) -> Option<u64> {
+        match &self.ranges {
+            Some((size, _)) => Some(*size),
+            None => {
+                let metadata = self.path.as_ref()?.metadata().ok()?;
+                metadata.is_file().then_some(metadata.len())
+            }
+        }
+    }
+
+    /// Opens a range of the stored bytes, without decompression. The range may exceed the file.
+    pub(crate) fn open_range(&self, range: Range<u64>) -> io::Result<ByteReader> {
+        match (&self.ranges, &self.path) {
+            (Some((size, _)), _) if range.start >= range.end.min(*size) => {
+                Ok(Box::new(io::empty()))
+            }
+            (Some((size, open_range)), _) => open_range(range.start..range.end.min(*size)),
+            (None, Some(path)) => {
+                let mut file = File::open(path)?;
+                file.seek(SeekFrom::Start(range.start))?;
+                Ok(Box::new(file.take(range.end.saturating_sub(range.start))))
+            }
+            (None, None) => Err(io::ErrorKind::NotSeekable.into()),
+        }
+    }
+
+    /// Reads from `offset` on, without causing any read-ahead.
+    pub(crate) fn read_on_demand(&self, offset: u64) -> OnDemandReader {
+        OnDemandReader { source: self.clone(), offset }
     }
 
     /// Creates an in-memory source.
@@ -103,6 +158,21 @@ impl TableSource {
                 io::copy(&mut bytes, &mut file).map(|_| file)
             }
         }
+    }
+}
+
+/// Opens a separate range for each read.
+pub(crate) struct OnDemandReader {
+    source: TableSource,
+    offset: u64,
+}
+
+impl Read for OnDemandReader {
+    fn read(&mut self, mut buffer: &mut [u8]) -> io::Result<usize> {
+        let range = self.offset..self.offset.saturating_add(buffer.len() as u64);
+        let length = io::copy(&mut self.source.open_range(range)?, &mut buffer)?;
+        self.offset += length;
+        Ok(length as usize)
     }
 }
 

@@ -10,6 +10,7 @@ use crate::matching::match_columns;
 use crate::notes::NoteCollector;
 use crate::options::ReadOptions;
 use crate::part::TablePart;
+use crate::shared_scan::{ScanPeers, SharedScan};
 use crate::source::{TableFormat, TableSource};
 use crate::tally::Tally;
 use crate::{excerpt, tail};
@@ -37,7 +38,7 @@ impl Table {
     /// Fails if a file is not a table, the files disagree, or cells do not fit a declared type or
     /// the model.
     pub fn open(sources: Vec<TableSource>, options: &ReadOptions) -> Result<Self, String> {
-        Self::new(sources, options, usize::MAX)
+        Self::new(sources, options, usize::MAX, None)
     }
 
     /// Infers the layout from the first rows. If a later row does not fit, [`Table::open`] gives
@@ -46,7 +47,7 @@ impl Table {
     /// # Errors
     /// As for `open`.
     pub fn open_sampled(sources: Vec<TableSource>, options: &ReadOptions) -> Result<Self, String> {
-        let sampled = Self::new(sources.clone(), options, SAMPLE_BYTES);
+        let sampled = Self::new(sources.clone(), options, SAMPLE_BYTES, None);
         // Later rows may resolve a blank or mixed column.
         let is_conclusive = |table: &Self| {
             table.is_fully_scanned
@@ -56,10 +57,29 @@ impl Table {
         sampled.ok().filter(is_conclusive).map_or_else(|| Self::open(sources, options), Ok)
     }
 
-    fn new(
+    /// Opens this process's share of a file. Every peer must call this with the same options, which
+    /// must not have a `limit`.
+    ///
+    /// All peers get `None` if the file cannot be sliced, or any slice cannot be parsed.
+    /// [`Table::open`] then reads the file, or reports what is wrong with it.
+    ///
+    /// # Errors
+    /// As for `open`. Also fails if the exchange does.
+    pub fn open_share(
+        source: TableSource,
+        options: &ReadOptions,
+        peers: &dyn ScanPeers,
+    ) -> Result<Option<Self>, String> {
+        let scan = SharedScan::new(peers);
+        let result = Self::new(vec![source], options, usize::MAX, Some(&scan));
+        if scan.is_abandoned() { Ok(None) } else { result.map(Some) }
+    }
+
+    pub(crate) fn new(
         sources: Vec<TableSource>,
         options: &ReadOptions,
         mut byte_budget: usize,
+        shared_scan: Option<&SharedScan<'_>>,
     ) -> Result<Self, String> {
         options.validate()?;
         let mut options = options.clone();
@@ -87,7 +107,7 @@ impl Table {
                 source,
                 &options,
                 previous_header,
-                is_sample,
+                is_sample || shared_scan.is_some(),
                 b'"',
                 &mut part_notes,
             );
@@ -95,6 +115,10 @@ impl Table {
                 Some(part.map_err(|error| format!("{name} {error}"))?).filter(|it| it.width > 0),
             );
             notes.add_for_file(&name, part_notes);
+        }
+
+        if let Some(shared_scan) = shared_scan {
+            parts = vec![shared_scan.own_slice(&parts)?];
         }
 
         let column_hints = match_columns(&mut parts, &options, &mut notes)?;
@@ -106,7 +130,8 @@ impl Table {
             if is_sample && byte_budget > 0 && part.format == TableFormat::Parquet {
                 part.load_sample()?;
             }
-            let tally = scan_part(part, &expected_types, limit, byte_budget, &mut part_notes)?;
+            let tally =
+                scan_part(part, &expected_types, limit, byte_budget, shared_scan, &mut part_notes)?;
             notes.add_for_file(&part.name, part_notes);
             limit -= if options.limit.is_some() { tally.rows.min(limit) } else { 0 };
             byte_budget -= if is_sample { tally.bytes.min(byte_budget) } else { 0 };
@@ -206,9 +231,15 @@ fn scan_part(
     expected_types: &[Option<ColumnType>],
     limit: u64,
     byte_budget: usize,
+    shared_scan: Option<&SharedScan<'_>>,
     notes: &mut Vec<String>,
 ) -> Result<Tally, String> {
-    let mut tally = Tally::scan(part, expected_types, limit, byte_budget);
+    let scan = |part: &mut TablePart| match shared_scan {
+        Some(shared_scan) => shared_scan.tally(part, expected_types),
+        None => Tally::scan(part, expected_types, limit, byte_budget),
+    };
+
+    let mut tally = scan(part);
     // Most tab-separated files do not use quoting, so retry with quotes as ordinary characters.
     if part.separator == b'\t'
         && tally
@@ -217,7 +248,7 @@ fn scan_part(
     {
         part.quote = b'\n';
         notes.push("a quote is not closed in its line, so all quotes are read as text".into());
-        tally = Tally::scan(part, expected_types, limit, byte_budget);
+        tally = scan(part);
     }
 
     let mut tally = tally?;
@@ -239,12 +270,18 @@ fn scan_part(
 
     part.skipped_lines = tally.repeated_headers.iter().map(|line| *line..line + 1).collect();
     if tally.is_complete && tally.rows < limit {
-        let end = tail::find_data_end(part, &tally.tail_rows, tally.trailing_empty_lines, notes)?;
+        let end = tail::find_data_end(
+            part,
+            &tally.tail_rows,
+            tally.trailing_empty_lines,
+            shared_scan,
+            notes,
+        )?;
         part.skipped_lines.retain(|skipped_range| end.is_none_or(|end| skipped_range.end <= end));
         part.skipped_lines.extend(end.map(|end| end..u64::MAX));
     }
     if !part.skipped_lines.is_empty() {
-        tally = Tally::scan(part, expected_types, limit, byte_budget)?;
+        tally = scan(part)?;
     }
 
     part.is_transcoded = tally.encoding.is_some();

@@ -4,6 +4,7 @@ use crate::excerpt;
 use crate::form::{TOTAL_WORDS, is_missing, is_number_or_date, is_text, is_total};
 use crate::number::parse_number;
 use crate::part::{RowBlock, TablePart};
+use crate::shared_scan::SharedScan;
 use crate::source::TableFormat;
 
 /// The number of trailing rows that are examined.
@@ -74,6 +75,7 @@ pub(crate) fn may_have_footer(part: &TablePart) -> bool {
     let options = &part.options;
     matches!(part.format, TableFormat::Csv | TableFormat::Workbook)
         && !options.is_exact
+        && !part.source.has_more_rows
         && (part.header.is_some() || !options.is_request)
 }
 
@@ -117,7 +119,11 @@ pub(crate) fn may_end_with_footer(part: &TablePart, block: &RowBlock) -> bool {
 }
 
 /// Sums each column over the rows before line `end`, once for each decimal mark.
-fn column_sums(part: &TablePart, end: u64) -> Result<Vec<[f64; 2]>, String> {
+pub(crate) fn column_sums(
+    part: &TablePart,
+    end: u64,
+    shared_scan: Option<&SharedScan<'_>>,
+) -> Result<Vec<[f64; 2]>, String> {
     let mut sums = vec![[0.0; 2]; part.width];
     let mut blocks = part.block_reader(true)?;
     while let Some(block) = blocks.next_block()? {
@@ -130,7 +136,48 @@ fn column_sums(part: &TablePart, end: u64) -> Result<Vec<[f64; 2]>, String> {
             Ok(line < end)
         })?;
     }
+
+    if let Some(shared_scan) = shared_scan {
+        shared_scan.add_up(sums.as_flattened_mut())?;
+    }
     Ok(sums)
+}
+
+/// Returns, for each number in a row, whether it equals its column's sum.
+pub(crate) fn compare_with_sums(row: &TailRow, sums: Vec<[f64; 2]>) -> Vec<bool> {
+    let is_sum = |(cell, sums): (&String, [f64; 2])| {
+        let values = ['.', ','].map(|mark| parse_number(cell, mark));
+        let is_near = |(value, sum): (&Option<f64>, f64)| {
+            value.is_some_and(|it| it != 0.0 && (it - sum).abs() <= 1e-3 * it.abs())
+        };
+        values.iter().any(Option::is_some).then(|| values.iter().zip(sums).any(is_near))
+    };
+    row.1.iter().zip(sums).filter_map(is_sum).collect()
+}
+
+/// Returns the index of the last row, ignoring rows such as means, which can follow the totals.
+fn last_row_before_summaries(rows: &[TailRow]) -> Option<usize> {
+    let is_summary = |row: &TailRow| row.1.iter().any(|cell| has_word(cell, SUMMARY_WORDS));
+    rows.iter().rposition(|row| !is_summary(row) || has_total_label(row))
+}
+
+fn looks_like_totals(row: &TailRow, above: &[TailRow]) -> bool {
+    above.len() >= 2 && (has_total_label(row) || has_outsized_numbers(row, above))
+}
+
+/// Returns the row of a saved file that [`find_data_end`] compares with the column sums, if any.
+pub(crate) fn find_totals_candidate<'a>(
+    part: &TablePart,
+    mut rows: &'a [TailRow],
+) -> Option<&'a TailRow> {
+    while let [above @ .., last] = rows
+        && is_footer(part, last, above)
+    {
+        rows = above;
+    }
+
+    let index = last_row_before_summaries(rows)?;
+    looks_like_totals(&rows[index], &rows[..index]).then_some(&rows[index])
 }
 
 /// Returns the first line after the data, if a footer follows. `rows` are the last non-empty rows,
@@ -139,6 +186,7 @@ pub(crate) fn find_data_end(
     part: &TablePart,
     mut rows: &[TailRow],
     empty_lines: Option<(u64, u64)>,
+    shared_scan: Option<&SharedScan<'_>>,
     notes: &mut Vec<String>,
 ) -> Result<Option<u64>, String> {
     if !may_have_footer(part) || rows.is_empty() {
@@ -168,13 +216,12 @@ pub(crate) fn find_data_end(
         rows = above;
     }
 
-    let is_summary = |row: &TailRow| row.1.iter().any(|cell| has_word(cell, SUMMARY_WORDS));
-    let Some(index) = rows.iter().rposition(|row| !is_summary(row) || has_total_label(row)) else {
+    let Some(index) = last_row_before_summaries(rows) else {
         return Ok(end);
     };
     let row = &rows[index];
     let above = &rows[..index];
-    if above.len() < 2 || !(has_total_label(row) || has_outsized_numbers(row, above)) {
+    if !looks_like_totals(row, above) {
         let mean = rows[index + 1..]
             .iter()
             .find(|it| has_mean_label(it) && !above.iter().any(has_mean_label));
@@ -186,14 +233,8 @@ pub(crate) fn find_data_end(
         return Ok(end);
     }
 
-    let is_sum = |(cell, sums): (&String, [f64; 2])| {
-        let values = ['.', ','].map(|mark| parse_number(cell, mark));
-        let is_near = |(value, sum): (&Option<f64>, f64)| {
-            value.is_some_and(|it| it != 0.0 && (it - sum).abs() <= 1e-3 * it.abs())
-        };
-        values.iter().any(Option::is_some).then(|| values.iter().zip(sums).any(is_near))
-    };
-    let sum_checks = Vec::from_iter(row.1.iter().zip(column_sums(part, row.0)?).filter_map(is_sum));
+    let sums = column_sums(part, row.0, shared_scan)?;
+    let sum_checks = compare_with_sums(row, sums);
     let matching_sums = sum_checks.iter().filter(|it| **it).count();
 
     let has_gap = row

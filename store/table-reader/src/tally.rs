@@ -2,8 +2,10 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
+use std::ops::Range;
 
 use rayon::prelude::*;
+use serde::{Deserialize, Serialize};
 
 use crate::date::ParsedDate;
 use crate::form::{
@@ -21,7 +23,7 @@ const TIME_UNITS: [&str; 6] = ["quarter", "month", "week", "day", "hour", "minut
 pub(crate) const PARALLEL_BLOCKS: usize = 8;
 
 /// The count of the cells that share a form, with the first as an example.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct FormGroup {
     pub(crate) form: CellForm,
     pub(crate) count: u64,
@@ -45,7 +47,7 @@ impl Hasher for FastHasher {
 }
 
 /// The counts for one column.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ColumnCounts {
     pub(crate) groups: Vec<FormGroup>,
     /// Occurrences of each cell that is neither an integer nor a date, for up to
@@ -88,7 +90,7 @@ impl ColumnCounts {
 }
 
 /// Statistics on all or some of a file's rows.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Tally {
     /// The counts for each column of the table.
     pub(crate) columns: Vec<ColumnCounts>,
@@ -104,6 +106,9 @@ pub(crate) struct Tally {
     pub(crate) repeated_headers: Vec<u64>,
     /// The line of a quoted cell that seems to contain whole rows.
     pub(crate) runaway_quote_line: Option<u64>,
+    /// The numbers of the scanned lines.
+    pub(crate) lines: Range<u64>,
+    #[serde(skip)]
     pub(crate) encoding: Option<&'static str>,
     /// Whether the whole file was scanned.
     pub(crate) is_complete: bool,
@@ -150,6 +155,7 @@ impl Tally {
         }
 
         total.is_complete &= part.is_fully_converted;
+        total.lines = part.data_start.0..blocks.line;
         total.encoding = blocks.text.converted_from();
         Ok(total)
     }
@@ -292,6 +298,22 @@ impl Tally {
             tally.tail_rows.retain(|row| row.1.iter().any(|cell| !cell.is_empty()));
         }
         Ok(tally)
+    }
+
+    /// Adds the tally of the file's next slice, whose lines are renumbered to follow these.
+    pub(crate) fn append(&mut self, mut next: Self) {
+        let shift = self.lines.end.saturating_sub(next.lines.start);
+        let groups = next.columns.iter_mut().flat_map(|counts| &mut counts.groups);
+        let line_numbers = groups
+            .map(|group| &mut group.line)
+            .chain(next.tail_rows.iter_mut().map(|(line, _)| line))
+            .chain(next.trailing_empty_lines.iter_mut().flat_map(|(first, last)| [first, last]))
+            .chain(&mut next.repeated_headers)
+            .chain(&mut next.runaway_quote_line);
+        line_numbers.for_each(|line| *line += shift);
+
+        self.lines.end = next.lines.end + shift;
+        self.merge(next);
     }
 
     fn merge(&mut self, other: Self) {

@@ -27,7 +27,8 @@ def main() -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Embedding(128, 2), nn.Flatten(), nn.Linear(2 * CONTEXT_LENGTH, 128))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    run = cohort.torch.Run(model, optimizer, checkpoint_steps=4)
+    # On a slow machine, the timer would add checkpoints that the test does not expect.
+    run = cohort.torch.Run(model, optimizer, checkpoint_steps=4, checkpoint_seconds=None)
 
     first_step = None
     for step in run.steps(windows, global_batch=24, microbatch=4, steps=24):

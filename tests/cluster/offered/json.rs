@@ -8,6 +8,7 @@ use std::path::Path;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use super::json_fields::FieldCollector;
 use super::json_reference::render_reference_page;
 use super::list;
 use crate::common::{
@@ -15,35 +16,6 @@ use crate::common::{
     new_scratch_dir, repo_path, wait_for_workers, write_small_job,
 };
 
-/// Objects whose keys are data, such as metric names.
-const MAP_FIELDS: [&str; 15] = [
-    "users",
-    "projects",
-    "labels",
-    "host_labels",
-    "values",
-    "matched",
-    "parameters",
-    "metrics",
-    "rates",
-    "replicas",
-    "hyperparameters",
-    "tags",
-    "channels",
-    "env",
-    "shell",
-];
-/// Fields whose presence depends on timing.
-const TIMING_DEPENDENT_FIELDS: [&str; 8] = [
-    "wait_reason",
-    "provenance",
-    "tracking",
-    "slowest",
-    "communication_mean",
-    "started_as",
-    "moving_ns",
-    "started_ns",
-];
 /// Commands that print no result, plus `build` and `train`, which need external tools and have
 /// their fields checked by their own tests.
 const UNCHECKED_COMMANDS: [&str; 5] = ["build", "coordinator", "worker", "join", "train"];
@@ -68,98 +40,7 @@ const COMMAND_ALIASES: [(&str, &str); 17] = [
     ("user show", "get"),
 ];
 
-/// Runs commands in one folder, and collects their fields as `COMMAND[ (EVENT)]: PATH`.
-struct FieldCollector<'a> {
-    folder: &'a Path,
-    field_paths: BTreeSet<String>,
-}
-
 impl FieldCollector<'_> {
-    fn start(&self, name: &str, arguments: &str) -> RunningProcess {
-        let args: Vec<&str> =
-            ["--json", name, arguments].into_iter().flat_map(str::split_whitespace).collect();
-        let mut command = build_cli_command(Path::new("cluster"), &args);
-        // Some fields are omitted unless `USER` is set.
-        RunningProcess::start(command.env("USER", "ann").current_dir(self.folder))
-    }
-
-    fn run(&mut self, name: &str, arguments: &str) -> CommandOutput {
-        let output = self.start(name, arguments).finish().expect_code(0);
-        self.record_output(name, &output);
-        output
-    }
-
-    fn record_output(&mut self, name: &str, output: &CommandOutput) {
-        for line in output.stdout.lines() {
-            let mut document: Value =
-                serde_json::from_str(line).unwrap_or_else(|_| panic!("{name}: {line}"));
-            let name = match document["event"].as_str() {
-                // These events may or may not happen.
-                Some("note" | "job" | "waiting") => continue,
-                Some(event) => format!("{name} (event {event})"),
-                None => name.to_owned(),
-            };
-
-            // Documents with `lease_ms` describe a worker. Its `reason` exists only in short-lived
-            // states, so always record the field.
-            if document["lease_ms"].is_number() {
-                document["reason"] = Value::Null;
-            }
-
-            // A schedule's current and last runs depend on timing.
-            if document["status"]["waiting_ms"].is_array() {
-                (document["status"]["running"], document["status"]["last"]) =
-                    (Value::Null, Value::Null);
-            }
-
-            // Omit a schedule's workload, whose fields are already covered by `cluster jobs`.
-            if document["spec"]["run"].is_object() {
-                document["spec"]["run"] = Value::Null;
-            }
-            // Likewise, omit the workloads of monitors, analyses and triggers.
-            for pointer in ["/spec/command", "/spec/baseline/command"] {
-                let command_spec = document.pointer_mut(pointer).filter(|it| it["argv"].is_array());
-                command_spec.map(Value::take);
-            }
-            if document["spec"]["target"]["start"].is_object() {
-                document["spec"]["target"]["start"]["run"] = Value::Null;
-            }
-
-            // The observed states depend on timing. `cluster job` covers the nested fields.
-            if document["event"] == "status" {
-                document
-                    .as_object_mut()
-                    .expect("an object")
-                    .values_mut()
-                    .for_each(|value| *value = Value::Null);
-            }
-
-            self.record_paths(&format!("{name}: "), &document, false);
-        }
-    }
-
-    /// Records the path of every field in `value`. With `is_map`, the keys of `value` are recorded
-    /// as `*`.
-    fn record_paths(&mut self, path: &str, value: &Value, is_map: bool) {
-        match value {
-            Value::Array(items) => {
-                items.iter().for_each(|item| self.record_paths(&format!("{path}[]"), item, false))
-            }
-            Value::Object(fields) => {
-                for (key, value) in fields
-                    .iter()
-                    .filter(|(key, _)| !TIMING_DEPENDENT_FIELDS.contains(&key.as_str()))
-                {
-                    let separator = if path.ends_with(' ') { "" } else { "." };
-                    let path = format!("{path}{separator}{}", if is_map { "*" } else { key });
-                    self.record_paths(&path, value, MAP_FIELDS.contains(&key.as_str()));
-                    self.field_paths.insert(path);
-                }
-            }
-            _ => {}
-        }
-    }
-
     fn run_standalone_commands(&mut self) {
         self.run("algorithms", "");
         self.run("catalogue", "");
@@ -185,6 +66,7 @@ impl FieldCollector<'_> {
         self.run("data check", "job.toml");
         self.run("data check", "digits/job.toml");
         self.run("data pack", "text.txt --output text.pack");
+        self.run("data scan", "job.toml --steps 2");
 
         self.run("chaos sample", "--output traces");
         self.run("chaos replay", "traces/sky-16.json");
@@ -262,6 +144,14 @@ impl FieldCollector<'_> {
             "store delete",
             &format!("{} --yes --force", other_cluster["cluster"].as_str().expect("a name")),
         );
+    }
+
+    fn run_prepared_data_command(&mut self) {
+        // Any text will do, so the job trains on its own file.
+        let job = crate::streamed_text::tiny_job("streamed.toml");
+        fs::write(self.folder.join("streamed.toml"), job).expect("written");
+        self.start("submit", "streamed.toml --follow").finish().expect_code(0);
+        self.run("store prepared", "");
     }
 
     fn run_encryption_commands(&mut self) {
@@ -657,6 +547,7 @@ fn no_json_field_is_removed_and_the_reference_is_current() {
     collector.run_pipeline_commands();
     collector.run_schedule_commands();
     collector.run_trigger_commands();
+    collector.run_prepared_data_command();
 
     collector.run("project set", "default --budget 100");
     collector.run("cost", "");

@@ -2,6 +2,7 @@
 //! frontends/cli/src/args/offered.rs checks the commands and flags.
 
 mod json;
+mod json_fields;
 mod json_reference;
 mod list;
 mod package;

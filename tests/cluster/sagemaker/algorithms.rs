@@ -72,16 +72,19 @@ def picture(light):
     rows = b"".join(b"\0" + bytes([light] * 8) for _ in range(8))
     head = struct.pack(">IIBBBBB", 8, 8, 8, 0, 0, 0, 0)
     return b"\x89PNG\r\n\x1a\n" + chunk(b"IHDR", head) + chunk(b"IDAT", zlib.compress(rows)) + chunk(b"IEND", b"")
-lines = []
+lines, records = [], b""
 for number in range(32):
     light = 4 * number + 128 * (number % 2)
     s3.put_object(Bucket="mine", Key=f"train/some/{number}.png", Body=picture(light))
     lines.append(f"{number}\t{number % 2}\tsome/{number}.png")
+    record = struct.pack("<IfQQ", 0, number % 2, number, 0) + picture(light)
+    records += struct.pack("<II", 0xCED7230A, len(record)) + record + bytes(-len(record) % 4)
+s3.put_object(Bucket="mine", Key="packed/data.rec", Body=records)
 s3.put_object(Bucket="mine", Key="lst/train.lst", Body="\n".join(lines).encode())
 image = "811284229777.dkr.ecr.us-east-1.amazonaws.com/image-classification:1"
-def train(name, kind, epochs=20):
+def train(name, kind, epochs=20, **channels):
     data = lambda key: {"S3DataSource": {"S3DataType": "S3Prefix", "S3Uri": f"s3://mine/{key}"}}
-    channels = {"train": "train", "validation": "train", "train_lst": "lst", "validation_lst": "lst"}
+    channels = channels or {"train": "train", "validation": "train", "train_lst": "lst", "validation_lst": "lst"}
     sagemaker.create_training_job(
         TrainingJobName=name, AlgorithmSpecification={"TrainingImage": image, "TrainingInputMode": "File"},
         HyperParameters={"num_classes": "2", "num_training_samples": "32", "epochs": str(epochs), "mini_batch_size": "8",
@@ -96,7 +99,8 @@ def train(name, kind, epochs=20):
             time.sleep(1)
         sagemaker.stop_training_job(TrainingJobName=name)
     sagemaker.get_waiter("training_job_completed_or_stopped").wait(TrainingJobName=name)
-try: train("packed", "application/x-recordio")
+train("packed", "application/x-recordio", 1, train="packed", validation="packed")
+try: train("unlisted", "application/x-image", train="train")
 except Exception as error: print(error)
 train("files", "application/x-image")
 found = sagemaker.describe_training_job(TrainingJobName="files")

@@ -228,6 +228,11 @@ fn workers_and_tasks_get_s3_credentials_scoped_to_their_prefixes() {
     }
     run_in_code_dir(&["run", "--name", "sent", "--", "cat", "p.toml"]);
 
+    let streamed_job = crate::streamed_text::tiny_job("s3://vision/t.csv");
+    fs::write(code_dir.join("streamed.toml"), streamed_job).expect("written");
+    run_in_code_dir(&["--project", "vision", "submit", "streamed.toml", "--follow"]);
+    wait_for_object("c/prepared/");
+
     let store_config = ClusterConfig::load(&config).expect("settings").store;
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let issue_task_keys = |project: &str, buckets: Vec<String>| {

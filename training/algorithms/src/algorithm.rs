@@ -2,6 +2,7 @@
 //! neural network or a learner, which implements its own loss and update rule.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api_job::JobSpec;
 use api_job::data_report::ChannelReport;
@@ -19,7 +20,7 @@ use crate::request::{InferenceRequest, InferenceResponse, RequestError};
 use crate::sizes::TransformerSizes;
 use crate::transformer::writer::TextGenerator;
 use crate::weights::{ADAPTER_PREFIX, WeightFile};
-use data::{Dataset, LocalChannels};
+use data::{DataError, Dataset, LocalChannels, StreamedFiles};
 
 /// A built-in algorithm that can be trained and served.
 pub trait Algorithm: Send + Sync {
@@ -35,6 +36,24 @@ pub trait Algorithm: Send + Sync {
     ) -> Result<(), AlgorithmError> {
         let name = self.schema().name;
         Err(AlgorithmError::Hyperparameters(format!("`{name}` cannot start from a trained model")))
+    }
+
+    /// Returns whether the algorithm can read this channel from a stream.
+    fn can_stream(&self, _channel: &str) -> bool {
+        false
+    }
+
+    /// Returns whether to stream a channel that does not ask for it. The result must depend only on
+    /// the job and the files. [`Self::open`] can revise it, with [`DataError::TooLarge`] or
+    /// [`DataError::NotStreamed`].
+    fn needs_streaming(
+        &self,
+        _spec: &JobSpec,
+        _channel: &str,
+        _stream: &Arc<dyn StreamedFiles>,
+        _is_single_file: bool,
+    ) -> Result<bool, DataError> {
+        Ok(false)
     }
 
     /// Reads the data and builds the model. `spec` must already have its defaults filled in by
@@ -99,11 +118,17 @@ impl TrainingTask {
             Self::Network(problem) => problem,
             Self::Learner(learner) => return learner.reports(),
         };
-        let train = train.report();
+        let mut reports = match train.mixed_sources() {
+            [] => vec![train.report().clone()],
+            sources => sources.iter().map(|source| source.report()).collect(),
+        };
+
+        // Validation data that were split off a training channel share its report.
         let validation = validation.as_ref().map(|data| data.report());
-        // Validation data that were split off the training channel share its report.
-        let validation = validation.filter(|report| report.channel != train.channel);
-        [train].into_iter().chain(validation).cloned().collect()
+        let validation =
+            validation.filter(|report| reports.iter().all(|it| it.channel != report.channel));
+        reports.extend(validation.cloned());
+        reports
     }
 }
 

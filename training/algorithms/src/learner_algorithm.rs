@@ -22,6 +22,10 @@ impl Algorithm for LearnerAlgorithm {
         self.0.schema()
     }
 
+    fn can_stream(&self, channel: &str) -> bool {
+        self.0.can_stream(channel)
+    }
+
     fn open(
         &self,
         spec: &JobSpec,

@@ -2,12 +2,28 @@
 //! from (seed, step, index); a dataset only fetches and prepares them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use api_job::data_report::ChannelReport;
 use burn::tensor::{Int, Tensor};
 
 use crate::error::DataError;
+use crate::mixture::MixedSource;
 use ops::{Sequences, StepKey};
+
+// The sample order depends on these constants, so changing them would break resumed jobs.
+
+/// The size of a chunk of images. Smaller chunks would shuffle better, but need more requests.
+pub(crate) const IMAGE_CHUNK_BYTES: u64 = 256 << 10;
+/// Tokens need no decoding, so requests are their main cost, and more memory is left for chunks.
+pub(crate) const TOKEN_CHUNK_BYTES: u64 = 384 << 10;
+/// A small dataset gets smaller chunks, so that it has at least this many.
+const MIN_CHUNKS: u64 = 2_560;
+
+/// Returns the chunk size for a stream whose samples are stored next to each other.
+pub(crate) fn samples_per_chunk(sample_count: u64, sample_bytes: u64, chunk_bytes: u64) -> u64 {
+    (chunk_bytes / sample_bytes).min(sample_count / MIN_CHUNKS).max(1)
+}
 
 /// The input to one block of a model.
 #[derive(Clone, Debug)]
@@ -64,7 +80,23 @@ pub struct SequencePacking {
     pub loss_positions: Arc<[usize]>,
 }
 
-/// A data set held or mapped in memory.
+/// The part of a dataset that fetches samples on demand. It fetches whole *chunks*: chunk `i` holds
+/// the [`Self::chunk_samples`] consecutive samples from `i * chunk_samples` on.
+pub trait SampleStream {
+    /// Returns the number of samples per chunk. It depends only on the data and the job.
+    fn chunk_samples(&self) -> u64;
+
+    /// Starts fetching these chunks, in this order, and frees all others.
+    fn hold_chunks(&self, chunks: &[u64]);
+
+    /// Announces the next samples, in order, for streams whose samples are expensive to decode.
+    fn decode_ahead(&self, _indices: &mut dyn Iterator<Item = u64>) {}
+
+    /// Waits until the samples have arrived. Returns `false` if nothing arrives within `timeout`.
+    fn wait_for(&self, indices: &[u64], timeout: Duration) -> Result<bool, DataError>;
+}
+
+/// Training or validation samples, which are held in memory or streamed.
 pub trait Dataset: Send + Sync {
     /// Returns the number of samples, which is never 0.
     fn len(&self) -> u64;
@@ -81,6 +113,16 @@ pub trait Dataset: Send + Sync {
         indices: &[u64],
         augment: Option<StepKey>,
     ) -> Result<Microbatch, DataError>;
+
+    /// Returns the dataset's stream, or `None` if it is in memory or is a mixture.
+    fn stream(&self) -> Option<&dyn SampleStream> {
+        None
+    }
+
+    /// Returns the parts of a mixture, or nothing for any other dataset.
+    fn mixed_sources(&self) -> &[MixedSource] {
+        &[]
+    }
 
     /// Returns whether microbatches have a [`SequencePacking`], which every block then needs.
     fn is_packed(&self) -> bool {

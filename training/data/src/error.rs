@@ -28,6 +28,26 @@ pub enum DataError {
         /// rows do not form square images.
         is_non_image_table: bool,
     },
+    /// The data exceed the in-memory limit. The trainer then streams the channel if it can.
+    #[error("channel `{channel}`: `{}`: {message}", path.display())]
+    TooLarge {
+        /// The channel's name.
+        channel: String,
+        /// The file or folder.
+        path: PathBuf,
+        /// Names the limit.
+        message: String,
+    },
+    /// An [optional stream](crate::StreamedFiles::is_optional) turned out to have data for the
+    /// in-memory loader. The trainer then loads the channel.
+    #[error("channel `{channel}` is not streamed unless it sets `stream = true`")]
+    NotStreamed {
+        /// The channel's name.
+        channel: String,
+    },
+    /// The store or the host failed while data were prepared. A restart may help.
+    #[error("{0}")]
+    Preparation(String),
     /// The data is incompatible with the hyperparameters.
     #[error("{0}")]
     Mismatch(String),

@@ -6,15 +6,19 @@
 use api_job::data_report::{
     ChannelReport, ClassSamples, MAX_LISTED_CLASSES, MAX_LISTED_NAMES, SkippedItems,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::error::DataError;
 use crate::files::source::DataSource;
 
 /// Skipping more than 1 in 100 samples is an error, unless the job sets `allow_skipped`.
 const MAX_SKIPPED_ONE_IN: u64 = 100;
+/// Keeps the job's record small if each of many parts has a note or warning of its own.
+const MAX_MERGED_LINES: usize = 100;
 
 /// A builder for a [`ChannelReport`].
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ChannelFindings {
     report: ChannelReport,
     /// Files that were converted while reading, grouped by the kind of conversion.
@@ -27,6 +31,10 @@ pub struct ChannelFindings {
     unusable_files: u64,
     /// The first unusable file, class or sample, with the reason.
     first_unusable: Option<String>,
+    /// Whether a file is unusable only because it is too large for memory.
+    pub(crate) has_oversized_file: bool,
+    /// Whether a file that is not text is named like one of Megatron's.
+    pub(crate) has_skipped_bin_or_idx: bool,
 }
 
 impl ChannelFindings {
@@ -37,6 +45,22 @@ impl ChannelFindings {
             None => source.path.display().to_string(),
         };
         Self { report: ChannelReport { channel, ..ChannelReport::default() }, ..Self::default() }
+    }
+
+    /// Adds the findings about a later part of the channel. Equal notes and warnings appear once.
+    pub fn merge(&mut self, other: Self) {
+        self.report.files += other.report.files;
+        merge_lines(&mut self.report.notes, other.report.notes);
+        merge_lines(&mut self.report.warnings, other.report.warnings);
+        merge_groups(&mut self.report.left_out, other.report.left_out);
+        merge_groups(&mut self.converted_files, other.converted_files);
+        merge_groups(&mut self.suspicious_samples, other.suspicious_samples);
+
+        self.unusable_samples += other.unusable_samples;
+        self.unusable_files += other.unusable_files;
+        self.first_unusable = self.first_unusable.take().or(other.first_unusable);
+        self.has_oversized_file |= other.has_oversized_file;
+        self.has_skipped_bin_or_idx |= other.has_skipped_bin_or_idx;
     }
 
     /// Counts a file whose content is used.
@@ -128,25 +152,20 @@ impl ChannelFindings {
         self.report
     }
 
-    /// Builds the report for an image channel. `classes` holds the class of every image.
+    /// Builds the report for an image channel. `class_sizes` holds the size of every class.
     pub(crate) fn into_image_report(
         mut self,
         shape: String,
-        classes: &[u32],
+        class_sizes: &[u64],
         labels: &[String],
     ) -> ChannelReport {
-        let mut counts = vec![0u64; labels.len()];
-        for class in classes {
-            counts[*class as usize] += 1;
-        }
-
-        let label_counts = labels.iter().zip(counts).take(MAX_LISTED_CLASSES);
+        let label_counts = labels.iter().zip(class_sizes.iter().copied()).take(MAX_LISTED_CLASSES);
         let class_samples =
             label_counts.map(|(label, samples)| ClassSamples { label: label.clone(), samples });
 
         self.report.class_samples = class_samples.collect();
         self.report.shape = Some(shape);
-        self.report.samples = classes.len() as u64;
+        self.report.samples = class_sizes.iter().sum();
         self.report.classes = labels.len() as u64;
         self.finish()
     }
@@ -202,6 +221,27 @@ impl ChannelFindings {
             "{summary} cannot be used, first error: {first_problem}; fix or remove them, or \
              {override_hint} to continue without them"
         )))
+    }
+}
+
+fn merge_lines(lines: &mut Vec<String>, others: Vec<String>) {
+    for line in others {
+        let line = if lines.len() < MAX_MERGED_LINES { line } else { "more are not shown".into() };
+        if !lines.contains(&line) {
+            lines.push(line);
+        }
+    }
+}
+
+fn merge_groups(groups: &mut Vec<SkippedItems>, others: Vec<SkippedItems>) {
+    for other in others {
+        let Some(group) = groups.iter_mut().find(|group| group.reason == other.reason) else {
+            groups.push(other);
+            continue;
+        };
+        group.count += other.count;
+        group.names.extend(other.names);
+        group.names.truncate(MAX_LISTED_NAMES);
     }
 }
 

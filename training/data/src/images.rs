@@ -1,6 +1,7 @@
-//! An in-memory dataset of labelled images, independent of the file format.
+//! A dataset of labelled images, independent of the file format.
 //!
 //! Each format's reader fills an [`ImageStore`], and a dataset is a list of rows in that store.
+//! Larger datasets are streamed instead.
 //! Validation data takes its shape, labels and scale (the *geometry*) from the training data, and
 //! is rejected if it does not match.
 
@@ -14,6 +15,7 @@ mod lists;
 mod manifests;
 pub(crate) mod pixels;
 pub(crate) mod store;
+pub(crate) mod stream;
 pub(crate) mod tables;
 pub(crate) mod text_table;
 
@@ -26,23 +28,32 @@ use burn::tensor::{Device, Int, Tensor, TensorData};
 
 use crate::channel::Channel;
 use crate::dataset::BlockInput;
-use crate::dataset::{Dataset, Microbatch};
+use crate::dataset::{Dataset, Microbatch, SampleStream};
 use crate::error::DataError;
-use crate::files::source::DataSource;
+use crate::files::source::{DataSource, has_extension};
 use crate::files::splits;
 use crate::files::walk::walk_files;
 use crate::findings::ChannelFindings;
 use crate::images::augment::AugmentOptions;
 use crate::images::geometry::{ImageGeometry, ImageShape};
+use crate::images::labels::{LabelTable, count_classes};
 use crate::images::pixels::PixelBuffer;
 use crate::images::store::ImageStore;
+use crate::images::stream::ImageStream;
 use crate::manifest::ManifestReader;
 use ops::StepKey;
 
 /// The content types that [`open_images`] supports. `image/*` means one subfolder of images per
 /// class.
-pub const IMAGE_CONTENT_TYPES: [&str; 5] =
-    ["text/csv", "application/x-parquet", "application/jsonlines", "application/x-idx", "image/*"];
+pub const IMAGE_CONTENT_TYPES: [&str; 7] = [
+    "text/csv",
+    "application/x-parquet",
+    "application/jsonlines",
+    "application/x-idx",
+    "image/*",
+    "application/x-tar",
+    "application/x-recordio",
+];
 
 /// Image preprocessing options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,14 +68,25 @@ pub struct ImageOptions {
 /// Images with one label each. Cloning and splitting share the pixels.
 #[derive(Clone, Debug)]
 pub struct ImageDataset {
-    pixels: Arc<PixelBuffer>,
-    classes: Arc<[u32]>,
-    /// The indices of the images in `pixels` and `classes` that belong to this split.
-    rows: Arc<[u32]>,
+    samples: ImageSamples,
     geometry: ImageGeometry,
     augment: AugmentOptions,
     digest: String,
     report: Arc<ChannelReport>,
+}
+
+#[derive(Clone, Debug)]
+enum ImageSamples {
+    InMemory(LoadedImages),
+    Streamed(Arc<ImageStream>),
+}
+
+#[derive(Clone, Debug)]
+struct LoadedImages {
+    pixels: Arc<PixelBuffer>,
+    classes: Arc<[u32]>,
+    /// The indices of the images in `pixels` and `classes` that belong to this split.
+    rows: Arc<[u32]>,
 }
 
 /// Opens a channel of labelled images: idx files, tables (CSV and similar, JSON Lines, Parquet),
@@ -90,6 +112,37 @@ pub fn open_images(
 /// # Errors
 /// As for [`open_images`].
 pub fn open_listed_images(
+    channel: &Channel<'_>,
+    lists: Option<&Channel<'_>>,
+    expected_geometry: Option<&ImageGeometry>,
+    options: ImageOptions,
+) -> Result<ImageDataset, DataError> {
+    if let Some(files) = channel.stream {
+        return stream::open(channel, files, lists, expected_geometry, options);
+    }
+
+    let mut result = load_images(channel, lists, expected_geometry, options);
+    match (&mut result, unused_shard_hint(&channel.source())) {
+        (Ok(dataset), Some(hint)) => Arc::make_mut(&mut dataset.report).warnings.push(hint),
+        (Err(DataError::Malformed { message, .. }), Some(hint)) => *message += &format!("; {hint}"),
+        _ => {}
+    }
+    result
+}
+
+/// Explains how to train on the shards in a folder that is read into memory.
+fn unused_shard_hint(source: &DataSource<'_>) -> Option<String> {
+    let entries = source.entries().ok()?;
+    let shard = entries.iter().find(|path| has_extension(path, &["tar", "tgz", "rec"]))?;
+    Some(format!(
+        "`{}` is not used, because the folder has other files: to train on such shards, set \
+         `stream = true` on the channel",
+        source.relative_name(shard)
+    ))
+}
+
+/// Reads all images into memory.
+fn load_images(
     channel: &Channel<'_>,
     lists: Option<&Channel<'_>>,
     expected_geometry: Option<&ImageGeometry>,
@@ -126,20 +179,28 @@ pub fn open_listed_images(
         return Err(source.malformed("holds no image"));
     }
 
-    let ImageShape { height, width, .. } = store.shape;
-    if options.augment.shift as usize >= height.min(width) {
-        return Err(DataError::Mismatch(format!(
-            "images may be shifted by {} pixels, expected less than their {height}x{width}",
-            options.augment.shift
-        )));
-    }
-
+    check_shift(options.augment, store.shape)?;
     store.report_warnings(&mut findings);
     Ok(ImageDataset::new(store, expected_geometry, options.augment, findings))
 }
 
+fn check_shift(augment: AugmentOptions, shape: ImageShape) -> Result<(), DataError> {
+    let ImageShape { height, width, .. } = shape;
+    if augment.shift as usize >= height.min(width) {
+        return Err(DataError::Mismatch(format!(
+            "images may be shifted by {} pixels, expected less than their {height}x{width}",
+            augment.shift
+        )));
+    }
+    Ok(())
+}
+
 /// Returns whether the channel's file names indicate images.
 pub(crate) fn holds_images(channel: &Channel<'_>) -> Result<bool, DataError> {
+    if let Some(files) = channel.stream {
+        return Ok(stream::has_image_names(&**files));
+    }
+
     let source = channel.source();
     let files = match source.is_folder()? {
         true => walk_files(&source, &mut ChannelFindings::new(&source))?,
@@ -262,10 +323,7 @@ fn skip_compressed_copies(
     findings: &mut ChannelFindings,
 ) -> Vec<PathBuf> {
     let all_paths: HashSet<PathBuf> = files.iter().cloned().collect();
-    let is_copy = |path: &PathBuf| {
-        path.extension().is_some_and(|e| e == "gz" || e == "zst")
-            && all_paths.contains(&path.with_extension(""))
-    };
+    let is_copy = |path: &PathBuf| is_compressed_copy(path, &all_paths);
 
     let (copies, files): (Vec<_>, Vec<_>) = files.into_iter().partition(is_copy);
     for path in copies {
@@ -275,59 +333,37 @@ fn skip_compressed_copies(
     files
 }
 
+fn is_compressed_copy(path: &Path, all_paths: &HashSet<PathBuf>) -> bool {
+    path.extension().is_some_and(|extension| extension == "gz" || extension == "zst")
+        && all_paths.contains(&path.with_extension(""))
+}
+
 fn is_empty_file(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|file| file.len() == 0)
 }
 
 impl ImageDataset {
     fn new(
-        store: ImageStore,
+        mut store: ImageStore,
         expected_geometry: Option<&ImageGeometry>,
         augment: AugmentOptions,
         findings: ChannelFindings,
     ) -> Self {
-        let ImageStore {
-            shape,
-            pixels,
-            mut classes,
-            labels,
-            white_level: declared_white_level,
-            background,
-            columns,
-        } = store;
-        let labels = labels.finish(&mut classes);
-        let rows: Arc<[u32]> = (0..classes.len() as u32).collect();
+        let labels = std::mem::replace(&mut store.labels, LabelTable::new(None));
+        let labels = labels.finish(&mut store.classes);
+        let geometry = expected_geometry.cloned().unwrap_or_else(|| store.measure_geometry(labels));
 
-        let geometry = expected_geometry.cloned().unwrap_or_else(|| {
-            let (mean, std) = pixels.mean_and_std(&rows, shape.value_count());
-            let white_level = declared_white_level.unwrap_or_else(|| pixels.maximum());
-            let white_level = if white_level > 0.0 { white_level } else { 255.0 };
-            let ImageShape { height, width, channels } = shape;
-            let corner_brightness = pixels
-                .mean_at_positions(shape.value_count(), &shape.corner_indices())
-                / white_level
-                * 255.0;
-            let background = background.unwrap_or(corner_brightness.round() as u8);
-            let columns = columns.and_then(|columns| columns.names).unwrap_or_default();
-            ImageGeometry {
-                height,
-                width,
-                channels,
-                labels,
-                mean,
-                std,
-                white_level,
-                background,
-                columns,
-            }
-        });
-
+        let ImageStore { shape, pixels, classes, .. } = store;
         let digest = compute_digest(shape, &pixels, &classes, &geometry.labels);
-        let report = findings.into_image_report(shape.to_string(), &classes, &geometry.labels);
-        let pixels = Arc::new(pixels);
-        let classes = classes.into();
-        let report = Arc::new(report);
-        Self { pixels, classes, rows, geometry, augment, digest, report }
+        let class_sizes = count_classes(&classes, geometry.labels.len());
+        let report = findings.into_image_report(shape.to_string(), &class_sizes, &geometry.labels);
+
+        let samples = ImageSamples::InMemory(LoadedImages {
+            rows: (0..classes.len() as u32).collect(),
+            pixels: Arc::new(pixels),
+            classes: classes.into(),
+        });
+        Self { samples, geometry, augment, digest, report: Arc::new(report) }
     }
 
     /// Returns the shape, labels and scale of the training images.
@@ -336,11 +372,57 @@ impl ImageDataset {
     }
 
     /// Holds out `fraction` of the images for validation, deterministically and stratified by
-    /// class. Returns no validation set if either split would be empty.
+    /// class (by position in a stream). Returns no validation set if either split would be empty.
     ///
     /// Both splits retain the full dataset's digest and geometry, so the mean and standard
     /// deviation include the held-out images. Use a validation channel if that matters.
     pub fn split(self, fraction: f32) -> (Self, Option<Self>) {
+        let fraction = f64::from(fraction.clamp(0.0, 1.0));
+        let splits = match &self.samples {
+            ImageSamples::InMemory(images) => {
+                images.split(fraction).map(|splits| splits.map(ImageSamples::InMemory))
+            }
+            ImageSamples::Streamed(stream) => stream
+                .split(fraction)
+                .map(|splits| splits.map(Arc::new).map(ImageSamples::Streamed)),
+        };
+
+        let Some([train, validation]) = splits else { return (self, None) };
+        (Self { samples: train, ..self.clone() }, Some(Self { samples: validation, ..self }))
+    }
+
+    /// Appends a sample's normalised pixels to `output`, and returns its class.
+    fn append_sample(&self, index: u64, output: &mut Vec<f32>) -> Result<u32, DataError> {
+        let sample_count = self.len();
+        if index >= sample_count {
+            let message = format!("sample {index} of a set of {sample_count} samples");
+            return Err(DataError::Mismatch(message));
+        }
+
+        let ImageGeometry { mean, std, .. } = self.geometry;
+        let features = self.geometry.feature_count();
+        match &self.samples {
+            ImageSamples::InMemory(images) => {
+                let row = images.rows[index as usize] as usize;
+                images.pixels.append_normalised(
+                    row * features..(row + 1) * features,
+                    mean,
+                    std,
+                    output,
+                );
+                Ok(images.classes[row])
+            }
+            ImageSamples::Streamed(stream) => stream.take(index, |image| {
+                image.pixels.append_normalised(0..features, mean, std, output);
+                image.class
+            }),
+        }
+    }
+}
+
+impl LoadedImages {
+    /// Returns the training and the validation split, unless one of them would be empty.
+    fn split(&self, fraction: f64) -> Option<[Self; 2]> {
         // Sort by class and then by hash, and take every (1 / fraction)-th image. This systematic
         // sampling is stratified without rounding per class.
         let sort_key = |&row: &u32| {
@@ -350,7 +432,6 @@ impl ImageDataset {
         let mut order = self.rows.to_vec();
         order.sort_by_cached_key(sort_key);
 
-        let fraction = f64::from(fraction.clamp(0.0, 1.0));
         let held_out_count = |count: usize| (count as f64 * fraction).floor() as usize;
         let mut train = Vec::new();
         let mut validation = Vec::new();
@@ -364,21 +445,13 @@ impl ImageDataset {
         }
 
         if train.is_empty() || validation.is_empty() {
-            return (self, None);
+            return None;
         }
 
         train.sort_unstable();
         validation.sort_unstable();
         let with_rows = |rows: Vec<u32>| Self { rows: rows.into(), ..self.clone() };
-        (with_rows(train), Some(with_rows(validation)))
-    }
-
-    /// Maps a sample index to its row in the pixel buffer.
-    fn stored_row(&self, index: u64) -> Result<u32, DataError> {
-        let row = usize::try_from(index).ok().and_then(|i| self.rows.get(i));
-        row.copied().ok_or_else(|| {
-            DataError::Mismatch(format!("sample {index} of a set of {} samples", self.rows.len()))
-        })
+        Some([train, validation].map(with_rows))
     }
 }
 
@@ -406,7 +479,17 @@ fn compute_digest(
 
 impl Dataset for ImageDataset {
     fn len(&self) -> u64 {
-        self.rows.len() as u64
+        match &self.samples {
+            ImageSamples::InMemory(images) => images.rows.len() as u64,
+            ImageSamples::Streamed(stream) => stream.sample_count(),
+        }
+    }
+
+    fn stream(&self) -> Option<&dyn SampleStream> {
+        match &self.samples {
+            ImageSamples::InMemory(_) => None,
+            ImageSamples::Streamed(stream) => Some(&**stream),
+        }
     }
 
     fn microbatch(
@@ -416,15 +499,13 @@ impl Dataset for ImageDataset {
     ) -> Result<Microbatch, DataError> {
         let geometry = &self.geometry;
         let features = geometry.feature_count();
-        let mut values = vec![0.0; indices.len() * features];
+        let mut values = Vec::with_capacity(indices.len() * features);
         let mut classes = Vec::with_capacity(indices.len());
         let mut scratch = Vec::new();
 
-        for (position, (&index, image)) in
-            indices.iter().zip(values.chunks_exact_mut(features)).enumerate()
-        {
-            let row = self.stored_row(index)? as usize;
-            self.pixels.write_normalised(row * features, geometry.mean, geometry.std, image);
+        for (position, &index) in indices.iter().enumerate() {
+            classes.push(self.append_sample(index, &mut values)? as i32);
+            let image = &mut values[position * features..];
             if let Some(key) = augment
                 && !self.augment.is_disabled()
             {
@@ -435,7 +516,6 @@ impl Dataset for ImageDataset {
                 };
                 self.augment.apply(key, position as u64, shape, image, &mut scratch);
             }
-            classes.push(self.classes[row] as i32);
         }
 
         let input = TensorData::new(values, [indices.len(), features]);
@@ -473,6 +553,11 @@ mod tests {
                 .push(store.labels.get_or_insert(["b", "a"][usize::from(image % 2)]).expect("ok"));
         }
         ImageDataset::new(store, None, augment, ChannelFindings::default())
+    }
+
+    fn loaded(dataset: &ImageDataset) -> &LoadedImages {
+        let ImageSamples::InMemory(images) = &dataset.samples else { panic!("not in memory") };
+        images
     }
 
     fn features_and_classes(batch: Microbatch) -> (Vec<f32>, Vec<i64>) {
@@ -522,20 +607,22 @@ mod tests {
         let validation = validation.expect("four images");
         assert_eq!((train.len(), validation.len()), (6, 4));
 
-        let mut rows = [&*train.rows, &*validation.rows].concat();
+        let mut rows = [&*loaded(&train).rows, &*loaded(&validation).rows].concat();
         rows.sort_unstable();
         assert_eq!(rows, (0..10).collect::<Vec<u32>>());
 
-        let class_a_rows =
-            validation.rows.iter().filter(|&&r| full_dataset.classes[r as usize] == 0);
+        let class_a_rows = loaded(&validation)
+            .rows
+            .iter()
+            .filter(|&&r| loaded(&full_dataset).classes[r as usize] == 0);
         assert_eq!(class_a_rows.count(), 2);
         assert_eq!(train.geometry(), full_dataset.geometry());
         assert_eq!(validation.geometry(), full_dataset.geometry());
 
         let second_split = full_dataset.clone().split(0.4);
         assert_eq!(
-            (&second_split.0.rows, &second_split.1.expect("four").rows),
-            (&train.rows, &validation.rows)
+            (&loaded(&second_split.0).rows, &loaded(&second_split.1.expect("four")).rows),
+            (&loaded(&train).rows, &loaded(&validation).rows)
         );
         assert!(full_dataset.clone().split(0.0).1.is_none());
         assert_eq!(full_dataset.split(1.0).0.len(), 10);

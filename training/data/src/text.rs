@@ -7,10 +7,14 @@ pub(crate) mod examples;
 pub(crate) mod json_rows;
 pub(crate) mod layout;
 pub(crate) mod loss_masking;
+mod megatron;
 pub(crate) mod pack;
 pub(crate) mod packer;
+pub(crate) mod raw;
 pub(crate) mod recipe;
+pub(crate) mod shards;
 pub(crate) mod text_rows;
+mod token_stream;
 pub(crate) mod tokens;
 pub(crate) mod tools;
 
@@ -108,11 +112,31 @@ impl TextFile {
 
         let source = DataSource::channel(name, &self.path);
         let content = match source.read(MAX_CHANNEL_BYTES) {
-            Ok(bytes) => decode(bytes),
+            Ok(bytes) => {
+                if shards::has_shard_signature(&bytes) {
+                    let warning = "these shards are not used, because their folder also has other files: \
+                        to train on the shards, move those files elsewhere";
+                    findings.warn_at(warning, name.to_owned());
+                }
+                decode(bytes)
+            }
             Err(_) if !self.is_explicit_input && source.is_archive() => DecodedContent::NotText,
-            Err(error) => DecodedContent::Damaged(message_without_path(error)),
+            Err(error) => {
+                findings.has_oversized_file |= matches!(error, DataError::TooLarge { .. });
+                DecodedContent::Damaged(message_without_path(error))
+            }
         };
+        self.read_decoded(content, layout, findings, on_text)
+    }
 
+    fn read_decoded(
+        &self,
+        content: DecodedContent,
+        layout: TextLayout<'_>,
+        findings: &mut ChannelFindings,
+        on_text: &mut dyn FnMut(TextDocument) -> Result<(), DataError>,
+    ) -> Result<(), DataError> {
+        let name = self.name.as_str();
         match content {
             DecodedContent::Text(text, _) if text.is_empty() => {
                 findings.record_skipped_file("empty", name)
@@ -124,13 +148,18 @@ impl TextFile {
                 }
                 return self.read_text(text, layout, findings, on_text);
             }
-            DecodedContent::NotText if self.is_explicit_input => {
-                findings.record_unusable_file("not text", name)
-            }
-            DecodedContent::NotText => findings.record_skipped_file("not text", name),
+            DecodedContent::NotText => self.record_not_text(findings),
             DecodedContent::Damaged(reason) => findings.record_unusable_file(&reason, name),
         }
         Ok(())
+    }
+
+    fn record_not_text(&self, findings: &mut ChannelFindings) {
+        findings.has_skipped_bin_or_idx |= has_extension(&self.path, &["bin", "idx"]);
+        match self.is_explicit_input {
+            true => findings.record_unusable_file("not text", &self.name),
+            false => findings.record_skipped_file("not text", &self.name),
+        }
     }
 
     fn looks_like_rows(&self, text: &str, layout: TextLayout<'_>) -> bool {

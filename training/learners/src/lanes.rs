@@ -30,6 +30,45 @@ impl Lane {
         let boundary = |lane: u32| items.start + u64::from(lane) * len / u64::from(self.count);
         boundary(self.index)..boundary(self.index + 1)
     }
+
+    /// Returns this lane's items at the given `positions` of a pass over all items, which are stored
+    /// in consecutive partitions of `partition_rows` items. The lanes share a single partition.
+    /// Otherwise each lane has its own, and advances through it in proportion to its size.
+    pub(crate) fn partitioned_share(
+        self,
+        partition_rows: &[u64],
+        positions: Range<u64>,
+    ) -> Range<u64> {
+        if partition_rows.len() == 1 {
+            return self.share(positions);
+        }
+
+        let index = self.index as usize;
+        let first_item: u64 = partition_rows[..index].iter().sum();
+        let boundary = |count| {
+            first_item
+                + apportion(count, partition_rows).nth(index).expect("a partition for each lane")
+        };
+        boundary(positions.start)..boundary(positions.end)
+    }
+
+    /// Returns the index of the partition that this lane reads.
+    pub(crate) fn partition(self, partition_rows: &[u64]) -> usize {
+        if partition_rows.len() == 1 { 0 } else { self.index as usize }
+    }
+}
+
+/// Divides `count` in proportion to `sizes`. The shares add up to `count`, and none of them shrinks
+/// when `count` grows.
+pub(crate) fn apportion(mut count: u64, sizes: &[u64]) -> impl Iterator<Item = u64> {
+    let mut remaining_size: u64 = sizes.iter().sum();
+    sizes.iter().map(move |&size| {
+        let share =
+            (u128::from(count) * u128::from(size) / u128::from(remaining_size.max(1))) as u64;
+        count -= share;
+        remaining_size -= size;
+        share
+    })
 }
 
 /// Runs a job's lanes across ranks and combines their results.
@@ -122,7 +161,8 @@ impl<'a> LaneExecutor<'a> {
         Ok(lists)
     }
 
-    fn local_lanes(&self) -> Range<u32> {
+    /// Returns the lanes that this rank computes.
+    pub fn local_lanes(&self) -> Range<u32> {
         let lanes_of_rank =
             |group: &&mut dyn Communicator| self.tree.lanes_of(group.rank().0, group.world_size());
         self.group.as_ref().map_or(0..self.count(), lanes_of_rank)

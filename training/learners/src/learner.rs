@@ -10,7 +10,7 @@ use api_job::schema::AlgorithmSchema;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 use serde::de::DeserializeOwned;
-use tables::{EncodedResponse, InferenceError, InferenceRequest};
+use tables::{EncodedResponse, InferenceError, InferenceRequest, Table};
 
 use crate::error::LearnError;
 use crate::job::JobContext;
@@ -24,6 +24,11 @@ pub type Metrics = BTreeMap<String, f64>;
 pub trait LearningAlgorithm: Sync {
     /// Returns the algorithm's hyperparameters, channels and metrics.
     fn schema(&self) -> AlgorithmSchema;
+
+    /// Returns whether the channel is a table that can be divided among the ranks.
+    fn can_stream(&self, _channel: &str) -> bool {
+        false
+    }
 
     /// Reads the data and validates the hyperparameters against it. Every rank calls this and must
     /// get the same result.
@@ -49,6 +54,12 @@ pub trait Learner: Send + Sync {
 
     /// Returns a digest of all channels that affect the model.
     fn digest(&self) -> String;
+
+    /// Returns the tables in which each lane reads its own partition. The caller must
+    /// [load](Table::load_partitions) a rank's partitions before `step` and `finish`.
+    fn partitioned_tables(&self) -> Vec<&Table> {
+        Vec::new()
+    }
 
     /// Returns the named parts of the state.
     fn layout(&self) -> &StateLayout;

@@ -41,6 +41,17 @@ pub(crate) fn accumulate_over_rows<T: MetricAccumulator>(
     lanes: &mut LaneExecutor<'_>,
     rows: u64,
     chunk_rows: u64,
+    initial: T,
+    accumulate: impl Fn(Range<u64>, &mut T) -> Result<(), LearnError> + Sync,
+) -> Result<T, LearnError> {
+    accumulate_over_partitions(lanes, &[rows], chunk_rows, initial, accumulate)
+}
+
+/// Like [`accumulate_over_rows`], for a table or sample whose partitions have these row counts.
+pub(crate) fn accumulate_over_partitions<T: MetricAccumulator>(
+    lanes: &mut LaneExecutor<'_>,
+    partition_rows: &[u64],
+    chunk_rows: u64,
     mut initial: T,
     accumulate: impl Fn(Range<u64>, &mut T) -> Result<(), LearnError> + Sync,
 ) -> Result<T, LearnError> {
@@ -48,7 +59,7 @@ pub(crate) fn accumulate_over_rows<T: MetricAccumulator>(
     initial.visit_sums(&mut |sums| width += sums.len());
 
     let total = lanes.sum(width, |lane, flat_sums: &mut [f64]| {
-        let lane_rows = lane.share(0..rows);
+        let lane_rows = lane.partitioned_share(partition_rows, 0..partition_rows.iter().sum());
         let mut accumulator = initial.clone();
         let mut offset = 0;
         split_range(lane_rows, chunk_rows as usize)

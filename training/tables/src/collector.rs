@@ -6,12 +6,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use data::{ChannelFindings, excerpt};
+use serde::{Deserialize, Serialize, Serializer};
 use table_reader::spelling::find_variants;
 
 use crate::chunk::ParsedChunk;
 use crate::columns::ColumnKind;
 use crate::packed::{PackedRow, PackedValues};
 use crate::plan::{ParsePlan, ReadPurpose};
+use crate::progress::ProgressCounter;
 use crate::store::{self, RowStore};
 
 /// A column with more distinct strings is dropped, unless the job lists it as categorical.
@@ -22,15 +24,30 @@ pub(crate) const MAX_CATEGORIES: usize = 1_000_000;
 pub(crate) const MAX_MEAN_COLUMNS: usize = 10_000;
 const MAX_REQUEST_ROWS: u64 = 10_000_000;
 /// The code for all values that do not fit in a full dictionary.
-const OVERFLOW_CODE: u32 = u32::MAX;
+pub(crate) const OVERFLOW_CODE: u32 = u32::MAX;
+
+/// Returns the size limit of [`RowCollector::dictionaries`] number `index`.
+pub(crate) fn dictionary_limit(is_inferred_category: &[bool], index: usize) -> usize {
+    let is_inferred = index > 0 && is_inferred_category.get(index - 1) == Some(&true);
+    if is_inferred { MAX_INFERRED_CATEGORIES } else { MAX_CATEGORIES }
+}
 
 /// A column's distinct strings, numbered in order of first appearance.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CategoryDictionary {
+    #[serde(serialize_with = "serialize_sorted")]
     codes: HashMap<String, u32>,
     /// The number of rows with each code.
     pub(crate) row_counts: Vec<u64>,
     pub(crate) is_full: bool,
+}
+
+/// Two ranks may store the same summary at once, so its bytes must not depend on the hash order.
+fn serialize_sorted<S: Serializer>(
+    codes: &HashMap<String, u32>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    BTreeMap::from_iter(codes).serialize(serializer)
 }
 
 impl CategoryDictionary {
@@ -46,6 +63,19 @@ impl CategoryDictionary {
         self.codes.insert(text.to_owned(), self.row_counts.len() as u32);
         self.row_counts.push(0);
         self.row_counts.len() as u32 - 1
+    }
+
+    /// Adds the strings of later rows. Returns the new code for each of `other`'s codes.
+    pub(crate) fn merge(&mut self, other: &Self, limit: usize) -> Vec<u32> {
+        self.is_full |= other.is_full;
+        let codes = other.values().into_iter().zip(&other.row_counts).map(|(text, rows)| {
+            let code = self.intern(text, limit);
+            if let Some(total) = self.row_counts.get_mut(code as usize) {
+                *total += rows;
+            }
+            code
+        });
+        codes.collect()
     }
 
     /// Returns the values, omitting those that are rare spellings of another value. The reader may
@@ -112,6 +142,8 @@ pub(crate) struct RowCollector {
     pub(crate) position_unit: &'static str,
     /// The position at which the next chunk starts.
     pub(crate) position: u64,
+    /// Advances with each chunk of a streamed table.
+    pub(crate) progress: Option<ProgressCounter>,
 }
 
 impl RowCollector {
@@ -136,6 +168,10 @@ impl RowCollector {
         plan: &ParsePlan<'_>,
         mut chunk: ParsedChunk,
     ) -> Result<(), String> {
+        if let Some(progress) = &self.progress {
+            progress.advance();
+        }
+
         let file = self.file.clone();
         let position_unit = self.position_unit;
         let chunk_start = self.position;
@@ -206,9 +242,7 @@ impl RowCollector {
                 let local_code = u32::from_le_bytes(words[column]) as usize;
                 let dictionary = &mut self.dictionaries[column];
                 let code = *code_maps[column][local_code].get_or_insert_with(|| {
-                    let is_inferred =
-                        column > 0 && self.is_inferred_category.get(column - 1) == Some(&true);
-                    let limit = if is_inferred { MAX_INFERRED_CATEGORIES } else { MAX_CATEGORIES };
+                    let limit = dictionary_limit(&self.is_inferred_category, column);
                     dictionary.intern(&chunk.dictionaries[column].entries[local_code].text, limit)
                 });
                 dictionary

@@ -3,7 +3,8 @@
 //! `table_reader` detects the dialect of column-based files; vector formats have their own readers here. A
 //! file is parsed in parallel chunks into packed rows, which are stored in file order, in memory or
 //! in a temporary file. A [`Preprocessor`] turns them into features on read. Results do not depend
-//! on the thread count, and the digest does not depend on the file format.
+//! on the thread count, and the digest does not depend on the file format. A streamed table is
+//! divided among the ranks first, and its digest also depends on where the files were cut.
 
 #![forbid(unsafe_code)]
 
@@ -17,8 +18,11 @@ mod message;
 mod open;
 mod options;
 mod packed;
+mod partitions;
 mod plan;
 mod preprocessor;
+mod progress;
+mod reading;
 mod response;
 mod store;
 mod table;

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::path::PathBuf;
 
 use api_job::data_report::{ChannelReport, ClassSamples, MAX_LISTED_CLASSES};
 use data::{Channel, ChannelFindings, DataError, excerpt, has_extension};
@@ -14,15 +13,11 @@ use crate::columns::{ColumnKind, format_name_list};
 use crate::formats::{self, Format};
 use crate::message::{InferenceError, InferenceRequest, ParseNotes};
 use crate::options::{TableOptions, TargetKind};
+use crate::partitions::{PartitionReader, PartitionedRows, TableRole};
 use crate::plan::{ParsePlan, ReadPurpose};
 use crate::preprocessor::Preprocessor;
+use crate::reading::{collect_rows, list_table_files};
 use crate::table::{DenseRows, EncodedRows, NO_FEATURE, SparseRows, Table};
-
-/// If a directory has files with these extensions, files with other extensions are skipped.
-const TABLE_EXTENSIONS: &[&str] = &[
-    "csv", "tsv", "parquet", "pq", "jsonl", "ndjson", "libsvm", "svm", "pbr", "rec", "recordio",
-    "xlsx",
-];
 
 const IMPLIED_LABEL_WARNING: &str = "column 1 is not used as a feature: `feature_dim` is one less than the number of columns, so \
     it is a label, as in SageMaker. If it is a feature, correct `feature_dim`; if not, add \
@@ -38,9 +33,37 @@ impl Table {
         options: &TableOptions,
         target: TargetKind,
     ) -> Result<Self, DataError> {
-        let mut plan = ParsePlan::new(ReadPurpose::Training, target, options);
-        let mut collector = read_channel(channel, &mut plan)?;
-        let preprocessor = Preprocessor::fit(&plan, &mut collector);
+        Self::open_for_lanes(channel, options, target, 1)
+    }
+
+    /// Like [`Table::open`], but divides a streamed channel among `lanes` lanes.
+    pub fn open_for_lanes(
+        channel: &Channel<'_>,
+        options: &TableOptions,
+        target: TargetKind,
+        lanes: u32,
+    ) -> Result<Self, DataError> {
+        let Some(stream) = channel.stream else {
+            let mut plan = ParsePlan::new(ReadPurpose::Training, target, options);
+            let collector = read_channel(channel, &mut plan)?;
+            return Self::fit(channel, &plan, collector);
+        };
+
+        let (reader, findings) =
+            PartitionReader::new(channel, stream, options, TableRole::Training(target), lanes)?;
+        let (partitions, collector) = PartitionedRows::open(reader, findings)?;
+        check_usable_rows(channel, &collector)?;
+        let table = Self::fit(channel, &partitions.reader.parse_plan()?, collector)?;
+        Ok(table.with_partitions(partitions))
+    }
+
+    /// Builds the training table, with a preprocessor fitted to its rows.
+    fn fit(
+        channel: &Channel<'_>,
+        plan: &ParsePlan<'_>,
+        mut collector: RowCollector,
+    ) -> Result<Self, DataError> {
+        let preprocessor = Preprocessor::fit(plan, &mut collector);
         let preprocessor = preprocessor.map_err(|message| channel.source().malformed(message))?;
 
         report_column_roles(&preprocessor, &mut collector.findings);
@@ -58,10 +81,34 @@ impl Table {
         channel: &Channel<'_>,
         preprocessor: &Preprocessor,
     ) -> Result<Self, DataError> {
+        Self::open_held_out_for_lanes(channel, preprocessor, 1)
+    }
+
+    /// Like [`Table::open_held_out`], but divides a streamed channel among `lanes` lanes.
+    pub fn open_held_out_for_lanes(
+        channel: &Channel<'_>,
+        preprocessor: &Preprocessor,
+        lanes: u32,
+    ) -> Result<Self, DataError> {
         let options = TableOptions { label: preprocessor.label.clone(), ..TableOptions::default() };
-        let collector =
-            read_channel(channel, &mut preprocessor.parse_plan(ReadPurpose::HeldOut, &options))?;
-        Self::new(channel, collector, preprocessor.clone(), false)
+        let Some(stream) = channel.stream else {
+            let mut plan = preprocessor.parse_plan(ReadPurpose::HeldOut, &options);
+            let collector = read_channel(channel, &mut plan)?;
+            return Self::new(channel, collector, preprocessor.clone(), false);
+        };
+
+        let role = TableRole::HeldOut(preprocessor.clone());
+        let (reader, findings) = PartitionReader::new(channel, stream, &options, role, lanes)?;
+        let (partitions, collector) = PartitionedRows::open(reader, findings)?;
+        check_usable_rows(channel, &collector)?;
+        Ok(Self::new(channel, collector, preprocessor.clone(), false)?.with_partitions(partitions))
+    }
+
+    fn with_partitions(mut self, partitions: PartitionedRows) -> Self {
+        partitions.reader.finish_report(&mut self.report);
+        self.partition_rows = partitions.row_counts();
+        self.rows.partitions = Some(partitions.into());
+        self
     }
 
     fn new(
@@ -121,6 +168,7 @@ impl Table {
             digest: collector.hasher.finalize().to_hex().to_string(),
             nonzeros: collector.nonzeros + row_count * categories.len() as u64,
             has_labels: collector.labelled_rows > 0,
+            partition_rows: vec![row_count],
             rows,
             preprocessor,
             report,
@@ -226,22 +274,6 @@ pub fn has_table_only_format(channel: &Channel<'_>) -> bool {
     inspect_first_file().unwrap_or(false)
 }
 
-fn list_table_files(channel: &Channel<'_>) -> Result<(Vec<PathBuf>, ChannelFindings), DataError> {
-    let mut findings = ChannelFindings::new(&channel.source());
-    let files = channel.list_files(&mut findings)?;
-    if !files.iter().any(|path| has_extension(path, TABLE_EXTENSIONS)) {
-        return Ok((files, findings));
-    }
-
-    let is_table =
-        |path: &PathBuf| has_extension(path, TABLE_EXTENSIONS) || path.extension().is_none();
-    let (tables, other_files): (Vec<_>, Vec<_>) = files.into_iter().partition(is_table);
-    other_files.iter().for_each(|path| {
-        findings.record_skipped_file("not a table", channel.source().relative_name(path))
-    });
-    Ok((tables, findings))
-}
-
 /// Reads all rows of a channel. Fails if there are none.
 fn read_channel(
     channel: &Channel<'_>,
@@ -257,28 +289,21 @@ fn read_channel(
 
     let sources: Vec<TableSource> =
         files.iter().map(|it| TableSource::from_file(it, channel.path)).collect();
-    let initial_plan = plan.clone();
-    let collector = loop {
-        let mut collector = RowCollector { findings: findings.clone(), ..RowCollector::default() };
-        match formats::read_sources(
-            sources.clone(),
-            Format::from_content_type(content_type),
-            plan,
-            &mut collector,
-        ) {
-            Ok(()) => break collector,
-            // The layout inferred from the first rows may be wrong. Retry with a full scan.
-            Err(_) if collector.is_layout_tentative && !plan.needs_full_scan => {
-                *plan = ParsePlan { needs_full_scan: true, ..initial_plan.clone() };
-            }
-            Err(message) => return Err(source.malformed(message)),
-        }
-    };
+    let format = Format::from_content_type(content_type);
+    let collector = collect_rows(plan, &findings, |plan, collector| {
+        formats::read_sources(sources.clone(), format, plan, collector)
+    });
+    let collector = collector.map_err(|message| source.malformed(message))?;
+    check_usable_rows(channel, &collector).map(|()| collector)
+}
 
+/// Fails if a channel has no rows, or too many unusable ones.
+fn check_usable_rows(channel: &Channel<'_>, collector: &RowCollector) -> Result<(), DataError> {
+    let source = channel.source();
     collector.findings.check_skipped(&source, collector.store.rows, channel.allow_skipped)?;
     match collector.store.rows {
         0 => Err(source.malformed(format!("holds no rows{}", collector.findings.format_skipped()))),
-        _ => Ok(collector),
+        _ => Ok(()),
     }
 }
 

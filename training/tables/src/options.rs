@@ -19,7 +19,7 @@ pub enum TargetKind {
 }
 
 /// The values of [`hyperparameters`].
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TableOptions {
     /// The name or number of the label column.

@@ -44,6 +44,21 @@ impl<'a> PackedRow<'a> {
         Self { label, codes: &words[2..2 + code_count], keys, values }
     }
 
+    /// Appends the bytes from which this row was read.
+    pub(crate) fn append_to(&self, output: &mut Vec<u8>) {
+        let (count, floats_flag, values) = match self.values {
+            PackedValues::Bytes(values) => (values.len(), 0, values),
+            PackedValues::Floats(values) => (values.len(), FLOATS_FLAG, values.as_flattened()),
+        };
+        let header = (count as u32) << 2 | floats_flag | self.keys.map_or(0, |_| SPARSE_FLAG);
+
+        output.extend(header.to_le_bytes());
+        output.extend(self.label.to_le_bytes());
+        output.extend(self.codes.as_flattened());
+        output.extend(self.keys.unwrap_or_default().as_flattened());
+        output.extend(values);
+    }
+
     /// Calls `visit` with the key and value of every stored number.
     #[inline(always)]
     pub(crate) fn for_each_value(&self, mut visit: impl FnMut(usize, f32)) {

@@ -110,7 +110,7 @@ impl RowStore {
         &self,
         mut rows: Range<u64>,
         buffer: &mut Vec<u8>,
-        visit: &mut impl FnMut(PackedRow<'_>),
+        mut visit: impl FnMut(PackedRow<'_>),
     ) -> io::Result<()> {
         assert!(rows.end <= self.rows, "rows of the table");
         while !rows.is_empty() {
@@ -137,7 +137,7 @@ impl RowStore {
             for position in (first_group as u64) << self.group_shift..end_row {
                 let row = PackedRow::read_next(&mut bytes, self.codes_per_row);
                 if position >= rows.start {
-                    (*visit)(row);
+                    visit(row);
                 }
             }
             rows.start = end_row;
@@ -146,11 +146,15 @@ impl RowStore {
     }
 }
 
+const SPOOL_ERROR: &str = "cannot store the rows in a temporary file";
+
+/// Returns whether a parser failed because of the temporary file, rather than the data.
+pub(crate) fn is_spool_error(message: &str) -> bool {
+    message.contains(SPOOL_ERROR)
+}
+
 /// Formats an I/O error on the temporary file.
 pub(crate) fn spool_error_message(error: &io::Error) -> String {
     let dir = std::env::temp_dir();
-    format!(
-        "cannot store the rows in a temporary file in `{}`: {error}; free some space there, or set TMPDIR",
-        dir.display()
-    )
+    format!("{SPOOL_ERROR} in `{}`: {error}; free some space there, or set TMPDIR", dir.display())
 }

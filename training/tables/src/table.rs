@@ -1,12 +1,15 @@
 //! A loaded table, whose rows can be read as dense or sparse features.
 
 use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
 
 use api_job::data_report::ChannelReport;
 use data::DataError;
 
 use crate::collector::{MAX_INFERRED_CATEGORIES, RowCollector};
 use crate::packed::{PackedRow, PackedValues};
+use crate::partitions::PartitionedRows;
 use crate::preprocessor::Preprocessor;
 use crate::store::{self, RowStore};
 
@@ -96,6 +99,8 @@ impl SparseRows {
 #[derive(Debug)]
 pub(crate) struct EncodedRows {
     pub(crate) store: RowStore,
+    /// The rows of a streamed table. `store` then only counts them.
+    pub(crate) partitions: Option<Arc<PartitionedRows>>,
     /// Maps codes to feature indices, for each categorical column.
     pub(crate) code_features: Vec<Vec<u32>>,
     /// The index of each class, by its code. Empty if labels are numbers.
@@ -148,6 +153,7 @@ impl EncodedRows {
         let has_missing_values = !collector.missing_counts.is_empty();
         Self {
             store: std::mem::take(&mut collector.store),
+            partitions: None,
             code_features: features,
             classes,
             has_missing_values,
@@ -168,8 +174,21 @@ impl EncodedRows {
 
         let runs = list.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len() as u64);
         let mut buffer = Vec::new();
+        let mut codes = Vec::new();
+        let visit_row = &mut visit_row;
         for rows in range.into_iter().chain(runs) {
-            let result = self.store.read(rows, &mut buffer, &mut visit_row);
+            if let Some(partitions) = &self.partitions {
+                partitions.read(rows, &mut buffer, &mut codes, &mut *visit_row)?;
+                continue;
+            }
+
+            // Passing the `&mut` itself would add a call that is not always inlined.
+            let result = self.store.read(
+                rows,
+                &mut buffer,
+                #[inline(always)]
+                |row| (*visit_row)(row),
+            );
             result.map_err(|error| store::spool_error_message(&error))?;
         }
         Ok(())
@@ -290,6 +309,9 @@ fn impute(preprocessor: &Preprocessor, key: usize, value: f32) -> f32 {
 
 /// The rows of a channel. A table is never empty, holds only finite values, and can be read from
 /// any thread.
+///
+/// A streamed table has one *partition* of consecutive rows per lane. A process can read only the
+/// partitions that it has [loaded](Table::load_partitions), and [replicated](Table::replicate) rows.
 #[derive(Debug)]
 pub struct Table {
     pub(crate) rows: EncodedRows,
@@ -299,6 +321,7 @@ pub struct Table {
     pub(crate) nonzeros: u64,
     pub(crate) has_labels: bool,
     pub(crate) class_rows: Vec<u64>,
+    pub(crate) partition_rows: Vec<u64>,
 }
 
 impl Table {
@@ -310,6 +333,34 @@ impl Table {
     /// Returns the number of rows.
     pub fn rows(&self) -> u64 {
         self.rows.store.rows
+    }
+
+    /// Returns whether the rows are divided among the ranks.
+    pub fn is_streamed(&self) -> bool {
+        self.rows.partitions.is_some()
+    }
+
+    /// Returns the number of rows in each partition. A table that is not streamed has just one.
+    pub fn partition_rows(&self) -> &[u64] {
+        &self.partition_rows
+    }
+
+    /// Fetches and parses those partitions of `lanes` that this process does not have yet.
+    /// Returns `false` if one takes longer than `timeout`. It then keeps loading in the background,
+    /// and the caller must call again.
+    pub fn load_partitions(&self, lanes: Range<u32>, timeout: Duration) -> Result<bool, DataError> {
+        let Some(partitions) = &self.rows.partitions else { return Ok(true) };
+        partitions.load_in_background(lanes, timeout)
+    }
+
+    /// Returns a number that grows while partitions are being fetched or parsed.
+    pub fn load_progress(&self) -> u64 {
+        self.rows.partitions.as_ref().map_or(0, |partitions| partitions.reader.progress.get())
+    }
+
+    /// Makes `rows` readable on every rank. All ranks must make the same calls, before training.
+    pub fn replicate(&self, rows: &[u64]) -> Result<(), DataError> {
+        self.rows.partitions.as_ref().map_or(Ok(()), |partitions| partitions.replicate(rows))
     }
 
     /// Returns the number of features.
@@ -340,6 +391,11 @@ impl Table {
     /// Returns the report on how the data was read.
     pub fn report(&self) -> ChannelReport {
         self.report.clone()
+    }
+
+    /// Returns the report, for an algorithm to add its own findings.
+    pub fn report_mut(&mut self) -> &mut ChannelReport {
+        &mut self.report
     }
 
     /// Returns a hash of the features and labels of all rows, in order.

@@ -1,238 +1,307 @@
-//! Resolves a job's data channels to local paths. Local files are used in place, as are buckets
-//! that the cluster stores in a local folder. Encrypted buckets and other `s3://` channels are
-//! copied once per host, and then updated incrementally.
+//! Makes a job's data channels available to this process, as local paths or as streams, and opens
+//! the job's task on them.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+mod preparation;
+mod store_files;
+mod task_queue;
 
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use algorithms::{AlgorithmError, TrainingTask};
+use api::JobSpec;
 use api::config::StoreSection;
-use api::protocol::environment::SCRATCH_VARIABLE;
-use api::spec::buckets::{ObjectSelection, SelectionRule, bucket_and_key, is_object_uri};
-use data::LocalChannels;
-use store::buckets::local_path;
-use store::{
-    BucketReader, DownloadProgress, StoreError, fetch_selection, gather_manifest_files,
-    plaintext_path,
+use checkpoint::SaveError;
+use data::{
+    Channel, DataError, LocalChannels, MEGATRON_HINT, StreamedFiles, holds_only_image_archives,
+    holds_token_shards,
 };
-use tokio::runtime::Runtime;
+use learners::LearnError;
+use store::{ChannelListing, ChannelRequest, Store, StoreError};
 
+pub(crate) use self::preparation::SharedPreparation;
+use self::store_files::StoreFiles;
 use crate::error::TrainError;
 
-/// The minimum time between two progress lines.
-const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// Progress lines become rarer as a download goes on: their interval is the elapsed time divided by
-/// this number.
-const PROGRESS_BACKOFF_DIVISOR: u32 = 20;
-
-/// Returns each channel's local path, downloading data where needed. `selections` holds the
-/// channels that select objects by a non-default rule.
+/// Opens the job's streamed channels, and downloads the others where needed. Calls `on_progress`
+/// whenever a download advances. Unlike [`read_channels`], this never revises that choice.
 pub fn localize_channels(
-    uris: &BTreeMap<String, String>,
-    selections: &BTreeMap<String, ObjectSelection>,
-    store_config: &StoreSection,
+    spec: &JobSpec,
+    store: &StoreSection,
+    on_progress: &(dyn Fn() + Sync),
 ) -> Result<LocalChannels, TrainError> {
-    let mut local_paths = LocalChannels::new();
-    for (name, uri) in uris {
-        let is_augmented_manifest =
-            selections.get(name).is_some_and(|it| it.rule == SelectionRule::Augmented);
-        let selection = selections.get(name).filter(|_| !is_augmented_manifest);
-        let mut path = match uri.split_once("://") {
-            Some(("file", path)) => PathBuf::from(path),
-            _ if is_object_uri(uri) => fetch_channel(name, uri, selection, store_config)?,
-            _ => return Err(TrainError::Job(format!("channels.{name}.uri = `{uri}`"))),
-        };
-        if !path.exists() {
-            return Err(TrainError::Job(format!(
-                "channels.{name}: `{}` does not exist on this host",
-                path.display()
-            )));
-        }
-
-        let mut on_progress = progress_printer(name, |line| eprintln!("{line}"));
-        path = plaintext_path(&path, store_config, &scratch_dir(), &mut on_progress)
-            .map_err(|it| channel_error(name, uri, &it))?;
-        // An augmented manifest refers to further files, which must be fetched too.
-        if is_augmented_manifest {
-            let result = run_download(name, |runtime, on_progress| {
-                runtime.block_on(gather_manifest_files(
-                    uri,
-                    &path,
-                    store_config,
-                    &scratch_dir(),
-                    on_progress,
-                ))
-            });
-            path = result.map_err(|error| channel_error(name, uri, &error))?;
-        }
-        local_paths.insert(name.clone(), path);
-    }
-    Ok(local_paths)
+    ChannelOpener { on_progress, ..ChannelOpener::without_cluster(spec, store) }.localize()
 }
 
-fn fetch_channel(
-    channel: &str,
-    uri: &str,
-    selection: Option<&ObjectSelection>,
-    store_config: &StoreSection,
-) -> Result<PathBuf, TrainError> {
-    let (bucket, key) = bucket_and_key(uri).unwrap_or_default();
-    let to_error = |error: StoreError| channel_error(channel, uri, &error);
-    if selection.is_none()
-        && let Some(path) = local_path(uri, store_config).map_err(to_error)?
-    {
-        return Ok(path);
-    }
+/// Calls `read` with the job's channels, and again if a channel turns out to need another kind of
+/// access. Prepared data, such as tokens, go to a temporary file.
+pub fn read_channels<T>(
+    spec: &JobSpec,
+    store: &StoreSection,
+    read: impl FnMut(&LocalChannels) -> Result<T, AlgorithmError>,
+) -> Result<T, TrainError> {
+    let opener = ChannelOpener::without_cluster(spec, store);
+    opener.read(opener.localize()?, read)
+}
 
-    let result = run_download(channel, |runtime, on_progress| {
-        let scratch = scratch_dir();
-        let Some(selection) = selection else {
-            let bucket = BucketReader::open(store_config, bucket)?;
-            return runtime.block_on(bucket.download(key, &scratch, on_progress));
-        };
-        let (path, note) = runtime.block_on(fetch_selection(
-            uri,
-            selection,
-            store_config,
-            &scratch,
-            on_progress,
-        ))?;
-        if let Some(note) = note {
-            eprintln!("cluster: {note}");
-        }
-        Ok(path)
+/// Reads a job's data and builds its model as a rank does, but without a cluster.
+pub fn open_task(spec: &JobSpec, store: &StoreSection) -> Result<TrainingTask, TrainError> {
+    let opener = ChannelOpener::without_cluster(spec, store);
+    opener.open_task(opener.localize()?)
+}
+
+/// Works like [`open_task`], but keeps the prepared data in a local folder for other processes.
+pub fn open_task_with_cache(
+    spec: &JobSpec,
+    store: &StoreSection,
+    folder: &Path,
+) -> Result<TrainingTask, TrainError> {
+    let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
+    let uri = format!("file://{}", folder.display());
+    let preparation = Some(SharedPreparation {
+        store: Store::open(&StoreSection::default(), &uri).map_err(SaveError::from)?,
+        folder: "datasets".into(),
+        own_lanes: None,
+        prints_progress: true,
+        on_progress: Arc::new(|| ()),
     });
-    result.map_err(to_error)
+
+    let opener = ChannelOpener { preparation, ..ChannelOpener::without_cluster(spec, store) };
+    opener.open_task(opener.localize()?)
 }
 
-fn channel_error(channel: &str, uri: &str, error: &StoreError) -> TrainError {
-    let message = match error {
-        StoreError::NotFound { location, .. } => {
-            format!("channels.{channel}: nothing found at `{uri}` ({location})")
-        }
-        _ => format!("channels.{channel}: {error}"),
-    };
+/// Whether to stream a channel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Streaming {
+    Always,
+    IfNeeded,
+    Never,
+}
 
-    match error.is_retryable() || matches!(error, StoreError::Changed { .. }) {
-        true => TrainError::Fetch(message),
-        false => TrainError::Job(message),
+/// How a process reads a channel.
+enum ChannelAccess {
+    Path(PathBuf),
+    Stream(Arc<dyn StreamedFiles>),
+}
+
+/// Opens a job's channels.
+pub(crate) struct ChannelOpener<'a> {
+    pub(crate) spec: &'a JobSpec,
+    pub(crate) store: &'a StoreSection,
+    /// The channels that the job has streamed before, whose size need not be found out again.
+    pub(crate) streamed_channels: &'a [String],
+    /// If `None`, this process prepares all data itself.
+    pub(crate) preparation: Option<SharedPreparation>,
+    /// Called whenever a download advances.
+    pub(crate) on_progress: &'a (dyn Fn() + Sync),
+}
+
+impl<'a> ChannelOpener<'a> {
+    fn without_cluster(spec: &'a JobSpec, store: &'a StoreSection) -> Self {
+        Self { spec, store, streamed_channels: &[], preparation: None, on_progress: &|| () }
     }
-}
 
-/// Runs a download, and prints its progress.
-fn run_download(
-    channel: &str,
-    work: impl FnOnce(&Runtime, &mut dyn FnMut(DownloadProgress)) -> Result<PathBuf, StoreError> + Send,
-) -> Result<PathBuf, StoreError> {
-    let run = || {
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(2).enable_all().build();
-        let runtime = runtime.map_err(|error| StoreError::Settings(error.to_string()))?;
-        work(&runtime, &mut progress_printer(channel, |line| eprintln!("{line}")))
-    };
+    /// Lists or downloads every channel.
+    pub(crate) fn localize(&self) -> Result<LocalChannels, TrainError> {
+        let mut channels = LocalChannels::default();
+        for (name, channel) in &self.spec.channels {
+            let streaming = match channel.is_streamed() || self.streamed_channels.contains(name) {
+                true => Streaming::Always,
+                false => Streaming::IfNeeded,
+            };
+            self.open_channel(name, streaming, &mut channels)?;
+        }
+        Ok(channels)
+    }
 
-    // Use a separate thread, because `cluster data check` calls this inside a runtime, and runtimes
-    // cannot nest.
-    let result = std::thread::scope(|scope| scope.spawn(run).join());
-    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-}
+    /// Reads the data and builds the model.
+    pub(crate) fn open_task(&self, channels: LocalChannels) -> Result<TrainingTask, TrainError> {
+        let algorithm = algorithms::find_algorithm(&self.spec.algorithm)?;
+        self.read(channels, |channels| algorithm.open(self.spec, channels))
+    }
 
-/// Returns a callback that prints download progress periodically and on completion.
-fn progress_printer(channel: &str, mut print: impl FnMut(String)) -> impl FnMut(DownloadProgress) {
-    let started_at = Instant::now();
-    let mut last_printed_at = started_at;
-    move |progress| {
-        let DownloadProgress::Fetching { objects, total_objects, bytes, total_bytes } = progress
-        else {
-            print(format!(
-                "channel {channel}: waiting for another process on this host to fetch it"
-            ));
-            return;
+    /// Calls `read` until every channel has the access that it needs. A channel can only go from
+    /// an optional stream to memory, and from there to a required stream, so this ends.
+    fn read<T>(
+        &self,
+        mut channels: LocalChannels,
+        mut read: impl FnMut(&LocalChannels) -> Result<T, AlgorithmError>,
+    ) -> Result<T, TrainError> {
+        loop {
+            let error = match read(&channels) {
+                Err(
+                    AlgorithmError::Data(error) | AlgorithmError::Learner(LearnError::Data(error)),
+                ) => error,
+                result => return Ok(result?),
+            };
+
+            match &error {
+                DataError::TooLarge { channel, .. }
+                    if !channels.streams.contains_key(channel) && self.can_stream(channel) =>
+                {
+                    eprintln!("channel {channel}: too large for memory, so it is streamed");
+                    self.open_channel(channel, Streaming::Always, &mut channels)?;
+                }
+                DataError::NotStreamed { channel }
+                    if channels.streams.get(channel).is_some_and(|it| it.is_optional()) =>
+                {
+                    self.open_channel(channel, Streaming::Never, &mut channels)?;
+                }
+                DataError::Preparation(message) => return Err(TrainError::Fetch(message.clone())),
+                _ => return Err(error.into()),
+            }
+        }
+    }
+
+    fn can_stream(&self, name: &str) -> bool {
+        let is_supported = match algorithms::find_algorithm(&self.spec.algorithm) {
+            Ok(algorithm) => algorithm.can_stream(name),
+            // `cluster data check` also reads channels without an algorithm.
+            Err(_) => self.spec.algorithm.is_empty(),
         };
-        if objects < total_objects
-            && last_printed_at.elapsed()
-                < MIN_PROGRESS_INTERVAL.max(started_at.elapsed() / PROGRESS_BACKOFF_DIVISOR)
-        {
-            return;
+        is_supported
+            && self.spec.channels.contains_key(name)
+            && !self.with_request(name, |request| request.is_augmented_manifest())
+    }
+
+    fn with_request<T>(&self, name: &str, work: impl FnOnce(&ChannelRequest<'_>) -> T) -> T {
+        let selections = self.spec.selections();
+        work(&ChannelRequest {
+            name,
+            uri: &self.spec.channels[name].uri,
+            selection: selections.get(name),
+            store: self.store,
+            on_progress: self.on_progress,
+        })
+    }
+
+    /// Adds a channel to `channels`, or replaces it.
+    fn open_channel(
+        &self,
+        name: &str,
+        streaming: Streaming,
+        channels: &mut LocalChannels,
+    ) -> Result<(), TrainError> {
+        let access = self.with_request(name, |request| {
+            self.choose_access(request, streaming)
+                .map_err(|error| add_megatron_hint(error, request))
+        });
+
+        channels.streams.remove(name);
+        let path = match access? {
+            ChannelAccess::Path(path) => path,
+            ChannelAccess::Stream(stream) => {
+                channels.streams.insert(name.to_owned(), stream);
+                self.spec.channels[name].uri.trim_start_matches("file://").into()
+            }
+        };
+        channels.paths.insert(name.to_owned(), path);
+        Ok(())
+    }
+
+    fn choose_access(
+        &self,
+        request: &ChannelRequest<'_>,
+        streaming: Streaming,
+    ) -> Result<ChannelAccess, TrainError> {
+        let name = request.name;
+        let algorithm = &self.spec.algorithm;
+        // `cluster data check` reads the files of a Python library's job itself.
+        let is_built_in = algorithms::find_algorithm(algorithm).is_ok();
+
+        match (self.can_stream(name), streaming) {
+            (true, Streaming::Always) => {
+                Ok(ChannelAccess::Stream(self.open_stream(request, request.list()?, streaming)?))
+            }
+            (true, Streaming::IfNeeded) => self.stream_if_needed(request),
+            (false, Streaming::Always) if is_built_in => Err(TrainError::Job(format!(
+                "channels.{name}: `{algorithm}` cannot stream this channel: remove `stream = true`"
+            ))),
+            _ => Ok(ChannelAccess::Path(request.localize()?)),
         }
-
-        last_printed_at = Instant::now();
-        let objects = format_thousands(objects);
-        let total_objects = format_thousands(total_objects);
-        let bytes = format_byte_progress(bytes, total_bytes);
-        print(format!("channel {channel}: {objects} of {total_objects} objects, {bytes}"));
     }
-}
 
-/// Formats a number like `12,340`.
-fn format_thousands(number: usize) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (index, digit) in digits.char_indices() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-/// Formats progress like `1.2 of 4.0 GiB`.
-fn format_byte_progress(done_bytes: u64, total_bytes: u64) -> String {
-    let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    match units.into_iter().find(|(_, size)| total_bytes >= *size) {
-        Some((unit, size)) => {
-            let scaled = |bytes: u64| bytes as f64 / size as f64;
-            format!("{:.1} of {:.1} {unit}", scaled(done_bytes), scaled(total_bytes))
-        }
-        None => format!("{done_bytes} of {total_bytes} bytes"),
-    }
-}
-
-/// Returns this host's folder for large files.
-pub(crate) fn scratch_dir() -> PathBuf {
-    match std::env::var_os(SCRATCH_VARIABLE) {
-        Some(folder) => PathBuf::from(folder),
-        None => std::env::temp_dir().join("cohort-scratch"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_download_prints_few_lines() {
-        let mut lines = Vec::new();
-        let mut report = progress_printer("train", |line| lines.push(line));
-        report(DownloadProgress::Waiting);
-        for objects in [1, 12_340, 59_999, 60_000] {
-            let total_objects = 60_000;
-            let total_bytes = 4 << 30;
-            report(DownloadProgress::Fetching {
-                objects,
-                total_objects,
-                bytes: 1_288_490_189,
-                total_bytes,
+    /// Streams a channel only if the in-memory reader does not support its format or size.
+    fn stream_if_needed(&self, request: &ChannelRequest<'_>) -> Result<ChannelAccess, TrainError> {
+        if request.is_local()? {
+            // The in-memory readers report unreadable local files themselves, and may skip them.
+            let listing = request.list().ok();
+            return Ok(match listing.and_then(|it| self.detect_stream(request, it).ok()?) {
+                Some(stream) => ChannelAccess::Stream(stream),
+                None => ChannelAccess::Path(request.localize()?),
             });
         }
-        drop(report);
 
-        assert_eq!(
-            lines,
-            [
-                "channel train: waiting for another process on this host to fetch it",
-                "channel train: 60,000 of 60,000 objects, 1.2 of 4.0 GiB"
-            ]
-        );
-
-        assert_eq!(
-            (format_thousands(999), format_thousands(1_234_567)),
-            ("999".into(), "1,234,567".into())
-        );
-        assert_eq!(
-            (format_byte_progress(3, 12), format_byte_progress(512, 2048)),
-            ("3 of 12 bytes".into(), "0.5 of 2.0 KiB".into())
-        );
+        let listing = request.list()?;
+        Ok(match self.detect_stream(request, listing.clone())? {
+            Some(stream) => ChannelAccess::Stream(stream),
+            None => ChannelAccess::Path(request.download(&listing)?),
+        })
     }
+
+    fn detect_stream(
+        &self,
+        request: &ChannelRequest<'_>,
+        listing: ChannelListing,
+    ) -> Result<Option<Arc<dyn StreamedFiles>>, TrainError> {
+        let is_single_file = listing.single_file().is_some();
+        let stream = self.open_stream(request, listing, Streaming::IfNeeded)?;
+        let is_needed = match algorithms::find_algorithm(&self.spec.algorithm) {
+            Ok(algorithm) => {
+                algorithm.needs_streaming(self.spec, request.name, &stream, is_single_file)
+            }
+            Err(_)
+                if holds_only_image_archives(
+                    &Channel::new(request.name, Path::new("")),
+                    &stream,
+                ) =>
+            {
+                Ok(true)
+            }
+            Err(_) => holds_token_shards(request.name, &stream, is_single_file),
+        };
+
+        match is_needed {
+            Ok(is_needed) => Ok(is_needed.then_some(stream)),
+            Err(error) if is_transient(&error) => Err(TrainError::Fetch(error.to_string())),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn open_stream(
+        &self,
+        request: &ChannelRequest<'_>,
+        listing: ChannelListing,
+        streaming: Streaming,
+    ) -> Result<Arc<dyn StreamedFiles>, TrainError> {
+        Ok(Arc::new(StoreFiles {
+            channel: request.name.to_owned(),
+            uri: request.uri.to_owned(),
+            reader: request.stream(listing)?,
+            preparation: self.preparation.clone(),
+            is_optional: streaming == Streaming::IfNeeded,
+            failed_read: Arc::default(),
+        }))
+    }
+}
+
+/// Extends the error about a channel whose URI is the path prefix of Megatron's files.
+fn add_megatron_hint(error: TrainError, request: &ChannelRequest<'_>) -> TrainError {
+    let has_file = |extension: &str| {
+        let uri = format!("{}.{extension}", request.uri);
+        ChannelRequest { uri: &uri, selection: None, ..*request }.list().is_ok()
+    };
+    match error {
+        TrainError::Job(message) if has_file("idx") && has_file("bin") => {
+            TrainError::Job(format!("{message}; {MEGATRON_HINT}"))
+        }
+        error => error,
+    }
+}
+
+/// Returns whether a read before the start of training may succeed after a restart.
+fn is_transient(error: &DataError) -> bool {
+    let DataError::Unreadable { source, .. } = error else { return false };
+    let cause = source.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(StoreError::Unavailable { .. } | StoreError::Changed { .. }))
 }

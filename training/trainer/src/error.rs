@@ -156,6 +156,15 @@ impl From<learners::LearnError> for TrainError {
     }
 }
 
+impl From<store::ChannelError> for TrainError {
+    fn from(error: store::ChannelError) -> Self {
+        match error {
+            store::ChannelError::Invalid(message) => Self::Job(message),
+            store::ChannelError::Transient(message) => Self::Fetch(message),
+        }
+    }
+}
+
 impl From<data::DataError> for TrainError {
     fn from(error: data::DataError) -> Self {
         Self::Job(error.to_string())

@@ -20,6 +20,7 @@ mod error;
 mod parallel;
 mod rank;
 mod recovery;
+mod scan;
 mod self_test;
 mod settings;
 mod state;
@@ -27,11 +28,12 @@ mod state;
 mod testing;
 mod train;
 
-pub use channels::localize_channels;
+pub use channels::{localize_channels, open_task, open_task_with_cache, read_channels};
 pub use data_plane::{DataPlaneError, tcp_options};
 pub use device::USE_CPU_HINT;
 pub use error::TrainError;
 pub use rank::run_rank;
+pub use scan::{ScanOptions, ScanReport, scan_data};
 pub use self_test::run_self_test;
 pub use train::TrainOutcome;
 

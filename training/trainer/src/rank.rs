@@ -4,29 +4,35 @@
 //! [`GangMember`] for one or more generations (successive sets of ranks). Before exiting with an
 //! error, it reports the error, whether a retry can help, and which rank caused it.
 
+use std::ops::Range;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use algorithms::{Init, ParamSpec, ParamTable, TrainingTask};
+use api::config::StoreSection;
 use api::job::Precision;
 use api::protocol::control::{ControlError, ControlSocket, OrderReceiver, die_with_parent};
-use api::protocol::session::{Assignment, RankOrder, RankReport};
+use api::protocol::session::{Assignment, RankOrder, RankReport, TrainAssignment};
 use api::{ExitClass, JobSpec};
 use checkpoint::{ManifestInfo, SaveError};
-use collective::FlightRecorder;
+use collective::{FlightRecorder, LaneTree};
 use ops::Device;
 use store::Store;
 
+use crate::channels::{ChannelOpener, SharedPreparation};
 use crate::data_plane::tcp_options;
 use crate::error::TrainError;
 use crate::recovery::member::{GangMember, final_flight_log};
 use crate::recovery::membership::Membership;
 use crate::recovery::rank_state::{RankState, TrainProgress};
 use crate::train::optimizer::Optimizer;
-use crate::{channels, device, settings};
+use crate::{device, settings};
 
 /// The assignment is written before the rank starts, so this timeout matters only on a slow host.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a long download is reported to the leader.
+const DOWNLOAD_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs one rank to completion. The exit code follows [`ExitClass`].
 pub fn run_rank() -> ExitCode {
@@ -120,15 +126,10 @@ fn run(
     }
     let fingerprint = device::fingerprint(&spec.resources, &device);
 
-    let local_channels =
-        channels::localize_channels(&spec.channel_uris(), &spec.selections(), &store)?;
-    let store = Store::open(&store, &store.uri).map_err(SaveError::from)?;
-    let reporter = control.clone();
-    // Ignore report errors: they mean that the worker is gone, and then this process exits too.
-    Store::wait_out_outages(move || drop(reporter.report(&RankReport::waiting_for_store())));
-
+    let store_config = store;
+    let store = Store::open(&store_config, &store_config.uri).map_err(SaveError::from)?;
     let algorithm = algorithms::find_algorithm(&spec.algorithm)?;
-    let training = algorithm.open(spec, &local_channels)?;
+    let training = open_task(control, &assignment, &store_config, &store)?;
     let channel_reports = training.reports();
     // A spare is a standby process that waits to replace a lost rank.
     if assignment.rank.0 == 0 && !assignment.spare {
@@ -212,6 +213,68 @@ fn run(
     *recorder = Some(member.recorder);
     let result = result.ok_or_else(|| protocol_error("the step loop did not run"))?;
     result.map(|_| ()).map_err(|error| error.with_memory_advice(&assignment.spec))
+}
+
+/// Reads the data and builds the model.
+fn open_task(
+    control: &ControlSocket,
+    assignment: &TrainAssignment,
+    store_config: &StoreSection,
+    store: &Store,
+) -> Result<TrainingTask, TrainError> {
+    let on_progress = Arc::new(data_progress_reporter(control.clone()));
+    let preparation = assignment.prepared_folder.clone().map(|folder| SharedPreparation {
+        store: store.clone(),
+        folder,
+        own_lanes: Some(own_lanes(assignment)),
+        prints_progress: assignment.rank.0 == 0 && !assignment.spare,
+        on_progress: on_progress.clone(),
+    });
+    let opener = ChannelOpener {
+        spec: &assignment.spec,
+        store: store_config,
+        streamed_channels: &assignment.streamed_channels,
+        preparation,
+        on_progress: &*on_progress,
+    };
+
+    // A new job fails if its data are unreachable, since their address may be wrong.
+    let has_trained = assignment.restore.is_some() || !assignment.elapsed.0.is_zero();
+    if has_trained {
+        wait_out_store_outages(control);
+    }
+    let channels = opener.localize()?;
+    wait_out_store_outages(control);
+    opener.open_task(channels)
+}
+
+/// Returns this rank's lanes if the job is only data-parallel, as learners are.
+fn own_lanes(assignment: &TrainAssignment) -> Range<u32> {
+    if assignment.spare {
+        return 0..0;
+    }
+    LaneTree::new(assignment.spec.batch.lanes.get())
+        .lanes_of(assignment.rank.0, assignment.world_size)
+}
+
+fn wait_out_store_outages(control: &ControlSocket) {
+    let reporter = control.clone();
+    // Ignore report errors: they mean that the worker is gone, and then this process exits too.
+    Store::wait_out_outages(move || drop(reporter.report(&RankReport::waiting_for_store())));
+}
+
+/// Returns a callback that tells the leader that a download or preparation is advancing, which
+/// extends the deadline for starting.
+fn data_progress_reporter(control: ControlSocket) -> impl Fn() + Send + Sync {
+    let last_report_at = Mutex::new(Instant::now());
+    move || {
+        let mut last_report_at = api::lock(&last_report_at);
+        if last_report_at.elapsed() >= DOWNLOAD_REPORT_INTERVAL {
+            *last_report_at = Instant::now();
+            // A report fails only if the worker is gone, and then this process exits too.
+            let _ = control.report(&RankReport::Busy { activity: "the data".into() });
+        }
+    }
 }
 
 /// Converts a GPU failure, which unwinds the stack (even out of the thread pool), into an error.

@@ -11,15 +11,18 @@ mod device_time;
 pub(crate) mod divergence;
 mod finish;
 mod learning;
+mod mixing;
 pub(crate) mod norm;
 pub(crate) mod optimizer;
 pub(crate) mod order;
 mod passes;
+pub(crate) mod sampler;
 pub(crate) mod samples;
 pub(crate) mod schedule;
 pub(crate) mod slowest;
 mod stage;
 mod step;
+mod stream_order;
 
 use std::sync::Once;
 use std::time::Instant;
@@ -39,6 +42,7 @@ use crate::recovery::membership::Membership;
 use crate::recovery::rank_state::RankState;
 use crate::train::divergence::MicrobatchLosses;
 use crate::train::order::SampleOrder;
+use crate::train::sampler::Sampler;
 use crate::train::samples::StepSamples;
 use crate::train::slowest::find_slowest_rank;
 
@@ -59,7 +63,7 @@ pub struct Trainer {
     membership: Membership,
     mesh: Mesh,
     lanes: LanePlan,
-    sample_order: SampleOrder,
+    sampler: Sampler,
     groups: ProcessGroups,
     checkpoints: Checkpointer,
     weights: BlockWeights,
@@ -109,12 +113,16 @@ impl Trainer {
             &mesh,
             mesh.data_rank_and_stage(membership.rank.0).0,
         );
+        let own_lanes = lanes.assigned_lanes().iter().map(|assigned| assigned.lane.into());
+        let sampler = match rank_state.training.network() {
+            Some(problem) => Sampler::new(&rank_state.spec, &*problem.train, own_lanes.collect()),
+            // A learner orders its rows itself.
+            None => Sampler::InMemory(SampleOrder::new(rank_state.spec.seed, 1)),
+        };
+
         Self {
+            sampler,
             membership: membership.clone(),
-            sample_order: SampleOrder::new(
-                rank_state.spec.seed,
-                rank_state.training.network().map_or(1, |it| it.train.len()),
-            ),
             weights: BlockWeights::new(&mesh, &rank_state.table, membership.rank.0),
             gradients: create_gradient_reducer(&rank_state.table, &lanes, &mesh, membership.rank.0),
             mesh,
@@ -395,7 +403,7 @@ impl Trainer {
     /// Returns a microbatch's offset within the step, and its sample indices.
     fn draw_samples(&mut self, step: &StepSamples, microbatch: u64) -> (u64, Vec<u64>) {
         let (offset, count) = self.lanes.samples(microbatch);
-        (offset, self.sample_order.samples(step.first + offset, count))
+        (offset, self.sampler.samples(step.first + offset, count))
     }
 
     /// Reports that no step will finish for a while.

@@ -16,6 +16,7 @@ use std::process::Command;
 
 use api::Address;
 use api::config::{StoreSection, TlsSection};
+use api::exec::StreamingSettings;
 use api::protocol::environment::SCRATCH_VARIABLE;
 use api::protocol::tenant::AccessScope;
 use python::sdk_settings;
@@ -125,6 +126,7 @@ impl Confinement {
             store: StoreSection::default(),
             channels: BTreeMap::new(),
             selections: BTreeMap::new(),
+            streaming: StreamingSettings { server: None, ..plan.streaming.clone() },
             fetched_inputs: Some(fetched_inputs),
             ..plan.clone()
         };
@@ -148,7 +150,7 @@ impl Confinement {
                 || is_stored_data(path, jail.store_dir.as_deref())
         };
         let exposed_channels =
-            fetched_inputs.channels.iter().filter(|(name, path)| is_worker_provided(name, path));
+            fetched_inputs.paths_to_expose().filter(|(name, path)| is_worker_provided(name, path));
         let exposed_paths =
             exposed_channels.map(|(_, path)| path).chain(&fetched_inputs.model).chain(&plan.models);
         let exposed_paths: Vec<PathBuf> =

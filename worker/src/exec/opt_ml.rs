@@ -20,12 +20,14 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use api::exec::FetchedInputs;
 use api::spec::command::ProcessingPaths;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use self::data::{DataChannel, FileShard};
+use self::data::DataChannel;
 use self::mounts::OverlayMount;
+use super::channels::{FileOrder, FileShard, PipeSource, start_pipe_writer};
 use super::namespace::{self, bind_mount};
 use super::{ExecError, MODEL_CHANNEL, VIRTUAL_ENV_VARIABLE, file_error, variable_suffix};
 
@@ -58,6 +60,9 @@ pub(crate) struct OptMlSpec {
     /// The channels whose files are sharded across the processes.
     #[serde(rename = "sharded")]
     pub(crate) sharded_channels: BTreeSet<String>,
+    /// The seed of each channel whose files are shuffled.
+    #[serde(default)]
+    pub(crate) shuffle_seeds: BTreeMap<String, i64>,
     /// The folder that the process runs in.
     #[serde(rename = "code")]
     pub(crate) code_dir: Option<PathBuf>,
@@ -115,8 +120,9 @@ impl OptMlSpec {
     pub(super) fn prepare<'a>(
         &'a self,
         argv: &[String],
-        channels: &'a BTreeMap<String, PathBuf>,
+        inputs: &'a FetchedInputs,
     ) -> Result<PreparedOptMl<'a>, ExecError> {
+        let channels = &inputs.channels;
         let hyperparameters = self
             .hyperparameters
             .clone()
@@ -126,7 +132,7 @@ impl OptMlSpec {
         let mut channel_overlays = Vec::new();
         for (name, source) in channels {
             channel_overlays
-                .extend(self.provide_channel(name, source).map_err(file_error(source))?);
+                .extend(self.provide_channel(name, inputs).map_err(file_error(source))?);
         }
         Ok(PreparedOptMl { spec: self, hyperparameters, channels, layers: channel_overlays })
     }
@@ -163,23 +169,50 @@ impl OptMlSpec {
         }
     }
 
+    /// Returns which of a channel's files this process gets.
+    pub(super) fn file_order(&self, channel: &str) -> FileOrder {
+        let shard = FileShard { index: self.rank as usize, count: self.addresses.len().max(1) };
+        FileOrder {
+            shuffle_seed: self.shuffle_seeds.get(channel).copied(),
+            shard: self.sharded_channels.contains(channel).then_some(shard),
+        }
+    }
+
     /// Copies or pipes a channel to its path, or returns the overlay to mount there.
-    fn provide_channel(&self, name: &str, source: &Path) -> io::Result<Option<OverlayMount>> {
+    fn provide_channel(
+        &self,
+        name: &str,
+        inputs: &FetchedInputs,
+    ) -> io::Result<Option<OverlayMount>> {
+        let source = &inputs.channels[name];
         let relative_path = self.channel_path(name);
-        let shard = self
-            .sharded_channels
-            .contains(name)
-            .then(|| FileShard { index: self.rank as usize, count: self.addresses.len().max(1) });
-        let changes_dir = self.changes_dir.join("data").join(name);
+        let mut order = self.file_order(name);
+        if inputs.presharded_channels.contains(name) {
+            order.shard = None;
+        }
         let channel = DataChannel {
             source,
             destination: self.folder.join(&relative_path),
-            changes_dir,
-            shard,
+            changes_dir: self.changes_dir.join("data").join(name),
+            order,
         };
 
         if self.pipe_channels.contains(name) {
-            return channel.start_pipe_writer(&self.folder.join("output/failure")).map(|()| None);
+            let pipe_source = match inputs.streams.get(name).and_then(|stream| stream.pipe_socket) {
+                Some(socket) => PipeSource::from_socket(socket),
+                None => PipeSource::Files(channel.list_files()?, order),
+            };
+            let failure_file = self.folder.join("output/failure");
+            start_pipe_writer(pipe_source, &channel.destination, &failure_file)?;
+            return Ok(None);
+        }
+        if let Some(mount_point) = inputs.mount_point(name) {
+            fs::create_dir_all(&channel.destination)?;
+            return Ok(Some(OverlayMount::new(
+                mount_point,
+                channel.destination,
+                channel.changes_dir,
+            )));
         }
         if self.is_replica && name == MODEL_CHANNEL {
             // Copying would follow the model's symlinks, which could point to any file on this

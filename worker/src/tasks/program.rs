@@ -20,6 +20,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use api::exec::ChannelServerAddress;
 use api::protocol::environment::{TaskPlacement, task_environment};
 use api::protocol::events::CheckpointInfo;
 use api::protocol::session::{Assignment, RankOrder, Regroup, ServeAssignment, TaskSecrets};
@@ -60,6 +61,8 @@ pub(crate) struct TaskProgram {
     pub(crate) note: Option<String>,
     /// The file in which the process may explain its failure.
     pub(crate) failure_file: Option<PathBuf>,
+    /// Set if the process needs a server for its streamed channels.
+    pub(crate) channel_server: Option<ChannelServerAddress>,
     /// How to serve the model that the process produces.
     pub(crate) serving: Option<ServingSetup>,
     /// The private folder of an app (a command that serves HTTP).

@@ -52,7 +52,7 @@ pub(crate) use self::listing::{FileLocations, FolderListing};
 pub(crate) use self::notes::LogNotes;
 use self::pending::PendingUploads;
 pub(crate) use self::uploader::{queue_leftover_uploads, upload_queued};
-pub(crate) use self::view::{METRICS_FILE_VARIABLE, ProcessView};
+pub(crate) use self::view::{METRICS_FILE_VARIABLE, MountServer, ProcessView};
 use crate::exec::HostCache;
 use crate::exec::container::force_remove_dir;
 use crate::host::procfs::OpenFiles;

@@ -235,7 +235,7 @@ impl SavedFiles {
         }
 
         let started_at = SystemTime::now();
-        let FolderListing { tree: mut current, mut locations, unreadable } =
+        let FolderListing { tree: mut current, mut locations, unreadable, .. } =
             FolderListing::scan(&self.layout, view, &self.notes).await?;
         let copies = match exits {
             None => self.copy_rewritten(&mut current, &mut locations).await,

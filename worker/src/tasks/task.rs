@@ -6,6 +6,7 @@
 //! log* lists a rank's most recent operations, for diagnosis. A *jail* is a project's sandbox, and
 //! its *fence* holds the limits that `--strict` applies.
 
+mod channel_server;
 mod command;
 mod connect;
 mod exit;

@@ -135,6 +135,8 @@ fn cold_start_reason(plan: &ExecPlan) -> Option<&'static str> {
         Some("each start has its own /opt/ml")
     } else if plan.network.is_some() {
         Some("each start has its own network")
+    } else if !plan.streaming.channels.is_empty() {
+        Some("each start has its own mount of the streamed data")
     } else if plan.working_overlay.is_some() {
         Some("each start has its own working folder; --shared-folder allows a warm start")
     } else if !runs_python(&plan.argv) {

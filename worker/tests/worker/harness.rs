@@ -323,6 +323,8 @@ pub fn train_assignment(task: &TaskId) -> Box<Assignment> {
         secret: Secret::new(GANG_SECRET),
         elapsed: TimeSpan::seconds(0),
         spare: false,
+        prepared_folder: None,
+        streamed_channels: Vec::new(),
         watch: Default::default(),
     }))
 }

@@ -113,6 +113,8 @@ impl JobSpec {
     pub fn resolve(&mut self, schema: &AlgorithmSchema) -> Result<(), JobError> {
         self.hyperparameters = schema.resolve(&self.hyperparameters)?;
         schema.check_channels(&self.channels)?;
+        channel::check_weights(&self.channels, schema.can_mix_channels())
+            .map_err(JobError::InvalidValue)?;
         self.check_engine(schema).map_err(JobError::InvalidValue)?;
         self.check_best_metric(schema)
     }

@@ -9,7 +9,8 @@ const MAX_KEY_DEPTH: usize = 80;
 
 /// The sections that may change when a job is resumed. Any other change would invalidate its
 /// checkpoints.
-const SECTIONS_CHANGEABLE_ON_RESUME: [&str; 9] = [
+const SECTIONS_CHANGEABLE_ON_RESUME: [&str; 10] = [
+    "allow_skipped",
     "checkpoint",
     "evaluate",
     "experiment",

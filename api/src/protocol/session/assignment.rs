@@ -135,6 +135,12 @@ pub struct TrainAssignment {
     /// earlier releases would reject them.
     #[serde(default, skip_serializing_if = "MetricWatch::is_empty")]
     pub watch: MetricWatch,
+    /// The store key of the project's prepared data, such as tokens. Earlier leaders send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prepared_folder: Option<String>,
+    /// The channels that the job's earlier ranks have streamed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub streamed_channels: Vec<String>,
 }
 
 /// A running process's position in the next generation.

@@ -257,6 +257,9 @@ impl RankReport {
     /// The `activity` of [`Self::Busy`] that means "waiting for the object store". Reusing that
     /// variant lets leaders of all releases read and show the report.
     pub const BUSY_WITH_STORE: &str = "the store";
+    /// Like [`Self::BUSY_WITH_STORE`], for a program that waits for streamed input. That wait does
+    /// not suspend time limits, because it keeps no results from being saved.
+    pub const BUSY_WITH_INPUT: &str = "the store to send data";
 
     /// Creates the report that a task repeats every second while it waits for the store. The task
     /// does not time out while these reports arrive.

@@ -129,7 +129,7 @@ impl<'a> SchedulingCycle<'a> {
 
     /// Returns the workload that `workload` is waiting behind.
     pub(super) fn blocking_workload(&self, workload: &Workload) -> Option<&'a Workload> {
-        let request = workload.resource_request();
+        let request = &*self.leader.placement_request(workload);
         let competing_head =
             self.heads.iter().find(|head| head.competes_with(&self.free_now, request));
         competing_head
@@ -217,7 +217,7 @@ impl<'a> SchedulingCycle<'a> {
     fn try_to_start(&mut self, entry: &QueuedWorkload<'a>, now: Millis) -> SchedulingAction {
         let leader = self.leader;
         let workload = entry.workload;
-        let request = workload.resource_request();
+        let request = &*leader.placement_request(workload);
         let min_tasks = workload.task_count_range().0;
         let available_tasks = self.fit_cache.count_fitting_tasks(request, self.free_now.values());
         let is_first_for_hosts =
@@ -288,8 +288,10 @@ impl<'a> SchedulingCycle<'a> {
                 ""
             };
             let failed_setup = workload.describe_failed_setup();
+            let release_note = leader.describe_release_restriction(workload);
             format!(
-                "{}, {available_tasks} of {total} free on {worker_count}{reserved_note}{failed_setup}",
+                "{}, {available_tasks} of {total} free on {worker_count}{reserved_note}\
+                 {release_note}{failed_setup}",
                 leader.describe_requirements(workload)
             )
         };
@@ -360,11 +362,11 @@ impl<'a> SchedulingCycle<'a> {
             && leader
                 .workers
                 .values()
-                .all(|it| it.is_lost || it.feature_level >= request.min_worker_level);
+                .all(|it| it.is_lost || request.allows_worker_level(it.feature_level));
         let wait_reason = (is_head || quota_limit < min_tasks)
             .then(|| WaitReason { blocks_queue, ..build_wait_reason() });
         self.failed_search_count += usize::from(should_search);
-        self.heads.extend(is_head.then(|| QueueHead::new(workload)));
+        self.heads.extend(is_head.then(|| QueueHead::new(leader, workload)));
         wait_reason.map_or(SchedulingAction::WaitBehindOthers, SchedulingAction::Wait)
     }
 
@@ -524,7 +526,7 @@ impl SchedulingCycle<'_> {
             return host_check_wait.filter(|wait_reason| wait_reason.cause == WaitCause::Soon);
         }
 
-        let request = workload.resource_request();
+        let request = &*leader.placement_request(workload);
         let min_tasks = workload.task_count_range().0;
         let reason = match leader.task_capacity_if_empty(request) {
             0 if !request.hosts.matches_any_host() => {
@@ -545,9 +547,11 @@ impl SchedulingCycle<'_> {
 
         let requirements = leader.describe_requirements(workload);
         let restriction_note = leader.describe_worker_restriction(workload);
+        let release_note = leader.describe_release_restriction(workload);
         let failed_setup = workload.describe_failed_setup();
         let message = format!(
-            "{requirements}, {reason}{restriction_note}{failed_setup}; other workloads may run first"
+            "{requirements}, {reason}{restriction_note}{release_note}{failed_setup}; other \
+             workloads may run first"
         );
         // Right after an election, workers may still be reconnecting, so the cluster looks smaller
         // than it is.

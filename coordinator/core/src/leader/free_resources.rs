@@ -90,7 +90,7 @@ impl FreeResources {
             restriction_and_project.is_some_and(|(it, project)| !it.serves_project(project));
         if capacity == 0
             || is_project_excluded
-            || request.min_worker_level > self.feature_level
+            || !request.allows_worker_level(self.feature_level)
             || !request.hosts.allows(&self.host)
         {
             return 0;

@@ -292,7 +292,7 @@ impl Gang {
     }
 
     /// Fails the task at `placement` if the gang has been starting for longer than the start
-    /// timeout plus `extra_ms`.
+    /// timeout plus `extra_ms`. The timeout restarts whenever a task reports progress.
     pub(super) fn fail_if_start_timed_out(
         &mut self,
         placement: &Placement,
@@ -300,7 +300,10 @@ impl Gang {
         extra_ms: u64,
     ) {
         let timeout_ms = START_TIMEOUT_MS.saturating_add(extra_ms);
-        if self.placed_at.is_some_and(|placed_at| now.since(placed_at) >= timeout_ms) {
+        let is_overdue = |since: Millis| now.since(since) >= timeout_ms;
+        if self.placed_at.is_some_and(is_overdue)
+            && self.progress_monitor.last_report_at().is_none_or(is_overdue)
+        {
             let minutes = timeout_ms / 60_000;
             let reason = format!("it did not run within {minutes} minutes");
             self.record_exit(

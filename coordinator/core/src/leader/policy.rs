@@ -117,6 +117,7 @@ impl Workload {
             prefers_endpoint_slot,
             project,
             min_worker_level: self.min_worker_level(),
+            max_worker_level: None,
             excluded_workers,
         }
     }
@@ -127,7 +128,12 @@ impl Workload {
         match &self.spec {
             WorkloadSpec::Command(spec) => spec.level(),
             WorkloadSpec::Replicas(_) => self.status.model.as_ref().map_or(0, ModelArtifact::level),
-            WorkloadSpec::Job(_) => 0,
+            WorkloadSpec::Job(spec) => {
+                // The ranks may also have chosen to stream a channel.
+                let is_streamed = spec.streamed_channels().next().is_some()
+                    || self.status.data.iter().any(|report| report.streamed);
+                if is_streamed { CommandSpec::STREAMING_LEVEL } else { 0 }
+            }
         }
     }
 

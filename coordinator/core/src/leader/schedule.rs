@@ -178,7 +178,7 @@ impl Leader {
                     ScheduleAction::GiveUp(
                         free_resources::task_capacity_by_worker(
                             &cycle.free_now,
-                            workload.resource_request(),
+                            &self.placement_request(workload),
                         ),
                         blocking_reason,
                     )

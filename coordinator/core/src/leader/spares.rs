@@ -236,7 +236,7 @@ impl Leader {
             .filter(|(project, _)| !self.scheduler.is_project_blocked(project));
         unblocked_queues.flat_map(|(_, queue)| queue).any(|workload| {
             workload.task_count_range().0
-                <= self.task_capacity_excluding_endpoints(workload.resource_request())
+                <= self.task_capacity_excluding_endpoints(&self.placement_request(workload))
         })
     }
 }

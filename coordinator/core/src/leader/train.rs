@@ -577,6 +577,7 @@ pub(super) fn rank_assignment(
 ) -> TrainAssignment {
     let local_world_size =
         job.gang().iter().filter(|other| other.worker == placement.worker).count();
+    let streamed_reports = job.status.data.iter().filter(|report| report.streamed);
     // These fields are cleared in the copy of the spec that the rank receives.
     let (origin, rules, marks, queue) = Default::default();
     TrainAssignment {
@@ -592,6 +593,8 @@ pub(super) fn rank_assignment(
         elapsed: TimeSpan::millis(time_budget_used_ms(&job.status)),
         spare: false,
         watch: spec.metric_watch(),
+        prepared_folder: None,
+        streamed_channels: streamed_reports.map(|report| report.channel.clone()).collect(),
     }
 }
 

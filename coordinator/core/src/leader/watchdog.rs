@@ -59,6 +59,8 @@ pub(super) struct ProgressMonitor {
     busy_with: Option<String>,
     /// When a task last reported that it waits for the store, unless a step has followed.
     store_wait_reported_at: Option<Millis>,
+    /// The same, without waits for streamed input, which put no unsaved results at risk.
+    save_wait_reported_at: Option<Millis>,
     /// Whether the gang was busy when the previous generation stopped.
     was_busy: bool,
     /// Whether the user has been warned about the current hang.
@@ -90,6 +92,7 @@ impl ProgressMonitor {
     /// Records that a step or a validation was reported.
     pub(super) fn record_progress(&mut self, now: Millis) {
         self.store_wait_reported_at = None;
+        self.save_wait_reported_at = None;
         let was_busy = self.busy_with.take().is_some();
         if let Some(last_progress_at) = self.last_progress_at.replace(now).filter(|_| !was_busy) {
             self.longest_interval_ms = self.longest_interval_ms.max(now.since(last_progress_at));
@@ -115,17 +118,32 @@ impl ProgressMonitor {
             .iter_mut()
             .chain(&mut self.diagnosis_requested_at)
             .chain(&mut self.store_wait_reported_at)
+            .chain(&mut self.save_wait_reported_at)
     }
 
     /// Records the start of `activity`, which may take much longer than a step.
     pub(super) fn record_busy(&mut self, now: Millis, activity: String) {
-        let is_store_wait = activity == RankReport::BUSY_WITH_STORE;
+        let is_store_wait =
+            activity == RankReport::BUSY_WITH_STORE || activity == RankReport::BUSY_WITH_INPUT;
         if !is_store_wait || !self.waits_for_store(now) {
             self.last_progress_at = Some(now);
         }
         self.store_wait_reported_at = is_store_wait.then_some(now);
+        if activity != RankReport::BUSY_WITH_INPUT {
+            self.save_wait_reported_at = self.store_wait_reported_at;
+        }
         self.diagnosis_requested_at = None;
         self.busy_with = Some(activity);
+    }
+
+    /// Returns when a task last reported progress, or that it is waiting for the store.
+    pub(super) fn last_report_at(&self) -> Option<Millis> {
+        self.last_progress_at.max(self.store_wait_reported_at)
+    }
+
+    fn waits_to_save(&self, now: Millis) -> bool {
+        self.save_wait_reported_at
+            .is_some_and(|reported_at| now.since(reported_at) < STORE_REPORT_VALID_MS)
     }
 
     fn waits_for_store(&self, now: Millis) -> bool {
@@ -155,7 +173,7 @@ impl ProgressMonitor {
 
     /// Returns how long the gang has been silent, if it counts as hung.
     fn hang_duration_ms(&self, now: Millis, hang_min_ms: u64) -> Option<u64> {
-        let silent_ms = now.since(self.last_progress_at.max(self.store_wait_reported_at)?);
+        let silent_ms = now.since(self.last_report_at()?);
         // Use the long timeout while the gang is busy or too few intervals are known, as at the
         // start or after a leader change.
         let timeout_ms = match self.busy_with.is_some()
@@ -291,14 +309,17 @@ impl Leader {
         true
     }
 
-    /// Returns whether a task of the workload is waiting for the store, and shows the wait in its
-    /// status. No time limit applies meanwhile, because the task may hold the only copy of its
-    /// results.
+    /// Shows in the workload's status that a task is waiting for the store. Returns whether time
+    /// limits are suspended, because the task may hold the only copy of its results.
     pub(super) fn update_store_wait(
         &mut self,
         draft: &mut DecisionBuilder,
         workload: &Workload,
     ) -> bool {
+        if workload.phase() == Phase::Starting && workload.as_job().is_some() {
+            self.update_start_reason(draft, workload);
+        }
+
         let now = self.now;
         let gang = self.gangs.get_mut(&workload.id).filter(|_| workload.phase().is_active());
         let Some(gang) = gang.filter(|gang| gang.progress_monitor.store_wait_reported_at.is_some())
@@ -308,7 +329,8 @@ impl Leader {
 
         let is_waiting = gang.progress_monitor.waits_for_store(now);
         let is_stopping = workload.phase() == Phase::Stopping;
-        if is_stopping && is_waiting {
+        let suspends_limits = gang.progress_monitor.waits_to_save(now);
+        if is_stopping && suspends_limits {
             // Restart the shutdown timeout, so that the task is not killed while it waits.
             gang.awaiting_exit_since = Some(now);
         }
@@ -329,7 +351,24 @@ impl Leader {
                 status.reason = reason;
             });
         }
-        is_waiting
+        suspends_limits
+    }
+
+    /// Shows whether a starting job waits for the store, as it may while it prepares its data.
+    /// Any other reason, such as a lost rank, stays.
+    fn update_start_reason(&mut self, draft: &mut DecisionBuilder, job: &Workload) {
+        let gang = self.gangs.get(&job.id);
+        let is_waiting = gang.is_some_and(|gang| gang.progress_monitor.waits_for_store(self.now));
+        let wait_reason = format!("waiting for {}", RankReport::BUSY_WITH_STORE);
+
+        if is_waiting && job.status.reason == job.describe_start(job.gang()) {
+            self.update_status(draft, job, |status| {
+                status.reason.clone_from(&wait_reason);
+                status.wait = Some(WaitReason { cause: WaitCause::Soon, reason: wait_reason });
+            });
+        } else if !is_waiting && job.status.reason == wait_reason {
+            self.update_status(draft, job, |status| status.reason = job.describe_start(job.gang()));
+        }
     }
 
     /// Reports a persistently slow rank, and marks it for replacement if the policy says so.

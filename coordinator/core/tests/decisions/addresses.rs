@@ -127,6 +127,6 @@ fn addresses_are_collected_by_their_types() {
     ];
     assert_eq!(address::collect_addresses(&command).expect("collected"), expected);
 
-    let channel = api::job::Channel { uri: "s3://b/in".into(), content_type: None };
+    let channel = api::job::Channel::new("s3://b/in".into());
     assert_eq!(address::collect_addresses(&channel).expect("collected"), expected[1..2]);
 }

@@ -12,7 +12,7 @@
 //!
 //! ```text
 //! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [request=ID]
-//! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [spares=1] [hang_min=30s] [keep=1] [publishes] [app] [program=TEXT]     started TASK
+//! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [spares=1] [hang_min=30s] [keep=1] [publishes] [app] [program=TEXT] [module=algorithms.xgboost]     started TASK
 //! options of submit and command: [priority=5] [fixed] (not preemptible) [zone=a] [kind=A100]
 //! option of command: [gpus=1]; options of hello: [zone=a] [kinds=A100,L4]
 //! cost [REQUEST as JSON] | cleanup     prints spending and idle resources; previews the cleanup rules
@@ -39,6 +39,7 @@
 //! step TASK 7 [compute=1.5]    measured TASK [requests=100]
 //! judged TASK [RULE=STATE …] [mark=3 [value=7]] [TEXT …]     [rule=stall:stop] with submit and command
 //! answered TASK RECORDS [sent=0] [last] (progress of a batch transform with 100 records)
+//! streams TASK     reports that the channel `train` is streamed
 //! busy TASK    broken TASK [STEP] [blames=r1]    paused TASK STEP    ready TASK [fingerprint=F] (a spare)
 //! [of=g1] sets any report's generation (default: the newest that its process belongs to)
 //! checkpoint TASK 100 [generation=1] [digest=D] [loss=0.5] finished TASK 200 [type=CPUS/GPUS]    stopped TASK 150 [time]
@@ -452,6 +453,23 @@ impl ScriptRunner {
         lines.dedup();
         lines
     }
+}
+
+#[test]
+fn a_starting_job_shows_a_store_outage_and_outlasts_it() {
+    let mut runner = ScriptRunner::new();
+    runner.run_command("hello w1 slots=2");
+    runner.run_command("submit digits ranks=2");
+    runner.run_command("listening digits/g1/r0");
+    runner.run_command("wait +1795000");
+
+    // The start timeout would expire during the outage.
+    runner.run_command("waits-for-store digits/g1/r1");
+    let trace = runner.run_command("wait +10000").join("\n");
+    assert!(trace.contains("`digits` starting: waiting for the store"), "{trace}");
+
+    let trace = runner.run_command("wait +10000").join("\n");
+    assert!(trace.contains("`digits` starting: training starts on `w1`"), "{trace}");
 }
 
 #[test]

@@ -6,19 +6,32 @@ use api::diagnosis::stacks::StackDump;
 use api::ids::Step;
 use api::protocol::events::{CheckpointInfo, JobEvent};
 use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
-use api::records::Workload;
+use api::records::{DEFAULT_PROJECT, Workload};
 use api::{Generation, Name, WorkloadSpec};
 use coordinator_core::flight::{best_evidence, find_suspect};
-use coordinator_core::{Effect, LeaderInput, SessionId};
+use coordinator_core::kinds::team;
+use coordinator_core::store_move::StoreBase;
+use coordinator_core::{Effect, LeaderInput, Records, SessionId};
 use tonic::Status;
 use tracing::{debug, info};
 
 use super::{LeaderTerm, TermEnded};
 use crate::flight::StackSelection;
+use crate::http::store_keys;
 use crate::leader::adopt::find_unrecorded;
 use crate::leader::hub_tokens;
 use crate::leader::shared_store::ownership;
 use crate::rpc::identity;
+
+/// Returns the store key of the folder in which a project's jobs share prepared data.
+fn prepared_folder(records: &Records, project: &str) -> Option<String> {
+    let created_ms = match project {
+        DEFAULT_PROJECT => 0,
+        _ => team::read::<team::Project>(records, project).map_or(0, |it| it.created_ms),
+    };
+    let marker = StoreBase::from_records(records)?.marker;
+    Some(store::keys::project_prepared_data(&marker, project, created_ms))
+}
 
 /// Returns whether the effect starts a replica for asynchronous inference. The store folder for its
 /// request queue must be assigned before it starts.
@@ -128,11 +141,16 @@ impl LeaderTerm {
             let record = WorkloadSpec::KINDS.into_iter().find_map(find_record);
             let workload = record
                 .and_then(|it| serde_json::from_slice::<Workload<WorkloadSpec>>(&it.json).ok());
+            if let (Assignment::Train(train), Some(job)) = (&mut **assignment, &workload) {
+                train.prepared_folder = prepared_folder(&self.records, job.project());
+            }
+
             let keys = self.options.raft.keys();
             let created_ms = workload.map_or(0, |it| it.status.submitted_ms);
             if let Some(tenant) = tenant.as_mut().filter(|_| self.options.issues_store_keys) {
+                store_keys::fit_policy_limit(tenant, &self.options.store_uri, task, assignment);
                 let name = handle.claim.as_ref().map(|claim| &claim.worker);
-                tenant.grant = crate::http::store_keys::sign_grant(keys, task, assignment, name);
+                tenant.grant = store_keys::sign_grant(keys, task, assignment, name);
             }
 
             let project = tenant.as_ref().map(|it| it.project.as_str());

@@ -93,6 +93,10 @@ pub struct RunArgs {
     /// Data for the program: a path or an s3:// URI. CLUSTER_DATA_NAME contains its local path.
     #[arg(long, value_name = "NAME=URI")]
     pub data: Vec<String>,
+    /// Fetch the data NAME while the program reads it, instead of downloading it first, as in
+    /// SageMaker's FastFile mode. The data can then be larger than the disk.
+    #[arg(long, value_name = "NAME")]
+    pub stream: Vec<String>,
     /// Stream the data NAME through named pipes, as in SageMaker's pipe mode:
     /// /opt/ml/input/data/NAME_0, then NAME_1, and so on. Each pipe delivers all files once.
     #[arg(long, value_name = "NAME", requires = "sagemaker")]

@@ -1,6 +1,6 @@
 //! `cluster algorithms`: describes the algorithms, from the same schemas that validate job files.
 
-use api::schema::{AlgorithmSchema, Hyperparameter, HyperparameterKind, MetricDirection};
+use api::schema::{AlgorithmSchema, Engine, Hyperparameter, HyperparameterKind, MetricDirection};
 use python::LibraryAlgorithm;
 
 use super::library;
@@ -71,6 +71,10 @@ fn schema_tables(schema: &AlgorithmSchema) -> [SchemaTable; 3] {
         let types = channel.content_types.join(", ");
         vec![channel.name.clone(), requirement.into(), types, channel.description.clone()]
     });
+    let mixed_channel = (schema.engine == Engine::Network).then(|| {
+        let description = "More training data, mixed with `train` by each channel's `weight`.";
+        vec!["train-NAME".into(), "optional".into(), "as for `train`".into(), description.into()]
+    });
 
     let hyperparameters = schema.hyperparameters.iter().map(|parameter| {
         let (values, default) = match parameter {
@@ -95,7 +99,7 @@ fn schema_tables(schema: &AlgorithmSchema) -> [SchemaTable; 3] {
         SchemaTable {
             header: &["channel", "needed", "content types", "description"],
             markdown_header: "| channel | | content types | |\n|---|---|---|---|",
-            rows: channels.collect(),
+            rows: channels.chain(mixed_channel).collect(),
         },
         SchemaTable {
             header: &["hyperparameter", "values", "default", "description"],

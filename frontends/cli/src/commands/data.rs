@@ -1,10 +1,13 @@
 //! Commands for training data: `cluster data check` and `cluster data pack`. `cluster submit` also
 //! uses this module to check a job's channels (its named inputs).
 
+pub mod scan;
+
 use std::path::Path;
 use std::time::Duration;
 
 use api::JobSpec;
+use api::config::StoreSection;
 use api::data_report::ChannelReport;
 use api::spec::buckets::ManifestIndex;
 use data::{
@@ -31,19 +34,23 @@ pub fn check_local_data(
         return Ok(None);
     }
 
-    let mut local_channels = LocalChannels::new();
+    let mut local_channels = LocalChannels::default();
     for (name, channel) in &spec.channels {
         let Some(path) = channel.uri.strip_prefix("file://") else { return Ok(None) };
-        local_channels.insert(name.clone(), path.into());
+        local_channels.paths.insert(name.clone(), path.into());
     }
 
     let mut remaining_bytes = max_bytes.unwrap_or(u64::MAX);
     if max_bytes.is_some()
-        && !local_channels.values().all(|path| fits_in_budget(path, &mut remaining_bytes))
+        && !local_channels.paths.values().all(|path| fits_in_budget(path, &mut remaining_bytes))
     {
         return Ok(None);
     }
-    open_channels(spec, &local_channels).map(Some)
+
+    for (name, path) in &local_channels.paths {
+        path.metadata().map_err(|error| Channel::new(name, path).source().unreadable(error))?;
+    }
+    open_channels(spec, &StoreSection::default()).map(Some)
 }
 
 /// Subtracts the size of a file or folder from `remaining_bytes`. Returns `false` if it does not
@@ -62,9 +69,9 @@ fn fits_in_budget(path: &Path, remaining_bytes: &mut u64) -> bool {
     new_remaining.is_some()
 }
 
-fn open_channels(spec: &JobSpec, local_channels: &LocalChannels) -> Result<Vec<ChannelReport>> {
+fn open_channels(spec: &JobSpec, store: &StoreSection) -> Result<Vec<ChannelReport>> {
     let spinner = start_spinner();
-    let training_problem = algorithms::find_algorithm(&spec.algorithm)?.open(spec, local_channels);
+    let training_problem = trainer::open_task(spec, store);
     spinner.finish_and_clear();
     Ok(training_problem?.reports())
 }
@@ -79,14 +86,16 @@ fn start_spinner() -> ProgressBar {
     spinner
 }
 
+/// Returns the settings for resolving URIs. They are those of the cluster, if there is one.
+fn store_settings(global: &GlobalArgs) -> Result<StoreSection> {
+    let configured_store = load_config(global)?.store;
+    Ok(ClusterAccess::find(global).map_or(configured_store, |(_, store)| store))
+}
+
 /// Runs `cluster data check`.
 pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
-    // No cluster is needed. If a cluster is found, its store settings are used to resolve URIs.
-    let configured_store = load_config(global)?.store;
-    let store = ClusterAccess::find(global).map_or(configured_store, |(_, store)| store);
-    let resolve_local_paths = |spec: &JobSpec| {
-        trainer::localize_channels(&spec.channel_uris(), &spec.selections(), &store)
-    };
+    let store = store_settings(global)?;
+    let resolve_local_paths = |spec: &JobSpec| trainer::localize_channels(spec, &store, &|| ());
 
     let reports = match args.channels.as_slice() {
         [job] if job.ends_with(".toml") => {
@@ -94,7 +103,7 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
             let mut spec = read_job(&global.for_local_run(), &file).await?;
             spec.allow_skipped |= args.allow_skipped;
             match library::for_job(&spec).map(|it| &it.schema.hyperparameters) {
-                None => open_channels(&spec, &resolve_local_paths(&spec)?)?,
+                None => open_channels(&spec, &store)?,
                 // This hyperparameter identifies the boosted-trees libraries.
                 Some(hyperparameters)
                     if hyperparameters.iter().any(|it| it.name == "ignored_columns") =>
@@ -118,12 +127,17 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
                     _ => (if index == 0 { "train" } else { "validation" }, argument.as_str()),
                 };
                 let spec = JobSpec::from_channel(name, uri)?;
-                local_paths.extend(resolve_local_paths(&spec)?);
+                let LocalChannels { paths, mut streams } = resolve_local_paths(&spec)?;
+                for (name, path) in paths {
+                    let stream = streams.remove(&name);
+                    local_paths.push((name, path, stream));
+                }
             }
 
             let channels: Vec<Channel<'_>> = local_paths
                 .iter()
-                .map(|(name, path)| Channel {
+                .map(|(name, path, stream)| Channel {
+                    stream: stream.as_ref(),
                     allow_skipped: args.allow_skipped,
                     ..Channel::new(name, path)
                 })
@@ -158,7 +172,7 @@ fn check_tree_columns(
     let channels = ["train", "validation", "test"].into_iter().filter_map(|name| {
         Some(Channel {
             allow_skipped: spec.allow_skipped,
-            ..Channel::new(name, local_channels.get(name)?)
+            ..Channel::new(name, local_channels.paths.get(name)?)
         })
     });
 
@@ -172,6 +186,10 @@ fn check_tree_columns(
 /// Checks the channels as images or text, falling back to tabular rows. `force_rows` always checks
 /// them as rows.
 fn check_files(channels: &[Channel<'_>], force_rows: bool) -> Result<Vec<ChannelReport>> {
+    if channels.iter().any(|channel| channel.stream.is_some()) {
+        return Ok(data::check_channels(channels)?);
+    }
+
     let check_as_rows = || Ok(tables::check_channels(channels, &tables::TableOptions::default())?);
     if force_rows || channels.iter().all(tables::has_table_only_format) {
         return check_as_rows();
@@ -187,6 +205,8 @@ fn check_files(channels: &[Channel<'_>], force_rows: bool) -> Result<Vec<Channel
                 .with_hint("`cluster data check JOB.toml` reads it as the job's algorithm does"))
         }
         Err(DataError::Malformed { is_non_image_table: true, .. }) => check_as_rows(),
+        Err(error @ DataError::TooLarge { .. }) => Err(CliError::from(error)
+            .with_hint("a job streams such data: check them with `cluster data check JOB.toml`")),
         Err(error @ DataError::Malformed { .. }) => {
             Err(CliError::from(error).with_hint("if the data are rows of features, add --rows"))
         }

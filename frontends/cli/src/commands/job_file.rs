@@ -34,6 +34,16 @@ pub async fn read_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec
             .with_hint(format!("`cluster run -- {interpreter} {path}` runs it")));
     }
 
+    if file.path.is_dir() {
+        let path = file.path.display();
+        let hint = format!(
+            "give a job file, such as job.toml; `cluster data check {path}` reads data without one"
+        );
+        return Err(
+            CliError::usage(format!("`{path}` is a folder, not a job file")).with_hint(hint)
+        );
+    }
+
     let mut spec = finalize_job(resolve_job(global, file).await?)?;
     spec.origin.git = store::git_state(&Path::new(".").join(folder_of(file))).await;
     Ok(spec)
@@ -58,7 +68,11 @@ pub(super) fn finalize_job(mut spec: JobSpec) -> Result<JobSpec> {
         }
 
         let message = format!("channels.{name}.uri: `{}` does not exist", path.display());
-        let hint = "relative paths are resolved from the job file's folder";
+        let hint = match path.with_added_extension("idx").exists() {
+            true => ::data::MEGATRON_HINT,
+            false => store::glob_hint(&channel.uri)
+                .unwrap_or("relative paths are resolved from the job file's folder"),
+        };
         return Err(CliError::usage(message).with_hint(hint));
     }
 

@@ -384,7 +384,7 @@ pub enum Command {
     BackupSchedule(backup::schedule::BackupScheduleCommand),
     /// Create a new cluster from a backup, or check a backup.
     Restore(backup::restore::RestoreArgs),
-    /// List the runs that other clusters have left in the store, or delete a dead cluster's objects.
+    /// List or delete prepared data, and what other clusters have left in the store.
     #[command(subcommand)]
     Store(stored::StoreCommand),
     /// Run one coordinator, with --config; or list, add, remove or replace the coordinators of a running cluster.
@@ -420,6 +420,9 @@ pub enum Command {
     /// Run an expensive task on behalf of the leader; started by a worker or a coordinator.
     #[command(hide = true)]
     LeaderTask,
+    /// Stream a program's data; started by a worker.
+    #[command(hide = true)]
+    ChannelServer,
     /// Run one rank of a job; started by a worker.
     #[command(hide = true)]
     Rank,
@@ -524,6 +527,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Export(args) => export::export(global, &args).await,
         Command::Download(args) => export::download(global, &args).await,
         Command::Data(DataCommand::Check(args)) => data::check(global, &args).await,
+        Command::Data(DataCommand::Scan(args)) => data::scan::run(global, &args).await,
         Command::Data(DataCommand::Pack(args)) => data::pack(global, &args),
         Command::Algorithms(args) => algorithms::show_algorithms(global, &args),
         Command::Catalogue(args) => catalogue::show(global, &args).await,
@@ -568,6 +572,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Exec
         | Command::StartOnHost(_)
         | Command::LeaderTask
+        | Command::ChannelServer
         | Command::Rank
         | Command::Replica
         | Command::SelfTest { .. }

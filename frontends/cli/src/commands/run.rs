@@ -226,20 +226,11 @@ pub(super) fn model_folder(dir: &Path, key: &str) -> PathBuf {
 
 /// `cluster exec`: downloads a program's data, then replaces this process with the program.
 pub fn exec() -> ExitCode {
-    let executor = match Executor::from_stdin() {
-        Ok(executor) => executor,
-        Err(error) => return report_start_failure(&error, error.exit_code()),
+    let error = match Executor::from_stdin() {
+        Ok(executor) => executor.exec(),
+        Err(error) => error,
     };
-    match trainer::localize_channels(executor.channels(), executor.selections(), executor.store()) {
-        Ok(channels) => {
-            let error = executor.exec(&channels);
-            report_start_failure(&error, error.exit_code())
-        }
-        Err(error) => {
-            executor.report_setup_failure();
-            report_start_failure(&error, 1)
-        }
-    }
+    report_start_failure(&error, error.exit_code())
 }
 
 /// `cluster start-on-host`: starts a program on a host, and returns its exit code.

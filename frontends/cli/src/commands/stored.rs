@@ -7,6 +7,7 @@ mod clusters;
 mod data;
 pub(super) mod launch;
 pub(super) mod lookup;
+mod prepared;
 pub(super) mod resume;
 
 use api::Name;
@@ -32,12 +33,15 @@ pub enum StoreCommand {
     Clusters,
     /// Delete the runs, models and images of a dead cluster.
     Delete(clusters::DeleteClusterArgs),
+    /// List or delete the tokens and indexes that jobs have prepared from streamed data.
+    Prepared(prepared::PreparedArgs),
 }
 
 pub async fn execute(global: &GlobalArgs, command: StoreCommand) -> Result<()> {
     match command {
         StoreCommand::Runs { name } => list_runs(global, name).await,
         StoreCommand::Clusters => clusters::list_clusters(global).await,
+        StoreCommand::Prepared(args) => prepared::execute(global, &args).await,
         StoreCommand::Delete(args) => clusters::delete_cluster(global, &args).await,
     }
 }

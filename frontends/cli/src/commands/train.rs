@@ -294,6 +294,9 @@ impl<'a> TrainingPlan<'a> {
             "{}",
             output::sanitize(&format!("predicting {target_description}; {split_description}"))
         );
+        for message in report::sampling_messages(&draft.report) {
+            eprintln!("{}", output::sanitize(&message));
+        }
         for warning in report::warnings(&draft.report) {
             eprintln!("warning: {}", output::sanitize(&warning));
         }

@@ -155,22 +155,24 @@ fn select_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>>
         manifest_channels.push(crate::values::get_str(channel, "ChannelName"));
     }
 
-    let is_recordio = |it: &Json| {
-        it["ChannelName"] == "train"
-            && crate::values::get_str(it, "ContentType").contains("recordio")
-    };
-    let has_list_file =
-        !input_channels(request).any(is_recordio) && spec.channels.contains_key("train_lst");
-    if !has_list_file && !manifest_channels.contains(&"train") {
+    // The format of `train` also applies to `validation`.
+    let is_recordio = !manifest_channels.contains(&"train")
+        && input_channels(request).any(|it| {
+            it["ChannelName"] == "train"
+                && crate::values::get_str(it, "ContentType").contains("recordio")
+        });
+    let has_own_labels = |name: &str| manifest_channels.contains(&name) || is_recordio;
+    if !has_own_labels("train") && !spec.channels.contains_key("train_lst") {
         return Err(validation_error(
-            "the channel train_lst is missing, or the content type of train is RecordIO: expected images with the content type \
-             application/x-image in the channel train and a .lst file in the channel train_lst, and the same for validation; or an \
-             AugmentedManifestFile",
+            "the channel train_lst is missing: expected images with the content type application/x-image in the channel train and a \
+             .lst file in the channel train_lst, and the same for validation; or application/x-recordio; or an AugmentedManifestFile",
         ));
     }
 
     for (name, channel) in &mut spec.channels {
-        channel.content_type.take_if(|_| !manifest_channels.contains(&name.as_str()));
+        if !manifest_channels.contains(&name.as_str()) {
+            channel.content_type = is_recordio.then(|| "application/x-recordio".into());
+        }
     }
 
     let has_validation =
@@ -179,10 +181,8 @@ fn select_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>>
         // Retain `model` so that the schema rejects it. Dropping it would silently start from
         // random weights.
         "train" | "model" => true,
-        "train_lst" => !manifest_channels.contains(&"train"),
-        "validation" | "validation_lst" if manifest_channels.contains(&"validation") => {
-            name == "validation"
-        }
+        "train_lst" => !has_own_labels("train"),
+        "validation" | "validation_lst" if has_own_labels("validation") => name == "validation",
         "validation" | "validation_lst" => has_validation,
         _ => false,
     };

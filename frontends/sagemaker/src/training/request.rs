@@ -158,7 +158,9 @@ pub(crate) async fn build_command(
         checkpoints: store_existing_checkpoints(api, request).await?,
         channels: channels.uris,
         selections: channels.selections,
-        pipes: pipe_channels(request),
+        pipes: channels_in_modes(request, &["Pipe"]),
+        streamed_channels: channels_in_modes(request, &["Pipe", "FastFile"]),
+        shuffle_seeds: shuffle_seeds(request),
         sharded_channels: sharded_channels(request),
         hyperparameters: Some(hyperparameters),
         metrics: parse_metric_definitions(algorithm)?,
@@ -187,16 +189,27 @@ async fn store_existing_checkpoints(api: &ApiContext, request: &Value) -> Result
     Ok(Some(jobs::store_folder(api, &folder).await?))
 }
 
-/// Returns the channels delivered as named pipes. Augmented manifests are delivered as files,
-/// although SageMaker requires Pipe mode for them.
-fn pipe_channels(request: &Value) -> BTreeSet<String> {
-    let mode = get_str(&request["AlgorithmSpecification"], "TrainingInputMode");
+/// Returns the channels that have one of these input modes. Augmented manifests are always
+/// delivered as files, although SageMaker requires Pipe mode for them.
+fn channels_in_modes(request: &Value, modes: &[&str]) -> BTreeSet<String> {
+    let default_mode = get_str(&request["AlgorithmSpecification"], "TrainingInputMode");
     let channels = request["InputDataConfig"].as_array().into_iter().flatten();
-    let is_pipe = |channel: &&Value| {
-        channel["InputMode"].as_str().unwrap_or(mode) == "Pipe"
+    let has_mode = |channel: &&Value| {
+        modes.contains(&channel["InputMode"].as_str().unwrap_or(default_mode))
             && manifest_content_type(channel).is_none()
     };
-    channels.filter(is_pipe).map(|channel| get_str(channel, "ChannelName").to_owned()).collect()
+    channels.filter(has_mode).map(|channel| get_str(channel, "ChannelName").to_owned()).collect()
+}
+
+/// Returns the seed of each channel whose `ShuffleConfig` matters, because it is sharded or piped.
+fn shuffle_seeds(request: &Value) -> BTreeMap<String, i64> {
+    let ordered_channels = &sharded_channels(request) | &channels_in_modes(request, &["Pipe"]);
+    let channels = request["InputDataConfig"].as_array().into_iter().flatten();
+    let name_and_seed = |channel: &Value| {
+        let seed = channel["ShuffleConfig"]["Seed"].as_i64()?;
+        Some((get_str(channel, "ChannelName").to_owned(), seed))
+    };
+    channels.filter_map(name_and_seed).filter(|(name, _)| ordered_channels.contains(name)).collect()
 }
 
 /// Returns the channels whose files are sharded across instances.
@@ -213,7 +226,7 @@ fn reject_unsupported(request: &Value) -> Result<()> {
     let channels = request["InputDataConfig"].as_array().map(Vec::as_slice).unwrap_or_default();
     let any_channel = |predicate: &dyn Fn(&Value) -> bool| channels.iter().any(predicate);
     let has_type = |it: &Value, kind: &str| it["DataSource"]["S3DataSource"]["S3DataType"] == kind;
-    let pipes = pipe_channels(request);
+    let pipes = channels_in_modes(request, &["Pipe"]);
     let is_pipe = |channel: &Value| pipes.contains(get_str(channel, "ChannelName"));
     let has_distribution = |name: &str| {
         get_str(
@@ -237,10 +250,6 @@ fn reject_unsupported(request: &Value) -> Result<()> {
         ),
         ("InstanceGroups", request["ResourceConfig"]["InstanceGroups"][0].is_object()),
         ("Gzip in Pipe mode", any_channel(&|it| is_pipe(it) && it["CompressionType"] == "Gzip")),
-        (
-            "ShuffleConfig in Pipe mode",
-            any_channel(&|it| is_pipe(it) && it["ShuffleConfig"].is_object()),
-        ),
         // Without support for these distributions, each instance would train alone.
         (
             "the distribution `parameter_server`",

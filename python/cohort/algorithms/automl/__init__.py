@@ -3,7 +3,7 @@
 The model is a flow (a list of data preparation steps) followed by an ensemble of the best candidates. `draft.py`
 generates the flow, and `prepared.py` runs it. `search.py` chooses the next trial, `lanes.py` dispatches it to the
 learners in `families.py`, and `ensemble.py` defines the saved model. `forecast` converts time series into a table
-for the same search.
+for the same search. On a large table, the search uses a sample (`sampling.py`), and `refit.py` schedules the final fit.
 """
 
 REPORT_FILE = "report.json"

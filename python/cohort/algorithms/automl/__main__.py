@@ -25,6 +25,7 @@ sys.excepthook = exit_on_uncaught_exception
 import json
 import os
 import tempfile
+from functools import cache, partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -32,8 +33,9 @@ from typing import Any
 from ...files import InputError, format_count, format_list, format_value
 from .. import pictures
 from ..job import Job
+from ..peers import Peers
 from ..results import Evaluation
-from . import FLOW_FILE, REPORT_FILE
+from . import FLOW_FILE, REPORT_FILE, checkpoint
 from .autopilot import Autopilot
 from .forecast import prepared as forecast
 from .measures import MINIMIZED_METRICS
@@ -152,7 +154,8 @@ def record_scores(job: Job, report: dict[str, Any]) -> None:
 
 def finish(job: Job, data: PreparedData, result: TrainingResult) -> None:
     is_known = data.test.labels >= 0 if data.classes else slice(None)
-    test_results = Evaluation("test", data.test.labels[is_known], result.test[is_known])
+    labels = data.test.labels[is_known]
+    test_results = Evaluation("test", labels, result.test[is_known], data.test.weights(labels))
     charts = (
         test_results.build_charts([str(it) for it in data.classes or ()])
         if len(test_results.labels)
@@ -195,13 +198,21 @@ def train(job: Job, scratch: Path) -> None:
     saves_model = job.rank == 0 and not settings["draft_only"]
     (scratch / "model").mkdir()
     folder = job.model if saves_model else scratch / "model"
-    data = prepare(
-        forecast.prepare_forecast if settings["horizon"] else prepare_table,
-        settings,
-        job.seed,
-        paths,
-        folder,
+
+    connect_peers = cache(lambda: Peers(job.rank, job.count))
+    needs_whole_table = saves_model and checkpoint.needs_whole_table(job)
+
+    @cache
+    def may_sample() -> bool:
+        """Called only for large tables, because instances of an older release do not expect this message."""
+        return not any(connect_peers().gather(needs_whole_table))
+
+    prepare_fn = (
+        partial(forecast.prepare_forecast, may_sample=may_sample)
+        if settings["horizon"]
+        else partial(prepare_table, scratch=scratch, may_sample=may_sample)
     )
+    data = prepare(prepare_fn, settings, job.seed, paths, folder)
     log_dataset_summary(job, data)
 
     if not settings["draft_only"]:
@@ -209,8 +220,9 @@ def train(job: Job, scratch: Path) -> None:
         from .forecast.training import ForecastTraining
         from .training import Training
 
-        training = (ForecastTraining if settings["horizon"] else Training)(job, data, START_TIME)
-        if not (result := training.run()):
+        training_class = ForecastTraining if settings["horizon"] else Training
+        training = training_class(job, data, START_TIME, may_sample=not needs_whole_table)
+        if not (result := training.run(connect_peers())):
             return
 
         data.report |= result.report

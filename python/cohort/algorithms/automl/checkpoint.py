@@ -3,6 +3,9 @@
 import json
 from pathlib import Path
 
+import numpy
+
+from ..job import Job
 from .ensemble import pack_arrays, unpack_arrays
 from .search import Candidate, FitResult, Search
 
@@ -11,7 +14,9 @@ CHECKPOINT_FILE = "automl-checkpoint.npz"
 SEARCH_STATE_ATTRIBUTES = ("compared", "rate", "cost", "most", "reserve")
 
 
-def save(folder: Path, search: Search, identity: str, seconds: float) -> None:
+def save(
+    folder: Path, search: Search, identity: str, seconds: float, may_sample: bool = True
+) -> None:
     """Saves the search atomically, up to its first unfinished trial.
 
     `identity` is the hash of the data and the settings, from `Job.identity`.
@@ -21,16 +26,33 @@ def save(folder: Path, search: Search, identity: str, seconds: float) -> None:
     for candidate in search.candidates:
         if candidate.loss is None and not candidate.has_failed:
             break
-        saved_candidates.append(vars(candidate) | {"fits": list(candidate.fits)})
+        fields = vars(candidate) | {"fits": list(candidate.fits)}
+        # Older releases reject this field, but can resume any search that does not need it.
+        if not candidate.refit_shards:
+            del fields["refit_shards"]
+        saved_candidates.append(fields)
         for fold, fit in candidate.fits.items():
             arrays |= {f"{candidate.trial} {fold} {key}": value for key, value in vars(fit).items()}
 
     state = {"identity": identity, "seconds": seconds, "candidates": saved_candidates}
     state["plan"] = {key: getattr(search, key) for key in SEARCH_STATE_ATTRIBUTES}
+    state["may_sample"] = may_sample
 
     temp_path = folder / f"{CHECKPOINT_FILE}.part"
     temp_path.write_bytes(pack_arrays(state=json.dumps(state), **arrays))
     temp_path.replace(folder / CHECKPOINT_FILE)
+
+
+def needs_whole_table(job: Job) -> bool:
+    """Returns whether the job's search was started by a release that did not sample large tables."""
+    path = job.checkpoints / CHECKPOINT_FILE
+    if not path.exists():
+        return False
+
+    with numpy.load(path) as arrays:
+        state = json.loads(str(arrays["state"]))
+    has_same_settings = state["identity"].endswith(f" {job.seed} {job.settings}")
+    return bool(has_same_settings and state["candidates"] and not state.get("may_sample"))
 
 
 def restore(folder: Path, search: Search, identity: str) -> float:

@@ -128,7 +128,8 @@ def build_insights_files(report: Settings) -> dict[str, str]:
     test = report["test"]
     baseline = report["baseline"]
     section = f"{SECTION_BY_PROBLEM.get(report['problem'], report['problem'])}_metrics"
-    statistics = {"version": 0.0, "dataset": {"item_count": report["rows"]["test"]}}
+    test_rows = report.get("sampling", {}).get("test_rows", report["rows"]["test"])
+    statistics = {"version": 0.0, "dataset": {"item_count": test_rows}}
     statistics[section] = {name: {"value": it} for name, it in test.items()}
 
     headers = ("metric", "validation", "test", f"test of {baseline['name']}")

@@ -197,9 +197,15 @@ class Ensemble:
     deviation: float = 1.0
     # Per-class multipliers, applied to the probabilities before the argmax.
     factors: list[float] | None = None
+    # Per-class multipliers that correct the probabilities, if the members were fitted with rare classes oversampled.
+    prior_corrections: list[float] | None = None
 
     def save(self, folder: Path, features: FeatureEncoder) -> None:
-        (folder / ENSEMBLE_FILE).write_text(json.dumps(asdict(self) | asdict(features)))
+        fields = asdict(self) | asdict(features)
+        # Older releases reject this field, but can serve any model that does not need it.
+        if not self.prior_corrections:
+            del fields["prior_corrections"]
+        (folder / ENSEMBLE_FILE).write_text(json.dumps(fields))
 
     @classmethod
     def read(cls, folder: Path) -> tuple[Ensemble, FeatureEncoder]:
@@ -238,7 +244,11 @@ class Ensemble:
         if not self.classes:
             return outputs[:, 0].astype(float) * self.deviation + self.mean
         outputs = outputs.astype(float).clip(0, 1)
-        return numpy.hstack([1 - outputs, outputs]) if outputs.shape[1] == 1 else outputs
+        probabilities = numpy.hstack([1 - outputs, outputs]) if outputs.shape[1] == 1 else outputs
+        if self.prior_corrections:
+            probabilities *= self.prior_corrections
+            probabilities /= probabilities.sum(axis=1, keepdims=True)
+        return probabilities
 
     def guesses(self, predictions: numpy.ndarray) -> Any:
         return (predictions * (self.factors or 1)).argmax(axis=1)

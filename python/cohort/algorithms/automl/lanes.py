@@ -1,4 +1,4 @@
-"""The pool of worker processes that fit models, across all instances. Each worker has the full dataset."""
+"""The pool of worker processes that fit models, across all instances. Each worker can read all rows."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from ..peers import Peers
 from . import ensemble, families
 from .ensemble import Batch, pack_arrays, unpack_arrays
 from .features import DenseEncoder
+from .sampling import Shards
 from .search import ALL_ROWS, FitResult, Task
 
 # A fit gets one thread per this many cells. Large tables thus get fewer workers, and fewer copies in memory.
@@ -39,23 +40,38 @@ class Data:
     test: Any
     dense: DenseEncoder
     seed: int
+    # The training rows of a large table, and the mean and deviation that standardize their regression targets.
+    shards: Shards | None = None
+    mean: float = 0.0
+    deviation: float = 1.0
+
+    def training_rows(self, task: Task) -> tuple[Any, Any]:
+        """Returns the features and labels on which a task fits its model."""
+        if not (self.shards and task.shards):
+            is_train = self.folds != task.fold
+            return self.features[is_train], self.labels[is_train]
+
+        labels = self.shards.load(task.shards, "label")
+        if not self.classes:
+            labels = (labels - self.mean) / self.deviation
+        return self.shards.load(task.shards, "features"), labels
 
 
 def run_task(data: Data, task: Task, threads: int) -> FitResult:
     start = time.monotonic()
     is_validation = data.folds == task.fold
+    features, labels = data.training_rows(task)
     train, validation, test = (
-        Batch(it, data.dense, threads)
-        for it in (data.features[~is_validation], data.features[is_validation], data.test)
+        Batch(it, data.dense, threads) for it in (features, data.features[is_validation], data.test)
     )
 
     seed = (data.seed + 100 * task.trial + task.fold) % 2**31
-    holdout = None if task.fold == ALL_ROWS else validation
+    holdout = None if task.fold == ALL_ROWS or task.shards else validation
     # Reserve the rest of the time for prediction.
     deadline = start + 0.8 * task.seconds
     fold = families.Fold(
         train,
-        data.labels[~is_validation],
+        labels,
         holdout,
         data.labels[is_validation],
         data.classes,
@@ -99,8 +115,8 @@ def worker_loop(
 class WorkerPool:
     """A pool that spans all instances. Every instance creates it, and only rank 0 submits tasks."""
 
-    def __init__(self, data: Data, peers: Peers, threads: int) -> None:
-        threads_per_worker = max(1, min(threads, data.features.size // CELLS_PER_THREAD))
+    def __init__(self, data: Data, peers: Peers, threads: int, cells_per_fit: int) -> None:
+        threads_per_worker = max(1, min(threads, cells_per_fit // CELLS_PER_THREAD))
         self.data = data
         self.threads = threads_per_worker
         self.idle: list[Connection] = []
@@ -144,9 +160,14 @@ class WorkerPool:
     def submit_task(self, task: Task) -> None:
         worker = self.idle.pop(0)
         self.busy[worker] = task
+        fields = asdict(task)
+        # Instances of an older release reject this field.
+        if not task.shards:
+            del fields["shards"]
+
         # A dead worker is detected when its result is collected.
         with suppress(OSError):
-            worker.send_bytes(json.dumps(asdict(task)).encode())
+            worker.send_bytes(json.dumps(fields).encode())
 
     def finished(self, timeout: float) -> list[tuple[Task, FitResult | str]]:
         """Waits up to `timeout` seconds, and returns the finished tasks, each with its fit or an error message."""

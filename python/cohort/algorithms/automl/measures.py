@@ -16,15 +16,20 @@ def positive_class(class_priors: numpy.ndarray) -> int:
 
 
 def classification_metrics(
-    labels: numpy.ndarray, predicted_classes: numpy.ndarray, class_priors: numpy.ndarray
+    labels: numpy.ndarray,
+    predicted_classes: numpy.ndarray,
+    class_priors: numpy.ndarray,
+    weights: numpy.ndarray | None = None,
 ) -> dict[str, float]:
     """Scores predicted classes. `class_priors` holds the class frequencies in training."""
-    known_labels = labels[labels >= 0]
     class_count = len(class_priors)
-    true_positives = numpy.bincount(labels[labels == predicted_classes], minlength=class_count)
-    actual_counts, predicted_counts = (
-        numpy.bincount(it, minlength=class_count) for it in (known_labels, predicted_classes)
+    # Scale the weights so that no row counts less than 1, which the divisions below rely on.
+    row_counts = numpy.ones(len(labels)) if weights is None else weights / weights.min()
+    true_positives, actual_counts = (
+        numpy.bincount(labels[it], row_counts[it], class_count)
+        for it in (labels == predicted_classes, labels >= 0)
     )
+    predicted_counts = numpy.bincount(predicted_classes, row_counts, class_count)
     scored_classes = (
         [positive_class(class_priors)] if class_count == 2 else actual_counts + predicted_counts > 0
     )
@@ -32,7 +37,7 @@ def classification_metrics(
     precision = true_positives / predicted_counts.clip(1)
 
     metrics = {
-        "accuracy": true_positives.sum() / len(labels),
+        "accuracy": true_positives.sum() / row_counts.sum(),
         "balanced_accuracy": recall[actual_counts > 0].sum() / max(1, (actual_counts > 0).sum()),
     }
     metrics |= {
@@ -52,20 +57,28 @@ def measure(
     labels: numpy.ndarray,
     predictions: numpy.ndarray,
     class_priors: numpy.ndarray | None,
+    weights: numpy.ndarray | None = None,
 ) -> dict[str, float]:
-    metrics = Evaluation("", labels, predictions).metrics()
+    metrics = Evaluation("", labels, predictions, weights).metrics()
     if not model.classes:
         return metrics | {"mse": metrics["rmse"] ** 2}
 
     true_class_probability = numpy.where(
         labels < 0, 0, predictions[numpy.arange(len(labels)), labels]
     )
-    metrics["log_loss"] = float(-numpy.log(true_class_probability.clip(1e-15)).mean())
-    return metrics | classification_metrics(labels, model.guesses(predictions), class_priors)
+    log_likelihoods = numpy.log(true_class_probability.clip(1e-15))
+    metrics["log_loss"] = float(-numpy.average(log_likelihoods, weights=weights))
+    return metrics | classification_metrics(
+        labels, model.guesses(predictions), class_priors, weights
+    )
 
 
 def tune_class_factors(
-    metric: str, labels: numpy.ndarray, predictions: numpy.ndarray, class_priors: numpy.ndarray
+    metric: str,
+    labels: numpy.ndarray,
+    predictions: numpy.ndarray,
+    class_priors: numpy.ndarray,
+    weights: numpy.ndarray | None = None,
 ) -> list[float] | None:
     """Returns the `Ensemble.factors` that maximize the metric, searching over powers of the class priors."""
     if metric not in THRESHOLD_SENSITIVE_METRICS:
@@ -83,7 +96,7 @@ def tune_class_factors(
     best = max(
         candidates,
         key=lambda it: classification_metrics(
-            labels, (predictions * it).argmax(axis=1), class_priors
+            labels, (predictions * it).argmax(axis=1), class_priors, weights
         )[metric],
     )
     return [float(it) for it in best]

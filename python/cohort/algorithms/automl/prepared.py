@@ -1,9 +1,12 @@
 """Runs a flow (a list of data preparation steps), generated or user-supplied, and loads its output as arrays."""
 
 import copy
+import csv
+import itertools
 import json
+import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,7 +27,7 @@ from ...flows.engine import (
     source_settings,
     start,
 )
-from ...flows.profile import ColumnSample, profile_table
+from ...flows.profile import profile_table
 from ...flows.settings import Settings
 from ...flows.table import FlowTable
 from ...reading import Column, Database, Frame, zones
@@ -33,22 +36,24 @@ from ...reading.sources import files_of
 from ...serving import tables
 from ...serving.formats import RequestError
 from ..flow.serve import Served
-from ..preparation import MAX_FLOAT32
+from . import sampling
 from . import target as targets
 from .draft import FlowDrafter, format_flow
 from .features import MAX_CATEGORIES, FeatureEncoder
+from .loading import (
+    LabeledRows,
+    TableLoader,
+    check_target_range,
+    count_strata,
+    encode_labels,
+    strata_of,
+)
+from .sampling import Shards, StratifiedSampler
 from .target import Target
 
 MEMORY_MIB = 1024
 # Number of rows passed through the saved flow at a time.
 FLOW_BATCH_ROWS = 20_000
-
-
-@dataclass
-class LabeledRows:
-    features: Any
-    # Regression targets or class indices. -1 marks a class that is absent from training.
-    labels: Any
 
 
 @dataclass
@@ -67,6 +72,8 @@ class PreparedData:
     ranks: Any = None
     # Maps each source column to the indices of the features derived from it.
     origins: dict[str, list[int]] = field(default_factory=dict)
+    # The training rows of a large table. `train` is then the first shard.
+    shards: Shards | None = None
 
 
 def prepare(
@@ -160,7 +167,10 @@ def prepare_table(
     flow: Settings,
     is_strict: bool,
     notes: list[str],
+    scratch: Path | None = None,
+    may_sample: Callable[[], bool] = lambda: True,
 ) -> PreparedData:
+    """A large table leaves its shards below `scratch`, which defaults to the parent of `folder`."""
     with open_sources(flow, paths, folder, notes) as (db, frames):
         find_target = partial(
             targets.infer_target, problem=settings["problem"], metric=settings["metric"]
@@ -218,7 +228,9 @@ def prepare_table(
                 warnings += [
                     it for it in profile_table(table)["warnings"] if it["kind"] != "missing"
                 ]
-            data = fetch_arrays(table, target, order_sql, "test" in paths)
+            loader = TableLoader(table, target, order_sql, "test" in paths, may_sample)
+            max_shards = 1 if settings["draft_only"] else sampling.MAX_SHARDS
+            data = fetch_arrays(loader, method, scratch or folder.parent, max_shards)
             required_columns = model.save(table, folder)
 
         data.file = format_flow(flow, reasons)
@@ -230,18 +242,16 @@ def prepare_table(
         }
         data.report["example"] = example_request(table, required_columns)
         if "test" in paths:
-            data.test = read_test_table(data, table, paths["test"], folder)
-            warn_about_test_overlap(data)
+            data.test = read_test_table(data, table, paths["test"], folder, may_sample)
+            # A draft stores only the sample of a large table, and would understate the overlap.
+            if not (data.shards and settings["draft_only"]):
+                warn_about_test_overlap(data)
 
     if not len(data.test.labels):
         raise InputError(
             "no row is left for the test set: hold out a larger fraction, or split by another column"
         )
-    if (largest := max(abs(it.labels).max() for it in (data.train, data.test))) > MAX_FLOAT32:
-        raise InputError(
-            f"the target {format_value(target.name)} reaches {largest:g}, expected numbers up to {MAX_FLOAT32:g}: "
-            "fix the table, or use a larger unit"
-        )
+    check_target_range(target.name, numpy.hstack([data.train.labels, data.test.labels]))
     if data.classes and data.test.labels.max() < 0:
         raise InputError(
             f"no test row has a class seen in training ({format_list(data.classes)}): "
@@ -255,8 +265,8 @@ def prepare_table(
 
     rows = {
         "source": table.source.rows,
-        "train": len(data.train.labels),
-        "test": len(data.test.labels),
+        "train": data.train.total_rows,
+        "test": data.test.total_rows,
     }
     data.report |= {
         "problem": target.problem,
@@ -265,7 +275,34 @@ def prepare_table(
         "classes": data.classes,
         "rows": rows,
     }
+    if data.train.sampler or data.test.sampler:
+        data.report["sampling"] = describe_samples(data)
+        data.report["notes"] += data.report["sampling"]["messages"]
     return data
+
+
+def describe_samples(data: PreparedData) -> Settings:
+    """Returns the report's `sampling` section, as far as it is known before training."""
+    search_rows = len(data.train.labels)
+    test_rows = len(data.test.labels)
+    shard_rows = sampling.max_shard_rows(len(data.features.sizes), len(data.classes or ()))
+    row_limit = sampling.MAX_SHARDS_IN_MEMORY * shard_rows
+
+    messages = []
+    if search_rows < data.train.total_rows:
+        messages.append(
+            f"the table has more than {row_limit:,} rows, so the search uses a sample of "
+            f"{search_rows:,} of the {data.train.total_rows:,} training rows"
+        )
+    if test_rows < data.test.total_rows:
+        messages.append(
+            f"the test uses a sample of {test_rows:,} of the {data.test.total_rows:,} test rows"
+        )
+    if any(it.weights(it.labels) is not None for it in (data.train, data.test)):
+        messages.append(
+            "rare classes are oversampled; probabilities and scores are corrected for that"
+        )
+    return {"search_rows": search_rows, "test_rows": test_rows, "messages": messages}
 
 
 def warn_about_test_overlap(data: PreparedData) -> None:
@@ -278,8 +315,15 @@ def warn_about_test_overlap(data: PreparedData) -> None:
         return digest
 
     train_hashes, counts = numpy.unique(hash_rows(data.train), return_counts=True)
-    is_copy = numpy.isin(hash_rows(data.test), train_hashes)
-    if is_copy.sum() >= 5 and is_copy.mean() > 0.2 + counts[counts > 1].sum() / counts.sum():
+    test_hashes = hash_rows(data.test)
+    is_copy = numpy.isin(test_hashes, train_hashes)
+    is_repeated = counts > 1
+    for rows in data.shards.rows_outside_sample() if data.shards else ():
+        other_hashes = hash_rows(LabeledRows(rows["features"], rows["label"]))
+        is_copy |= numpy.isin(test_hashes, other_hashes)
+        is_repeated |= numpy.isin(train_hashes, other_hashes)
+
+    if is_copy.sum() >= 5 and is_copy.mean() > 0.2 + counts[is_repeated].sum() / counts.sum():
         message = f"{is_copy.mean():.0%} of the test rows are also in the training set, so test scores are optimistic"
         data.report["warnings"].append({"column": "", "kind": "duplicates", "message": message})
 
@@ -296,56 +340,26 @@ def example_request(table: FlowTable, required_columns: list[str]) -> dict[str, 
     return dict(zip(required_columns, min(rows, key=lambda row: row.count(None)), strict=True))
 
 
-def encode_labels(values: Sequence[Any], classes: list[Any] | None) -> Any:
-    if classes is None:
-        return numpy.array(values, dtype=float)
-    indices = {it: index for index, it in enumerate(classes)}
-    return numpy.array([indices.get(it, -1) for it in values], dtype=int)
-
-
-def fetch_arrays(table: FlowTable, target: Target, order_sql: str, has_test: bool) -> PreparedData:
-    """Loads the table into training and test arrays.
-
-    `order_sql` selects a row's time or group. `has_test` means that there is a separate test table, so all rows are
-    used for training.
-    """
-    columns = {name: it for name, it in table.columns.items() if name != target.name}
+def fetch_arrays(
+    loader: TableLoader, split_method: str, scratch: Path, max_shards: int
+) -> PreparedData:
+    """Loads the table, or a sample of it, into training and test arrays."""
+    table = loader.table
+    target = loader.target
+    columns = loader.columns
     if dates := [name for name, it in columns.items() if it.type in ("date", "timestamp")]:
         raise InputError(
             f"{format_list(dates)} has dates, expected numbers or strings: add a `dates` step"
         )
 
-    label = table.columns[target.name]
-    label_sql = label.sql if label.type in NUMERIC_TYPES else f"{label.sql}::VARCHAR"
-    cells = ", ".join(
-        f"{it.sql}::{'DOUBLE' if it.type in NUMERIC_TYPES else 'VARCHAR'} AS f{index}"
-        for index, it in enumerate(columns.values())
-    )
-    query = f"SELECT {cells}, {label_sql} AS label, part, {order_sql} AS rank FROM {table.sql} WHERE label NOT NULL ORDER BY place"
-    result = table.db.connection.execute(query).fetchnumpy()
-
+    loaded = loader.load(split_method, scratch, max_shards)
     warnings = list[Settings]()
-    values = numpy.ma.getdata(result["label"])
-    if missing := table.rows - len(values):
+    if missing := table.rows - loaded.train.total_rows - loaded.test.total_rows:
         message = f"{format_value(target.name)} is missing in {format_count(missing, 'row')}: these rows are dropped"
         warnings.append({"column": target.name, "kind": "missing", "message": message})
 
-    # Part 2 is the test split.
-    is_train = numpy.asarray(result["part"] != 2) | has_test
-    arrays = [result[f"f{index}"] for index in range(len(columns))]
-    features = FeatureEncoder.fit([it[is_train] for it in arrays])
-    matrix = features.encode_columns(arrays)
-    train_values = sorted(set(values[is_train].tolist()))
-    if len(train_values) < 2:
-        raise InputError(
-            f"the training rows have only one value of {format_value(target.name)}: add rows, or split them differently"
-        )
-
-    classes = train_values if target.has_classes else None
-    labels = encode_labels(values.tolist(), classes)
-    train, test = (LabeledRows(matrix[it], labels[it]) for it in (is_train, ~is_train))
-    prepared = PreparedData(target, "", {"warnings": warnings}, features, classes, train, test)
-    prepared.ranks = ColumnSample.of(result["rank"][is_train]).codes
+    features = loaded.features
+    prepared = PreparedData(target, "", {"warnings": warnings}, **vars(loaded))
 
     source_name_by_sql = {
         it.sql: name for name, it in table.source.columns.items() if it.type == "text"
@@ -363,7 +377,9 @@ def fetch_arrays(table: FlowTable, target: Target, order_sql: str, has_test: boo
     return prepared
 
 
-def read_test_table(data: PreparedData, table: FlowTable, path: Path, folder: Path) -> LabeledRows:
+def read_test_table(
+    data: PreparedData, table: FlowTable, path: Path, folder: Path, may_sample: Callable[[], bool]
+) -> LabeledRows:
     """Reads a separate test table through the same code path as inference requests."""
     flow = Served()
     name = data.target.name
@@ -376,40 +392,70 @@ def read_test_table(data: PreparedData, table: FlowTable, path: Path, folder: Pa
     input_layout: Settings = flow.inputs | {
         "needed": sorted([*flow.inputs["needed"], flow.inputs["label"]])
     }
-    try:
-        root = path if path.is_dir() else path.parent
-        integer_types = {column: it for column, it in flow.types.items() if it == "integer"}
-        cells = reader.read(files_of(path), None, root=root, like=input_layout, types=integer_types)
+    normalized_csv = table.db.new_file("csv")
+    parse_label = float if table.columns[name].type in NUMERIC_TYPES else str
+
+    def labeled_batches() -> Iterator[tuple[list[list[str]], Any]]:
+        """Yields the rows that have a target, with their labels."""
         label_index = cells.names.index(
             input_layout["layout"]["columns"][input_layout["label"]]["name"]
         )
-        rows = [
-            pair
-            for pair in zip(tables.rows(cells, flow.inputs), cells.cells, strict=True)
-            if pair[1][label_index] is not None
-        ]
-        if not rows:
-            raise InputError(f"no row has a value of {format_value(name)}")
+        batch_rows = min(FLOW_BATCH_ROWS, sampling.CHUNK_CELLS // len(cells.names))
+        csv.field_size_limit(sys.maxsize)
+        with normalized_csv.open(newline="", encoding="utf-8") as file:
+            rows = (row for row in csv.reader(file) if row[label_index])
+            while batch := list(itertools.islice(rows, batch_rows)):
+                values = [parse_label(row[label_index]) for row in batch]
+                yield batch, encode_labels(values, data.classes)
 
-        batches = (
-            [row for row, _ in rows[offset : offset + FLOW_BATCH_ROWS]]
-            for offset in range(0, len(rows), FLOW_BATCH_ROWS)
+    try:
+        root = path if path.is_dir() else path.parent
+        integer_types = {column: it for column, it in flow.types.items() if it == "integer"}
+        cells = reader.read(
+            files_of(path), normalized_csv, root=root, like=input_layout, types=integer_types
         )
-        matrix = numpy.vstack(
-            [data.features.encode_rows(flow.prepared(it, connection)) for it in batches]
-        )
+        positions = [cells.names.index(it["name"]) for it in tables.needed_columns(flow.inputs)]
+        all_labels = (labels for _, labels in labeled_batches())
+        sampler = plan_test_sample(data, all_labels, table.seed)
+        if sampler and not may_sample():
+            sampler = None
+
+        matrices = []
+        label_batches = []
+        for batch, labels in labeled_batches():
+            is_used = numpy.full(len(batch), True)
+            if sampler:
+                is_used = sampler.assign_parts(strata_of(labels, data.classes)) == 0
+
+            used_rows = itertools.compress(batch, is_used)
+            if inputs := [[row[it] or None for it in positions] for row in used_rows]:
+                matrices.append(data.features.encode_rows(flow.prepared(inputs, connection)))
+                label_batches.append(labels[is_used])
+        if not matrices:
+            raise InputError(f"no row has a value of {format_value(name)}")
     except (InputError, RequestError) as error:
         raise InputError(f"the test table: {error.args[-1]}") from None
     finally:
         connection.close()
 
+    test = LabeledRows(numpy.vstack(matrices), numpy.hstack(label_batches), sampler)
     data.report["notes"] += [f"the test table: {it}" for it in cells.notes]
-    if missing := cells.rows - len(rows):
+    if missing := cells.rows - test.total_rows:
         data.report["notes"].append(
             f"the test table is missing the target in {format_count(missing, 'row')}: these rows are dropped"
         )
+    return test
 
-    parse_label = float if table.columns[name].type in NUMERIC_TYPES else str
-    return LabeledRows(
-        matrix, encode_labels([parse_label(str(row[label_index])) for _, row in rows], data.classes)
-    )
+
+def plan_test_sample(
+    data: PreparedData, label_batches: Iterator[Any], seed: int
+) -> StratifiedSampler | None:
+    """Returns a sampler for a separate test table, or None if neither it nor the training table is large."""
+    sizes = numpy.zeros(count_strata(data.classes), int)
+    for labels in label_batches:
+        sizes += numpy.bincount(strata_of(labels, data.classes), minlength=len(sizes))
+
+    shard_rows = sampling.max_shard_rows(len(data.features.sizes), len(data.classes or ()))
+    if not (data.shards or sampling.is_large(int(sizes.sum()), shard_rows)):
+        return None
+    return StratifiedSampler(sizes.tolist(), sampling.max_test_sample_rows(shard_rows), seed)

@@ -18,6 +18,8 @@ from .target import FOLD_COUNT
 
 # The fold index that means training on all rows.
 ALL_ROWS = -2
+# The fold indices of a candidate's fits on the shards of a large table count down from here.
+FIRST_REFIT = -3
 DEFAULT_TRIALS = 200
 PILOT_LEARNING_RATE = 0.1
 LEARNING_RATE_RANGE = (0.02, 0.1)
@@ -42,6 +44,8 @@ class Task:
     fold: int
     seconds: float
     rounds: int = 0
+    # If set, the model is fitted on these shards of a large table, instead of the rows in memory.
+    shards: list[int] = field(default_factory=list)
 
 
 @dataclass
@@ -65,6 +69,8 @@ class Candidate:
     metrics: dict[str, float] = field(default_factory=dict)
     seconds: float = 0.0
     has_failed: bool = False
+    # For a large table: the shards of each planned final fit.
+    refit_shards: list[list[int]] = field(default_factory=list)
 
     @property
     def name(self) -> str:
@@ -73,8 +79,18 @@ class Candidate:
     def held(self, folds: int) -> Any:
         return numpy.vstack([self.fits[it].held for it in range(folds)])
 
+    def refits(self) -> list[tuple[list[int], FitResult]]:
+        """Returns the finished final fits on a large table, each with its shards."""
+        return [
+            (shards, self.fits[FIRST_REFIT - index])
+            for index, shards in enumerate(self.refit_shards)
+            if FIRST_REFIT - index in self.fits
+        ]
+
     def saved(self) -> list[FitResult]:
-        """Returns the fit on all rows if there is one, or else the per-fold fits."""
+        """Returns the fits on shards or on all rows if there are any, or else the per-fold fits."""
+        if refits := self.refits():
+            return [fit for _, fit in refits]
         return [
             self.fits[it] for it in ([ALL_ROWS] if ALL_ROWS in self.fits else sorted(self.fits))
         ]

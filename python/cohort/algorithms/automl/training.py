@@ -8,18 +8,20 @@ import time
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy
 
 from ...files import InputError, format_count
 from ..job import STOPPED_EXIT_CODE, Job
 from ..peers import Peers
-from . import checkpoint, measures, mixing
+from . import checkpoint, measures, mixing, sampling
 from .ensemble import MEMBERS_DIR, Ensemble, EnsembleMember
 from .features import DenseEncoder
 from .lanes import WORKER_DIED_MESSAGE, Data, WorkerPool
+from .loading import LabeledRows
 from .prepared import PreparedData
+from .refit import Refit
 from .search import (
     DEFAULT_TRIALS,
     PILOT_LEARNING_RATE,
@@ -29,6 +31,8 @@ from .search import (
     Task,
     assign_folds,
 )
+
+T = TypeVar("T")
 
 CHECKPOINT_SECONDS = 120
 # Row limits for permutation importance.
@@ -49,9 +53,10 @@ class TrainingResult:
 
 
 class Training:
-    def __init__(self, job: Job, rows: PreparedData, start_time: float) -> None:
+    def __init__(self, job: Job, rows: PreparedData, start_time: float, may_sample: bool) -> None:
         """Sets up the search. `start_time` is the `time.monotonic` value from which the time limit counts."""
         self.job = job
+        self.may_sample = may_sample
         self.rows = rows
         self.started = start_time
         self.metric = rows.target.metric
@@ -62,6 +67,10 @@ class Training:
         )
 
         self.class_priors = numpy.bincount(labels) / len(labels) if has_classes else None
+        if (class_weights := rows.train.weights(numpy.arange(len(rows.classes or ())))) is not None:
+            model.prior_corrections = class_weights.tolist()
+            class_sizes = numpy.bincount(labels) * class_weights
+            self.class_priors = class_sizes / class_sizes.sum()
         if not has_classes:
             model.mean, model.deviation = float(labels.mean()), float(labels.std()) or 1.0
             labels = (labels - model.mean) / model.deviation
@@ -74,8 +83,20 @@ class Training:
 
         classes = len(rows.classes or ())
         fold_count = int(folds.max()) + 1
+        # One fold of a large table's sample has thousands of rows, but may have few groups or rare-class rows.
+        if rows.shards and rows.method != "group" and not model.prior_corrections:
+            fold_count = 1
         self.data = Data(
-            rows.train.features, labels, classes, folds, rows.test.features, model.dense, job.seed
+            rows.train.features,
+            labels,
+            classes,
+            folds,
+            rows.test.features,
+            model.dense,
+            job.seed,
+            rows.shards,
+            model.mean,
+            model.deviation,
         )
 
         trials = job.settings["trials"]
@@ -83,7 +104,7 @@ class Training:
         self.search = Search(
             fold_count,
             fold_count,
-            rows.method == "time",
+            rows.method == "time" or bool(rows.shards),
             trials or DEFAULT_TRIALS,
             job.seed,
             lambda pieces: len(labels) * model.dense.width(pieces),
@@ -92,10 +113,13 @@ class Training:
 
         # A checkpoint is resumed only if the data and the settings match this fingerprint.
         self.identity = f"{zlib.crc32(rows.train.features.tobytes())} {zlib.crc32(labels.tobytes())} {zlib.crc32(rows.test.features.tobytes())} {job.seed} {job.settings}"
+        if rows.shards:
+            self.identity += f" {rows.shards.checksum}"
         self.saved = time.monotonic()
         self.failure = ""
         # Number of fits whose worker process died.
         self.lost_fits = 0
+        self.threads_per_search_fit = 1
 
     def seconds_left(self) -> float:
         """Returns the seconds left for fitting, after reserving time for the report and for saving the model."""
@@ -106,7 +130,14 @@ class Training:
         return numpy.hstack([numpy.flatnonzero(self.data.folds == it) for it in range(folds)])
 
     def measure(self, labels: numpy.ndarray, outputs: numpy.ndarray) -> dict[str, float]:
-        return measures.measure(self.model, labels, self.model.finished(outputs), self.class_priors)
+        return self.score(self.rows.train, labels, self.model.finished(outputs))
+
+    def score(
+        self, split: LabeledRows, labels: numpy.ndarray, predictions: numpy.ndarray
+    ) -> dict[str, float]:
+        """Scores the predictions for some rows of `split`."""
+        weights = split.weights(labels)
+        return measures.measure(self.model, labels, predictions, self.class_priors, weights)
 
     def choose(self, candidates: list[Candidate], folds: int) -> list[tuple[Candidate, float]]:
         labels = self.data.labels[self.held(folds)]
@@ -142,7 +173,12 @@ class Training:
             self.job.report(len(scores), {f"validation:{metric}": best}, "")
         self.job.log(f"{line} ({candidate.seconds:.1f} s)")
 
-    def run_tasks(self, pool: WorkerPool, next_task: Callable[[], Task | None]) -> None:
+    def run_tasks(
+        self,
+        pool: WorkerPool,
+        next_task: Callable[[], Task | None],
+        record: Callable[[Task, FitResult | str], None],
+    ) -> None:
         """Feeds tasks to the workers until none remain, or until time is up and at least one model exists."""
         while True:
             while pool.idle and (task := next_task()):
@@ -153,12 +189,16 @@ class Training:
             results = pool.finished(0.1)
             is_stopping = self.job.is_stopping()
             for task, fit in [] if is_stopping else results:
-                self.record(task, fit)
+                record(task, fit)
 
             if is_stopping or time.monotonic() - self.saved > CHECKPOINT_SECONDS:
                 self.saved = time.monotonic()
                 checkpoint.save(
-                    self.job.checkpoints, self.search, self.identity, self.saved - self.started
+                    self.job.checkpoints,
+                    self.search,
+                    self.identity,
+                    self.saved - self.started,
+                    self.may_sample,
                 )
             if is_stopping:
                 self.job.log(
@@ -169,6 +209,7 @@ class Training:
     def find(self, pool: WorkerPool) -> tuple[list[tuple[Candidate, float]], int]:
         """Returns the selected candidates with their weights, and the number of folds that all of them completed."""
         search = self.search
+        self.threads_per_search_fit = pool.threads
         if elapsed := checkpoint.restore(self.job.checkpoints, search, self.identity):
             self.started -= elapsed
             self.job.log(
@@ -196,13 +237,16 @@ class Training:
         self.job.log(
             f"comparing models on {search.compared} of {format_count(search.folds, 'fold')}, {pool.count} at a time"
         )
-        self.run_tasks(pool, lambda: search.next(self.seconds_left(), pool.count))
+        self.run_tasks(pool, lambda: search.next(self.seconds_left(), pool.count), self.record)
         if not (candidates := search.kept()):
             raise InputError(f"no model can be fitted: {self.failure}")
 
         members = self.choose(candidates, search.compared)
+        if self.rows.shards:
+            return members, search.compared
+
         search.complete(members)
-        self.run_tasks(pool, lambda: search.next_final_task(self.seconds_left()))
+        self.run_tasks(pool, lambda: search.next_final_task(self.seconds_left()), self.record)
 
         folds = search.compared
         while all(folds in it.fits for it, _ in members):
@@ -210,6 +254,28 @@ class Training:
         return self.choose(
             [it for it, _ in members], folds
         ) if folds > search.compared else members, folds
+
+    def refit(self, pool: WorkerPool, members: list[tuple[Candidate, float]]) -> None:
+        """Fits the members on as many of a large table's rows as the time allows."""
+        shards = self.rows.shards
+        assert shards, "only large tables are refitted"
+        # Training does not scale linearly with threads.
+        speedup = math.sqrt(pool.threads / self.threads_per_search_fit)
+        refit = Refit(self.search, members, shards.count, speedup)
+        refit.plan(self.seconds_left(), pool.count)
+
+        def record(task: Task, fit: FitResult | str) -> None:
+            outcome = refit.record(task, fit)
+            name = self.search.candidates[task.trial].name
+            self.job.log(
+                f"refitting {name} on {shards.distinct_rows(task.shards):,} rows {outcome}"
+            )
+
+        self.run_tasks(pool, lambda: refit.next_task(self.seconds_left()), record)
+
+        # If the search used only one fold, no model was fitted on that fold's rows.
+        unused_rows = len(self.held(1)) if self.search.compared == 1 else 0
+        self.job.log(refit.add_to_report(self.rows, len(self.data.labels) - unused_rows))
 
     def importances(self) -> list[tuple[str, float]]:
         """Returns permutation importances: how much shuffling each column changes the predictions, normalized to
@@ -277,7 +343,9 @@ class Training:
         empty_model = Ensemble(self.model.dense, [], self.model.classes)
         return {
             "name": name,
-            "test": measures.measure(empty_model, labels, predictions, self.class_priors),
+            "test": measures.measure(
+                empty_model, labels, predictions, self.class_priors, self.rows.test.weights(labels)
+            ),
         }
 
     def warn_if_search_incomplete(self) -> None:
@@ -293,30 +361,42 @@ class Training:
             self.job.log(f"note: {message}")
             report["notes"].append(message)
 
-    def run(self) -> TrainingResult | None:
-        """Trains and saves the ensemble. Returns None on all instances except rank 0."""
-        job = self.job
-        model = self.model
-        rows = self.rows
-        peers = Peers(job.rank, job.count)
-        # Defer stop requests before forking, so that the workers inherit the signal handling. Otherwise a stop
-        # would kill them, which would look like a failed trial.
-        job.defer_stop()
-        pool = WorkerPool(self.data, peers, job.threads)
-
+    def run_on_pool(
+        self, peers: Peers, cells_per_fit: int, lead: Callable[[WorkerPool], T]
+    ) -> T | None:
+        """Starts workers on all instances, and calls `lead` on rank 0. The other ranks wait, and return None."""
+        pool = WorkerPool(self.data, peers, self.job.threads, cells_per_fit)
         try:
-            if job.rank > 0:
+            if self.job.rank > 0:
                 if peers.gather(None)[0] == STOPPED_EXIT_CODE:
                     sys.exit(STOPPED_EXIT_CODE)
                 return None
             try:
-                members, folds = self.find(pool)
+                result = lead(pool)
             except SystemExit:
                 peers.gather(STOPPED_EXIT_CODE)
                 raise
             peers.gather(None)
+            return result
         finally:
             pool.close()
+
+    def run(self, peers: Peers) -> TrainingResult | None:
+        """Trains and saves the ensemble. Returns None on all instances except rank 0."""
+        job = self.job
+        model = self.model
+        rows = self.rows
+        # Defer stop requests before forking, so that the workers inherit the signal handling. Otherwise a stop
+        # would kill them, which would look like a failed trial.
+        job.defer_stop()
+        sample_cells = rows.train.features.size
+        members, folds = self.run_on_pool(peers, sample_cells, self.find) or ([], 0)
+        if rows.shards:
+            # These fits are larger, so a new pool runs fewer of them at a time.
+            refit_cells = sampling.MAX_SHARDS_IN_MEMORY * sample_cells
+            self.run_on_pool(peers, refit_cells, lambda pool: self.refit(pool, members))
+        if job.rank > 0:
+            return None
 
         self.warn_if_search_incomplete()
         (job.model / MEMBERS_DIR).mkdir(exist_ok=True)
@@ -330,13 +410,18 @@ class Training:
                 )
 
         validation_rows = self.held(folds)
+        validation_labels = rows.train.labels[validation_rows]
         validation = model.finished(
             sum(weight * it.held(folds).astype(float) for it, weight in members)
         )
         test = model.finished(sum(weight * it.tested() for it, weight in members))
         if rows.classes:
             model.factors = measures.tune_class_factors(
-                self.metric, rows.train.labels[validation_rows], validation, self.class_priors
+                self.metric,
+                validation_labels,
+                validation,
+                self.class_priors,
+                rows.train.weights(validation_labels),
             )
 
         model.save(job.model, rows.features)
@@ -346,10 +431,8 @@ class Training:
         ranked = self.search.ranked_candidates()
         sign = 1 if self.metric in measures.MINIMIZED_METRICS else -1
         report = {
-            "validation": measures.measure(
-                model, rows.train.labels[validation_rows], validation, self.class_priors
-            ),
-            "test": measures.measure(model, rows.test.labels, test, self.class_priors),
+            "validation": self.score(rows.train, validation_labels, validation),
+            "test": self.score(rows.test, rows.test.labels, test),
             "baseline": self.baseline(),
             "importances": self.importances(),
             "positive": rows.classes[measures.positive_class(self.class_priors)]

@@ -12,8 +12,10 @@ import lightgbm
 
 from .. import tables, trees
 from ..job import STOPPED_EXIT_CODE, Job
+from ..partitioned.reader import should_partition, warn_about_missing_files
 from ..peers import Peers
 from ..results import format_metrics_line
+from .large_tables import PartitionedProblem, SequenceDataset
 from .serve import MODEL_FILE, predict
 
 if TYPE_CHECKING:
@@ -78,6 +80,16 @@ def build_params(job: Job, class_count: int, metrics: list[str]) -> dict[str, An
     return params | {"num_threads": params["num_threads"] or job.threads}
 
 
+def has_whole_table_checkpoint(job: Job) -> bool:
+    path = job.checkpoints / CHECKPOINT_FILE
+    return path.exists() and is_from_whole_tables(json.loads(path.read_text()))
+
+
+def is_from_whole_tables(checkpoint: dict[str, Any]) -> bool:
+    # Such a run stores a hash for each instance, and a partitioned run stores a single one.
+    return isinstance(checkpoint["identity"], list)
+
+
 class ProgressCallback:
     """Reports metrics, saves checkpoints and ends the training early."""
 
@@ -94,17 +106,28 @@ class ProgressCallback:
         self.is_stopped = False
         # The other boosting types cannot resume from a saved model.
         self.is_saving = job.settings["boosting"] in ("gbdt", "goss")
-        self.identity = peers.gather(job.identity(["num_boost_round"], problem.changes))
-        checkpoint = peers.gather(self.restore() if job.rank == 0 else None)[0]
+        self.problem = problem
+        self.identity = (
+            problem.identity() if isinstance(problem, PartitionedProblem) else self.hash_files()
+        )
+        saved_identity = self.identity
+        if isinstance(problem, PartitionedProblem) and any(
+            peers.gather(job.rank == 0 and has_whole_table_checkpoint(job))
+        ):
+            saved_identity = self.hash_files()
+        checkpoint = peers.gather(self.restore(saved_identity) if job.rank == 0 else None)[0]
         # `best` is the best model's round count, and `metrics` holds its scores.
         self.state = checkpoint or {"rounds": 0, "best": 0, "metrics": {}, "model": None}
 
-    def restore(self) -> Any:
+    def hash_files(self) -> list[str]:
+        return self.peers.gather(self.job.identity(["num_boost_round"], self.problem.changes))
+
+    def restore(self, identity: object) -> Any:
         if not self.path.exists():
             return None
 
         checkpoint = json.loads(self.path.read_text())
-        is_same_run = checkpoint["identity"] == self.identity
+        is_same_run = checkpoint["identity"] == identity
         if is_same_run and checkpoint["rounds"] < self.job.settings["num_boost_round"]:
             self.job.log(f"continuing from the checkpoint after round {checkpoint['rounds']}")
             return checkpoint
@@ -162,9 +185,19 @@ def train(job: Job) -> None:
     implied_label_kind = tables.CLASSES if metrics else None
     is_regression = settings["objective"] or requested_metrics.keys() & {*REGRESSION_METRICS, "r2"}
     implied_label_kind = tables.NUMBERS if is_regression else implied_label_kind
-    problem = trees.TabularProblem(job, implied_label_kind, peers.gather)
+
+    # Removing this setting keeps it out of the checkpoint's identity.
+    data_loading = settings.pop("data_loading")
+    is_partitioned = should_partition(
+        job, data_loading, peers.gather, lambda: has_whole_table_checkpoint(job)
+    )
+    warn_about_missing_files(job, peers.gather if is_partitioned else None)
+    problem_class = PartitionedProblem if is_partitioned else trees.TabularProblem
+    problem = problem_class(job, implied_label_kind, peers.gather)
 
     parameters = build_params(job, len(problem.classes), metrics)
+    if isinstance(problem, PartitionedProblem):
+        parameters |= problem.dataset_parameters()
     rows = problem.train
     can_stop_early = problem.validation and settings["boosting"] != "dart"
     patience = max(0, settings["early_stopping_rounds"]) if can_stop_early else 0
@@ -179,11 +212,15 @@ def train(job: Job) -> None:
         if learner == "feature" and problem.is_sharded:
             sys.exit("with tree_learner feature, each instance needs all rows: use FullyReplicated")
         if learner != "feature" and not problem.is_sharded:
-            rows = rows[job.rank :: job.count]
+            if not is_partitioned:
+                rows = rows[job.rank :: job.count]
+            elif not problem.validation:
+                job.log(f"the metrics of train are computed on one row in {job.count}")
         parameters |= peers.network() | {"tree_learner": learner, "pre_partition": True}
 
     categorical = problem.preparation.categorical()
-    data = lightgbm.Dataset(rows.features, rows.labels, categorical_feature=categorical)
+    dataset_class = SequenceDataset if is_partitioned else lightgbm.Dataset
+    data = dataset_class(rows.features, rows.labels, categorical_feature=categorical)
     eval_sets = problem.evaluation_sets()
     previous_model = progress.state["model"]
     booster = lightgbm.train(
@@ -205,6 +242,9 @@ def train(job: Job) -> None:
         job.log(f"keeping the model of round [{progress.state['best']}]")
         model_text = booster.model_to_string(num_iteration=progress.state["best"])
         (job.model / MODEL_FILE).write_text(model_text)
+        # Free the binned rows, to make room for the evaluation.
+        del booster, data
+
         best_booster = lightgbm.Booster(model_str=model_text)
         if job.is_requested:
             # Code written for SageMaker loads this file with joblib.

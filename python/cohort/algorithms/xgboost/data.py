@@ -69,6 +69,12 @@ def numeric_preparation(width: int, classes: list[str] | None) -> Preparation:
     return Preparation([], width + 1, 0, list(range(1, width + 1)), [None] * width, classes)
 
 
+def to_matrix(rows: Mapping[str, Any], types: Mapping[str, Any]) -> Any:
+    """Returns the `DMatrix` of a channel's rows. A partitioned table already has one."""
+    is_built = isinstance(rows["data"], xgboost.DMatrix)
+    return rows["data"] if is_built else xgboost.DMatrix(**rows, **types)
+
+
 class Data:
     """Reads tables, and fills in the hyperparameters that depend on their content."""
 
@@ -91,21 +97,27 @@ class Data:
             is_regression = set(boosting.metrics_of(hyperparameters)) & set(REGRESSION_METRICS)
             label_kind = tables.AS_WRITTEN if is_regression else tables.AUTO
 
-        self.reader = tables.TableReader(hyperparameters, label_kind, gather, job)
+        self.reader = self.create_reader(label_kind)
         self.reader.has_weights = hyperparameters.get("csv_weights") == "1"
         self.reader.preparation = previous_preparation(job)
         self.is_libsvm = self.has_names = False
 
-    def table(self, channel: str, files: Sequence[Path], data_format: str) -> dict[str, Any]:
-        """Reads a channel and returns keyword arguments for `DMatrix`."""
+    def create_reader(self, label_kind: str) -> tables.TableReader:
+        return tables.TableReader(self.hyperparameters, label_kind, self.gather, self.job)
+
+    def choose_column_matching(self, channel: str, data_format: str) -> None:
         # SageMaker ignores the column names in Parquet files.
         self.reader.uses_names = data_format != "parquet" or not self.reader.is_positional
-        rows = self.reader.read(channel, files, self.job.channels[channel].folder)
         self.has_names |= self.reader.uses_names and channel == "train"
+
+    def table(self, channel: str, files: Sequence[Path], data_format: str) -> dict[str, Any]:
+        """Reads a channel and returns keyword arguments for `DMatrix`."""
+        self.choose_column_matching(channel, data_format)
+        rows = self.reader.read(channel, files, self.job.channels[channel].folder)
         weights = {} if rows.weights is None else {"weight": rows.weights}
         return {"data": rows.features, "label": rows.labels} | weights
 
-    def labels(self, channel: str, labels: numpy.ndarray, width: int) -> Any:
+    def labels(self, channel: str, labels: numpy.ndarray, width: int, first_row: int = 0) -> Any:
         """Encodes libsvm labels in the form that XGBoost needs."""
         reader = self.reader
         self.is_libsvm = True
@@ -131,7 +143,9 @@ class Data:
             if not reader.preparation.classes:
                 return labels
             cells = pandas.Series(labels)
-            return tables.encode_labels(cells, lambda row: f"row {row + 1}", reader.preparation)
+            return tables.encode_labels(
+                cells, lambda row: f"row {first_row + row + 1}", reader.preparation
+            )
 
     def settle(self, width: int) -> None:
         """Chooses the objective, and saves the serving metadata next to the model."""
@@ -190,15 +204,17 @@ class Data:
             else {}
         )
 
-    def predict(self, models: Sequence[Any], features: Any) -> Any:
+    def predict(
+        self, models: Sequence[Any], features: Any, sample: numpy.ndarray | slice = slice(None)
+    ) -> Any:
         """Returns regression values or class probabilities. Multiple models are combined as in serving."""
         objective = self.hyperparameters.get("objective", "")
         model_scores = []
         has_classes = objective.startswith(("binary:", "multi:"))
-        rows = xgboost.DMatrix(features, **self.types())
+        rows = to_matrix({"data": features}, self.types())
 
         for model in models:
-            scores = model.predict(rows, output_margin=has_classes).astype(float)
+            scores = model.predict(rows, output_margin=has_classes)[sample].astype(float)
             if has_classes:
                 scores = scores if scores.ndim == 2 else numpy.column_stack([0 * scores, scores])
                 scores = special.softmax(scores, axis=1)
@@ -206,6 +222,9 @@ class Data:
                 scores = numpy.eye(scores.shape[1])[scores.argmax(axis=1)]
             model_scores.append(scores)
         return numpy.mean(model_scores, axis=0)
+
+    def evaluate(self, channel: str, rows: Mapping[str, Any], model: Any) -> results.Evaluation:
+        return self.measure(channel, rows, self.predict([model], rows["data"]))
 
     def measure(
         self, channel: str, rows: Mapping[str, Any], predictions: numpy.ndarray

@@ -6,6 +6,7 @@ import contextlib
 import os
 import socket
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -16,6 +17,7 @@ from xgboost.tracker import RabitTracker
 _HAS_NEW_TRACKER = hasattr(RabitTracker, "wait_for")
 # Retries back off. Allow many, since the first instance may take a long time to read its data.
 _CONNECT_ATTEMPTS = 60
+_PORT_TIMEOUT_SECONDS = 1800
 
 
 def wait_hostname_resolution(sm_hosts: Sequence[str]) -> None:
@@ -41,6 +43,27 @@ class RabitHelper:
         return [xgboost.collective.broadcast(data, root) for root in range(self.world_size)]
 
 
+def _share_tracker_port(tracker: Any, address: tuple[str, int], host_count: int) -> int:
+    """Returns the tracker's port. The instance that has the tracker announces it at `address`."""
+    if tracker:
+        port = int(tracker.worker_args()["dmlc_tracker_port"])
+        with socket.create_server(address, backlog=host_count) as server:
+            for _ in range(host_count - 1):
+                with server.accept()[0] as connection:
+                    connection.sendall(str(port).encode())
+        return port
+
+    deadline = time.monotonic() + _PORT_TIMEOUT_SECONDS
+    while True:
+        try:
+            with socket.create_connection(address) as connection, connection.makefile() as reply:
+                return int(reply.read())
+        except ConnectionRefusedError:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.1)
+
+
 @contextlib.contextmanager
 def Rabit(
     hosts: Sequence[str],
@@ -63,6 +86,10 @@ def Rabit(
     if current_host == master:
         tracker = RabitTracker(host_ip=address, n_workers=len(hosts), port=port, sortby="task")
         tracker.start(*([] if _HAS_NEW_TRACKER else [len(hosts)]))
+
+    if xgboost.__version__.startswith("2.1."):
+        # This version's tracker ignores `port`, and listens on a random one.
+        port = _share_tracker_port(tracker, (address, port), len(hosts))
 
     settings = {
         "dmlc_tracker_uri": address,

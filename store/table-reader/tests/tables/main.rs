@@ -6,6 +6,7 @@ mod forms;
 mod guesses;
 mod models;
 mod random;
+mod slices;
 
 use serde_json::{Value, json};
 use table_reader::{ReadOptions, Table, TableSource};

@@ -5,16 +5,16 @@ use serde_json::json;
 
 use crate::read_with;
 
-struct TestRng(u64);
+pub(crate) struct TestRng(pub(crate) u64);
 
 impl TestRng {
-    fn next_below(&mut self, end: usize) -> usize {
+    pub(crate) fn next_below(&mut self, end: usize) -> usize {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % end
     }
 
-    fn choose<T: Copy>(&mut self, options: &[T]) -> T {
+    pub(crate) fn choose<T: Copy>(&mut self, options: &[T]) -> T {
         options[self.next_below(options.len())]
     }
 }

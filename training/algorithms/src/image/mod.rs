@@ -10,6 +10,9 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+use std::path::Path;
+use std::sync::Arc;
+
 use api_job::JobSpec;
 use api_job::schema::AlgorithmSchema;
 use ops::Device;
@@ -19,7 +22,10 @@ use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
 use crate::weights::WeightFile;
-use data::{Channel, Dataset, LocalChannels, open_listed_images};
+use data::{
+    Channel, DataError, ImageGeometry, JobDatasets, LocalChannels, StreamedFiles,
+    holds_only_image_archives, images_clearly_exceed_memory, open_listed_images,
+};
 use predictor::ImagePredictor;
 use settings::{
     ALGORITHM_NAME, ClassifierParameters, ImageJobConfig, LIST_CHANNELS, check_classes,
@@ -31,6 +37,31 @@ pub(crate) struct ImageClassification;
 impl Algorithm for ImageClassification {
     fn schema(&self) -> AlgorithmSchema {
         settings::schema()
+    }
+
+    fn can_stream(&self, channel: &str) -> bool {
+        !LIST_CHANNELS.contains(&channel)
+    }
+
+    fn needs_streaming(
+        &self,
+        spec: &JobSpec,
+        name: &str,
+        stream: &Arc<dyn StreamedFiles>,
+        _is_single_file: bool,
+    ) -> Result<bool, DataError> {
+        // `open` reports invalid hyperparameters.
+        let Ok(config) = ImageJobConfig::from_spec(spec) else { return Ok(false) };
+        // A list may select only a few of the files.
+        if spec.channels.contains_key(&list_channel(name)) {
+            return Ok(false);
+        }
+
+        let content_type = spec.channels.get(name).and_then(|it| it.content_type.as_deref());
+        let channel = Channel { content_type, ..Channel::new(name, Path::new("")) };
+        // Other channels are scaled to the size of the training images, which is not known yet.
+        Ok(holds_only_image_archives(&channel, stream)
+            || (name == "train" && images_clearly_exceed_memory(&channel, stream, config.images)))
     }
 
     fn open(
@@ -47,25 +78,28 @@ impl Algorithm for ImageClassification {
             )));
         }
 
-        let train = Channel::require(spec, channels, "train")?;
-        let [train_lists, validation_lists] =
-            LIST_CHANNELS.map(|name| Channel::find(spec, channels, name));
-        let train = open_listed_images(&train, train_lists.as_ref(), None, config.images)?;
+        let open_channel = |channel: Channel<'_>, geometry: Option<&ImageGeometry>| {
+            let list_name = list_channel(channel.name);
+            let lists = Channel::find(spec, channels, &list_name);
+            open_listed_images(&channel, lists.as_ref(), geometry, config.images)
+        };
+        let train = open_channel(Channel::require(spec, channels, "train")?, None)?;
         let geometry = train.geometry().clone();
         check_classes(spec, &geometry.labels)?;
 
-        let (train, validation) = match Channel::find(spec, channels, "validation") {
-            Some(channel) => {
-                let lists = validation_lists.as_ref();
-                (train, Some(open_listed_images(&channel, lists, Some(&geometry), config.images)?))
-            }
-            None => train.split(config.validation_fraction),
-        };
+        let datasets = JobDatasets::open(
+            spec,
+            channels,
+            train,
+            |channel| open_channel(channel, Some(&geometry)),
+            |images| images.split(config.validation_fraction),
+        )?;
+        let (train, validation) = datasets.mix(spec);
 
         Ok(TrainingTask::Network(NetworkProblem {
             model: config.network.build_model(&geometry),
-            train: Box::new(train),
-            validation: validation.map(|data| Box::new(data) as Box<dyn Dataset>),
+            train,
+            validation,
             base: None,
             descriptor: ModelDescriptor {
                 // `requested` is set for jobs created through the SageMaker API.
@@ -94,4 +128,9 @@ impl Algorithm for ImageClassification {
     ) -> Result<ExportedModel, AlgorithmError> {
         export::export(descriptor, weights)
     }
+}
+
+/// Returns the name of the channel with the `.lst` files for a channel of images.
+fn list_channel(image_channel: &str) -> String {
+    format!("{image_channel}_lst")
 }

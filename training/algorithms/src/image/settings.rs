@@ -59,8 +59,8 @@ pub(super) fn schema() -> AlgorithmSchema {
 
     let mut channels = train_and_validation_channels(
         &IMAGE_CONTENT_TYPES,
-        "Labelled images: a folder of images per class, tables of pixels or images, IDX files, or \
-         an augmented manifest.",
+        "Labelled images: a folder of images per class, tables of pixels or images, IDX files, \
+         WebDataset or RecordIO shards, or an augmented manifest.",
     );
     let list_description = "Lines with an index, a class number and the path of an image in that channel, separated by tabs.";
     channels.extend(

@@ -33,6 +33,7 @@ mod tensor_parallel_tests;
 pub(crate) mod tests;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api_job::JobSpec;
 use api_job::schema::{AlgorithmSchema, HyperparameterValue};
@@ -50,8 +51,8 @@ pub use adapter_editor::{AdapterEditor, DetachedAdapter};
 use chat::RenderPurpose;
 pub use chat::{PromptPreview, ReasoningFormat, ToolCallFormat};
 use data::{
-    Channel, ChatRenderer, Conversation, DataError, Dataset, LocalChannels, RenderScope,
-    SpecialTokens, TextLayout, TextTokenizer, TokenDataset, open_text,
+    Channel, ChatRenderer, Conversation, DataError, Dataset, JobDatasets, LocalChannels,
+    RenderScope, SpecialTokens, StreamedFiles, TextLayout, TextTokenizer, TokenDataset, open_text,
 };
 pub use import::check_config;
 pub(crate) use import::convert;
@@ -79,12 +80,27 @@ impl Algorithm for Transformer {
         tuning::inherit_hyperparameters(model, hyperparameters)
     }
 
+    fn can_stream(&self, channel: &str) -> bool {
+        channel != BASE_CHANNEL
+    }
+
+    fn needs_streaming(
+        &self,
+        _spec: &JobSpec,
+        channel: &str,
+        stream: &Arc<dyn StreamedFiles>,
+        is_single_file: bool,
+    ) -> Result<bool, DataError> {
+        data::needs_streaming(channel, stream, is_single_file)
+    }
+
     fn open(
         &self,
         spec: &JobSpec,
         channels: &LocalChannels,
     ) -> Result<TrainingTask, AlgorithmError> {
-        let base = channels.get(BASE_CHANNEL).map(|folder| BaseModel::open(folder)).transpose()?;
+        let base =
+            channels.paths.get(BASE_CHANNEL).map(|folder| BaseModel::open(folder)).transpose()?;
         let setup = match &base {
             Some(base) => TransformerSetup::from_base_model(spec, &base.descriptor)?,
             None => TransformerSetup::from_spec(spec)?,
@@ -134,10 +150,13 @@ impl Algorithm for Transformer {
         });
         let special_tokens =
             SpecialTokens { start: parameters.prompt_start_token(), ends: &parameters.end_tokens };
+        let token_names = parameters.special_token_names(&tokenizer);
+        let render_key = serde_json::json!([parameters.chat_template, token_names]).to_string();
         let layout = TextLayout {
             texts_only: joins_plain_text,
             special_tokens: uses_special_tokens.then_some(special_tokens),
             render: render.as_ref().map(|render| render as ChatRenderer<'_>),
+            render_key: &render_key,
             tuning: examples::fine_tuning_options(
                 spec,
                 &tokenizer,
@@ -153,14 +172,14 @@ impl Algorithm for Transformer {
             Ok::<_, DataError>(data)
         };
         let train = open_channel(Channel::require(spec, channels, "train")?)?;
-        let (mut train, validation) = match Channel::find(spec, channels, "validation") {
-            Some(channel) => (train, Some(open_channel(channel)?)),
-            None => train.split(validation_fraction),
-        };
+        let split = |data: TokenDataset| data.split(validation_fraction);
+        let mut datasets = JobDatasets::open(spec, channels, train, open_channel, split)?;
+        let sample_count = datasets.train.iter().map(Dataset::len).sum();
+        let train = &mut datasets.train[0];
 
         if base.is_some() {
             train.note(format!("the job trains {training_scope}"));
-            tuning::small_dataset_warnings(spec, train.len())?
+            tuning::small_dataset_warnings(spec, sample_count)?
                 .into_iter()
                 .for_each(|warning| train.warn(warning));
         }
@@ -169,19 +188,22 @@ impl Algorithm for Transformer {
                 &parameters,
                 &base.weights,
                 &tokenizer,
-                &train,
+                train,
             )?;
             warnings.into_iter().for_each(|warning| train.warn(warning));
         }
 
-        parameters.add_end_token(train.separator_token().filter(|_| !joins_plain_text));
+        let separator = datasets.train.iter().find_map(TokenDataset::separator_token);
+        parameters.add_end_token(separator.filter(|_| !joins_plain_text));
+
+        let (train, validation) = datasets.mix(spec);
         Ok(TrainingTask::Network(NetworkProblem {
             model: match &lora {
                 Some(lora) => lora.build_model(architecture, dropout),
                 None => architecture.build_model(dropout),
             },
-            train: Box::new(train),
-            validation: validation.map(|data| Box::new(data) as Box<dyn Dataset>),
+            train,
+            validation,
             descriptor: ModelDescriptor {
                 // A LoRA job leaves the base weights unchanged, so the reference to their Hub
                 // repository stays valid.
@@ -241,8 +263,8 @@ fn check_tokenizer(
     };
     Err(DataError::Mismatch(format!(
         "channel `{channel}`: its tokens are {}, but the job's are {}: set \
-         hyperparameters.tokenizer to the file the pack was created with, or pack the text again \
-         with it",
+         hyperparameters.tokenizer to the file the pack was created with (unset for bytes), or \
+         pack the text again with it",
         describe_tokenizer(actual),
         describe_tokenizer(expected.json().map(str::as_bytes))
     )))

@@ -93,7 +93,7 @@ pub(super) fn schema() -> AlgorithmSchema {
 
     let mut channels = train_and_validation_channels(
         &["application/x-cohort-tokens", "text/plain"],
-        "A pack created by `cluster data pack`, or text files.",
+        "Text files, packs created by `cluster data pack`, or a folder of Megatron's .bin and .idx files.",
     );
     channels.push(ChannelSchema {
         name: BASE_CHANNEL.into(),

@@ -673,7 +673,9 @@ mod opening {
     #[test]
     fn a_missing_channel_is_an_error() {
         let spec = resolved_job(&Transformer, Path::new("/x"), "");
-        let Err(error) = Transformer.open(&spec, &LocalChannels::new()) else { panic!("opened") };
+        let Err(error) = Transformer.open(&spec, &LocalChannels::default()) else {
+            panic!("opened")
+        };
         assert!(error.to_string().contains("channel `train` is missing"), "{error}");
     }
 }

@@ -1,8 +1,11 @@
 //! Size limits on input data, because a header, an archive or a folder can claim any size.
 
-/// Limit on decoded pixels or tokens per channel. Every rank holds its data in memory, so a larger
-/// dataset would crash the host before training starts.
+/// Limit on decoded pixels or tokens per channel, unless it is streamed. Every rank holds these
+/// data in memory, so a larger dataset would crash the host before training starts.
 pub(crate) const MAX_CHANNEL_BYTES: u64 = 4 << 30;
+
+/// Limit on the tokens of a pack, far above the size of any file. It keeps offsets from overflowing.
+pub(crate) const MAX_PACK_BYTES: u64 = 1 << 60;
 
 /// Limit on values per image (1024 × 1365 in colour). The activations for a larger image would not
 /// fit in memory.

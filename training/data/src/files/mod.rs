@@ -1,6 +1,10 @@
 //! Finds files, and opens them whatever their compression.
 
 pub(crate) mod limits;
+pub(crate) mod local_streams;
+pub(crate) mod range_reader;
+pub(crate) mod shard_reader;
 pub(crate) mod source;
 pub(crate) mod splits;
+pub(crate) mod streamed;
 pub(crate) mod walk;

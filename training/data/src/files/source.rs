@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use table_reader::Utf8Reader;
 
 use crate::error::{ContentError, DataError};
-use crate::files::limits::MAX_FILES;
+use crate::files::limits::{MAX_CHANNEL_BYTES, MAX_FILES};
 
 /// A path and the channel it belongs to. Paths from the command line have no channel.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +68,13 @@ impl<'a> DataSource<'a> {
             },
             None => DataError::Mismatch(format!("`{}`: {message}", path.display())),
         }
+    }
+
+    /// Builds the error for data that exceed the in-memory limit.
+    pub fn too_large(&self, message: impl Into<String>) -> DataError {
+        let message: String = message.into();
+        let Some(channel) = self.channel else { return self.malformed(message) };
+        DataError::TooLarge { channel: channel.to_owned(), path: self.path.to_owned(), message }
     }
 
     /// Builds the error for a failed write.
@@ -128,9 +135,12 @@ impl<'a> DataSource<'a> {
         reader.read_to_end(&mut content).map_err(|e| self.unreadable(e))?;
 
         if content.len() as u64 > limit {
-            return Err(
-                self.malformed(format!("has more than {limit} bytes, which is the size limit"))
-            );
+            let problem = format!("has more than {limit} bytes, which is the size limit");
+            // Streaming lifts only the limit on a whole channel.
+            return Err(match limit {
+                MAX_CHANNEL_BYTES => self.too_large(problem),
+                _ => self.malformed(problem),
+            });
         }
         Ok(content)
     }
@@ -163,14 +173,15 @@ impl<'a> DataSource<'a> {
 /// Returns the error's message without the channel and path prefix.
 pub(crate) fn message_without_path(error: DataError) -> String {
     match error {
-        DataError::Malformed { message, .. } => message,
+        DataError::Malformed { message, .. } | DataError::TooLarge { message, .. } => message,
         DataError::Unreadable { source, .. } => format!("cannot be read: {source}"),
-        DataError::Mismatch(message) => message,
+        DataError::Mismatch(message) | DataError::Preparation(message) => message,
+        DataError::NotStreamed { .. } => error.to_string(),
     }
 }
 
 /// Identifies an unsupported archive format from a file's first bytes. Fails on a Git LFS pointer.
-fn detect_archive(leading_bytes: &[u8]) -> Result<Option<&'static str>, String> {
+pub(crate) fn detect_archive(leading_bytes: &[u8]) -> Result<Option<&'static str>, String> {
     match leading_bytes {
         [b'P', b'K', 3, 4, ..] => Ok(Some("a zip archive")),
         [b'B', b'Z', b'h', _, 0x31, 0x41, 0x59, ..] => Ok(Some("compressed with bzip2")),

@@ -84,6 +84,11 @@ fn measure_opacity(image: &DynamicImage) -> Option<OpacityStats> {
     is_transparent.then_some(stats)
 }
 
+/// Checks an image's format and size without decoding it.
+pub(crate) fn check_header(bytes: &[u8]) -> Result<(), String> {
+    open_decoder(bytes).map(drop)
+}
+
 /// Creates a decoder, detecting the format from the content instead of the file name.
 fn open_decoder(bytes: &[u8]) -> Result<impl ImageDecoder, String> {
     if bytes.is_empty() {

@@ -26,6 +26,9 @@ use crate::images::store::ImageStore;
 /// Number of images decoded in parallel and then appended in order. This limits the temporary
 /// memory for images that are decoded but not yet appended.
 const DECODE_BATCH_SIZE: usize = 256;
+pub(crate) const SIGNATURE_BYTES: u64 = 64;
+pub(crate) const NO_CLASS_FOLDERS: &str =
+    "contains images but no class folders: expected one folder of images per class";
 const RESIZE_HINT: &str = "set hyperparameters.image_size to resize them";
 const SUPPORTED_EXTENSIONS: [&str; 11] =
     ["png", "jpg", "jpeg", "jpe", "jfif", "webp", "gif", "bmp", "dib", "tif", "tiff"];
@@ -84,22 +87,29 @@ impl EncodedImage {
 /// Detects an image by extension, or else by content, because web scrapers write names such as
 /// `1.jpg?w=300`.
 pub(crate) fn is_image_file(path: &Path) -> bool {
-    if has_extension(path, &SUPPORTED_EXTENSIONS) || has_extension(path, &UNSUPPORTED_EXTENSIONS) {
+    if has_image_extension(path) {
         return true;
     }
 
     let mut leading_bytes = Vec::new();
-    let read = |file| Read::read_to_end(&mut Read::take(file, 64), &mut leading_bytes);
+    let read = |file| Read::read_to_end(&mut Read::take(file, SIGNATURE_BYTES), &mut leading_bytes);
+    std::fs::File::open(path).and_then(read).is_ok() && has_image_signature(&leading_bytes)
+}
+
+pub(crate) fn has_image_extension(path: &Path) -> bool {
+    has_extension(path, &SUPPORTED_EXTENSIONS) || has_extension(path, &UNSUPPORTED_EXTENSIONS)
+}
+
+/// Checks the first [`SIGNATURE_BYTES`] of a file.
+pub(crate) fn has_image_signature(leading_bytes: &[u8]) -> bool {
     // A text file may start with an image's magic bytes (`BM`), but contains no zero byte.
-    std::fs::File::open(path).and_then(read).is_ok()
-        && image::guess_format(&leading_bytes).is_ok()
-        && leading_bytes.contains(&0)
+    image::guess_format(leading_bytes).is_ok() && leading_bytes.contains(&0)
 }
 
 /// Returns whether the images among `files` are spread over several class folders.
 pub(crate) fn has_multiple_class_folders(channel_root: &Path, files: &[PathBuf]) -> bool {
     let images: Vec<PathBuf> = files.iter().filter(|path| is_image_file(path)).cloned().collect();
-    let root = find_class_root(channel_root, &images);
+    let root = find_class_root(channel_root, images.iter());
     let classes: BTreeSet<_> =
         images.iter().filter_map(|path| class_folder_name(&root, path)).collect();
     classes.len() > 1
@@ -111,6 +121,17 @@ fn class_folder_name<'a>(root: &Path, path: &'a Path) -> Option<&'a OsStr> {
     components.next().filter(|_| components.next().is_some()).map(Component::as_os_str)
 }
 
+/// Returns the label of an image below `root`, or why the image cannot be used.
+pub(crate) fn class_label<'a>(root: &Path, path: &'a Path) -> Result<&'a str, &'static str> {
+    // Reject by extension, because decoding a camera's raw file could yield just its thumbnail.
+    if has_extension(path, &UNSUPPORTED_EXTENSIONS) {
+        return Err("this image format is not supported: save it as PNG or JPEG");
+    }
+
+    let folder = class_folder_name(root, path).ok_or("is not in a class folder")?;
+    folder.to_str().ok_or("the name of its class folder is not UTF-8")
+}
+
 /// Labels each image in `files` by the first folder level at which the paths differ.
 pub(crate) fn from_class_folders(
     source: &DataSource<'_>,
@@ -118,12 +139,10 @@ pub(crate) fn from_class_folders(
     findings: &mut ChannelFindings,
 ) -> Result<Vec<EncodedImage>, DataError> {
     if files.iter().all(|path| path.parent() == Some(source.path)) {
-        return Err(source.malformed(
-            "contains images but no class folders: expected one folder of images per class",
-        ));
+        return Err(source.malformed(NO_CLASS_FOLDERS));
     }
 
-    let root = find_class_root(source.path, &files);
+    let root = find_class_root(source.path, files.iter());
     if root != source.path {
         findings.note(format!("the classes are the folders in `{}`", source.relative_name(&root)));
     }
@@ -132,26 +151,13 @@ pub(crate) fn from_class_folders(
     let mut labels = BTreeSet::new();
     for path in files {
         let name = source.relative_name(&path);
-        if has_extension(&path, &UNSUPPORTED_EXTENSIONS) {
-            // Reject by extension, because decoding a camera's raw file could yield just its
-            // thumbnail.
-            findings.record_unusable_file(
-                "this image format is not supported: save it as PNG or JPEG",
-                name,
-            );
-            continue;
-        }
-
-        match class_folder_name(&root, &path).map(OsStr::to_str) {
-            Some(Some(label)) => {
+        match class_label(&root, &path) {
+            Ok(label) => {
                 let label = label.to_owned();
                 labels.insert(label.clone());
                 images.push(EncodedImage { label, name, content: ImageContent::File(path) });
             }
-            Some(None) => {
-                findings.record_unusable_file("the name of its class folder is not UTF-8", name)
-            }
-            None => findings.record_unusable_file("is not in a class folder", name),
+            Err(problem) => findings.record_unusable_file(problem, name),
         }
     }
 
@@ -167,17 +173,20 @@ pub(crate) fn from_class_folders(
 
 /// Finds the parent of the class folders, descending through folders that only contain one
 /// subfolder.
-fn find_class_root(channel_root: &Path, files: &[PathBuf]) -> PathBuf {
+pub(crate) fn find_class_root(
+    channel_root: &Path,
+    files: impl Iterator<Item = impl AsRef<Path>> + Clone,
+) -> PathBuf {
     let mut root = channel_root.to_owned();
     loop {
-        let mut folders = files.iter().map(|path| {
-            let mut components = path.strip_prefix(&root).ok()?.components();
+        let mut folders = files.clone().map(|path| {
+            let mut components = path.as_ref().strip_prefix(&root).ok()?.components();
             let first = components.next()?;
             // Only descend if the file is at least two folders deep.
-            components.next().and(components.next()).map(|_| first)
+            components.next().and(components.next()).map(|_| first.as_os_str().to_owned())
         });
         let Some(Some(first)) = folders.next() else { return root };
-        if !folders.all(|folder| folder == Some(first)) {
+        if !folders.all(|folder| folder.as_ref() == Some(&first)) {
             return root;
         }
 
@@ -242,7 +251,7 @@ pub(crate) fn read(
     store.white_level = Some(255.0);
     store.background = stats.is_background_visible().then_some(target.background);
 
-    let too_large = |m: String| source.malformed(format!("{m}: {RESIZE_HINT}"));
+    let too_large = |m: String| source.too_large(format!("{m}: {RESIZE_HINT}"));
     // The loop below checks the capacity before each batch. Predict its last check now, so that an
     // oversized dataset fails before gigabytes are decoded. Images with unknown labels will be
     // skipped, so they are not counted.

@@ -174,9 +174,31 @@ impl std::fmt::Display for ImageGeometry {
 
 /// Converts channels-last values to channels-first.
 pub(crate) fn to_planar<T: Copy>(interleaved: &[T], channels: usize) -> Vec<T> {
-    (0..channels)
-        .flat_map(|channel| interleaved.iter().skip(channel).step_by(channels).copied())
-        .collect()
+    if channels == 3 {
+        return ops::vectorized!(rgb_to_planar(interleaved));
+    }
+
+    let mut planar = Vec::with_capacity(interleaved.len());
+    for channel in 0..channels {
+        planar.extend(interleaved.chunks_exact(channels).map(|pixel| pixel[channel]));
+    }
+    planar
+}
+
+/// The common case of [`to_planar`], in a form that the compiler can vectorize.
+#[inline(always)]
+fn rgb_to_planar<T: Copy>(interleaved: &[T]) -> Vec<T> {
+    let pixels = interleaved.as_chunks::<3>().0;
+    let mut planar = interleaved.to_vec();
+    let (reds, rest) = planar.split_at_mut(pixels.len());
+    let (greens, blues) = rest.split_at_mut(pixels.len());
+
+    for (((pixel, red), green), blue) in pixels.iter().zip(reds).zip(greens).zip(blues) {
+        *red = pixel[0];
+        *green = pixel[1];
+        *blue = pixel[2];
+    }
+    planar
 }
 
 /// An image cannot be turned into a model's input.

@@ -4,7 +4,7 @@
 //! Labels are compared after Unicode NFC normalization. A label is stored as written, unless it
 //! occurs in several Unicode forms. In that case the NFC form is stored.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 pub use table_reader::excerpt;
 use unicode_normalization::UnicodeNormalization;
@@ -24,10 +24,15 @@ pub(crate) struct LabelTable {
 impl LabelTable {
     /// Creates a table that accepts only `expected_labels`, or any label if that is `None`.
     pub(crate) fn new(expected_labels: Option<&[String]>) -> Self {
-        let names = expected_labels.map(<[String]>::to_vec).unwrap_or_default();
+        Self::with_labels(expected_labels.unwrap_or_default(), expected_labels.is_some())
+    }
+
+    /// Creates a table that starts with `labels`.
+    pub(crate) fn with_labels(labels: &[String], is_fixed: bool) -> Self {
+        let names = labels.to_vec();
         let nfc_entries = names.iter().map(|name| name.nfc().collect()).zip(0..);
         let class_ids = nfc_entries.chain(names.iter().cloned().zip(0..)).collect();
-        Self { names, class_ids, is_fixed: expected_labels.is_some() }
+        Self { names, class_ids, is_fixed }
     }
 
     /// Returns the class ID of `label`, assigning a new one if the table allows it.
@@ -96,28 +101,26 @@ impl LabelTable {
     }
 
     /// Returns the label if all samples share it.
-    pub(crate) fn sole_label(&self, classes: &[u32]) -> Option<&str> {
-        let first = classes.first()?;
-        let is_single_class = classes.iter().all(|class| class == first);
-        self.names.get(*first as usize).filter(|_| is_single_class).map(String::as_str)
+    pub(crate) fn sole_label(&self, class_sizes: &[u64]) -> Option<&str> {
+        let mut used_labels = self.names.iter().zip(class_sizes).filter(|(_, size)| **size > 0);
+        let (label, _) = used_labels.next()?;
+        used_labels.next().is_none().then_some(label.as_str())
     }
 
-    /// Returns the number of distinct classes among the samples.
-    pub(crate) fn class_count(&self, classes: &[u32]) -> usize {
-        classes.iter().collect::<HashSet<_>>().len().min(self.names.len())
+    pub(crate) fn label_count(&self) -> usize {
+        self.names.len()
     }
 
     /// Returns the labels with only one sample, provided that the average class is much larger.
-    pub(crate) fn singleton_labels(&self, classes: &[u32]) -> Vec<&str> {
+    pub(crate) fn singleton_labels(&self, class_sizes: &[u64]) -> Vec<&str> {
         /// Below this mean class size, a class with one sample is not suspicious.
         const MIN_MEAN_CLASS_SIZE: usize = 8;
-        if self.is_fixed || classes.len() < MIN_MEAN_CLASS_SIZE * self.names.len() {
+        let sample_count = class_sizes.iter().sum::<u64>() as usize;
+        if self.is_fixed || sample_count < MIN_MEAN_CLASS_SIZE * self.names.len() {
             return Vec::new();
         }
 
-        let mut counts = vec![0usize; self.names.len()];
-        classes.iter().for_each(|class| counts[*class as usize] += 1);
-        let names = self.names.iter().zip(counts);
+        let names = self.names.iter().zip(class_sizes.iter().copied());
         names.filter(|(_, count)| *count == 1).map(|(name, _)| name.as_str()).collect()
     }
 
@@ -171,6 +174,13 @@ impl LabelTable {
     }
 }
 
+/// Returns the number of samples in each class.
+pub(crate) fn count_classes(classes: &[u32], class_count: usize) -> Vec<u64> {
+    let mut class_sizes = vec![0; class_count];
+    classes.iter().for_each(|class| class_sizes[*class as usize] += 1);
+    class_sizes
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -216,7 +226,7 @@ mod tests {
 
         let expected = [["CAT", "cat"], ["dog", "dog\u{200b}"], ["T-shirt", "t shirt."]];
         assert_eq!(table.similar_label_groups(), expected);
-        assert_eq!(table.singleton_labels(&[&[0; 99][..], &[4]].concat()), ["dog"]);
+        assert_eq!(table.singleton_labels(&[99, 0, 0, 0, 1]), ["dog"]);
     }
 
     #[test]

@@ -18,30 +18,54 @@ pub(crate) fn read(
     source: &DataSource<'_>,
     lists: &DataSource<'_>,
 ) -> Result<Vec<EncodedImage>, DataError> {
+    let mut images = Vec::new();
+    for_each_entry(lists, &mut |name, label| {
+        let mut components = Path::new(name).components();
+        let is_inside =
+            components.all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
+        let path = Some(source.path.join(name)).filter(|path| is_inside && path.is_file())?;
+
+        images.push(EncodedImage { label, name: name.into(), content: ImageContent::File(path) });
+        Some(())
+    })?;
+
+    images.sort_by(|a, b| a.label.cmp(&b.label));
+    Ok(images)
+}
+
+/// Calls `add_image` with each line's path and label. Fails if that returns `None`,
+/// which means that there is no such image.
+pub(crate) fn for_each_entry(
+    lists: &DataSource<'_>,
+    add_image: &mut dyn FnMut(&str, String) -> Option<()>,
+) -> Result<(), DataError> {
     let files = match lists.is_folder()? {
         true => walk_files(lists, &mut ChannelFindings::new(lists))?,
         false => vec![lists.path.to_owned()],
     };
 
-    let mut images = Vec::new();
+    let mut has_images = false;
     for path in &files {
         let list = lists.with_path(path);
         for (line, line_number) in list.read_text(MAX_LIST_BYTES)?.lines().zip(1..) {
-            if !line.trim().is_empty() {
-                let line_error = |problem| list.malformed(format!("line {line_number}: {problem}"));
-                images.push(parse_line(source.path, line).map_err(line_error)?);
+            if line.trim().is_empty() {
+                continue;
             }
+
+            let line_error = |problem| list.malformed(format!("line {line_number}: {problem}"));
+            let (name, label) = parse_line(line).map_err(line_error)?;
+            add_image(name, label).ok_or_else(|| {
+                line_error(format!("the image channel has no file {:?}", format!("{name:.200}")))
+            })?;
+            has_images = true;
         }
     }
 
-    if images.is_empty() {
-        return Err(lists.malformed("lists no images"));
-    }
-    images.sort_by(|a, b| a.label.cmp(&b.label));
-    Ok(images)
+    if has_images { Ok(()) } else { Err(lists.malformed("lists no images")) }
 }
 
-fn parse_line(folder: &Path, line: &str) -> Result<EncodedImage, String> {
+/// Returns a line's path and label.
+fn parse_line(line: &str) -> Result<(&str, String), String> {
     let cells: Vec<&str> = line.split('\t').map(str::trim).collect();
     let class = cells.get(1).and_then(|label| label.parse::<f64>().ok());
     let class = class.filter(|class| *class >= 0.0 && class.fract() == 0.0);
@@ -51,16 +75,7 @@ fn parse_line(folder: &Path, line: &str) -> Result<EncodedImage, String> {
             format!("{line:.80}")
         ));
     };
-
-    let mut components = Path::new(name).components();
-    let is_inside = components.all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
-    let path = folder.join(name);
-    if !is_inside || !path.is_file() {
-        return Err(format!("the image channel has no file {:?}", format!("{name:.200}")));
-    }
-
-    let label = (class as u64).to_string();
-    Ok(EncodedImage { label, name: (*name).to_owned(), content: ImageContent::File(path) })
+    Ok((name, (class as u64).to_string()))
 }
 
 #[cfg(test)]

@@ -109,17 +109,22 @@ impl PixelBuffer {
         }
     }
 
-    /// Fills `out` with `(value - mean) / std` for the values starting at `offset`.
-    pub(crate) fn write_normalised(&self, offset: usize, mean: f32, std: f32, out: &mut [f32]) {
-        fn normalise<T: Copy + Into<f32>>(values: &[T], mean: f32, std: f32, out: &mut [f32]) {
-            for (out, value) in out.iter_mut().zip(values) {
-                *out = ((*value).into() - mean) / std;
-            }
+    /// Appends `(value - mean) / std` to `out` for each value in `range`.
+    pub(crate) fn append_normalised(
+        &self,
+        range: Range<usize>,
+        mean: f32,
+        std: f32,
+        out: &mut Vec<f32>,
+    ) {
+        #[inline(always)]
+        fn normalise<T: Copy + Into<f32>>(values: &[T], mean: f32, std: f32, out: &mut Vec<f32>) {
+            out.extend(values.iter().map(move |value| ((*value).into() - mean) / std));
         }
 
         match self {
-            Self::Bytes(values) => normalise(&values[offset..], mean, std, out),
-            Self::Floats(values) => normalise(&values[offset..], mean, std, out),
+            Self::Bytes(values) => ops::vectorized!(normalise(&values[range], mean, std, out)),
+            Self::Floats(values) => normalise(&values[range], mean, std, out),
         }
     }
 
@@ -214,8 +219,8 @@ mod tests {
         buffer.extend(&[0.5, -1.0]);
         assert_eq!(buffer.size_bytes(), 16);
 
-        let mut out = [0.0; 4];
-        buffer.write_normalised(0, 0.0, 1.0, &mut out);
+        let mut out = Vec::new();
+        buffer.append_normalised(0..4, 0.0, 1.0, &mut out);
         assert_eq!(out, [0.0, 255.0, 0.5, -1.0]);
     }
 

@@ -65,7 +65,7 @@ pub(crate) fn read(
             TableFormat::JsonLines => json_lines::read(&file, &mut rows, findings)?,
             TableFormat::Parquet => parquet::read(&file, &mut rows, &mut encoded_images, findings)?,
         }
-        encoded_images::check_encoded_size(&encoded_images).map_err(|m| file.malformed(m))?;
+        encoded_images::check_encoded_size(&encoded_images).map_err(|m| file.too_large(m))?;
     }
 
     let Some(store) = rows.finish(findings) else {
@@ -97,7 +97,7 @@ pub(crate) fn read(
 }
 
 /// Sorts `part-9` before `part-10`.
-fn natural_sort_key(name: &str) -> Vec<(String, u64)> {
+pub(crate) fn natural_sort_key(name: &str) -> Vec<(String, u64)> {
     let mut key = Vec::new();
     let mut rest = name;
     while !rest.is_empty() {

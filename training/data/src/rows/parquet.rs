@@ -25,6 +25,76 @@ use crate::rows::{RowBatch, RowCollector};
 /// Rows decoded at once. Each may hold a large image.
 const BATCH_ROWS: usize = 256;
 
+/// Receives a row's number, its label and its encoded image.
+pub(crate) type ImageRowSink<'a> =
+    &'a mut dyn FnMut(u64, String, Option<Vec<u8>>) -> Result<(), DataError>;
+
+/// A Parquet file whose label column has been found.
+struct LabelledTable<'a> {
+    source: &'a DataSource<'a>,
+    file: &'a ParquetFile,
+    names: Vec<&'a str>,
+    columns: ImageColumns,
+    /// A struct is stored as one leaf column per member.
+    leaves_by_field: Vec<Vec<usize>>,
+}
+
+impl<'a> LabelledTable<'a> {
+    fn new(source: &'a DataSource<'a>, file: &'a ParquetFile) -> Result<Self, DataError> {
+        let schema = file.metadata.file_metadata().schema_descr();
+        let names: Vec<&str> = schema.root_schema().get_fields().iter().map(|f| f.name()).collect();
+        let columns = ImageColumns::from_header(&names).map_err(|m| source.malformed(m))?;
+
+        let mut leaves_by_field = vec![Vec::new(); names.len()];
+        (0..schema.num_columns())
+            .for_each(|index| leaves_by_field[schema.get_column_root_idx(index)].push(index));
+        Ok(Self { source, file, names, columns, leaves_by_field })
+    }
+
+    fn open_column(&self, index: usize) -> Result<ColumnCursor<'a>, DataError> {
+        let [leaf] = self.leaves_by_field[index][..] else {
+            let name = excerpt(self.names[index]);
+            return Err(self.source.malformed(format!("column `{name}` is a struct")));
+        };
+        Ok(self.file.column(leaf))
+    }
+
+    fn open_labels(&self) -> Result<LabelColumn<'a>, DataError> {
+        let name = self.names[self.columns.label];
+        let column = self.open_column(self.columns.label)?;
+        if column.list_depth() > 0 {
+            let problem = format!("column `{}` contains lists, expected one label", excerpt(name));
+            return Err(self.source.malformed(problem));
+        }
+
+        let metadata = self.file.metadata.file_metadata().key_value_metadata();
+        Ok(LabelColumn { column, classes: class_names(metadata.map_or(&[], Vec::as_slice), name) })
+    }
+
+    fn open_encoded_images(&self) -> Result<Option<ColumnCursor<'a>>, DataError> {
+        let schema = self.file.metadata.file_metadata().schema_descr();
+        let leaf =
+            find_encoded_image_column(schema, &self.names, &self.leaves_by_field, &self.columns);
+        Ok(leaf.map_err(|m| self.source.malformed(m))?.map(|leaf| self.file.column(leaf)))
+    }
+}
+
+/// Passes each row of a file of encoded images to `sink`.
+pub(crate) fn for_each_encoded_image(
+    source: &DataSource<'_>,
+    file: &ParquetFile,
+    sink: ImageRowSink<'_>,
+) -> Result<(), DataError> {
+    let table = LabelledTable::new(source, file)?;
+    let images = table.open_encoded_images()?.ok_or_else(|| {
+        source.malformed(
+            "has no column of encoded images, such as PNG or JPEG: tables of pixels cannot be \
+             streamed, and are read into memory, up to 4 GiB",
+        )
+    })?;
+    read_encoded_images(source, table.open_labels()?, images, sink)
+}
+
 /// Reads one file, appending raw pixels to `rows` and encoded images to `encoded_images`.
 pub(crate) fn read(
     source: &DataSource<'_>,
@@ -34,38 +104,31 @@ pub(crate) fn read(
 ) -> Result<(), DataError> {
     let file = File::open(source.path).map_err(|e| source.unreadable(e))?;
     let file = ParquetFile::new(file).map_err(|e| parquet_error(source, &e))?;
-    let metadata = file.metadata.file_metadata();
-    let schema = metadata.schema_descr();
-
-    let names: Vec<&str> = schema.root_schema().get_fields().iter().map(|f| f.name()).collect();
-    let columns = ImageColumns::from_header(&names).map_err(|m| source.malformed(m))?;
-    if metadata.num_rows() == 0 {
+    let table = LabelledTable::new(source, &file)?;
+    if file.metadata.file_metadata().num_rows() == 0 {
         findings.record_skipped_file("holds no rows", source.path.display().to_string());
         return Ok(());
     }
 
-    // A struct is stored as one leaf column per member.
-    let mut leaves_by_field = vec![Vec::new(); names.len()];
-    (0..schema.num_columns())
-        .for_each(|index| leaves_by_field[schema.get_column_root_idx(index)].push(index));
-    let open_column = |index: usize| match leaves_by_field[index][..] {
-        [leaf] => Ok(file.column(leaf)),
-        _ => Err(source.malformed(format!("column `{}` is a struct", excerpt(names[index])))),
-    };
-
-    let key_value_metadata = metadata.key_value_metadata().map_or(&[][..], Vec::as_slice);
-    let classes = class_names(key_value_metadata, names[columns.label]);
-    let labels = LabelColumn { column: open_column(columns.label)?, classes };
-    if labels.column.list_depth() > 0 {
-        let name = excerpt(names[columns.label]);
-        return Err(source.malformed(format!("column `{name}` contains lists, expected one label")));
-    }
-
-    let image_leaf = find_encoded_image_column(schema, &names, &leaves_by_field, &columns);
-    if let Some(leaf) = image_leaf.map_err(|m| source.malformed(m))? {
-        read_encoded_images(source, labels, file.column(leaf), encoded_images, findings)?;
+    let labels = table.open_labels()?;
+    if let Some(images) = table.open_encoded_images()? {
+        let file_name = source.path.file_name().unwrap_or_default().to_string_lossy();
+        read_encoded_images(source, labels, images, &mut |row, label, content| {
+            let name = format!("{file_name} row {row}");
+            match (canonical_label(&label), content) {
+                (None, _) => findings.record_unusable_sample("the label is missing", name),
+                (_, None) => findings.record_unusable_sample("has no image", name),
+                (Some(label), Some(content)) => {
+                    let label = label.into_owned();
+                    let content = ImageContent::Bytes(content);
+                    encoded_images.push(EncodedImage { label, name, content });
+                }
+            }
+            Ok(())
+        })?;
     } else {
-        let first_column = open_column(columns.pixels[0])?;
+        let columns = table.columns.clone();
+        let first_column = table.open_column(columns.pixels[0])?;
         let depth = first_column.list_depth();
         let expected_levels = first_image_levels(source, first_column)?;
         let image_size = columns.pixels.len() * expected_levels.len();
@@ -75,7 +138,10 @@ pub(crate) fn read(
             .and_then(|shape| rows.start_table(columns, image_size, shape, findings))
             .map_err(|m| source.malformed(m))?;
 
-        let pixels = columns.pixels.iter().map(|index| Ok((names[*index], open_column(*index)?)));
+        let pixels = columns
+            .pixels
+            .iter()
+            .map(|index| Ok((table.names[*index], table.open_column(*index)?)));
         let pixels = pixels.collect::<Result<_, DataError>>()?;
         read_pixel_rows(source, labels, pixels, &expected_levels, rows, findings)?;
     }
@@ -83,7 +149,7 @@ pub(crate) fn read(
     Ok(())
 }
 
-pub(super) fn parquet_error(source: &DataSource<'_>, error: &ParquetError) -> DataError {
+pub(crate) fn parquet_error(source: &DataSource<'_>, error: &ParquetError) -> DataError {
     source.malformed(table_reader::parquet::corruption_message(error))
 }
 
@@ -162,10 +228,8 @@ fn read_encoded_images(
     source: &DataSource<'_>,
     mut labels: LabelColumn<'_>,
     mut column: ColumnCursor<'_>,
-    encoded_images: &mut Vec<EncodedImage>,
-    findings: &mut ChannelFindings,
+    sink: ImageRowSink<'_>,
 ) -> Result<(), DataError> {
-    let file_name = source.path.file_name().unwrap_or_default().to_string_lossy();
     let mut row_numbers = 1u64..;
     loop {
         let labels = labels.read().map_err(|e| parquet_error(source, &e))?;
@@ -179,17 +243,8 @@ fn read_encoded_images(
         });
         let contents = contents.map_err(|e| parquet_error(source, &e))?.values;
 
-        for ((label, content), row) in labels.iter().zip(contents).zip(&mut row_numbers) {
-            let name = format!("{file_name} row {row}");
-            match (canonical_label(label), content) {
-                (None, _) => findings.record_unusable_sample("the label is missing", name),
-                (_, None) => findings.record_unusable_sample("has no image", name),
-                (Some(label), Some(content)) => {
-                    let label = label.into_owned();
-                    let content = ImageContent::Bytes(content);
-                    encoded_images.push(EncodedImage { label, name, content });
-                }
-            }
+        for ((label, content), row) in labels.into_iter().zip(contents).zip(&mut row_numbers) {
+            sink(row, label, content)?;
         }
     }
 }

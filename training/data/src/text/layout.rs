@@ -35,6 +35,8 @@ pub struct TextLayout<'a> {
     pub special_tokens: Option<SpecialTokens<'a>>,
     /// Renders conversations. If `None`, they are rejected.
     pub render: Option<ChatRenderer<'a>>,
+    /// Everything that the output of `render` depends on. It is part of the key of stored tokens.
+    pub render_key: &'a str,
     /// If `None`, conversations and completions are concatenated and windowed like plain text.
     pub tuning: Option<FineTuningOptions<'a>>,
 }

@@ -18,7 +18,7 @@
 use std::io::{self, Read, Write};
 
 use crate::error::DataError;
-use crate::files::limits::{MAX_CHANNEL_BYTES, MAX_VOCABULARY_SIZE};
+use crate::files::limits::{MAX_PACK_BYTES, MAX_VOCABULARY_SIZE};
 use crate::files::source::DataSource;
 use crate::tokenizer::MAX_TOKENIZER_BYTES;
 
@@ -27,7 +27,7 @@ use crate::tokenizer::MAX_TOKENIZER_BYTES;
 pub(crate) const MAGIC: [u8; 8] = *b"\x89CHPACK\n";
 const VERSION: u32 = 1;
 /// Bytes before the tokenizer.
-const HEADER_BYTES: usize = 96;
+pub(crate) const HEADER_BYTES: usize = 96;
 
 /// Vocabulary size of byte-level tokens.
 pub(crate) const BYTE_VOCABULARY: u32 = 256;
@@ -98,6 +98,12 @@ impl PackHeader {
         out
     }
 
+    /// Returns the tokenizer length that an unverified header declares, or 0 if it is truncated.
+    pub(crate) fn declared_tokenizer_bytes(header: &[u8]) -> u64 {
+        let field = header.get(20..).and_then(|rest| rest.first_chunk());
+        field.map_or(0, |bytes| u32::from_le_bytes(*bytes).into())
+    }
+
     /// Reads the header and tokenizer, leaving `reader` at the first token.
     pub(crate) fn read(source: &DataSource<'_>, reader: &mut impl Read) -> Result<Self, DataError> {
         let reject = |message: String| Err(source.malformed(message));
@@ -148,9 +154,9 @@ impl PackHeader {
         }
 
         let token_count = u64::from(read_u32(24)) | u64::from(read_u32(28)) << 32;
-        if !matches!(token_count.checked_mul(width as u64), Some(1..=MAX_CHANNEL_BYTES)) {
+        if !matches!(token_count.checked_mul(width as u64), Some(1..=MAX_PACK_BYTES)) {
             return reject(format!(
-                "{token_count} tokens of {} bytes, expected 1 to {MAX_CHANNEL_BYTES} bytes in total",
+                "{token_count} tokens of {} bytes, expected 1 to {MAX_PACK_BYTES} bytes in total",
                 width.bytes()
             ));
         }

@@ -20,6 +20,8 @@ use crate::tokenizer::{MAX_TOKENIZER_BYTES, TextTokenizer};
 
 /// Text is tokenized in batches of this size, to keep all CPUs busy.
 const BATCH_BYTES: usize = 16 << 20;
+/// A rank tokenizes several parts at once, so their batches are smaller.
+const PART_BATCH_BYTES: usize = 2 << 20;
 const TOKENS_PER_WRITE: usize = 1 << 20;
 
 /// Options for [`pack`].
@@ -94,6 +96,7 @@ pub fn pack(options: PackOptions<'_>) -> Result<PackReport, DataError> {
 
     let mut packer =
         DocumentPacker::new(&target, &tokenizer, None, TokenWriter::new(out, vocabulary));
+    packer.is_in_memory = false;
     let mut processed_bytes = 0;
     for file in &files {
         file.read(TextLayout::default(), &mut findings, &mut |text| packer.add(text))?;
@@ -157,6 +160,10 @@ pub(crate) struct DocumentPacker<'a, W> {
     bytes: u64,
     /// The first character that the tokenizer dropped.
     first_unknown_char: Option<char>,
+    /// Whether the tokens are written to memory, which limits their size.
+    is_in_memory: bool,
+    /// Whether other tokens may precede these, so that the first document needs a separator too.
+    is_part: bool,
 }
 
 impl<'a, W: Write> DocumentPacker<'a, W> {
@@ -180,7 +187,53 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
             document_count,
             bytes,
             first_unknown_char: None,
+            is_in_memory: true,
+            is_part: false,
         }
+    }
+
+    /// Makes this the packer of one part of a streamed channel.
+    pub(super) fn for_part(self) -> Self {
+        Self { is_in_memory: false, is_part: true, ..self }
+    }
+
+    /// Adds a piece of a document that is too long for memory. Only parts have such pieces.
+    pub(super) fn add_fragment(
+        &mut self,
+        text: &str,
+        is_start: bool,
+        is_end: bool,
+    ) -> Result<(), DataError> {
+        self.flush_pending()?;
+        self.document_count += u64::from(is_start);
+        let tokenizer = self.tokenizer;
+        if tokenizer.json().is_none() {
+            return self.write_bytes(text, is_start);
+        }
+
+        self.first_unknown_char =
+            self.first_unknown_char.or_else(|| tokenizer.find_unknown_character(text));
+        let tokens =
+            tokenizer.encode(text).map_err(|error| DataError::Mismatch(error.to_string()))?;
+        let (prefix, suffix) = match self.special_tokens {
+            Some(special_tokens) => special_tokens.missing_from(&tokens, false, tokenizer),
+            None => (tokenizer.end_of_text(), None),
+        };
+        self.write_tokens(prefix.filter(|_| is_start), &tokens, suffix.filter(|_| is_end))
+    }
+
+    /// Tokenizes the pending documents, and returns the size of all tokens so far.
+    pub(super) fn flushed_bytes(&mut self) -> Result<u64, DataError> {
+        self.flush_pending()?;
+        Ok(self.writer.bytes_written())
+    }
+
+    fn write_bytes(&mut self, text: &str, has_separator: bool) -> Result<(), DataError> {
+        let separator: &[u8] = if has_separator { &[DOCUMENT_SEPARATOR] } else { &[] };
+        let result = self.writer.write_bytes(separator);
+        let result = result.and_then(|()| self.writer.write_bytes(text.as_bytes()));
+        result.map_err(|e| self.target.unwritable(&e))?;
+        self.check_size()
     }
 
     pub(crate) fn add(&mut self, text: TextDocument) -> Result<(), DataError> {
@@ -188,17 +241,13 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
         self.bytes += text.content.len() as u64;
 
         if self.tokenizer.json().is_none() {
-            let separator: &[u8] =
-                if self.document_count > 1 { &[DOCUMENT_SEPARATOR] } else { &[] };
-            let result = self.writer.write_bytes(separator);
-            let result = result.and_then(|()| self.writer.write_bytes(text.content.as_bytes()));
-            result.map_err(|e| self.target.unwritable(&e))?;
-            return self.check_size();
+            return self.write_bytes(&text.content, self.is_part || self.document_count > 1);
         }
 
         self.pending_bytes += text.content.len();
         self.pending.push(text);
-        if self.pending_bytes >= BATCH_BYTES { self.flush_pending() } else { Ok(()) }
+        let batch_bytes = if self.is_part { PART_BATCH_BYTES } else { BATCH_BYTES };
+        if self.pending_bytes >= batch_bytes { self.flush_pending() } else { Ok(()) }
     }
 
     /// Flushes the pending documents and records any warnings.
@@ -231,7 +280,7 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
         for (index, (tokens, is_rendered)) in
             (first_index..).zip(encoded.map_err(DataError::Mismatch)?)
         {
-            self.write_document(&tokens, is_rendered, index == 0)?;
+            self.write_document(&tokens, is_rendered, index == 0 && !self.is_part)?;
         }
         self.check_size()
     }
@@ -249,7 +298,15 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
             }
             None => (self.tokenizer.end_of_text().filter(|_| !is_first), None),
         };
+        self.write_tokens(prefix, tokens, suffix)
+    }
 
+    fn write_tokens(
+        &mut self,
+        prefix: Option<u32>,
+        tokens: &[u32],
+        suffix: Option<u32>,
+    ) -> Result<(), DataError> {
         let mut result = self.writer.write(prefix);
         for tokens in tokens.chunks(TOKENS_PER_WRITE) {
             result = result.and_then(|()| self.writer.write(tokens.iter().copied()));
@@ -258,10 +315,10 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
     }
 
     fn check_size(&self) -> Result<(), DataError> {
-        if self.writer.bytes_written() > MAX_CHANNEL_BYTES {
-            return Err(self.target.malformed(format!(
+        if self.is_in_memory && self.writer.bytes_written() > MAX_CHANNEL_BYTES {
+            return Err(self.target.too_large(format!(
                 "would contain more than {MAX_CHANNEL_BYTES} bytes of tokens, the in-memory limit \
-                 per rank"
+                 per rank: tokenize the text with `cluster data pack`, and train on the pack"
             )));
         }
         Ok(())

@@ -19,11 +19,12 @@ const BATCH_ROWS: usize = 1024;
 /// Limits how many unused keys per file get their own warning.
 const MAX_KEY_WARNINGS: usize = 16;
 
-/// Opens a Parquet file and finds the index of its text column.
-fn open_parquet(path: &Path) -> Result<(ParquetFile, usize), String> {
+fn open_parquet(path: &Path) -> Result<ParquetFile, String> {
     let file = File::open(path).map_err(|e| corruption_message(&e))?;
-    let file = ParquetFile::new(file).map_err(|e| corruption_message(&e))?;
+    ParquetFile::new(file).map_err(|e| corruption_message(&e))
+}
 
+fn find_text_column(file: &ParquetFile) -> Result<usize, String> {
     let columns = file.metadata.file_metadata().schema_descr().columns();
     let column = TEXT_KEYS.iter().find_map(|name| {
         columns.iter().position(|column| {
@@ -31,13 +32,11 @@ fn open_parquet(path: &Path) -> Result<(ParquetFile, usize), String> {
                 && matches!(column.converted_type(), ConvertedType::UTF8 | ConvertedType::JSON)
         })
     });
-    let column = column.ok_or_else(|| {
-        format!("has no column `text` or `content`: add one, or {ROW_FORMAT_HINT}")
-    })?;
-    Ok((file, column))
+    column
+        .ok_or_else(|| format!("has no column `text` or `content`: add one, or {ROW_FORMAT_HINT}"))
 }
 
-fn corruption_message(error: &dyn std::fmt::Display) -> String {
+pub(super) fn corruption_message(error: &dyn std::fmt::Display) -> String {
     format!("not a complete Parquet file: {error}")
 }
 
@@ -93,11 +92,28 @@ impl TextRowReader<'_> {
 
     /// Reads a Parquet file that has a text column.
     pub(crate) fn read_parquet(&mut self, path: &Path) -> Result<(), DataError> {
-        let (file, column) = match open_parquet(path) {
-            Ok(opened) => opened,
+        match open_parquet(path) {
+            Ok(file) => {
+                if self.read_parquet_rows(&file, BATCH_ROWS)? {
+                    self.findings.count_used_file();
+                }
+            }
+            Err(reason) => self.findings.record_unusable_file(&reason, self.file_name),
+        }
+        Ok(())
+    }
+
+    /// Reads the text column. Returns `false` after recording that the file is unusable.
+    pub(super) fn read_parquet_rows(
+        &mut self,
+        file: &ParquetFile,
+        batch_rows: usize,
+    ) -> Result<bool, DataError> {
+        let column = match find_text_column(file) {
+            Ok(column) => column,
             Err(reason) => {
                 self.findings.record_unusable_file(&reason, self.file_name);
-                return Ok(());
+                return Ok(false);
             }
         };
 
@@ -118,17 +134,17 @@ impl TextRowReader<'_> {
         let mut column = file.column(column);
         let mut row_numbers = 1u64..;
         loop {
-            let texts = column.read(BATCH_ROWS, |field| match field {
+            let texts = column.read(batch_rows, |field| match field {
                 Field::Str(text) => Some(text),
                 _ => None,
             });
             let Ok(texts) = texts.map_err(|e| {
                 self.findings.record_unusable_file(&corruption_message(&e), self.file_name)
             }) else {
-                return Ok(());
+                return Ok(false);
             };
             if texts.values.is_empty() {
-                break;
+                return Ok(true);
             }
 
             for (text, row) in texts.values.into_iter().zip(&mut row_numbers) {
@@ -136,9 +152,6 @@ impl TextRowReader<'_> {
                 self.handle_row(text, &format!("row {row}"))?;
             }
         }
-
-        self.findings.count_used_file();
-        Ok(())
     }
 
     fn handle_row(

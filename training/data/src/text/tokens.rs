@@ -1,5 +1,5 @@
 //! The language model dataset: a token sequence split into windows. Tokens come from text files or
-//! from a pack (a pre-tokenized corpus file).
+//! from a pack (a pre-tokenized corpus file), or are streamed from shards.
 //!
 //! Window `i` holds the tokens `i·L ..= i·L + L`, which give L inputs and L next-token targets, so
 //! no token is a target twice. Trailing tokens that do not fill a window are dropped.
@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufReader, Read};
+use std::ops::Range;
 use std::sync::Arc;
 
 use api_job::data_report::ChannelReport;
@@ -17,9 +18,10 @@ use burn::tensor::{Device, Int, Tensor, TensorData};
 
 use crate::channel::Channel;
 use crate::dataset::BlockInput;
-use crate::dataset::{Dataset, Microbatch};
+use crate::dataset::{Dataset, Microbatch, SampleStream};
 use crate::error::DataError;
 use crate::files::limits::{MAX_CHANNEL_BYTES, MAX_VOCABULARY_SIZE};
+use crate::files::shard_reader::ShardReader;
 use crate::files::source::DataSource;
 use crate::findings::ChannelFindings;
 use crate::text::conversation::Conversation;
@@ -28,11 +30,18 @@ use crate::text::layout::{RenderScope, SpecialTokens, TextDocument, TextLayout};
 use crate::text::loss_masking::FineTuningOptions;
 use crate::text::pack::{BYTE_VOCABULARY, MAGIC, PackHeader, TokenWidth, TokenWriter};
 use crate::text::packer::DocumentPacker;
+use crate::text::raw::{RawText, TextSizes};
+use crate::text::shards::{MEGATRON_HINT, TokenShards};
+use crate::text::token_stream::TokenStream;
 use crate::text::{self, DOCUMENT_SEPARATOR};
 use crate::tokenizer::TextTokenizer;
 use ops::StepKey;
 
-/// Windows over a sequence of tokens held in memory. Cloning and splitting share the tokens.
+/// The most tokens that are held out from a stream. A fraction of a large corpus would take days to
+/// evaluate.
+const MAX_HELD_OUT_STREAM_TOKENS: u64 = 1 << 22;
+
+/// Windows over a sequence of tokens. Cloning and splitting share the tokens.
 #[derive(Clone, Debug)]
 pub struct TokenDataset {
     sequence: Arc<TokenSequence>,
@@ -42,6 +51,8 @@ pub struct TokenDataset {
     sample_count: u64,
     /// If set, the samples are these packed examples instead of windows.
     examples: Option<Arc<PackedExamples>>,
+    /// If set, the windows come from this stream, and `sequence` holds no tokens.
+    stream: Option<Arc<TokenStream>>,
     report: Arc<ChannelReport>,
 }
 
@@ -107,7 +118,12 @@ pub fn open_text(
     let mut findings = ChannelFindings::new(&source);
     let mut examples = ExampleCollector::new(&source, layout.tuning);
 
-    let mut sequence = if is_pack(&source)? {
+    let mut shards = None;
+    let mut sequence = if let Some(stream) = channel.stream {
+        let files = ShardReader::new(channel.name, stream);
+        let shards = shards.insert(open_stream(channel, files, tokenizer, layout, &mut findings)?);
+        TokenSequence::describe_shards(shards, tokenizer, vocabulary as u32)
+    } else if is_pack(&source)? {
         findings.count_used_file();
         let pack = read_pack(&source)?;
         match layout.special_tokens {
@@ -132,7 +148,7 @@ pub fn open_text(
     if sequence.vocabulary as usize > vocabulary {
         return Err(source.malformed(format!(
             "has a vocabulary of {}, but the model's is {vocabulary}: the model's must be at \
-             least as large",
+             least as large; for a pack, set hyperparameters.tokenizer to the pack's tokenizer",
             sequence.vocabulary
         )));
     }
@@ -154,17 +170,19 @@ pub fn open_text(
             first_window: 0,
             sample_count,
             examples,
+            stream: None,
             report,
         });
     }
 
-    let token_count = sequence.len();
+    let token_count = shards.as_ref().map_or(sequence.len(), TokenShards::token_count);
     let sample_count = token_count.saturating_sub(1) / sequence_length as u64;
     if sample_count == 0 {
         return Err(source.malformed(format!(
             "has {token_count} tokens, expected at least {} for one window of sequence length \
-             {sequence_length} and its last target",
-            sequence_length as u64 + 1
+             {sequence_length} and its last target{}",
+            sequence_length as u64 + 1,
+            findings.format_skipped()
         )));
     }
 
@@ -175,7 +193,12 @@ pub fn open_text(
         ));
     }
 
-    let report = Arc::new(findings.into_text_report(token_count, sample_count));
+    let stream = shards.map(|shards| {
+        let length = sequence_length as u64;
+        Arc::new(TokenStream::new(Arc::new(shards), 0..sample_count, length, sequence.vocabulary))
+    });
+    let report = findings.into_text_report(token_count, sample_count);
+    let report = Arc::new(ChannelReport { streamed: stream.is_some(), ..report });
     let sequence = Arc::new(sequence);
     Ok(TokenDataset {
         sequence,
@@ -183,8 +206,33 @@ pub fn open_text(
         first_window: 0,
         sample_count,
         examples: None,
+        stream,
         report,
     })
+}
+
+/// Opens a streamed channel of token shards or raw text.
+fn open_stream(
+    channel: &Channel<'_>,
+    files: ShardReader,
+    tokenizer: &TextTokenizer,
+    layout: TextLayout<'_>,
+    findings: &mut ChannelFindings,
+) -> Result<TokenShards, DataError> {
+    if !files.is_mostly_shards()? {
+        let sizes = TextSizes::DEFAULT;
+        return RawText { channel, files: &files, tokenizer, layout, sizes }.open(findings);
+    }
+
+    let shards = TokenShards::open(files, tokenizer, findings)?;
+    if layout.special_tokens.is_some() {
+        findings.warn(
+            "streamed tokens get no start or end tokens, and are not checked for tokens that the \
+             base model has never seen; give a validation channel as shards too, so that both match",
+        );
+    }
+    findings.note("only the headers and sizes of streamed files are verified");
+    Ok(shards)
 }
 
 impl TokenSequence {
@@ -195,12 +243,29 @@ impl TokenSequence {
         Self { bytes, width, vocabulary, tokenizer: Vec::new(), digest }
     }
 
+    /// Describes streamed tokens. Megatron's files are assumed to match the job's tokenizer.
+    fn describe_shards(shards: &TokenShards, tokenizer: &TextTokenizer, vocabulary: u32) -> Self {
+        let header = shards.pack_header.as_ref();
+        let vocabulary = header.map_or(vocabulary, |header| header.vocabulary);
+        let job_tokenizer = tokenizer.json().unwrap_or_default().as_bytes();
+        Self {
+            bytes: Vec::new(),
+            width: TokenWidth::for_vocabulary(vocabulary),
+            vocabulary,
+            tokenizer: header.map_or(job_tokenizer, |header| &header.tokenizer).to_vec(),
+            digest: shards.digest.clone(),
+        }
+    }
+
     fn len(&self) -> u64 {
         (self.bytes.len() / self.width.bytes()) as u64
     }
 }
 
 fn is_pack(source: &DataSource<'_>) -> Result<bool, DataError> {
+    if !source.path.exists() && source.path.with_added_extension("idx").exists() {
+        return Err(source.malformed(format!("does not exist; {MEGATRON_HINT}")));
+    }
     if source.is_folder()? {
         return Ok(false);
     }
@@ -219,10 +284,11 @@ fn read_pack(source: &DataSource<'_>) -> Result<TokenSequence, DataError> {
     let PackHeader { vocabulary, width, token_count, digest, tokenizer } =
         PackHeader::read(source, &mut reader)?;
 
-    // Header validation has bounded this size, and the buffer only grows with the actual content.
+    // The buffer only grows with the actual content. A file too large for memory is streamed.
     let expected_bytes = token_count * width.bytes() as u64;
+    let read_limit = expected_bytes.min(MAX_CHANNEL_BYTES) + 1;
     let mut bytes = Vec::new();
-    reader.take(expected_bytes + 1).read_to_end(&mut bytes).map_err(|e| source.unreadable(e))?;
+    reader.take(read_limit).read_to_end(&mut bytes).map_err(|e| source.unreadable(e))?;
     if bytes.len() as u64 != expected_bytes {
         let comparison = if bytes.len() as u64 > expected_bytes { "more" } else { "fewer" };
         return Err(source.malformed(format!(
@@ -306,8 +372,9 @@ fn read_byte_tokens(
                 bytes.extend_from_slice(text.as_bytes());
             }
             if bytes.len() as u64 > MAX_CHANNEL_BYTES {
-                return Err(source.malformed(format!(
-                    "contains more than {MAX_CHANNEL_BYTES} bytes of text, which is the size limit"
+                return Err(source.too_large(format!(
+                    "contains more than {MAX_CHANNEL_BYTES} bytes of text, which is the size limit: \
+                     tokenize it with `cluster data pack`, and train on the pack"
                 )));
             }
             Ok(())
@@ -319,14 +386,22 @@ fn read_byte_tokens(
 }
 
 /// Fails if there are no documents, or if too many were skipped.
-fn check_document_count(
+pub(super) fn check_document_count(
     source: &DataSource<'_>,
     findings: &ChannelFindings,
     document_count: u64,
     allow_skipped: bool,
 ) -> Result<(), DataError> {
+    if findings.has_oversized_file && (document_count == 0 || !allow_skipped) {
+        let problem = format!("a file is too large for memory{}", findings.format_skipped());
+        return Err(source.too_large(problem));
+    }
     if document_count == 0 && (allow_skipped || !findings.has_unusable_samples()) {
-        return Err(source.malformed(format!("contains no text{}", findings.format_skipped())));
+        let mut problem = format!("contains no text{}", findings.format_skipped());
+        if findings.has_skipped_bin_or_idx {
+            problem = format!("{problem}; {MEGATRON_HINT}");
+        }
+        return Err(source.malformed(problem));
     }
     findings.check_skipped(source, document_count, allow_skipped)
 }
@@ -380,7 +455,9 @@ impl TokenDataset {
 
     /// Returns the document separator, if the data is byte-level and has several documents.
     pub fn separator_token(&self) -> Option<u32> {
-        let has_separator = self.is_packed() || self.sequence.bytes.contains(&DOCUMENT_SEPARATOR);
+        let has_separator = self.is_packed()
+            || self.sequence.bytes.contains(&DOCUMENT_SEPARATOR)
+            || self.stream.as_ref().is_some_and(|stream| stream.has_separators());
         (has_separator && self.tokenizer().is_none()).then_some(DOCUMENT_SEPARATOR.into())
     }
 
@@ -389,7 +466,7 @@ impl TokenDataset {
         self.report.tokens.unwrap_or_default()
     }
 
-    /// Returns the subset of `tokens` that occur as training targets.
+    /// Returns the subset of `tokens` that occur as training targets. Finds none in a stream.
     pub fn targets_among(&self, tokens: &BTreeSet<u32>) -> BTreeSet<u32> {
         let TokenSequence { width, bytes, .. } = &*self.sequence;
         match &self.examples {
@@ -411,7 +488,7 @@ impl TokenDataset {
     /// Holds out the last `fraction` of the windows, or that fraction of the examples, for
     /// validation. Returns no validation set if either split would be empty. Both splits retain the
     /// full dataset's digest.
-    pub fn split(self, fraction: f32) -> (Self, Option<Self>) {
+    pub fn split(mut self, fraction: f32) -> (Self, Option<Self>) {
         if let Some(examples) = &self.examples {
             let with_examples = |examples: PackedExamples| Self {
                 sample_count: examples.sample_count(),
@@ -427,18 +504,27 @@ impl TokenDataset {
         }
 
         let share = f64::from(fraction.clamp(0.0, 1.0)) * self.sample_count as f64;
-        let held_out_count = share.round() as u64;
+        let mut held_out_count = share.round() as u64;
+        let stream_limit = MAX_HELD_OUT_STREAM_TOKENS.div_ceil(self.sequence_length as u64);
+        if self.stream.is_some() && held_out_count > stream_limit {
+            held_out_count = stream_limit;
+            self.note(format!(
+                "only the last {held_out_count} samples are held out; a validation channel can have more"
+            ));
+        }
         if held_out_count == 0 || held_out_count >= self.sample_count {
             return (self, None);
         }
 
-        let sample_count = self.sample_count - held_out_count;
-        let validation = Self {
-            first_window: self.first_window + sample_count,
-            sample_count: held_out_count,
+        let with_windows = |windows: Range<u64>| Self {
+            first_window: windows.start,
+            sample_count: windows.end - windows.start,
+            stream: self.stream.as_ref().map(|stream| Arc::new(stream.with_samples(windows))),
             ..self.clone()
         };
-        (Self { sample_count, ..self }, Some(validation))
+        let end = self.first_window + self.sample_count;
+        let boundary = end - held_out_count;
+        (with_windows(self.first_window..boundary), Some(with_windows(boundary..end)))
     }
 }
 
@@ -465,9 +551,17 @@ impl Dataset for TokenDataset {
         let length = self.sequence_length;
         let width = self.sequence.width;
         let size = indices.len() * length;
-        let mut inputs = Vec::with_capacity(size);
+        // The extra place briefly holds the last target of a streamed sample.
+        let mut inputs = Vec::with_capacity(size + 1);
         let mut targets = Vec::with_capacity(size);
         for &index in indices {
+            if let Some(stream) = &self.stream {
+                stream.append_sample(index, &mut inputs)?;
+                targets.extend_from_slice(&inputs[inputs.len() - length..]);
+                inputs.pop();
+                continue;
+            }
+
             let start = (self.first_window + index) as usize * length * width.bytes();
             let window = &self.sequence.bytes[start..start + (length + 1) * width.bytes()];
             let input_bytes = &window[..length * width.bytes()];
@@ -487,6 +581,10 @@ impl Dataset for TokenDataset {
         })
     }
 
+    fn stream(&self) -> Option<&dyn SampleStream> {
+        Some(self.stream.as_deref()?)
+    }
+
     fn is_packed(&self) -> bool {
         self.examples.is_some()
     }
@@ -504,127 +602,4 @@ impl Dataset for TokenDataset {
 const _: () = assert!(MAX_VOCABULARY_SIZE <= i32::MAX as u32);
 
 #[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use super::*;
-    use crate::text::pack::TokenWriter;
-
-    fn open(path: &Path, length: usize, vocabulary: usize) -> Result<TokenDataset, DataError> {
-        open_tokens(&Channel::new("train", path), length, vocabulary)
-    }
-
-    fn write_pack(path: &Path, vocabulary: u32, tokens: &[u32]) {
-        let mut writer = TokenWriter::new(Vec::new(), vocabulary);
-        writer.write(tokens.iter().copied()).expect("in memory");
-        let (bytes, tokens, digest, _) = writer.finish();
-        let width = TokenWidth::for_vocabulary(vocabulary);
-        let header =
-            PackHeader { vocabulary, width, token_count: tokens, digest, tokenizer: Vec::new() };
-        std::fs::write(path, [header.encode(), bytes].concat()).expect("writes");
-    }
-
-    fn inputs_and_targets(dataset: &TokenDataset, indices: &[u64]) -> (Vec<i64>, Vec<i64>) {
-        let batch = dataset.microbatch(indices, None).expect("in range");
-        assert_eq!(batch.tokens, (indices.len() * dataset.sequence_length) as u64);
-        let BlockInput::Tokens(input) = batch.input else { panic!("text is tokens") };
-        assert_eq!(input.dims(), [indices.len(), dataset.sequence_length]);
-        (input.into_data().iter().collect(), batch.targets.into_data().iter().collect())
-    }
-
-    #[test]
-    fn windows_do_not_overlap_in_targets_for_any_width() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("a.pack");
-        for (vocabulary, base) in [(256, 200), (60_000, 50_000), (1 << 20, 1 << 19)] {
-            let tokens: Vec<u32> = (0..8).map(|i| base + i).collect();
-            write_pack(&path, vocabulary, &tokens);
-            let dataset = open(&path, 3, 1 << 20).expect("opens");
-
-            // Seven targets fill two windows, and one token is dropped.
-            assert_eq!(
-                (dataset.len(), dataset.token_count(), dataset.vocabulary()),
-                (2, 8, vocabulary as usize)
-            );
-            let tokens_at = |offsets: [i64; 6]| offsets.map(|o| i64::from(base) + o).to_vec();
-            let expected = (tokens_at([3, 4, 5, 0, 1, 2]), tokens_at([4, 5, 6, 1, 2, 3]));
-            assert_eq!(inputs_and_targets(&dataset, &[1, 0]), expected);
-            assert!(dataset.microbatch(&[2], None).is_err());
-        }
-    }
-
-    #[test]
-    fn a_split_takes_the_last_windows() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("a.txt");
-        std::fs::write(&path, "0123456789").expect("writes");
-        let dataset = open(&path, 1, 256).expect("opens");
-
-        let (train, validation) = dataset.clone().split(0.33);
-        let validation = validation.expect("three windows");
-        assert_eq!((train.len(), validation.len()), (6, 3));
-        assert_eq!(inputs_and_targets(&validation, &[0]).0, [i64::from(b'6')]);
-        assert!(train.microbatch(&[6], None).is_err());
-        assert!(dataset.clone().split(0.01).1.is_none() && dataset.split(1.0).1.is_none());
-    }
-
-    #[test]
-    fn folders_of_text_are_bytes_with_separators() {
-        let folder = tempfile::tempdir().expect("a folder");
-        std::fs::write(folder.path().join("b.txt"), "yz").expect("writes");
-        std::fs::write(folder.path().join("a.txt"), "x").expect("writes");
-        std::fs::write(folder.path().join("c.bin"), [0xff, 0xfe]).expect("writes");
-
-        let dataset = open(folder.path(), 3, 256).expect("opens");
-        assert_eq!(inputs_and_targets(&dataset, &[0]), (vec![120, 0, 121], vec![0, 121, 122]));
-        assert_eq!(
-            (dataset.digest(), dataset.tokenizer()),
-            (blake3::hash(b"x\0yz").to_hex().as_str(), None)
-        );
-    }
-
-    #[test]
-    fn corrupt_packs_and_incompatible_data_are_rejected() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("a.pack");
-        let open_error = |sequence_length, vocabulary| {
-            let result = open(&path, sequence_length, vocabulary);
-            result.expect_err("unfit").to_string()
-        };
-
-        write_pack(&path, 300, &[1, 2, 3, 4]);
-        let intact_pack = std::fs::read(&path).expect("reads");
-        assert!(
-            open_error(4, 300).contains("has 4 tokens, expected at least 5"),
-            "{}",
-            open_error(4, 300)
-        );
-        assert!(open_error(2, 299).contains("vocabulary of 300, but the model's is 299"));
-        assert!(open_error(0, 300).contains("sequence length is 0"));
-
-        for (content, message) in [
-            (intact_pack[..intact_pack.len() - 1].to_vec(), "fewer than the 8 bytes"),
-            ([intact_pack.as_slice(), &[0]].concat(), "more than the 8 bytes"),
-            ([&intact_pack[..intact_pack.len() - 1], &[1]].concat(), "tokens are damaged"),
-            (intact_pack[..50].to_vec(), "the header ends after 50 of 96 bytes"),
-            (vec![0; 10], "not text"),
-            (Vec::new(), "contains no text; skipped: 1 (empty)"),
-        ] {
-            std::fs::write(&path, content).expect("writes");
-            assert!(
-                open_error(2, 300).contains(message),
-                "found `{}`, not `{message}`",
-                open_error(2, 300)
-            );
-        }
-
-        // The checksums are valid, but one token is outside the vocabulary.
-        let tokens = [299u16, 300].map(u16::to_le_bytes).concat();
-        let width = TokenWidth::Two;
-        let digest = blake3::hash(&tokens);
-        let header =
-            PackHeader { vocabulary: 300, width, token_count: 2, digest, tokenizer: Vec::new() };
-        std::fs::write(&path, [header.encode(), tokens].concat()).expect("writes");
-        assert!(open_error(1, 300).contains("token 300 is outside"), "{}", open_error(1, 300));
-    }
-}
+mod tests;

@@ -26,6 +26,10 @@ impl LearningAlgorithm for FactorizationMachines {
         settings::schema()
     }
 
+    fn can_stream(&self, _channel: &str) -> bool {
+        true
+    }
+
     fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
         Ok(Box::new(training::FactorizationLearner::open(job)?))
     }

@@ -269,7 +269,7 @@ impl FactorizationLearner {
         if let Some(table) = &self.data.validation {
             let max_rows = VALIDATION_WORK_BUDGET
                 / (self.data.mean_nonzeros_per_row() * self.settings.num_factors.max(16) as f64);
-            let sample = RowSample::new(table.rows(), max_rows as u64 + 100);
+            let sample = RowSample::new(table.partition_rows(), max_rows as u64 + 100);
             let options = self.metric_options();
             metrics = self
                 .head
@@ -290,6 +290,10 @@ impl Learner for FactorizationLearner {
 
     fn digest(&self) -> String {
         self.data.train.digest().into()
+    }
+
+    fn partitioned_tables(&self) -> Vec<&Table> {
+        self.data.named_tables().map(|(_, table)| table).collect()
     }
 
     fn layout(&self) -> &StateLayout {

@@ -90,6 +90,10 @@ impl LearningAlgorithm for RandomCutForest {
         }
     }
 
+    fn can_stream(&self, channel: &str) -> bool {
+        channel == "train"
+    }
+
     fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
         Ok(Box::new(train::ForestLearner::open(job)?))
     }

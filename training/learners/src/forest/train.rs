@@ -89,18 +89,35 @@ impl ForestLearner {
         layout.add("grown", &[1]);
         // Each sampled point also reserves two values for one cut: its feature and its threshold.
         layout.add("trees", &[config.trees, config.samples * (config.dimensions() + 2)]);
-        Ok(Self { config, train, test, deviations, layout })
+
+        let learner = Self { config, train, test, deviations, layout };
+        if learner.train.is_streamed() {
+            learner.train.replicate(&learner.used_rows())?;
+        }
+        Ok(learner)
+    }
+
+    /// Returns the training rows of all trees, and the last rows, which `finish` reads.
+    fn used_rows(&self) -> Vec<u64> {
+        let rows = self.train.rows();
+        let plotted_rows = if self.test.is_some() { 0 } else { MAX_PLOTTED_ROWS };
+        let last_rows = rows.saturating_sub(plotted_rows + self.config.shingle as u64)..rows;
+        let trees = 0..self.config.trees as u64;
+        trees.flat_map(|tree| self.tree_rows(tree)).chain(last_rows).collect()
+    }
+
+    /// Returns the rows of the shingles in a tree's sample.
+    fn tree_rows(&self, tree: u64) -> Vec<u64> {
+        let shingle = self.config.shingle as u64;
+        let order = RandomPermutation::new(self.config.seed, tree, self.train.rows() + 1 - shingle);
+        let start_rows = order.items(0..self.config.samples as u64);
+        start_rows.into_iter().flat_map(|first| first..first + shingle).collect()
     }
 
     /// Grows one tree and returns its points followed by its cuts.
     fn grow_tree(&self, tree: u64) -> Result<Vec<f32>, LearnError> {
         let config = &self.config;
-        let shingle = self.config.shingle as u64;
-        let order = RandomPermutation::new(config.seed, tree, self.train.rows() + 1 - shingle);
-        let start_rows = order.items(0..config.samples as u64);
-        let rows: Vec<u64> =
-            start_rows.into_iter().flat_map(|first| first..first + shingle).collect();
-        let mut values = self.train.read_dense(&rows[..])?.values;
+        let mut values = self.train.read_dense(&self.tree_rows(tree)[..])?.values;
         config.scale_rows(&mut values);
 
         let mut rng = SeededRng::new(config.seed, "cuts", &[tree]);
@@ -186,7 +203,10 @@ impl ForestLearner {
 /// Estimates each feature's standard deviation from a random sample of rows.
 fn estimate_deviations(table: &Table) -> Result<Vec<f32>, LearnError> {
     let count = table.rows().min(((1 << 20) / table.features() as u64).clamp(16, 4096));
-    let rows = table.read_dense(&RandomPermutation::new(0, 0, table.rows()).items(0..count)[..])?;
+    let sampled_rows = RandomPermutation::new(0, 0, table.rows()).items(0..count);
+    table.replicate(&sampled_rows)?;
+
+    let rows = table.read_dense(&sampled_rows[..])?;
     let feature_std = |offset| {
         let values = rows.values[offset..].iter().step_by(rows.features);
         mean_and_std(values.copied()).1 as f32

@@ -38,6 +38,8 @@ impl Origin {
     /// deviation.
     pub fn near_mean(table: &Table) -> Result<Self, LearnError> {
         let sampled_rows = sample_rows(table, 256, 0);
+        table.replicate(&sampled_rows)?;
+
         let mut sums = vec![(0, 0.0); table.features()];
         let rows = table.read_sparse(&sampled_rows[..])?;
         for (&key, &value) in rows.keys.iter().zip(&rows.values) {

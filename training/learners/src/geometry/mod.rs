@@ -18,6 +18,8 @@ use crate::random::{RandomPermutation, SeededRng};
 /// Limits centres, components and projections to 256 MiB, because every lane (parallel share of a
 /// step) has a copy.
 pub(crate) const MAX_MATRIX_ELEMENTS: usize = 1 << 26;
+/// The size limit of the sample in a scatter plot.
+pub(crate) const MAX_PLOTTED_ROWS: usize = 1000;
 
 /// Returns the schemas of the `train` and `test` channels.
 pub(crate) fn train_and_test_channels(train_description: &str) -> Vec<ChannelSchema> {
@@ -35,9 +37,9 @@ pub(crate) struct JobTables {
 
 impl JobTables {
     pub fn open(job: &JobContext<'_>, target: TargetKind) -> Result<Self, LearnError> {
-        let train = Table::open(&job.train_channel()?, &job.settings()?, target)?;
-        let test = job.channel("test").map(|it| Table::open_held_out(&it, train.preprocessor()));
-        Ok(Self { test: test.transpose()?, train })
+        let train = job.open_train_table(target)?;
+        let test = job.open_held_out_table("test", &train)?;
+        Ok(Self { train, test })
     }
 
     /// Returns each table with its channel name.
@@ -49,13 +51,20 @@ impl JobTables {
         self.by_channel().map(|(_, table)| table.report()).collect()
     }
 
+    /// Makes the rows of the final chart readable on every rank.
+    pub fn replicate_plotted_rows(&self) -> Result<(), LearnError> {
+        let (_, table) = self.table_to_plot();
+        Ok(table.replicate(&sample_rows(table, MAX_PLOTTED_ROWS, 0))?)
+    }
+
     /// Returns the test table if there is one, or else the training table, with its channel name.
     pub fn table_to_plot(&self) -> (&'static str, &Table) {
         self.test.as_ref().map_or(("train", &self.train), |test| ("test", test))
     }
 }
 
-/// Returns up to `max_rows` random row indices, in ascending order.
+/// Returns up to `max_rows` random row indices, in ascending order. A smaller sample with the same
+/// seed is a subset.
 pub(crate) fn sample_rows(table: &Table, max_rows: usize, seed: u64) -> Vec<u64> {
     if max_rows as u64 >= table.rows() {
         return (0..table.rows()).collect();

@@ -102,6 +102,10 @@ impl LearningAlgorithm for KMeans {
         }
     }
 
+    fn can_stream(&self, _channel: &str) -> bool {
+        true
+    }
+
     fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
         Ok(Box::new(training::KMeansLearner::new(plan::KMeansPlan::new(job)?)))
     }

@@ -6,9 +6,10 @@ use tables::{OutputField, Preprocessor, Table};
 
 use super::centres::Centres;
 use crate::geometry::{
-    JobTables, Origin, check_matrix_size, overflow_message, sample_rows, split_range,
+    JobTables, MAX_PLOTTED_ROWS, Origin, check_matrix_size, overflow_message, sample_rows,
+    split_range,
 };
-use crate::metrics::accumulate_over_rows;
+use crate::metrics::accumulate_over_partitions;
 use crate::plane::PlaneProjection;
 use crate::{
     EncodedResponse, InferenceError, InferenceRequest, LaneExecutor, LearnError, Metrics, Model,
@@ -49,9 +50,9 @@ impl KMeansModel {
     /// Returns the sum of squared distances from the rows to their nearest centres.
     fn loss(&self, table: &Table, lanes: &mut LaneExecutor<'_>) -> Result<f64, LearnError> {
         let search = self.centres.search(&self.origin);
-        let sum = accumulate_over_rows(
+        let sum = accumulate_over_partitions(
             lanes,
-            table.rows(),
+            table.partition_rows(),
             self.origin.block_rows() as u64,
             0.0,
             |rows, sum| {
@@ -65,7 +66,7 @@ impl KMeansModel {
 
     fn plot_clusters(&self, channel: &str, table: &Table) -> Result<ModelChart, LearnError> {
         let features = table.features();
-        let sampled_rows = sample_rows(table, ((1 << 24) / features).clamp(1, 1000), 0);
+        let sampled_rows = sample_rows(table, ((1 << 24) / features).clamp(1, MAX_PLOTTED_ROWS), 0);
         let block = self.origin.read(table, &sampled_rows[..])?;
         let mut rows = vec![0.0; sampled_rows.len() * features];
         rows.chunks_mut(features).enumerate().for_each(|(index, row)| block.add_row(index, row));

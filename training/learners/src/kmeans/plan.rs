@@ -12,7 +12,7 @@ use tables::{Table, TargetKind};
 
 use super::KMeansSettings;
 use crate::geometry::{JobTables, Origin, RowBlock, check_matrix_size, sample_rows, split_range};
-use crate::{JobContext, Lane, LearnError, RandomPermutation};
+use crate::{JobContext, Lane, LaneExecutor, LearnError, RandomPermutation};
 
 const SAMPLE_BLOCK_ROWS: usize = 96;
 /// Lloyd's algorithm is skipped if one iteration needs more multiplications than this, because a
@@ -49,7 +49,7 @@ impl KMeansPlan {
     pub fn new(job: &JobContext<'_>) -> Result<Self, LearnError> {
         let settings: KMeansSettings = job.settings()?;
         let seed = job.seed();
-        let tables = JobTables::open(job, TargetKind::None)?;
+        let mut tables = JobTables::open(job, TargetKind::None)?;
         let train = &tables.train;
         let k = settings.k;
         let rows = tables.train.rows();
@@ -63,9 +63,20 @@ impl KMeansPlan {
         let target_rows = (20_000_000 / work_per_row).clamp(4096, 16_384).max(20 * k);
         let sampled_indices =
             sample_rows(train, target_rows.min((1 << 25) / row_size).max(2 * k), seed);
+        train.replicate(&sampled_indices)?;
+        tables.replicate_plotted_rows()?;
         let blocks =
             sampled_indices.par_chunks(SAMPLE_BLOCK_ROWS).map(|rows| origin.read(train, rows));
         let sample_blocks = blocks.collect::<Result<_, _>>()?;
+
+        if train.is_streamed() {
+            let count = count_distinct_rows(train, sampled_indices.chunks(64), k)?;
+            if count < k {
+                tables.train.report_mut().warnings.push(format!(
+                    "k is {k}, but a sample has only {count} distinct rows, so centres may be equal"
+                ));
+            }
+        }
 
         let work_per_iteration = work_per_row * sampled_indices.len();
         let max_iterations =
@@ -100,25 +111,38 @@ impl KMeansPlan {
 
     /// Returns the row indices in a lane's share of a mini-batch.
     fn batch_rows(&self, batch_number: u64, lane: Lane) -> Vec<u64> {
-        let rows = self.tables.train.rows();
-        let runs = rows.div_ceil(self.run_length);
-        let index = u128::from(batch_number % self.batches_per_epoch);
+        let partition_rows = self.tables.train.partition_rows();
+        let run_counts =
+            Vec::from_iter(partition_rows.iter().map(|rows| rows.div_ceil(self.run_length)));
+        let runs: u64 = run_counts.iter().sum();
+        let batch_in_epoch = u128::from(batch_number % self.batches_per_epoch);
         let batch_start =
-            |index: u128| (index * u128::from(runs) / u128::from(self.batches_per_epoch)) as u64;
+            |batch: u128| (batch * u128::from(runs) / u128::from(self.batches_per_epoch)) as u64;
 
-        let order = RandomPermutation::new(self.seed, batch_number / self.batches_per_epoch, runs);
-        let rows_of_run = |run: u64| -> Range<u64> {
-            run * self.run_length..rows.min((run + 1) * self.run_length)
+        let partition = lane.partition(partition_rows);
+        let first_row: u64 = partition_rows[..partition].iter().sum();
+        let first_run: u64 = run_counts[..partition].iter().sum();
+        let order = self.run_order(batch_number, partition, run_counts[partition]);
+
+        let rows_at = |position: u64| -> Range<u64> {
+            let start = order.item_at(position - first_run) * self.run_length;
+            first_row + start..first_row + partition_rows[partition].min(start + self.run_length)
         };
-        order
-            .items(lane.share(batch_start(index)..batch_start(index + 1)))
-            .into_iter()
-            .flat_map(rows_of_run)
-            .collect()
+        let positions = lane.partitioned_share(
+            &run_counts,
+            batch_start(batch_in_epoch)..batch_start(batch_in_epoch + 1),
+        );
+        positions.flat_map(rows_at).collect()
     }
 
-    /// Calls `on_block` with a lane's rows. Concatenated over all lanes, the rows do not depend on
-    /// the lane count.
+    /// Returns the order of a partition's runs in the epoch of a mini-batch.
+    fn run_order(&self, batch_number: u64, partition: usize, run_count: u64) -> RandomPermutation {
+        let seed = self.seed.wrapping_add(partition as u64);
+        let epoch = batch_number / self.batches_per_epoch;
+        RandomPermutation::new(seed, epoch, run_count)
+    }
+
+    /// Calls `on_block` with a lane's rows.
     pub fn for_each_block(
         &self,
         rows: RowSelection,
@@ -141,30 +165,49 @@ impl KMeansPlan {
         Ok(())
     }
 
-    /// Returns the rows at `positions` within the selection, as dense points.
-    pub fn dense_points(
+    /// Returns the rows at `positions` within the sample, as dense points.
+    pub fn sample_points(&self, positions: &[usize]) -> Vec<f32> {
+        let mut points = vec![0.0; positions.len() * self.features()];
+        for (index, point) in positions.iter().zip(points.chunks_mut(self.features())) {
+            self.sample_blocks[index / SAMPLE_BLOCK_ROWS].add_row(index % SAMPLE_BLOCK_ROWS, point);
+        }
+        points
+    }
+
+    /// Returns the rows at `positions` within the lanes' concatenated rows, as dense points.
+    pub fn gather_points(
         &self,
         rows: RowSelection,
         positions: &[usize],
+        lanes: &mut LaneExecutor<'_>,
     ) -> Result<Vec<f32>, LearnError> {
-        let mut points = vec![0.0; positions.len() * self.features()];
-        let pairs = positions.iter().zip(points.chunks_mut(self.features()));
-        match rows {
-            RowSelection::Sample => {
-                pairs.for_each(|(index, point)| {
-                    self.sample_blocks[index / SAMPLE_BLOCK_ROWS]
-                        .add_row(index % SAMPLE_BLOCK_ROWS, point)
-                });
+        let RowSelection::Batch(batch) = rows else { return Ok(self.sample_points(positions)) };
+        let count = lanes.count();
+        let mut batch_rows = Vec::new();
+        for lane in (0..count).map(|index| Lane { index, count }) {
+            batch_rows.extend(self.batch_rows(batch, lane).into_iter().map(|row| (lane, row)));
+        }
+
+        // A gang can include ranks of an earlier release, which run no collective here.
+        if !self.tables.train.is_streamed() {
+            let mut points = vec![0.0; positions.len() * self.features()];
+            for (&position, point) in positions.iter().zip(points.chunks_mut(self.features())) {
+                let (_, row) = batch_rows[position];
+                self.origin.read(&self.tables.train, row..row + 1)?.add_row(0, point);
             }
-            RowSelection::Batch(batch) => {
-                // With a single lane, the lane's share is the whole batch.
-                let rows = self.batch_rows(batch, Lane { index: 0, count: 1 });
-                for (&index, point) in pairs {
-                    self.origin.read(&self.tables.train, &rows[index..=index])?.add_row(0, point);
+            return Ok(points);
+        }
+
+        // In a streamed table, only a row's own lane can read it. The other lanes add zeros.
+        lanes.sum(positions.len() * self.features(), |lane, points: &mut [f32]| {
+            for (&position, point) in positions.iter().zip(points.chunks_mut(self.features())) {
+                let (owner, row) = batch_rows[position];
+                if owner == lane {
+                    self.origin.read(&self.tables.train, row..row + 1)?.add_row(0, point);
                 }
             }
-        }
-        Ok(points)
+            Ok(())
+        })
     }
 }
 
@@ -177,17 +220,32 @@ fn check_distinct_rows(table: &Table, k: usize) -> Result<(), LearnError> {
         return reject(table.rows(), "rows");
     }
 
+    // No rank has all rows of a streamed table, so its sample is checked instead.
+    if table.is_streamed() {
+        return Ok(());
+    }
+
+    let count = count_distinct_rows(table, split_range(0..table.rows(), 64), k)?;
+    if count < k { reject(count as u64, "distinct rows") } else { Ok(()) }
+}
+
+/// Counts the distinct rows in `chunks`, up to `limit`.
+fn count_distinct_rows<'a>(
+    table: &Table,
+    chunks: impl Iterator<Item = impl Into<tables::RowSelection<'a>>>,
+    limit: usize,
+) -> Result<usize, LearnError> {
     let mut row_hashes = BTreeSet::new();
-    for row_range in split_range(0..table.rows(), 64) {
-        let rows = table.read_sparse(row_range)?;
+    for chunk in chunks {
+        let rows = table.read_sparse(chunk)?;
         for (keys, values) in (0..rows.rows).map(|index| rows.row(index)) {
             let hash = blake3::hash(&[cast_slice::<_, u8>(keys), cast_slice(values)].concat());
             row_hashes.insert(*hash.as_bytes());
-            if row_hashes.len() == k {
-                return Ok(());
+            if row_hashes.len() == limit {
+                return Ok(limit);
             }
         }
     }
 
-    reject(row_hashes.len() as u64, "distinct rows")
+    Ok(row_hashes.len())
 }

@@ -56,8 +56,7 @@ pub(super) fn run_round(
     let candidate_rows: Vec<usize> =
         (0..if chosen_count == 0 { 1 } else { 4 * new_centre_count + 4 }).map(draw).collect();
 
-    let candidates =
-        Centres::new(plan.dense_points(RowSelection::Sample, &candidate_rows)?, plan.features());
+    let candidates = Centres::new(plan.sample_points(&candidate_rows), plan.features());
     let search = candidates.search(&plan.origin);
     let distances = lanes.gather(|lane| {
         let mut distances = Vec::new();
@@ -89,5 +88,5 @@ pub(super) fn run_round(
             .for_each(|(nearest, &distance)| *nearest = smaller(*nearest, distance));
         selected_rows.push(row);
     }
-    plan.dense_points(RowSelection::Sample, &selected_rows)
+    Ok(plan.sample_points(&selected_rows))
 }

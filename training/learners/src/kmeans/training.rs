@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use api_job::data_report::ChannelReport;
 use ops::vectorized;
+use tables::Table;
 
 use super::centres::{CentreSearch, Centres};
 use super::plan::{KMeansPlan, RowSelection};
@@ -83,10 +84,10 @@ impl KMeansLearner {
         }
     }
 
-    fn random_centres(&self, trial: u64) -> Result<Vec<f32>, LearnError> {
+    fn random_centres(&self, trial: u64) -> Vec<f32> {
         let order = RandomPermutation::new(!self.plan.seed, trial, self.plan.sample_rows as u64);
         let rows = (0..self.plan.settings.k as u64).map(|index| order.item_at(index) as usize);
-        self.plan.dense_points(RowSelection::Sample, &rows.collect::<Vec<_>>())
+        self.plan.sample_points(&rows.collect::<Vec<_>>())
     }
 
     fn seeding_step(
@@ -100,7 +101,7 @@ impl KMeansLearner {
         let seeded_count = state[SEEDED_CENTRES] as usize;
         let mut nearest_distances = state[self.nearest_distances.clone()].to_vec();
         let new_centres = match plan.settings.init_method.as_str() {
-            "random" => self.random_centres(trial)?,
+            "random" => self.random_centres(trial),
             _ => seeding::run_round(plan, trial, seeded_count, &mut nearest_distances, lanes)?,
         };
 
@@ -264,7 +265,7 @@ impl KMeansLearner {
             (0..nearest_distances.len()).filter(|&index| nearest_distances[index] > 0.0).collect();
         order.sort_by(|&a, &b| nearest_distances[b].total_cmp(&nearest_distances[a]));
         order.dedup_by_key(|index| nearest_distances[*index]);
-        self.plan.dense_points(rows, &order[..max_rows.min(order.len())])
+        self.plan.gather_points(rows, &order[..max_rows.min(order.len())], lanes)
     }
 
     /// Moves the centres toward their assigned rows. The weight of earlier rows is multiplied by
@@ -315,13 +316,17 @@ impl Learner for KMeansLearner {
         self.plan.tables.train.digest().into()
     }
 
+    fn partitioned_tables(&self) -> Vec<&Table> {
+        self.plan.tables.by_channel().map(|(_, table)| table).collect()
+    }
+
     fn layout(&self) -> &StateLayout {
         &self.layout
     }
 
     /// Starts with random centres, so that a job stopped during seeding still has `k` of them.
     fn initialize_state(&self, state: &mut [f32]) -> Result<(), LearnError> {
-        state[self.centres.clone()].copy_from_slice(&self.random_centres(0)?);
+        state[self.centres.clone()].copy_from_slice(&self.random_centres(0));
         Ok(())
     }
 

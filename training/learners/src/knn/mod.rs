@@ -96,6 +96,10 @@ impl LearningAlgorithm for Knn {
         }
     }
 
+    fn can_stream(&self, channel: &str) -> bool {
+        channel == "train"
+    }
+
     fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
         Ok(Box::new(training::KnnLearner::new(job)?))
     }

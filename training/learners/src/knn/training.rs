@@ -88,11 +88,22 @@ impl KnnLearner {
             .into());
         }
 
+        if tables.train.is_streamed() {
+            tables.train.replicate(&sample_rows(&tables.train, sample_size, job.seed()))?;
+        }
+
         let mut reports = tables.reports();
         if settings.sample_size.is_none() && sample_size < rows {
             reports[0].warnings.push(format!(
                 "the model keeps only {sample_size} random rows (1 GiB); sample_size changes that, \
                  and {REDUCTION_HINT}"
+            ));
+        }
+
+        if tables.train.is_streamed() && sample_size > rows / 2 {
+            reports[0].warnings.push(format!(
+                "streaming copies the sample, {sample_size} of {rows} rows, to the store and to \
+                 every rank: lower sample_size, or remove `stream = true`"
             ));
         }
 

@@ -30,6 +30,10 @@ impl LearningAlgorithm for LinearLearner {
         settings::schema()
     }
 
+    fn can_stream(&self, _channel: &str) -> bool {
+        true
+    }
+
     fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
         Ok(Box::new(training::LinearTrainer::open(job)?))
     }

@@ -13,7 +13,7 @@ use super::training::LinearTrainer;
 use crate::error::LearnError;
 use crate::lanes::LaneExecutor;
 use crate::learner::{Metrics, StepOutcome, Tensor, TrainedModel};
-use crate::metrics::{ScoreHistogram, accumulate_over_rows};
+use crate::metrics::{ScoreHistogram, accumulate_over_partitions};
 use crate::supervised::{MetricSettings, PredictionHead, PredictionTask, RowSample, ScoredRows};
 
 /// Limits the validation rows evaluated after each epoch.
@@ -45,12 +45,12 @@ impl LinearTrainer {
         let max_train_rows = (table.rows() / 8).clamp(4000, 10_000);
         let max_rows =
             if self.data.validation.is_some() { MAX_EVALUATION_ROWS } else { max_train_rows };
-        let sample = RowSample::new(table.rows(), max_rows.min(budget_rows as u64 + 100));
+        let sample = RowSample::new(table.partition_rows(), max_rows.min(budget_rows as u64 + 100));
 
         let zeros = vec![0.0; self.candidates.len()];
-        let sums = accumulate_over_rows(
+        let sums = accumulate_over_partitions(
             lanes,
-            sample.rows,
+            &sample.sampled_rows_per_partition,
             self.rows_per_read(),
             zeros,
             |positions, sums| {
@@ -155,10 +155,10 @@ impl LinearTrainer {
 
         let max_rows =
             settings.num_calibration_samples.min(MAX_CALIBRATION_SCORES / candidate_count as u64);
-        let sample = RowSample::new(table.rows(), max_rows);
+        let sample = RowSample::new(table.partition_rows(), max_rows);
         let lane_results = lanes.gather(|lane| {
             let mut scores_and_labels = Vec::new();
-            for row_indices in sample.row_chunks(lane.share(0..sample.rows), self.rows_per_read()) {
+            for row_indices in sample.row_chunks(lane, 0..sample.rows, self.rows_per_read()) {
                 let (mut rows, scores) = scorer.read_and_score(table, &row_indices)?;
                 for (scores, label) in scores.chunks(candidate_count).zip(rows.labels()) {
                     scores_and_labels.extend(scores.iter().chain([&*label]));

@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use api_job::data_report::ChannelReport;
+use tables::Table;
 
 use super::candidates::{Candidate, build_candidates};
 use super::loss::{LossFunction, Objective};
@@ -252,6 +253,10 @@ impl Learner for LinearTrainer {
     fn digest(&self) -> String {
         let tables = [Some(&self.data.train), self.data.validation.as_ref()];
         tables.into_iter().flatten().map(|table| table.digest()).collect()
+    }
+
+    fn partitioned_tables(&self) -> Vec<&Table> {
+        self.data.named_tables().map(|(_, table)| table).collect()
     }
 
     fn layout(&self) -> &StateLayout {

@@ -74,6 +74,10 @@ impl LearningAlgorithm for Pca {
         }
     }
 
+    fn can_stream(&self, _channel: &str) -> bool {
+        true
+    }
+
     fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
         let PcaSettings {
             num_components: component_count,
@@ -126,6 +130,7 @@ impl LearningAlgorithm for Pca {
                 )?)
             };
 
+        tables.replicate_plotted_rows()?;
         Ok(Box::new(PcaLearner { tables, reports, layout, solver, component_count }))
     }
 
@@ -187,6 +192,10 @@ impl Learner for PcaLearner {
 
     fn digest(&self) -> String {
         self.tables.train.digest().into()
+    }
+
+    fn partitioned_tables(&self) -> Vec<&Table> {
+        self.tables.by_channel().map(|(_, table)| table).collect()
     }
 
     fn layout(&self) -> &StateLayout {

@@ -8,10 +8,10 @@ use tables::{OutputField, Preprocessor, Table};
 
 use super::PrincipalComponents;
 use crate::geometry::{
-    JobTables, LinearMap, MAX_MATRIX_ELEMENTS, Origin, check_matrix_size, overflow_message,
-    sample_rows, split_range, transpose,
+    JobTables, LinearMap, MAX_MATRIX_ELEMENTS, MAX_PLOTTED_ROWS, Origin, check_matrix_size,
+    overflow_message, sample_rows, split_range, transpose,
 };
-use crate::metrics::accumulate_over_rows;
+use crate::metrics::accumulate_over_partitions;
 use crate::{
     EncodedResponse, InferenceError, InferenceRequest, LaneExecutor, LearnError, Metrics, Model,
     SavedModel, Tensor, TrainedModel,
@@ -72,9 +72,9 @@ impl PcaModel {
         let offset_squared_norm = self.offset.iter().map(|&it| f64::from(it) * f64::from(it)).sum();
         let map = self.projection_map();
         let chunk_rows = self.origin.block_rows() as u64;
-        let (retained, total) = accumulate_over_rows(
+        let (retained, total) = accumulate_over_partitions(
             lanes,
-            table.rows(),
+            table.partition_rows(),
             chunk_rows,
             (0.0, 0.0),
             |rows, (retained, total)| {
@@ -104,7 +104,7 @@ impl PcaModel {
     /// Plots a sample of rows along the two largest components.
     fn scatter_plot(&self, channel: &str, table: &Table) -> Result<ModelChart, LearnError> {
         let map = self.projection_map();
-        let rows = sample_rows(table, 1000, 0);
+        let rows = sample_rows(table, MAX_PLOTTED_ROWS, 0);
         let mut points = Vec::new();
         for row_range in split_range(0..rows.len() as u64, self.origin.block_rows()) {
             let block =

@@ -89,9 +89,9 @@ impl RandomizedSolver {
     ) -> Result<Vec<f32>, LearnError> {
         let sums = lanes.sum(width + table.features(), |lane, sums: &mut [f32]| {
             let (sums, row_sum) = sums.split_at_mut(width);
-            for row_range in
-                split_range(lane.share(self.rows_of_step(table, step)), self.origin.block_rows())
-            {
+            let lane_rows =
+                lane.partitioned_share(table.partition_rows(), self.rows_of_step(table, step));
+            for row_range in split_range(lane_rows, self.origin.block_rows()) {
                 let block = self.origin.read(table, row_range)?;
                 if self.subtracts_mean {
                     vectorized!((0..block.rows()).for_each(|index| block.add_row(index, row_sum)));

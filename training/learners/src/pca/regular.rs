@@ -65,7 +65,8 @@ impl PcaSolver for ExactSolver {
         let features = table.features();
         let sums = lanes.sum((features + 1) * features, |lane, sums: &mut [f32]| {
             let (scatter, row_sum) = sums.split_at_mut(features * features);
-            for row_range in split_range(lane.share(rows.clone()), 192) {
+            let lane_rows = lane.partitioned_share(table.partition_rows(), rows.clone());
+            for row_range in split_range(lane_rows, 192) {
                 let block = self.origin.read(table, row_range)?;
                 vectorized!((0..block.rows()).for_each(|index| block.add_row(index, row_sum)));
                 block.add_scatter_matrix(scatter);

@@ -11,7 +11,7 @@ use crate::error::LearnError;
 use crate::lanes::LaneExecutor;
 use crate::learner::{Metrics, TrainedModel};
 use crate::metrics::{
-    ClassCounts, ConfusionMatrix, RegressionErrors, ScoreHistogram, accumulate_over_rows,
+    ClassCounts, ConfusionMatrix, RegressionErrors, ScoreHistogram, accumulate_over_partitions,
 };
 
 /// The metrics `train:…` come from at most this many rows.
@@ -192,7 +192,7 @@ impl PredictionHead {
         let mut trained = TrainedModel::default();
         for (name, table) in data.named_tables() {
             let sample = RowSample::new(
-                table.rows(),
+                table.partition_rows(),
                 if name == "train" { MAX_TRAIN_METRIC_ROWS } else { u64::MAX },
             );
             let (metrics, chart) =
@@ -227,9 +227,9 @@ impl PredictionHead {
         );
         let chunk_rows = ((1 << 20) / outputs as u64).clamp(1, 128);
 
-        let ((errors, confusion), (score_histograms, sums)) = accumulate_over_rows(
+        let ((errors, confusion), (score_histograms, sums)) = accumulate_over_partitions(
             lanes,
-            sample.rows,
+            &sample.sampled_rows_per_partition,
             chunk_rows,
             empty_tally,
             |positions, tally| {

@@ -60,17 +60,15 @@ impl SupervisedData {
             PredictionTask::Multiclass => TargetKind::Classes(class_count),
         };
 
-        let train = Table::open(&job.train_channel()?, &job.settings()?, target)?;
+        let train = job.open_train_table(target)?;
         if train.class_rows().contains(&train.rows()) {
             let problem =
                 "all rows of channel `train` have the same label, expected two or more classes";
             return Err(format!("{problem}: check which column is the label").into());
         }
 
-        let open_channel =
-            |name| job.channel(name).map(|it| Table::open_held_out(&it, train.preprocessor()));
-        let validation = open_channel("validation").transpose()?;
-        let test = open_channel("test").transpose()?;
+        let validation = job.open_held_out_table("validation", &train)?;
+        let test = job.open_held_out_table("test", &train)?;
         Ok(Self { task, train, validation, test })
     }
 

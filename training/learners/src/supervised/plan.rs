@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::SupervisedData;
 use crate::geometry::split_range;
-use crate::lanes::Lane;
+use crate::lanes::{Lane, apportion};
 use crate::random::RandomPermutation;
 
 /// Unless the job sets `epochs`, a round over a small table repeats epochs to reach about this many
@@ -22,36 +22,19 @@ const MIN_RUNS_PER_TABLE: u64 = 1 << 16;
 const MIN_RUNS_PER_BATCH: u64 = 64;
 const MAX_RUN_LENGTH: u64 = 16;
 
-/// A random sample of a table's rows, of limited size.
+/// The order in which the rows of one partition of a table are read.
 #[derive(Clone, Debug)]
-pub(crate) struct RowSample {
-    pub rows: u64,
-    /// `None` if the sample is the whole table, unshuffled.
+struct PartitionOrder {
+    rows: u64,
+    /// `None` if the rows are not shuffled.
     order: Option<RandomPermutation>,
     /// The number of consecutive rows that are shuffled as one unit.
     run_length: u64,
 }
 
-impl RowSample {
-    pub fn new(rows: u64, max_rows: u64) -> Self {
-        let order = (max_rows < rows).then(|| RandomPermutation::new(0, 0, rows));
-        Self { rows: rows.min(max_rows), order, run_length: 1 }
-    }
-
-    /// Returns all rows, shuffled for the given epoch.
-    fn for_epoch(seed: u64, epoch: u64, [rows, batch_size]: [u64; 2]) -> Self {
-        let run_length = (rows / MIN_RUNS_PER_TABLE)
-            .min(batch_size / MIN_RUNS_PER_BATCH)
-            .clamp(1, MAX_RUN_LENGTH);
-        Self {
-            rows,
-            order: Some(RandomPermutation::new(seed, epoch, rows / run_length)),
-            run_length,
-        }
-    }
-
-    /// Returns the table row indices at the given sample positions.
-    pub fn rows_at(&self, positions: Range<u64>) -> Vec<u64> {
+impl PartitionOrder {
+    /// Returns the partition's row indices at the given positions.
+    fn rows_at(&self, positions: Range<u64>) -> Vec<u64> {
         match &self.order {
             Some(order) if self.run_length == 1 => order.items(positions),
             Some(order) => {
@@ -70,14 +53,72 @@ impl RowSample {
             None => positions.collect(),
         }
     }
+}
 
-    /// Returns the row indices at `positions`, in chunks of at most `chunk_size`.
+/// A random sample of a table's rows, of limited size. Each of the table's partitions contributes
+/// in proportion to its size, so the sample and its batches are representative of a sorted table.
+#[derive(Clone, Debug)]
+pub(crate) struct RowSample {
+    pub rows: u64,
+    /// The number of sampled rows in each partition. Positions count through them in order.
+    pub sampled_rows_per_partition: Vec<u64>,
+    orders: Vec<PartitionOrder>,
+}
+
+impl RowSample {
+    /// Samples a table whose partitions have the given `sizes`.
+    pub fn new(sizes: &[u64], max_rows: u64) -> Self {
+        let table_rows: u64 = sizes.iter().sum();
+        let orders = (0..).zip(sizes).map(|(index, &rows)| {
+            let order = (max_rows < table_rows).then(|| RandomPermutation::new(index, 0, rows));
+            PartitionOrder { rows, order, run_length: 1 }
+        });
+
+        let rows = table_rows.min(max_rows);
+        Self {
+            rows,
+            sampled_rows_per_partition: apportion(rows, sizes).collect(),
+            orders: orders.collect(),
+        }
+    }
+
+    /// Returns all rows, shuffled for the given epoch.
+    fn for_epoch(seed: u64, epoch: u64, sizes: &[u64], batch_size: u64) -> Self {
+        let rows: u64 = sizes.iter().sum();
+        let run_length = (rows / MIN_RUNS_PER_TABLE)
+            .min(batch_size / MIN_RUNS_PER_BATCH)
+            .clamp(1, MAX_RUN_LENGTH);
+        let orders = (0..).zip(sizes).map(|(index, &rows)| {
+            let order = RandomPermutation::new(seed.wrapping_add(index), epoch, rows / run_length);
+            PartitionOrder { rows, order: Some(order), run_length }
+        });
+        Self { rows, sampled_rows_per_partition: sizes.to_vec(), orders: orders.collect() }
+    }
+
+    /// Returns the table row indices at the given sample positions, which must be in one partition.
+    pub fn rows_at(&self, mut positions: Range<u64>) -> Vec<u64> {
+        let mut first_row = 0;
+        for (order, &sampled_rows) in self.orders.iter().zip(&self.sampled_rows_per_partition) {
+            if positions.start < sampled_rows {
+                assert!(positions.end <= sampled_rows, "the positions are in one partition");
+                return order.rows_at(positions).into_iter().map(|row| first_row + row).collect();
+            }
+            positions = positions.start - sampled_rows..positions.end - sampled_rows;
+            first_row += order.rows;
+        }
+        Vec::new()
+    }
+
+    /// Returns a lane's row indices at the `positions` of a pass over the sample, in chunks of
+    /// at most `chunk_size`.
     pub fn row_chunks(
         &self,
+        lane: Lane,
         positions: Range<u64>,
         chunk_size: u64,
     ) -> impl Iterator<Item = Vec<u64>> {
-        split_range(positions, chunk_size as usize).map(|positions| self.rows_at(positions))
+        let lane_positions = lane.partitioned_share(&self.sampled_rows_per_partition, positions);
+        split_range(lane_positions, chunk_size as usize).map(|positions| self.rows_at(positions))
     }
 }
 
@@ -100,7 +141,7 @@ impl MiniBatch {
 
     /// Returns the lane's row indices, in chunks of at most `chunk_size`.
     pub fn row_chunks(&self, lane: Lane, chunk_size: u64) -> impl Iterator<Item = Vec<u64>> {
-        self.order.row_chunks(lane.share(self.positions.clone()), chunk_size)
+        self.order.row_chunks(lane, self.positions.clone(), chunk_size)
     }
 }
 
@@ -118,6 +159,7 @@ pub(crate) struct StepSchedule {
     pub statistics_sample: RowSample,
     seed: u64,
     rows: u64,
+    partition_rows: Vec<u64>,
     rows_per_scan_step: u64,
     /// Batch sizes differ by at most one row.
     batches_per_epoch: u64,
@@ -138,9 +180,10 @@ impl StepSchedule {
         let rows = data.train.rows();
         let batches_per_epoch = rows.div_ceil(batch_size);
         Self {
-            statistics_sample: RowSample::new(rows, max_sample_rows),
+            statistics_sample: RowSample::new(data.train.partition_rows(), max_sample_rows),
             seed,
             rows,
+            partition_rows: data.train.partition_rows().to_vec(),
             rows_per_scan_step: ((VALUES_PER_SCAN_STEP / data.mean_nonzeros_per_row()) as u64)
                 .max(64),
             batches_per_epoch,
@@ -193,7 +236,8 @@ impl StepSchedule {
             order: RowSample::for_epoch(
                 self.seed,
                 epoch,
-                [self.rows, self.rows / self.batches_per_epoch],
+                &self.partition_rows,
+                self.rows / self.batches_per_epoch,
             ),
         })
     }
@@ -204,10 +248,28 @@ mod tests {
     #[test]
     fn epoch_shuffled_in_runs_visits_every_row_once() {
         let rows = 200_003;
-        let order = super::RowSample::for_epoch(1, 2, [200_003, 1000]);
+        let order = super::RowSample::for_epoch(1, 2, &[200_003], 1000);
         let mut visited_rows = [order.rows_at(0..1000), order.rows_at(1000..rows)].concat();
-        assert_eq!((order.run_length, visited_rows.is_sorted()), (3, false));
+        assert_eq!((order.orders[0].run_length, visited_rows.is_sorted()), (3, false));
         visited_rows.sort_unstable();
         assert!(visited_rows.into_iter().eq(0..rows));
+    }
+
+    #[test]
+    fn each_lane_visits_every_row_of_its_partition_once() {
+        let sizes = [150_001, 0, 2, 50_000];
+        let order = super::RowSample::for_epoch(1, 2, &sizes, 1000);
+        let mut visited_rows = vec![Vec::new(); sizes.len()];
+        for batch in super::split_range(0..order.rows, 997) {
+            for (index, rows) in (0..).zip(&mut visited_rows) {
+                let lane = super::Lane { index, count: 4 };
+                rows.extend(order.row_chunks(lane, batch.clone(), 64).flatten());
+            }
+            assert_eq!(visited_rows.iter().map(Vec::len).sum::<usize>() as u64, batch.end);
+        }
+
+        visited_rows.iter_mut().for_each(|rows| rows.sort_unstable());
+        assert!(visited_rows.iter().map(|rows| rows.len() as u64).eq(sizes));
+        assert!(visited_rows.concat().into_iter().eq(0..order.rows));
     }
 }

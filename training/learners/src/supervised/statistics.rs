@@ -81,7 +81,7 @@ impl FeatureStatistics {
         let lane_sums = lanes.gather(|lane| {
             // The three sums are the count, the total and the sum of squares.
             let mut sums = SparseSums::<f64>::new(3);
-            let chunks = sample.row_chunks(lane.share(positions.clone()), 64);
+            let chunks = sample.row_chunks(lane, positions.clone(), 64);
             let mut add_terms = |key: u32, terms: [f64; 3]| {
                 sums.sums_mut(key).iter_mut().zip(terms).for_each(|(sum, term)| *sum += term);
             };

@@ -10,6 +10,7 @@ mod kmeans;
 mod knn;
 mod linear;
 mod pca;
+mod streaming;
 
 use std::path::Path;
 
@@ -72,9 +73,9 @@ fn run_training(
     spec: &JobSpec,
 ) -> Result<TrainedModel, LearnError> {
     let path = |uri: &str| Path::new(uri.trim_start_matches("file://")).to_owned();
-    let local_paths =
-        spec.channel_uris().into_iter().map(|(name, uri)| (name, path(&uri))).collect();
-    let learner = learning_algorithm.open(&JobContext::new(spec, &local_paths))?;
+    let paths = spec.channel_uris().into_iter().map(|(name, uri)| (name, path(&uri))).collect();
+    let channels = data::LocalChannels { paths, ..Default::default() };
+    let learner = learning_algorithm.open(&JobContext::new(spec, &channels))?;
     let mut state = vec![0.0; learner.layout().element_count()];
     let mut lanes = LaneExecutor::single_rank(spec.batch.lanes.get());
 

@@ -3,6 +3,7 @@
 //!
 //! A column's *slot* is its index among the numeric columns or among the categorical columns.
 
+use std::collections::HashSet;
 use std::ops::Range;
 
 use data::excerpt;
@@ -59,6 +60,9 @@ pub(crate) fn read(
     };
     let roles = roles.map_err(|message| format!("{}: {message}", table.parts[0].name))?;
     collector.is_inferred_category = plan.inferred_category_flags();
+    if let Some(schema) = schema.as_ref().filter(|_| plan.is_training() && plan.layout.is_some()) {
+        warn_of_new_columns(&table, schema, collector);
+    }
 
     // `table_reader` notes that it reads mixed-type columns as strings. This module uses their
     // majority type and reports the invalid cells, so drop these notes.
@@ -91,6 +95,17 @@ pub(crate) fn read(
         collector.finish_file(rows_before);
     }
     Ok(())
+}
+
+/// Warns of training columns that were absent from the rows that determined the schema.
+fn warn_of_new_columns(table: &Table, schema: &InputSchema, collector: &mut RowCollector) {
+    let known_names: HashSet<_> = schema.inputs.layout.columns.iter().map(|it| &it.name).collect();
+    for column in table.layout.columns.iter().filter(|it| !known_names.contains(&it.name)) {
+        collector.findings.warn(format!(
+            "column `{}` is not used, because the first rows lack it",
+            excerpt(&column.name)
+        ));
+    }
 }
 
 /// Reads a request that contains only plain numbers, known categories and commas. Returns `false`

@@ -3,7 +3,7 @@
 //! A record has the maps `features` (field 1) and `label` (2). Their values hold a tensor of `f32` (2), `f64` (3) or
 //! `i32` (7), or bytes (9). A tensor has values (1), keys (2) and a shape (3).
 
-use std::io::Read;
+use std::io::{self, Read};
 
 use super::{ChunkReader, MAX_RECORD_BYTES};
 use crate::chunk::{ChunkBuilder, ParsedChunk};
@@ -49,6 +49,29 @@ fn take_frame<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, String> {
     let Some(message) = bytes.get(8..8 + length) else { return Ok(None) };
     *bytes = bytes.get(8 + length.next_multiple_of(4)..).unwrap_or_default();
     Ok(Some(message))
+}
+
+/// Returns the offset of the first frame in `input`, which starts at a multiple of 4 bytes in its
+/// file. A value can equal the magic number, so a frame counts only if another one follows it.
+pub(crate) fn find_frame(mut input: impl Read) -> io::Result<Option<u64>> {
+    let mut window = Vec::new();
+    while window.len() < 2 * MAX_RECORD_BYTES {
+        let read_size = window.len().max(1 << 16) as u64;
+        if input.by_ref().take(read_size).read_to_end(&mut window)? == 0 {
+            break;
+        }
+
+        let is_frame = |offset: &usize| {
+            let mut rest = &window[*offset..];
+            rest.starts_with(&MAGIC)
+                && matches!(take_frame(&mut rest), Ok(Some([_, ..])))
+                && rest.starts_with(&MAGIC)
+        };
+        if let Some(offset) = (0..window.len()).step_by(4).find(is_frame) {
+            return Ok(Some(offset as u64));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the end of the last complete frame. Corrupt frames are left for the parser to report.

@@ -10,7 +10,6 @@ use checkpoint::{CheckpointSaver, SaveError};
 use store::keys::{self, MODEL_WEIGHTS};
 use store::{StoreError, import_weights};
 
-use crate::channels::scratch_dir;
 use crate::error::TrainError;
 use crate::recovery::rank_state::RankState;
 
@@ -24,7 +23,7 @@ pub(super) fn write(
     descriptor_json: &[u8],
 ) -> Result<(String, String, u64), TrainError> {
     let (store, runtime) = saver.store_and_runtime();
-    let scratch = scratch_dir();
+    let scratch = store::scratch_dir();
     let io_error = |error| SaveError::from(StoreError::from_local_io(&scratch, &error));
     let folder = fs::create_dir_all(&scratch).and_then(|()| tempfile::tempdir_in(&scratch));
     let folder = folder.map_err(io_error)?;

@@ -7,7 +7,6 @@ use checkpoint::{CheckpointSaver, SaveError};
 use store::keys::{MODEL_ARCHIVE, MODEL_DESCRIPTOR, MODEL_WEIGHTS};
 use store::{StoreError, copy_file_to_store, retry_for};
 
-use crate::channels::scratch_dir;
 use crate::error::TrainError;
 
 /// Packs the model stored under `key`, and uploads the archive next to it.
@@ -17,7 +16,7 @@ pub(super) fn write(
     descriptor_json: &[u8],
 ) -> Result<(), TrainError> {
     let (store, runtime) = saver.store_and_runtime();
-    let scratch = scratch_dir();
+    let scratch = store::scratch_dir();
     let io_error = |error| SaveError::from(StoreError::from_local_io(&scratch, &error));
     let folder = fs::create_dir_all(&scratch).and_then(|()| tempfile::tempdir_in(&scratch));
     let folder = folder.map_err(io_error)?;

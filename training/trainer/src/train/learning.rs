@@ -7,10 +7,12 @@ use api::job::CheckpointPolicy;
 use api::protocol::events::{Evaluation, StepMetrics, StepTime};
 use api::protocol::session::RankReport;
 use api::{Rank, Step};
-use learners::{LaneExecutor, Metrics, Tensor};
+use data::DataError;
+use learners::{LaneExecutor, Learner, Metrics, Tensor};
 
+use super::sampler::ABORT_POLL_INTERVAL;
 use super::step::peak_memory_bytes;
-use super::{Trainer, missing_state_error};
+use super::{Trainer, interrupted_error, missing_state_error};
 use crate::error::TrainError;
 use crate::recovery::rank_state::RankState;
 
@@ -18,6 +20,8 @@ use crate::recovery::rank_state::RankState;
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Shortest time between checkpoints, unless the job has changed `checkpoint.every_steps`.
 const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
+/// Shortest time between reports that a rank has loaded more of its share of a table.
+const LOADING_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// When a learner last reported and saved, and its progress since that report.
 pub(super) struct LearnerPacing {
@@ -55,6 +59,7 @@ impl Trainer {
         let step = Step(state.step.0 + 1);
         let mut communicator = self.groups.world.lock();
         let mut lanes = LaneExecutor::new(rank_state.spec.batch.lanes.get(), &mut *communicator);
+        self.load_partitions(&**learner, &lanes)?;
         let learners::StepOutcome { samples, epoch, loss, metrics, apply } =
             learner.step(values, state.step.0, &mut lanes)?;
         drop(communicator);
@@ -98,6 +103,39 @@ impl Trainer {
         Ok(Some(metrics))
     }
 
+    /// Loads any partitions of streamed tables that this rank lacks, as after a resume or a resize.
+    /// Fails if the process group is aborted, so that this rank can join the next one with its state.
+    fn load_partitions(
+        &self,
+        learner: &dyn Learner,
+        lanes: &LaneExecutor<'_>,
+    ) -> Result<(), TrainError> {
+        let mut last_report_at = None::<Instant>;
+        for table in learner.partitioned_tables() {
+            let mut reported_progress = None;
+            while !table
+                .load_partitions(lanes.local_lanes(), ABORT_POLL_INTERVAL)
+                .map_err(loading_error)?
+            {
+                if self.control.is_interrupted() {
+                    return Err(interrupted_error());
+                }
+
+                // A stuck load must fall silent, so that the leader detects the hang. The store
+                // reports its own outages.
+                let progress = Some(table.load_progress());
+                let is_due =
+                    last_report_at.is_none_or(|time| time.elapsed() >= LOADING_REPORT_INTERVAL);
+                if is_due && progress != reported_progress {
+                    reported_progress = progress;
+                    last_report_at = Some(Instant::now());
+                    self.control.report(&RankReport::Busy { activity: "the data".into() })?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether to skip a due checkpoint because the learner's last one is recent. Rank 0's
     /// clock decides.
     pub(super) fn saved_recently(&mut self, rank_state: &RankState) -> Result<bool, TrainError> {
@@ -127,9 +165,9 @@ impl Trainer {
         self.recorder.set_tag("making the model");
         self.report_busy("making the model")?;
         let mut communicator = self.groups.world.lock();
-        let lanes = rank_state.spec.batch.lanes.get();
-        let trained = learner
-            .finish(&state.values.read(), &mut LaneExecutor::new(lanes, &mut *communicator))?;
+        let mut lanes = LaneExecutor::new(rank_state.spec.batch.lanes.get(), &mut *communicator);
+        self.load_partitions(learner, &lanes)?;
+        let trained = learner.finish(&state.values.read(), &mut lanes)?;
         drop(communicator);
 
         let has_non_finite =
@@ -190,6 +228,16 @@ fn print_as_sagemaker(evaluation: &Evaluation, epoch_steps: u64) {
     for (name, value) in &evaluation.metrics {
         let (first, rest) = name.split_at_checked(1).unwrap_or_default();
         println!("Epoch[{epoch}] {}{}={value:.6}", first.to_uppercase(), rest.replace(':', "-"));
+    }
+}
+
+/// Makes I/O errors retryable: some rank has read the partition before, so a restart may help.
+fn loading_error(error: DataError) -> TrainError {
+    match error {
+        DataError::Preparation(_) | DataError::Unreadable { .. } => {
+            TrainError::Fetch(error.to_string())
+        }
+        _ => error.into(),
     }
 }
 

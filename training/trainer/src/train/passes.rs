@@ -2,12 +2,14 @@
 //! (fixed groups of microbatches), in pipeline schedule order. With a single stage, microbatches
 //! run one after another.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use algorithms::{LOSS_SUMS_LEN, LossSums, PendingLossSums};
 use api::job::PipelineSchedule;
+use api::protocol::session::RankReport;
 use ops::{Device, FlatBuffer, Mode, StepKey};
 
+use super::sampler::{prepare_validation, wait_for_samples};
 use super::stage::{StageHost, StagePasses};
 use super::{Trainer, missing_state_error};
 use crate::error::TrainError;
@@ -17,6 +19,9 @@ use crate::parallel::{
 use crate::recovery::rank_state::RankState;
 use crate::train::device_time::DeviceInstant;
 use crate::train::samples::StepSamples;
+
+/// How often a long validation reports that it is advancing, so that it does not count as a hang.
+const VALIDATION_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A microbatch assigned to this data-parallel rank.
 pub(super) struct MicrobatchWork {
@@ -204,7 +209,13 @@ impl Trainer {
         let mut passes =
             StagePasses::new(rank_state, &self.mesh, stage, host, stages, step.is_some())?;
 
+        let mut reported_at = Instant::now();
         for task in stage_tasks(&pipeline, &self.mesh.tied_params(table), step.is_some(), stage) {
+            if step.is_none() && rank == 0 && reported_at.elapsed() >= VALIDATION_REPORT_INTERVAL {
+                reported_at = Instant::now();
+                self.control.report(&RankReport::Busy { activity: "validation".into() })?;
+            }
+
             let action = match task {
                 PipelineTask::Compute(action) => action,
                 PipelineTask::Send(message_id) => {
@@ -235,6 +246,13 @@ impl Trainer {
                     if passes.needs_data(chunk) || samples.is_packed() {
                         let fetch_started_at = Instant::now();
                         let device_idle_at = DeviceInstant::now(rank_state.device);
+                        match step {
+                            Some(step) => self.sampler.prepare_step(&**samples, step),
+                            None => prepare_validation(&**samples, &work.indices),
+                        }
+                        wait_for_samples(&**samples, &work.indices, || {
+                            self.control.is_interrupted()
+                        })?;
                         batch = Some(samples.microbatch(&work.indices, key)?);
                         // The fetch cost no time if the GPU is still busy with earlier passes.
                         if device_idle_at.is_reached() {

@@ -24,6 +24,8 @@ pub struct StepSamples {
     pub first: u64,
     /// The number of samples in the step.
     pub count: u64,
+    /// Whether the data are a mixture. Its sources have epochs of their own, which are not verified.
+    pub is_mixture: bool,
 }
 
 impl StepSamples {
@@ -75,7 +77,7 @@ impl StepSamples {
     fn finish_epoch(&self, tally: &mut SampleTally) -> Result<(), String> {
         let epoch = tally.epoch;
         let mut verified = tally.epochs_verified;
-        if !tally.is_partial {
+        if !tally.is_partial && !self.is_mixture {
             let expected =
                 (0..self.dataset_len).fold(0u64, |sum, i| sum.wrapping_add(hash(epoch, i)));
             if (tally.count, tally.digest) != (self.dataset_len, expected) {
@@ -128,8 +130,12 @@ mod tests {
         let mut order = SampleOrder::new(3, dataset_len);
         let mut tally = SampleTally::default();
         for step in 0..steps {
-            let samples =
-                StepSamples { dataset_len, first: step * global_batch, count: global_batch };
+            let samples = StepSamples {
+                dataset_len,
+                first: step * global_batch,
+                count: global_batch,
+                is_mixture: false,
+            };
             let mut sums = vec![0.0; samples.sum_count()];
             for rank in 0..ranks {
                 let from = global_batch * rank / ranks;
@@ -191,8 +197,12 @@ mod tests {
         let mut tally = tally_starting_at(8, dataset_len);
         let mut order = SampleOrder::new(3, dataset_len);
         for step in 2..8 {
-            let samples =
-                StepSamples { dataset_len, first: step * global_batch, count: global_batch };
+            let samples = StepSamples {
+                dataset_len,
+                first: step * global_batch,
+                count: global_batch,
+                is_mixture: false,
+            };
             let mut sums = vec![0.0; samples.sum_count()];
             samples.add(&mut sums, 0, &order.samples(samples.first, global_batch));
             samples.update_tally(&mut tally, &sums).expect("each once");

@@ -41,6 +41,7 @@ impl Trainer {
             dataset_len: rank_state.problem().train.len(),
             first: step * global_batch,
             count: global_batch,
+            is_mixture: !rank_state.problem().train.mixed_sources().is_empty(),
         };
         let (sums, norm) = self.compute_sums_and_norm(rank_state, step, step_samples, &mut time)?;
         // The sums are: 0 loss, 1 targets, 2 samples, 3 tokens, 4 correct predictions.

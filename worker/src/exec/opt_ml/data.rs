@@ -5,43 +5,14 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-
-use nix::sys::stat::Mode;
-use nix::unistd::mkfifo;
 
 use super::mounts::OverlayMount;
+use crate::exec::channels::{FileOrder, MAX_COPIED_BYTES, MAX_COPIED_FILES};
 
-/// A channel within both limits is copied, which takes a fraction of a second.
-const MAX_COPIED_BYTES: u64 = 64 << 20;
-const MAX_COPIED_FILES: usize = 2_000;
 /// The search for symlinks gives up if none of the first this many files is a symlink. Datasets
 /// made of symlinks (git-annex, the Hugging Face cache) reveal a symlink well before that.
 const MAX_FILES_BEFORE_SYMLINK: usize = 10_000;
-
-/// Writes all files listed in $0 to the pipe $1_0, then to $1_1 and so on. $1_0 already exists, and
-/// each pipe is closed only after the next has been created.
-///
-/// If a file is unreadable (`xargs` exits with 123), the script writes the reason to $2 and aborts
-/// the job ($PPID), which would otherwise treat partial data as complete. Stop signals are ignored
-/// because the job may still read while it shuts down.
-const PIPE_WRITER_SCRIPT: &str = r#"
-trap "" TERM INT
-n=0
-while mkfifo "$1_$((n + 1))"; do
-    {
-        xargs -0 cat < "$0"
-        if [ $? -eq 123 ]; then
-            echo "the data of $1 cannot be read" > "$2"
-            kill -ABRT $PPID
-            sleep 9
-        fi
-    } > "$1_$n"
-    rm "$1_$n"
-    n=$((n + 1))
-done"#;
 
 /// An input channel as provided to one process.
 pub(super) struct DataChannel<'a> {
@@ -51,15 +22,7 @@ pub(super) struct DataChannel<'a> {
     pub(super) destination: PathBuf,
     /// Holds this process's private files for the channel.
     pub(super) changes_dir: PathBuf,
-    /// If `None`, the process gets all files.
-    pub(super) shard: Option<FileShard>,
-}
-
-/// Selects every `count`-th file, starting at `index`.
-#[derive(Clone, Copy)]
-pub(super) struct FileShard {
-    pub(super) index: usize,
-    pub(super) count: usize,
+    pub(super) order: FileOrder,
 }
 
 /// Files and folders, by their relative paths. Links are followed.
@@ -97,37 +60,24 @@ impl DataChannel<'_> {
 
     /// Splits entries into this process's shard and the rest.
     fn split_by_shard(&self, mut entries: Entries) -> (Entries, Entries) {
-        let Some(FileShard { index, count }) = self.shard else { return (entries, Entries::new()) };
+        if self.order.shard.is_none() {
+            return (entries, Entries::new());
+        }
+
         entries.retain(|(_, metadata)| !metadata.is_dir());
+        let own_positions = BTreeSet::from_iter(self.order.positions(entries.len(), 0));
         let mut positions = 0..;
-        entries
-            .into_iter()
-            .partition(|_| positions.next().is_some_and(|position| position % count == index))
+        entries.into_iter().partition(|_| {
+            positions.next().is_some_and(|position| own_positions.contains(&position))
+        })
     }
 
-    /// Starts streaming the data to named pipes. A read failure is reported in `failure_file`.
-    pub(super) fn start_pipe_writer(&self, failure_file: &Path) -> io::Result<()> {
+    /// Returns the paths of all files, including those of other shards, in sorted order.
+    pub(super) fn list_files(&self) -> io::Result<Vec<PathBuf>> {
         let root = self.root();
-        let (shard_entries, _) = self.split_by_shard(self.list_entries(usize::MAX)?);
-        let files = shard_entries.iter().filter(|(_, metadata)| !metadata.is_dir());
-        let files: Vec<_> =
-            files.map(|(path, _)| root.join(path).into_os_string().into_vec()).collect();
-
-        let list_file = self.changes_dir.join("list");
-        fs::create_dir_all(&self.changes_dir)?;
-        fs::write(&list_file, files.join(&0))?;
-
-        let mut first_pipe = self.destination.clone().into_os_string();
-        first_pipe.push("_0");
-        mkfifo(first_pipe.as_os_str(), Mode::S_IRUSR | Mode::S_IWUSR)?;
-
-        let mut writer = Command::new("sh");
-        writer
-            .args(["-c", PIPE_WRITER_SCRIPT])
-            .arg(list_file)
-            .arg(&self.destination)
-            .arg(failure_file);
-        writer.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
+        let entries = self.list_entries(usize::MAX)?.into_iter();
+        let files = entries.filter(|(_, metadata)| !metadata.is_dir());
+        Ok(files.map(|(path, _)| root.join(path)).collect())
     }
 
     /// Copies the data, or returns the overlay to mount instead.
@@ -145,7 +95,7 @@ impl DataChannel<'_> {
             }))
         };
 
-        let can_mount_whole = is_folder && self.shard.is_none() && !must_copy;
+        let can_mount_whole = is_folder && self.order.shard.is_none() && !must_copy;
         let (shard_entries, other_entries) =
             match self.list_entries(if can_mount_whole { MAX_COPIED_FILES } else { usize::MAX }) {
                 // The folder has too many files to copy, or some are unreadable. Mount it either

@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::config::StoreSection;
+use api::exec::{ChannelServerAddress, StreamingSettings};
 use api::protocol::session::{ServeAssignment, TaskSecrets};
+use api::random::random_hex;
 use api::resources::TaskResources;
 use api::spec::command::{
     CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE, RANK_SOCKET_VARIABLE,
@@ -139,6 +141,15 @@ pub(super) fn build_program(
     environment.insert("COHORT_PROGRAM".into(), context.binary_path.to_string_lossy().into_owned());
     // Python buffers its output when it is not writing to a terminal.
     environment.insert("PYTHONUNBUFFERED".into(), "1".into());
+
+    let mut streamed_channels = spec.streamed_channels.clone();
+    // Deciding this here keeps the spec readable for older workers, which download the channels.
+    if LibraryAlgorithm::from_command(&spec).is_some_and(|it| it.partitions_tables) {
+        streamed_channels.extend(spec.channels.keys().filter(|name| *name != "model").cloned());
+
+        let spool_dir = folders.changes_dir(task).join("spool");
+        environment.insert("COHORT_SPOOL_DIR".into(), spool_dir.to_string_lossy().into_owned());
+    }
 
     let app_folder = folders.changes_dir(task).join("app");
     let client = tenancy.map(|it| it.client_config(app_folder.clone(), context));
@@ -282,6 +293,10 @@ pub(super) fn build_program(
         },
     );
 
+    let may_stream = !streamed_channels.is_empty() || !spec.pipes.is_empty();
+    let channel_server =
+        (may_stream && replica.is_none()).then(new_channel_server_address).flatten();
+
     let channels = spec.channels;
     let plan = ExecPlan {
         secrets,
@@ -290,6 +305,11 @@ pub(super) fn build_program(
         expands_arguments,
         channels,
         selections: spec.selections,
+        streaming: StreamingSettings {
+            channels: streamed_channels,
+            changes_dir: folders.changes_dir(task).join("streams"),
+            server: channel_server.clone(),
+        },
         store,
         python,
         module,
@@ -341,6 +361,7 @@ pub(super) fn build_program(
         provenance,
         note,
         failure_file,
+        channel_server,
         serving,
         app,
         tenancy: tenancy.cloned(),
@@ -474,4 +495,9 @@ fn serving_setup(
     let requirements =
         requirements.map(|path| folder.unwrap_or(Path::new(".")).join(".").join(path));
     Some(ServingSetup { program, requirements, is_bundled_by_exec })
+}
+
+fn new_channel_server_address() -> Option<ChannelServerAddress> {
+    let socket_name = format!("cohort-channels-{}", random_hex::<16>().ok()?);
+    Some(ChannelServerAddress { socket_name, secret: random_hex::<32>().ok()? })
 }

@@ -98,11 +98,8 @@ impl StandaloneWorkspace {
         };
         for exec in plans {
             let folder = exec.model.as_ref().and_then(|model| folders.get(&model.key));
-            exec.fetched_inputs = Some(FetchedInputs {
-                channels: BTreeMap::new(),
-                model: folder.cloned(),
-                previous_packages: None,
-            });
+            exec.fetched_inputs =
+                Some(FetchedInputs { model: folder.cloned(), ..FetchedInputs::default() });
             exec.is_standalone = true;
             exec.setup_token = None;
             if !has_gpu {

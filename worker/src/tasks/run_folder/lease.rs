@@ -4,6 +4,7 @@
 //! is a manifest of saved files, and a *spare* is a standby process. A *view* gives access to files
 //! as a process sees them.
 
+use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -34,6 +35,8 @@ use crate::tasks::saved_files::{ProcessExits, SavedFiles};
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause before the next attempt while the store is down.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long the final save of a stopped or failed program waits for a streamed channel.
+const STREAM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 impl RunFolders {
     /// Returns the generation in which a command's processes last started together, under which
@@ -301,7 +304,35 @@ impl RunFolderLease {
     ) -> Result<Option<ModelArtifact>, StoreError> {
         let run_as = self.run_as.clone();
         let requirements = requirements.map(Path::to_owned);
-        run_as.run(async move { self.finish(exit, requirements.as_deref()).await }).await
+        let stream_watchdog = self.stream_watchdog();
+        tokio::select! {
+            result = run_as.run(async move { self.finish(exit, requirements.as_deref()).await }) => result,
+            never = stream_watchdog => match never {},
+        }
+    }
+
+    /// Keeps a link into a streamed channel whose store is down from blocking the other files. A
+    /// program that has run to completion does wait, because its results must be complete.
+    fn stream_watchdog(&self) -> impl Future<Output = Infallible> + use<> {
+        let views = Vec::from_iter(lock(&self.run.views).values().flatten().map(Arc::downgrade));
+        // A stop that arrives after the exit must not cost a finished program its results.
+        let was_stopped = self.stop_requested.load(Ordering::Relaxed);
+        let run = Arc::clone(&self.run);
+
+        async move {
+            tokio::time::sleep(STREAM_GRACE_PERIOD).await;
+            loop {
+                let has_succeeded = lock(&run.worst_outcome)
+                    .is_some_and(|(_, outcome)| outcome == ExitOutcome::Succeeded);
+                if !has_succeeded || was_stopped {
+                    let servers = views
+                        .iter()
+                        .filter_map(|view| view.upgrade()?.channel_server.get().cloned());
+                    servers.for_each(|server| server.disconnect_if_stalled());
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
     }
 
     /// Leaves the final save to the remaining processes. Deletes a replaced process's changes now,
@@ -473,7 +504,13 @@ impl RunFolderLease {
         requirements: Option<&Path>,
     ) -> Result<Option<ModelArtifact>, StoreError> {
         let started_at = Instant::now();
+        // A stream that is disconnected fails the save in progress. The next one leaves it out.
+        let channel_server = view.as_ref().and_then(|view| view.channel_server.get());
+        let mut may_retry_once = channel_server.is_some();
         while let Err(error) = self.run.save(files, view.clone(), Some(exits)).await {
+            if !is_store_error(&error) && std::mem::take(&mut may_retry_once) {
+                continue;
+            }
             self.wait_to_retry_final_save(error, started_at).await?;
         }
         for path in self.run.layout.misplaced_outputs() {
@@ -491,6 +528,12 @@ impl RunFolderLease {
                     Err(error) => self.wait_to_retry_final_save(error, started_at).await?,
                 }
             };
+        }
+
+        if model_generation.is_some() && channel_server.is_some_and(|server| !server.is_alive()) {
+            let listing =
+                FolderListing::scan(&self.run.layout, view.clone(), &self.run.notes).await?;
+            listing.check_links_connected()?;
         }
 
         // If a stop arrived while waiting for the store, the leader will not count this exit as a
@@ -520,6 +563,8 @@ impl RunFolderLease {
         let store = &self.store;
         let notes = &self.run.notes;
         let mut listing = FolderListing::scan(layout, view.clone(), notes).await?;
+        listing.check_links_connected()?;
+
         let is_empty = listing.tree.total_bytes() == 0;
         if is_empty && listing.tree.entries.values().any(|entry| *entry != TreeEntry::Folder) {
             notes.add("empty files and broken links do not count as a model, and CLUSTER_MODEL_DIR has nothing else".into());
@@ -543,6 +588,7 @@ impl RunFolderLease {
             let mut layout = layout.clone();
             layout.parts.push(LayoutPart::new(ENVIRONMENT_DIR, environment_dir));
             listing = FolderListing::scan(&layout, view, notes).await?;
+            listing.check_links_connected()?;
         }
 
         let FolderListing { mut tree, locations, .. } = listing;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,6 +27,8 @@ use crate::paths::normalize;
 const MAX_FOLLOWED_ENTRIES: usize = 500_000;
 /// Virtual filesystems, whose entries cannot be saved.
 const KERNEL_FOLDERS: [&str; 3] = ["/proc", "/sys", "/dev"];
+/// Why a link into a streamed channel cannot be followed once the channel's server is gone.
+const DISCONNECTED_REASON: &str = "its target is on a disconnected mount";
 
 /// The contents of a command's folders.
 #[derive(Default)]
@@ -35,6 +37,8 @@ pub(crate) struct FolderListing {
     pub(crate) locations: FileLocations,
     /// Files and folders that exist but cannot be read.
     pub(crate) unreadable: Vec<String>,
+    /// A link whose content is missing from the tree, because its mount is disconnected.
+    pub(crate) disconnected_link: Option<PathBuf>,
 }
 
 /// Maps a listing's files to the paths at which the worker can read them.
@@ -102,6 +106,15 @@ impl FolderListing {
             .map_err(|error| StoreError::from_local_io(&layout.root, &io::Error::other(error)))?
     }
 
+    /// Fails if the content of a link is missing, so that the files would only look complete.
+    pub(super) fn check_links_connected(&self) -> Result<(), StoreError> {
+        let Some(link) = &self.disconnected_link else { return Ok(()) };
+        Err(StoreError::Host {
+            path: link.display().to_string(),
+            problem: DISCONNECTED_REASON.into(),
+        })
+    }
+
     fn scan_blocking(
         layout: &FolderLayout,
         view: Option<Arc<ProcessView>>,
@@ -151,6 +164,12 @@ impl PartWalker<'_> {
                 ErrorKind::NotFound | ErrorKind::NotADirectory => {}
                 ErrorKind::PermissionDenied | ErrorKind::InvalidFilename => {
                     self.note_skipped(&item.process_path, &error.to_string());
+                    self.listing.unreadable.push(item.name);
+                }
+                // A link has led to a folder that contains a streamed channel.
+                ErrorKind::NotConnected if !item.via_links.is_empty() => {
+                    self.note_skipped(&item.process_path, &error.to_string());
+                    self.listing.disconnected_link = item.via_links.first().cloned();
                     self.listing.unreadable.push(item.name);
                 }
                 _ => return Err(StoreError::from_local_io(&item.process_path, &error)),
@@ -286,7 +305,12 @@ impl PartWalker<'_> {
                 }
                 Ok(None) if is_output => note("a link, because its target does not exist"),
                 Ok(None) => {}
-                Err(reason) => note(&format!("a link, because {reason}")),
+                Err(reason) => {
+                    note(&format!("a link, because {reason}"));
+                    if reason == DISCONNECTED_REASON {
+                        self.listing.disconnected_link = Some(link.process_path.clone());
+                    }
+                }
             }
         }
 
@@ -324,6 +348,9 @@ impl PartWalker<'_> {
         let process_path = match view.resolve(&link.process_path) {
             Ok(process_path) => process_path,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == ErrorKind::NotConnected => {
+                return Err(DISCONNECTED_REASON.into());
+            }
             Err(error) => return Err(format!("its target cannot be read: {error}")),
         };
 
@@ -337,13 +364,27 @@ impl PartWalker<'_> {
             return Err("its target is not a regular file".into());
         }
 
-        Ok(Some(PendingEntry {
-            name: link.name.clone(),
-            worker_path: view.locate(&process_path),
-            process_path,
-            via_links,
-        }))
+        // A streamed channel whose server has died must not keep the other files from being saved.
+        let worker_path = view.locate(&process_path);
+        if probe_mount(&worker_path).is_err_and(|error| error.kind() == ErrorKind::NotConnected) {
+            return Err(DISCONNECTED_REASON.into());
+        }
+
+        Ok(Some(PendingEntry { name: link.name.clone(), worker_path, process_path, via_links }))
     }
+}
+
+/// Makes a request that reaches the file system behind `path`. Metadata may be cached, and an
+/// overlay answers `statfs` from its upper layer.
+fn probe_mount(path: &Path) -> io::Result<()> {
+    let metadata = path.metadata()?;
+    if metadata.is_dir() {
+        fs::read_dir(path)?.next().transpose()?;
+    } else if metadata.is_file() {
+        // The program may just have replaced the file with a named pipe.
+        fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
+    }
+    Ok(())
 }
 
 fn check_readable(path: &Path, metadata: &Metadata) -> io::Result<()> {

@@ -21,6 +21,7 @@ pub(crate) struct LogNotes(Arc<Mutex<NoteState>>);
 struct NoteState {
     seen: BTreeSet<String>,
     pending: Vec<String>,
+    last_forwarded: String,
 }
 
 impl LogNotes {
@@ -32,6 +33,16 @@ impl LogNotes {
         };
         if state.seen.insert(text.clone()) {
             state.pending.push(format!("cluster: {}", text.replace('\n', "\\n")));
+        }
+    }
+
+    /// Queues a line from a helper process. It does not count towards [`MAX_NOTES`]. An immediate
+    /// repetition is dropped, because the kernel retries a failed read.
+    pub(crate) fn forward(&self, line: String) {
+        let mut state = lock(&self.0);
+        if state.last_forwarded != line {
+            state.pending.push(format!("cluster: {line}"));
+            state.last_forwarded = line;
         }
     }
 
@@ -82,5 +93,22 @@ impl LogNotes {
     /// Removes and returns the messages not yet logged.
     pub(crate) fn take(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.0).pending)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forwarded_lines_are_logged_after_the_limit_on_notes() {
+        let notes = LogNotes::default();
+        (0..2 * MAX_NOTES).for_each(|number| notes.add(number.to_string()));
+        assert_eq!(notes.take().len(), MAX_NOTES + 1);
+
+        for line in ["a", "a", "b"] {
+            notes.forward(line.into());
+        }
+        assert_eq!(notes.take(), ["cluster: a", "cluster: b"]);
     }
 }

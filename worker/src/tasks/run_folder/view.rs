@@ -7,12 +7,14 @@
 //! after the process exits.
 
 use std::ffi::OsString;
+use std::fmt::Debug;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::Generation;
@@ -27,11 +29,21 @@ const MAX_SYMLINKS: u32 = 40;
 /// How long a process waits for a busy worker.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The process behind the streamed channels of a program that has exited.
+pub(crate) trait MountServer: Debug + Send + Sync {
+    fn is_alive(&self) -> bool;
+
+    /// Kills the server if it is waiting for its store, so that reads fail instead of blocking.
+    fn disconnect_if_stalled(&self);
+}
+
 /// The filesystem as one process sees it.
 #[derive(Debug)]
 pub(crate) struct ProcessView {
     root: File,
     _mounts: Option<File>,
+    /// Keeps the streamed channels among the mounts readable.
+    pub(crate) channel_server: OnceLock<Arc<dyn MountServer>>,
 }
 
 /// Derives the socket's address from the process's metrics file, which is unique on this host.
@@ -75,7 +87,10 @@ impl ProcessView {
                 if let Some(pid) = peer.pid().filter(|_| peer.uid() == user) {
                     let mounts = File::open(format!("/proc/{pid}/ns/mnt")).ok();
                     let root = File::open(format!("/proc/{pid}/root"))?;
-                    return Ok((Self { root, _mounts: mounts }, connection));
+                    return Ok((
+                        Self { root, _mounts: mounts, channel_server: OnceLock::new() },
+                        connection,
+                    ));
                 }
             }
         })
@@ -84,7 +99,11 @@ impl ProcessView {
     /// Returns the view of a process whose root folder is `root`.
     #[cfg(test)]
     pub(crate) fn from_root(root: &Path) -> Self {
-        Self { root: File::open(root).expect("a folder"), _mounts: None }
+        Self {
+            root: File::open(root).expect("a folder"),
+            _mounts: None,
+            channel_server: OnceLock::new(),
+        }
     }
 
     /// Maps a symlink-free path in the view to a path that the worker can open.

@@ -105,7 +105,8 @@ impl Task {
                         match folders.was_finished() {
                             true => Ok(self.skip_process(log).await),
                             false => {
-                                store_wait.monitor_process(Box::pin(self.run_process(log))).await
+                                let run = self.run_with_channel_server(folders.notes(), log);
+                                store_wait.monitor_process(Box::pin(run)).await
                             }
                         }
                     }

@@ -1,7 +1,9 @@
 //! Decides what a task's process starts with: its environment and its store credentials.
 
+use std::collections::BTreeMap;
+
 use api::config::StoreSection;
-use api::protocol::environment::SCRATCH_VARIABLE;
+use api::protocol::environment::{SCRATCH_VARIABLE, STREAM_CACHE_VARIABLE};
 use api::resources::GrantedResources;
 use api::{Secret, TaskId};
 
@@ -69,14 +71,12 @@ pub(super) fn build_launch(
         environment.insert(built_in::CONFINED_VARIABLE.into(), "1".into());
     }
 
-    let scratch = context.scratch_dir.to_string_lossy().into_owned();
-    environment.insert(SCRATCH_VARIABLE.into(), scratch);
+    environment.extend(data_cache_variables(context));
     let devices =
         device_environment(&context.resources, gpus.as_ref().unwrap_or(&granted_resources.gpus));
     environment.extend(devices.into_iter().map(|(key, value)| (key.into(), value)));
 
-    let mut removed_variables = store::cloud_secret_variables(&context.store);
-    removed_variables.extend(SECRET_VARIABLES);
+    let mut removed_variables = secret_variables(context);
     removed_variables.extend(program.app.is_some().then_some(WORKER_CONFIG_VARIABLE));
 
     LaunchSpec {
@@ -91,4 +91,22 @@ pub(super) fn build_launch(
         cgroup,
         owns_descendants: true,
     }
+}
+
+/// Returns the variables that tell a process where and how much it may cache training data.
+pub(super) fn data_cache_variables(context: &WorkerContext) -> BTreeMap<String, String> {
+    let mut environment = BTreeMap::new();
+    let scratch = context.scratch_dir.to_string_lossy().into_owned();
+    environment.insert(SCRATCH_VARIABLE.into(), scratch);
+    if let Some(size) = context.fences.settings.stream_cache_size {
+        environment.insert(STREAM_CACHE_VARIABLE.into(), size.0.to_string());
+    }
+    environment
+}
+
+/// Returns the worker's variables that its child processes must not inherit.
+pub(super) fn secret_variables(context: &WorkerContext) -> Vec<&'static str> {
+    let mut variables = store::cloud_secret_variables(&context.store);
+    variables.extend(SECRET_VARIABLES);
+    variables
 }

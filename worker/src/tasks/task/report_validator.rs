@@ -91,9 +91,11 @@ impl ReportValidator {
             }
             RankReport::Busy { activity } => {
                 *activity = truncate_message(activity);
-                // This exact text pauses the time limits. Alter it, so that a program cannot pause
+                // These exact texts pause deadlines. Alter them, so that a program cannot pause
                 // its own limits.
-                if activity == RankReport::BUSY_WITH_STORE {
+                if activity == RankReport::BUSY_WITH_STORE
+                    || activity == RankReport::BUSY_WITH_INPUT
+                {
                     activity.push_str(" (reported by the program)");
                 }
                 return Ok(true);

@@ -108,6 +108,7 @@ fn shell_program(script: &str) -> TaskProgram {
         note: None,
         input: Vec::new(),
         failure_file: None,
+        channel_server: None,
         source: None,
         checkpoints: None,
         layout: None,

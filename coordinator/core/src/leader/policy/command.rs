@@ -150,7 +150,7 @@ impl Leader {
         let mut presence = self.locate_tasks(command, now);
         let is_inherited =
             self.gangs.get(&command.id).is_some_and(|gang| !gang.is_placed_by_this_leader());
-        if is_inherited && command.phase() == Phase::Starting {
+        if is_inherited && command.phase() == Phase::Starting && !self.may_mix_releases(command) {
             // The previous leader's start orders may have been lost. A completed process would be
             // in the record, so a missing process is assumed not to have started. If its slot was
             // given to another workload, however, the previous leader must have seen it die.

@@ -385,6 +385,13 @@ impl ScriptRunner {
             }
             "busy" => RankReport::Busy { activity: "validation".into() },
             "waits-for-store" => RankReport::waiting_for_store(),
+            "waits-for-input" => RankReport::Busy { activity: RankReport::BUSY_WITH_INPUT.into() },
+            "streams" => {
+                let report = serde_json::json!({ "channel": "train", "streamed": true });
+                RankReport::Data {
+                    channels: vec![serde_json::from_value(report).expect("a report")],
+                }
+            }
             "paused" => RankReport::Paused { step: step() },
             "ready" => RankReport::Ready {
                 fingerprint: (*args.options.get("fingerprint").unwrap_or(&default_fingerprint))

@@ -36,6 +36,9 @@ pub(super) fn command_spec(name: &str, args: &ScriptArgs<'_>) -> CommandSpec {
         "queue": parse_queue_options(args), "resources": { "gpus": args.numeric_option("gpus").unwrap_or(0) },
     });
     let mut spec: CommandSpec = serde_json::from_value(spec).expect("a command");
+    if let Some(module) = args.options.get("module") {
+        spec.argv = CommandSpec::from_module(spec.name.clone(), module, [""; 0]).argv;
+    }
 
     let mut recovery = CommandSpec::DEFAULT_RECOVERY;
     recovery.spares = args.numeric_option("spares").unwrap_or_default() as u32;

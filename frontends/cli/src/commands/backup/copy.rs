@@ -141,6 +141,10 @@ impl StoreCopier<'_> {
     async fn copy_prefix(&mut self, prefix: &str) -> Result<bool> {
         let mut new_objects = self.source.list_versions(prefix).await?;
         new_objects.retain(|(key, _)| !self.objects.contains_key(key));
+        // Prepared data can be as large as a corpus, and jobs recreate them.
+        let prepared_prefix = keys::prepared_data("");
+        new_objects.retain(|(key, _)| !key.starts_with(&prepared_prefix));
+
         // Deleted checkpoints are tolerated here: `copy_referenced` checks the required ones by
         // name.
         let checksums = self.copy_objects(new_objects).await?;

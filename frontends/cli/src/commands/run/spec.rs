@@ -74,8 +74,10 @@ pub fn build_spec(args: &RunArgs) -> Result<CommandSpec> {
     let image = args.image.as_ref().map(|name| image_spec(name, args)).transpose()?;
     let channels =
         args.data.iter().map(|text| parse_channel(text)).collect::<Result<BTreeMap<_, _>>>()?;
-    if let Some(name) = args.pipe.iter().find(|name| !channels.contains_key(*name)) {
-        return Err(CliError::usage(format!("--pipe {name}: there is no --data {name}=URI")));
+    for (option, names) in [("--pipe", &args.pipe), ("--stream", &args.stream)] {
+        if let Some(name) = names.iter().find(|name| !channels.contains_key(*name)) {
+            return Err(CliError::usage(format!("{option} {name}: there is no --data {name}=URI")));
+        }
     }
 
     let limits = [(TimeLimit::Running, args.max_time), (TimeLimit::Queued, args.max_wait)];
@@ -89,6 +91,7 @@ pub fn build_spec(args: &RunArgs) -> Result<CommandSpec> {
         folder,
         channels,
         pipes: args.pipe.iter().cloned().collect(),
+        streamed_channels: args.stream.iter().cloned().collect(),
         sagemaker: args.sagemaker,
         network_isolation: args.network_isolation,
         python,

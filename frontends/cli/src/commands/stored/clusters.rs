@@ -51,18 +51,19 @@ struct OtherCluster {
     heartbeat: Option<Heartbeat>,
 }
 
-async fn open_store(global: &GlobalArgs) -> Result<(Store, ClusterClient)> {
+pub(super) async fn open_store(global: &GlobalArgs) -> Result<(Store, ClusterClient)> {
     let (access, store_config, client) = ClusterAccess::find_and_connect(global).await?;
     access.cluster_token()?;
     Ok((Store::open(&store_config, &store_config.uri)?, client))
 }
 
+pub(super) async fn own_marker(client: &ClusterClient) -> Result<String> {
+    let marker = client.whoami().await?.cluster_marker;
+    marker.ok_or_else(|| CliError::usage("the leader runs an earlier release: upgrade it"))
+}
+
 async fn other_clusters(store: &Store, client: &ClusterClient) -> Result<Vec<OtherCluster>> {
-    let this_cluster_marker = client
-        .whoami()
-        .await?
-        .cluster_marker
-        .ok_or_else(|| CliError::usage("the leader runs an earlier release: upgrade it"))?;
+    let this_cluster_marker = own_marker(client).await?;
 
     let mut others = Vec::new();
     for mark in ownership::other_clusters(store, &this_cluster_marker).await? {
@@ -240,7 +241,7 @@ impl OwnedObjects {
             ids: claimed_ids.into_iter().chain(described_ids).flatten().collect(),
             folders: heartbeat_folders
                 .filter(is_single_cluster_folder)
-                .chain([keys::images(&owner.mark)])
+                .chain([keys::images(&owner.mark), keys::prepared_data(&owner.mark)])
                 .collect(),
         })
     }

@@ -65,6 +65,11 @@ pub(super) fn describe_split(report: &Value) -> String {
     format!("{total}: {}", Vec::from_iter(parts).join(", ")).trim_end_matches([':', ' ']).to_owned()
 }
 
+/// Says how many rows of a large table were used, and why. Empty if nothing was sampled.
+pub(super) fn sampling_messages(report: &Value) -> Vec<String> {
+    array_items(&report["sampling"]["messages"]).iter().map(to_plain_string).collect()
+}
+
 pub(super) fn warnings(report: &Value) -> Vec<String> {
     array_items(&report["warnings"]).iter().map(|it| to_plain_string(&it["message"])).collect()
 }
@@ -101,14 +106,16 @@ fn summary_lines(report: &Value) -> Vec<String> {
     let duration = Duration::try_from_secs_f64(report["seconds"].as_f64().unwrap_or_default());
     let trials = output::format_count(to_plain_string(&report["trials"]), "trial");
     let duration = duration.unwrap_or_default();
-    vec![
+    let mut lines = vec![
         format!(
             "model `{}` predicts {}",
             to_plain_string(&report["model"]),
             describe_target(report)
         ),
         format!("{}; {trials} in {}", describe_split(report), output::format_duration(duration)),
-    ]
+    ];
+    lines.extend(sampling_messages(report));
+    lines
 }
 
 /// Builds the table of scores, starting with the metric that the search optimised.
@@ -204,6 +211,7 @@ pub(super) fn print_report(report: &Value) {
 
 /// Renders report.html. `charts_json` is the content of the model's pictures.json.
 pub(super) fn render_html(report: &Value, charts_json: &str) -> String {
+    let notes_in_summary = sampling_messages(report);
     let page = console::ModelReport {
         title: to_plain_string(&report["model"]),
         summary: summary_lines(report),
@@ -215,6 +223,7 @@ pub(super) fn render_html(report: &Value, charts_json: &str) -> String {
         notes: array_items(&report["notes"])
             .iter()
             .map(to_plain_string)
+            .filter(|note| !notes_in_summary.contains(note))
             .chain(leakage_reminder(report).map(String::from))
             .collect(),
     };

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -23,14 +23,16 @@ from ....reading import Frame, zones
 from ....reading.database import NUMERIC_TYPES, quoted
 from ..draft import FlowDrafter, format_flow
 from ..features import MAX_CATEGORIES, FeatureEncoder
+from ..loading import LabeledRows
 from ..mixing import select_greedily
-from ..prepared import LabeledRows, PreparedData, open_sources
+from ..prepared import PreparedData, open_sources
 from ..target import CLASSIFICATION_METRICS, Target
 from . import columns, frequency
 from .columns import ForecastColumns
 from .forecaster import Forecaster, soft_log
 from .frequency import DAY, Frequency, format_time
 from .lags import MIN_RECENT_VALUES, ForecastQueries, LagFeatures, LagFeaturizer
+from .recent import keep_recent_rows
 from .rows import min_series_length, split_series, true_values
 from .series import Series, describe_series
 
@@ -358,6 +360,7 @@ def prepare_forecast(
     flow: Settings,
     is_strict: bool,
     notes: list[str],
+    may_sample: Callable[[], bool] = lambda: True,
 ) -> PreparedData:
     check(settings, paths, flow)
     horizon = settings["horizon"]
@@ -377,7 +380,9 @@ def prepare_forecast(
             warnings = draft.warnings
 
         forecast_columns = columns.find_columns(table, settings)
-        step, series, messages = read(table, forecast_columns, settings["frequency"])
+        recent_rows, size_messages = keep_recent_rows(table, forecast_columns, horizon, may_sample)
+        step, series, messages = read(recent_rows, forecast_columns, settings["frequency"])
+        messages += size_messages
         steps = check_length(series, step, horizon)
         time_type = table.column(forecast_columns.time).type
         notes.append(

@@ -9,6 +9,7 @@ import numpy
 
 from ... import ALGORITHM_FILE, pictures
 from ...job import Job
+from ...peers import Peers
 from ...results import Evaluation
 from ..training import Training, TrainingResult
 from .forecaster import compute_quantile_margins
@@ -22,8 +23,8 @@ MIN_COVERAGE_SAMPLES = 20
 
 
 class ForecastTraining(Training):
-    def __init__(self, job: Job, data: Any, start_time: float) -> None:
-        super().__init__(job, data, start_time)
+    def __init__(self, job: Job, data: Any, start_time: float, may_sample: bool) -> None:
+        super().__init__(job, data, start_time, may_sample)
         self.prepared: PreparedSeries = data
         self.forecaster = self.prepared.forecaster
 
@@ -70,9 +71,9 @@ class ForecastTraining(Training):
         shares = (mean_changes / (mean_changes.sum() or 1)).round(4).tolist()
         return sorted(zip(self.rows.origins, shares, strict=True), key=lambda it: -it[1])
 
-    def run(self) -> TrainingResult | None:
+    def run(self, peers: Peers) -> TrainingResult | None:
         """Trains, and calibrates the quantiles. The result's test predictions are in the target's units."""
-        if not (result := super().run()):
+        if not (result := super().run(peers)):
             return None
 
         forecaster = self.forecaster

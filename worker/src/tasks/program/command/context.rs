@@ -251,6 +251,7 @@ impl CommandContext<'_> {
             folder: layout.map_or_else(|| changes.join("opt-ml"), |layout| layout.root.clone()),
             pipe_channels: spec.pipes.clone(),
             sharded_channels: spec.sharded_channels.clone(),
+            shuffle_seeds: spec.shuffle_seeds.clone(),
             code_dir,
             is_code_copied: spec.source.is_some(),
             changes_dir: changes.join(OptMlSpec::CHANGES_DIR),

@@ -1,0 +1,308 @@
+//! Turns a streamed channel of raw text into token shards.
+//!
+//! The listing is divided into *parts*: groups of small files, and byte ranges of large ones. Each
+//! part is one [preparation task](crate::StreamedFiles::prepare). Its result holds the tokens, then
+//! a [`PartSummary`] as JSON, then that JSON's length as 8 little-endian bytes.
+
+mod blocks;
+#[cfg(test)]
+mod tests;
+mod tokenize;
+
+use std::io::Write;
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::layout::TextLayout;
+use super::pack::TokenWidth;
+use super::shards::{TokenShard, TokenShards, holds_token_shards};
+use super::tokens::check_document_count;
+use crate::channel::Channel;
+use crate::error::DataError;
+use crate::files::limits::MAX_CHANNEL_BYTES;
+use crate::files::shard_reader::ShardReader;
+use crate::files::streamed::{PendingRead, StreamedFiles};
+use crate::findings::ChannelFindings;
+use crate::tokenizer::TextTokenizer;
+
+/// Starts every task key. Change it whenever the same files would give another result.
+const RESULT_FORMAT: &str = "cohort text part 1";
+const MAX_FILES_PER_PART: usize = 1_024;
+/// This many trailing bytes of a result usually hold its whole summary.
+const SUMMARY_READ_BYTES: u64 = 1 << 10;
+const TYPICAL_COMPRESSION_RATIO: u64 = 3;
+
+/// The sizes by which text is divided. Tests use smaller ones.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TextSizes {
+    /// The stored bytes in one part.
+    part_bytes: u64,
+    /// A file of up to this many decompressed bytes is read at once, exactly as without streaming.
+    whole_file_bytes: u64,
+    /// Larger files are decoded in blocks of about this size.
+    block_bytes: u64,
+    /// The in-memory loader's limit on a file, and on all tokens.
+    memory_limit: u64,
+}
+
+impl TextSizes {
+    /// The digest depends on these sizes, so changing them would break resumed jobs.
+    pub(super) const DEFAULT: Self = Self {
+        part_bytes: 32 << 20,
+        whole_file_bytes: 16 << 20,
+        block_bytes: 4 << 20,
+        memory_limit: MAX_CHANNEL_BYTES,
+    };
+}
+
+/// A file, or the rows or text that start in a byte range of it.
+struct FileSlice {
+    file: usize,
+    bytes: Range<u64>,
+}
+
+/// Describes the tokens of one part.
+#[derive(Default, Serialize, Deserialize)]
+struct PartSummary {
+    token_count: u64,
+    document_count: u64,
+    /// The hash of the tokens.
+    digest: String,
+    /// The bytes of tokens from files that are too large for the in-memory loader.
+    oversized_bytes: u64,
+    findings: ChannelFindings,
+}
+
+/// Returns whether to open a text channel as a stream: if it holds token shards, or so much text
+/// that its tokens may not fit in memory. If they do fit, opening it then fails with
+/// [`DataError::NotStreamed`].
+///
+/// # Errors
+/// Fails if a file cannot be read.
+pub fn needs_streaming(
+    channel: &str,
+    stream: &Arc<dyn StreamedFiles>,
+    is_single_file: bool,
+) -> Result<bool, DataError> {
+    if holds_token_shards(channel, stream, is_single_file)? {
+        return Ok(true);
+    }
+
+    let files = ShardReader::new(channel, stream);
+    let estimate_text_bytes = |file: usize| {
+        let is_compressed = is_compressed(&files, file) || files.has_extension(file, "parquet");
+        files.size(file) * if is_compressed { TYPICAL_COMPRESSION_RATIO } else { 1 }
+    };
+    let mut data_files = files.data_files(&mut ChannelFindings::default());
+    data_files.retain(|file| !files.has_shard_extension(*file));
+    let text_bytes: u64 = data_files.into_iter().map(estimate_text_bytes).sum();
+    Ok(text_bytes > MAX_CHANNEL_BYTES && !files.is_mostly_shards()?)
+}
+
+fn is_compressed(files: &ShardReader, file: usize) -> bool {
+    files.has_extension(file, "gz") || files.has_extension(file, "zst")
+}
+
+/// A streamed channel of raw text, and how to tokenize it.
+pub(super) struct RawText<'a> {
+    pub(super) channel: &'a Channel<'a>,
+    pub(super) files: &'a ShardReader,
+    pub(super) tokenizer: &'a TextTokenizer,
+    pub(super) layout: TextLayout<'a>,
+    pub(super) sizes: TextSizes,
+}
+
+impl RawText<'_> {
+    /// Tokenizes the parts that have no stored result yet, and returns all tokens.
+    pub(super) fn open(&self, findings: &mut ChannelFindings) -> Result<TokenShards, DataError> {
+        let data_files = self.files.data_files(findings);
+        let is_optional = self.files.stream.is_optional();
+        // The in-memory loader accepts gaps, so an optional stream must first prove too large.
+        let numbering = match self.files.check_numbering(&data_files, findings) {
+            Err(error) if !is_optional => return Err(error),
+            result => result,
+        };
+
+        let not_streamed = || DataError::NotStreamed { channel: self.channel.name.to_owned() };
+        let results = match self.tokenize(&data_files) {
+            // Fine-tuning examples can only be loaded.
+            Err(DataError::Malformed { .. }) if is_optional => return Err(not_streamed()),
+            results => results?,
+        };
+        let summaries = read_summaries(&results)?;
+        let shards = self.join_parts(results, &summaries);
+        if is_optional && self.fits_in_memory(&shards, &summaries) {
+            return Err(not_streamed());
+        }
+        numbering?;
+
+        let document_count = summaries.iter().map(|summary| summary.document_count).sum();
+        summaries.into_iter().for_each(|summary| findings.merge(summary.findings));
+        self.warn_about_held_out_files(&data_files, findings);
+        let source = self.channel.source();
+        check_document_count(&source, findings, document_count, self.channel.allow_skipped)?;
+        Ok(shards)
+    }
+
+    fn tokenize(&self, data_files: &[usize]) -> Result<ShardReader, DataError> {
+        let parts = self.plan_parts(data_files);
+        let settings = self.hash_settings();
+        let keys = Vec::from_iter(parts.iter().map(|slices| {
+            let mut hasher = settings.clone();
+            for FileSlice { file, bytes } in slices {
+                let cache_key = self.files.stream.cache_key(*file);
+                hasher.update(format!("{bytes:?} {cache_key}\0").as_bytes());
+            }
+            hasher.finalize().to_string()
+        }));
+
+        let compute = |part: usize, output: &mut dyn Write| {
+            let summary = tokenize::tokenize_part(self, &parts[part], &mut *output)?;
+            let mut trailer = serde_json::json!(summary).to_string().into_bytes();
+            trailer.extend((trailer.len() as u64).to_le_bytes());
+            output.write_all(&trailer).map_err(|error| tokenize::output_name().unwritable(&error))
+        };
+        let results = self.files.stream.prepare("tokenizing", &keys, &compute)?;
+        Ok(ShardReader::new(self.channel.name, &results))
+    }
+
+    fn plan_parts(&self, data_files: &[usize]) -> Vec<Vec<FileSlice>> {
+        let part_bytes = self.sizes.part_bytes;
+        let mut parts = Vec::<Vec<FileSlice>>::new();
+        // The room for more small files in the last part.
+        let mut free_bytes = 0;
+
+        for &file in data_files {
+            let size = self.files.size(file);
+            // Only small files share a part, so that adding a shard leaves the others' tokens valid.
+            if size >= part_bytes / 32 {
+                let step = if is_compressed(self.files, file) { size } else { part_bytes };
+                for start in (0..size).step_by(step as usize) {
+                    parts.push(vec![FileSlice { file, bytes: start..size.min(start + step) }]);
+                }
+                free_bytes = 0;
+                continue;
+            }
+
+            let slice = FileSlice { file, bytes: 0..size };
+            match parts.last_mut() {
+                Some(part) if size < free_bytes && part.len() < MAX_FILES_PER_PART => {
+                    part.push(slice)
+                }
+                _ => {
+                    parts.push(vec![slice]);
+                    free_bytes = part_bytes;
+                }
+            }
+            free_bytes -= size;
+        }
+        parts
+    }
+
+    /// Hashes everything but the files that a result depends on.
+    fn hash_settings(&self) -> blake3::Hasher {
+        let TextLayout { texts_only, special_tokens, render, render_key, tuning } = self.layout;
+        let settings = serde_json::json!([
+            self.tokenizer.json(),
+            texts_only,
+            special_tokens.map(|tokens| (tokens.start, tokens.ends)),
+            render.map(|_| render_key),
+            tuning.is_some(),
+        ]);
+
+        let mut hasher = blake3::Hasher::new_derive_key(RESULT_FORMAT);
+        hasher.update(settings.to_string().as_bytes());
+        hasher
+    }
+
+    fn join_parts(&self, results: ShardReader, summaries: &[PartSummary]) -> TokenShards {
+        let token_bytes =
+            TokenWidth::for_vocabulary(self.tokenizer.vocabulary_size() as u32).bytes();
+        let uses_separators = self.tokenizer.json().is_none()
+            || (self.layout.special_tokens.is_none() && self.tokenizer.end_of_text().is_some());
+
+        let mut hasher = blake3::Hasher::new_derive_key("cohort text stream 1");
+        let mut shards = Vec::new();
+        let mut next_token = 0;
+        for (file, summary) in summaries.iter().enumerate().filter(|(_, it)| it.token_count > 0) {
+            // A part puts a separator before every document, but the channel's first needs none.
+            let skipped_tokens = u64::from(uses_separators && shards.is_empty());
+            let tokens = next_token..next_token + summary.token_count - skipped_tokens;
+            next_token = tokens.end;
+
+            hasher.update(summary.digest.as_bytes());
+            shards.push(TokenShard {
+                file,
+                data_offset: skipped_tokens * token_bytes as u64,
+                tokens,
+            });
+        }
+
+        let document_count: u64 = summaries.iter().map(|summary| summary.document_count).sum();
+        TokenShards {
+            files: results,
+            shards,
+            token_bytes,
+            separator: None,
+            has_separators: uses_separators && document_count > 1,
+            pack_header: None,
+            digest: hasher.finalize().to_string(),
+        }
+    }
+
+    /// Returns whether the in-memory loader accepts data of this size.
+    fn fits_in_memory(&self, shards: &TokenShards, summaries: &[PartSummary]) -> bool {
+        let oversized_bytes: u64 = summaries.iter().map(|summary| summary.oversized_bytes).sum();
+        let total_bytes = shards.token_count() * shards.token_bytes as u64;
+        let loadable_bytes = total_bytes.saturating_sub(oversized_bytes);
+
+        // With `allow_skipped`, that loader goes on without the files that are too large.
+        let accepts_files =
+            oversized_bytes == 0 || (self.channel.allow_skipped && loadable_bytes > 0);
+        accepts_files && loadable_bytes <= self.sizes.memory_limit
+    }
+
+    /// Warns about a Hugging Face repository that keeps all splits in one folder.
+    fn warn_about_held_out_files(&self, data_files: &[usize], findings: &mut ChannelFindings) {
+        if !self.channel.name.starts_with("train") {
+            return;
+        }
+        for path in data_files.iter().map(|file| self.files.stream.file_path(*file)) {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if name.starts_with("test-0") || name.starts_with("validation-0") {
+                let warning =
+                    "these files are trained on, although they look like a held-out split";
+                findings.warn_at(warning, path.display().to_string());
+            }
+        }
+    }
+}
+
+fn read_summaries(results: &ShardReader) -> Result<Vec<PartSummary>, DataError> {
+    let reads = Vec::from_iter((0..results.stream.file_count()).map(|part| {
+        let size = results.size(part);
+        results.stream.start_read(part, size.saturating_sub(SUMMARY_READ_BYTES)..size)
+    }));
+    reads.iter().enumerate().map(|(part, read)| read_summary(results, part, read)).collect()
+}
+
+fn read_summary(
+    results: &ShardReader,
+    part: usize,
+    read: &PendingRead,
+) -> Result<PartSummary, DataError> {
+    let damaged =
+        || results.malformed(part, "are damaged: delete them with `cluster store prepared`");
+    let tail = results.wait_for_read(part, read)?;
+    let (rest, length) = tail.split_last_chunk().ok_or_else(damaged)?;
+    let length = u64::from_le_bytes(*length);
+    let end = results.size(part) - size_of::<u64>() as u64;
+
+    let json = match rest.len().checked_sub(length as usize) {
+        Some(start) => rest[start..].to_vec(),
+        None => results.read(part, end.checked_sub(length).ok_or_else(damaged)?..end)?,
+    };
+    serde_json::from_slice(&json).map_err(|_| damaged())
+}

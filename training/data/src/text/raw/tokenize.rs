@@ -1,0 +1,361 @@
+//! Tokenizes one part of a streamed text channel in bounded memory.
+
+use std::io::{self, BufRead, BufReader, Cursor, Read, Write};
+use std::ops::Range;
+use std::path::Path;
+
+use encoding_rs::{Encoding, UTF_8};
+use table_reader::{DecodedContent, ParquetFile, TableSource, Utf8Reader, decode};
+
+use super::blocks::Boundary;
+use super::{FileSlice, PartSummary, RawText};
+use crate::error::DataError;
+use crate::files::range_reader::{RangeReader, StreamedChunks};
+use crate::files::source::{DataSource, detect_archive, has_extension};
+use crate::findings::ChannelFindings;
+use crate::text::json_rows::{ROW_FORMAT_HINT, RowFormat};
+use crate::text::layout::{TextDocument, TextLayout};
+use crate::text::loss_masking::FineTuningOptions;
+use crate::text::pack::TokenWriter;
+use crate::text::packer::DocumentPacker;
+use crate::text::shards::has_shard_signature;
+use crate::text::text_rows::{TextRowReader, corruption_message};
+use crate::text::{FORMAT_DETECTION_ROWS, TextFile};
+
+/// This many leading bytes decide a large file's encoding and row format.
+const HEAD_BYTES: u64 = 64 << 10;
+/// Few rows are decoded at once, since each may be a book.
+const PARQUET_BATCH_ROWS: usize = 32;
+const JSON_EXTENSIONS: [&str; 3] = ["json", "jsonl", "ndjson"];
+
+type TextReader = Box<dyn BufRead + Send>;
+
+/// Why a file was not read to its end.
+enum FileError {
+    /// Becomes a finding, which the job may allow.
+    Unusable(String),
+    Fatal(DataError),
+}
+
+impl From<io::Error> for FileError {
+    fn from(error: io::Error) -> Self {
+        // If the cause was the store, `prepare` discards the finding.
+        Self::Unusable(format!("cannot be read: {error}"))
+    }
+}
+
+impl From<DataError> for FileError {
+    fn from(error: DataError) -> Self {
+        Self::Fatal(error)
+    }
+}
+
+/// Names a task's output in errors.
+pub(super) fn output_name() -> DataSource<'static> {
+    DataSource::without_channel(Path::new("prepared data"))
+}
+
+/// Writes the tokens of `slices` to `output`.
+pub(super) fn tokenize_part(
+    text: &RawText<'_>,
+    slices: &[FileSlice],
+    output: impl Write,
+) -> Result<PartSummary, DataError> {
+    let target = output_name();
+    let writer = TokenWriter::new(output, text.tokenizer.vocabulary_size() as u32);
+    let mut packer =
+        DocumentPacker::new(&target, text.tokenizer, text.layout.special_tokens, writer).for_part();
+    // Examples of any length are refused, so that the result does not depend on the job's limit.
+    let tuning = text.layout.tuning.map(|it| FineTuningOptions { max_length: usize::MAX, ..it });
+    let mut summary = PartSummary::default();
+
+    let open = |slice: &FileSlice| RangeReader::new(&text.files.stream, slice.file, 0..u64::MAX);
+    let mut readers = Vec::from_iter(slices.iter().map(open));
+    if slices.len() > 1 {
+        readers.iter_mut().for_each(RangeReader::prefetch);
+    }
+
+    for (slice, reader) in slices.iter().zip(readers) {
+        let path = text.files.stream.file_path(slice.file);
+        let file = TextFile {
+            name: path.display().to_string(),
+            // A shard that is not text is damaged, and must not just be listed as skipped.
+            is_explicit_input: has_extension(&path, &JSON_EXTENSIONS)
+                || has_extension(&path, &["txt"]),
+            path,
+        };
+        let mut tokenizer = SliceTokenizer {
+            text,
+            layout: TextLayout { tuning, ..text.layout },
+            slice,
+            file: &file,
+            packer: &mut packer,
+            summary: &mut summary,
+        };
+
+        match tokenizer.read(reader) {
+            Ok(()) => {}
+            Err(FileError::Unusable(reason)) => {
+                summary.findings.record_unusable_file(&reason, file.name)
+            }
+            Err(FileError::Fatal(error)) => return Err(error),
+        }
+    }
+
+    packer.finish(&mut summary.findings)?;
+    let document_count = packer.document_count;
+    let (_, token_count, digest, _) = packer.writer.finish();
+    Ok(PartSummary { token_count, document_count, digest: digest.to_string(), ..summary })
+}
+
+/// A file that is too large to decode at once.
+struct LargeFile {
+    /// Yields the whole content, decompressed, in an encoding that is compatible with ASCII.
+    reader: TextReader,
+    /// Whether `reader` yields the stored bytes. If not, the first slice reads the whole file.
+    can_seek: bool,
+    /// `None` for plain text.
+    row_format: Option<RowFormat>,
+}
+
+/// Adds one slice of a file to a part.
+struct SliceTokenizer<'a, 'packer, W> {
+    text: &'a RawText<'a>,
+    layout: TextLayout<'a>,
+    slice: &'a FileSlice,
+    file: &'a TextFile,
+    packer: &'a mut DocumentPacker<'packer, W>,
+    summary: &'a mut PartSummary,
+}
+
+impl<W: Write> SliceTokenizer<'_, '_, W> {
+    /// Only a file's first slice reports what concerns the whole file.
+    fn is_first(&self) -> bool {
+        self.slice.bytes.start == 0
+    }
+
+    fn file_size(&self) -> u64 {
+        self.text.files.size(self.slice.file)
+    }
+
+    fn read(&mut self, mut reader: RangeReader) -> Result<(), FileError> {
+        // Athena and Redshift write Parquet files without an extension.
+        if has_extension(&self.file.path, &["parquet"])
+            || reader.fill_buf()?.starts_with(b"PAR1\x15")
+        {
+            return self.read_parquet();
+        }
+
+        let mut findings = ChannelFindings::default();
+        let large_file = match self.open_or_read_whole(reader, &mut findings) {
+            Err(FileError::Unusable(_)) if !self.is_first() => None,
+            result => result?,
+        };
+        if self.is_first() {
+            self.summary.findings.merge(findings);
+        }
+        large_file.map_or(Ok(()), |file| self.read_large_file(file))
+    }
+
+    /// Returns the file if it is large and holds text. Findings about it go to `findings`.
+    fn open_or_read_whole(
+        &mut self,
+        mut reader: RangeReader,
+        findings: &mut ChannelFindings,
+    ) -> Result<Option<LargeFile>, FileError> {
+        check_format(&self.file.path, reader.fill_buf()?).map_err(FileError::Unusable)?;
+        let (mut reader, _, is_compressed) = TableSource::decompress(Box::new(reader))?;
+
+        let whole_file_bytes = self.text.sizes.whole_file_bytes;
+        let may_be_small = self.file_size() <= whole_file_bytes;
+        let head_bytes = if may_be_small { whole_file_bytes + 1 } else { HEAD_BYTES };
+        let mut head = Vec::new();
+        reader.by_ref().take(head_bytes).read_to_end(&mut head)?;
+        if may_be_small && head.len() as u64 <= whole_file_bytes {
+            let file = self.file;
+            self.with_row_reader(&file.name, |rows| {
+                file.read_decoded(decode(head), rows.layout, rows.findings, rows.on_text)
+            })?;
+            return Ok(None);
+        }
+
+        let name = self.file.name.as_str();
+        let sample = &head[..head.len().min(HEAD_BYTES as usize)];
+        let encoding = match (Encoding::for_bom(sample), decode(sample.to_vec())) {
+            (Some((encoding, _)), _) | (_, DecodedContent::Text(_, encoding)) => encoding,
+            // The sample may end inside a character. Real damage is found in its block.
+            (_, DecodedContent::Damaged(_)) => UTF_8,
+            (_, DecodedContent::NotText) => {
+                self.file.record_not_text(findings);
+                return Ok(None);
+            }
+        };
+
+        let mut reader: TextReader = Box::new(BufReader::new(Cursor::new(head).chain(reader)));
+        if !encoding.is_ascii_compatible() {
+            findings.note_file(&format!("read as {}", encoding.name()), name);
+            reader = Box::new(Utf8Reader::with_encoding(encoding, Box::new(reader)));
+        }
+
+        let mut row_format = None;
+        if has_extension(&self.file.path, &JSON_EXTENSIONS) {
+            let first_lines = Boundary::Line.read_block(&mut reader, HEAD_BYTES)?;
+            let format = self.detect_row_format(&first_lines).map_err(FileError::Unusable)?;
+            findings.note_file(&format.description(), name);
+            row_format = Some(format);
+            reader = Box::new(Cursor::new(first_lines).chain(reader));
+        }
+
+        findings.count_used_file();
+        let can_seek = !is_compressed && encoding.is_ascii_compatible();
+        Ok(Some(LargeFile { reader, can_seek, row_format }))
+    }
+
+    fn detect_row_format(&self, first_lines: &[u8]) -> Result<RowFormat, String> {
+        let text = String::from_utf8_lossy(first_lines);
+        let rows = text.trim_start_matches('\u{feff}').lines().filter(|it| !it.trim().is_empty());
+        RowFormat::detect(rows.take(FORMAT_DETECTION_ROWS), self.layout)?.ok_or_else(|| {
+            format!(
+                "its first line is not a row in a known format: {ROW_FORMAT_HINT}, or rename it to \
+                 .txt to train on it as plain text"
+            )
+        })
+    }
+
+    fn read_large_file(&mut self, file: LargeFile) -> Result<(), FileError> {
+        let LargeFile { mut reader, can_seek, row_format } = file;
+        let boundary = if row_format.is_some() { Boundary::Line } else { Boundary::Word };
+        let mut range = 0..self.file_size();
+        if can_seek && self.slice.bytes != range {
+            let Range { start, end } = self.slice.bytes;
+            range = self.find_cut(start, boundary)?..self.find_cut(end, boundary)?;
+            reader = Box::new(self.open_range(range.clone()));
+        } else if !self.is_first() {
+            return Ok(());
+        }
+
+        let location = self.describe_start("byte", range.start);
+        let initial_token_bytes = self.packer.flushed_bytes()?;
+        let mut offset = range.start;
+        let mut line_numbers = 1u64..;
+        while !reader.fill_buf()?.is_empty() {
+            let block = boundary.read_block(&mut reader, self.text.sizes.block_bytes)?;
+            let block_start = offset;
+            offset += block.len() as u64;
+            let content = self.decode_block(block, block_start)?;
+
+            if let Some(row_format) = row_format {
+                let lines = content.lines().zip(&mut line_numbers);
+                let rows = lines.filter(|(line, _)| !line.trim().is_empty());
+                let rows = rows.map(|(line, number)| (number, line));
+                self.with_row_reader(&location, |it| it.read_json(rows, "line", row_format))?;
+            } else {
+                let is_end = range.end == self.file_size() && reader.fill_buf()?.is_empty();
+                self.packer.add_fragment(&content, block_start == 0, is_end)?;
+            }
+        }
+
+        if offset.max(self.file_size()) > self.text.sizes.memory_limit {
+            self.summary.oversized_bytes += self.packer.flushed_bytes()? - initial_token_bytes;
+        }
+        Ok(())
+    }
+
+    fn open_range(&self, range: Range<u64>) -> RangeReader {
+        RangeReader::new(&self.text.files.stream, self.slice.file, range)
+    }
+
+    /// Moves the edge of a slice to the next boundary. Both neighbours find the same one.
+    fn find_cut(&self, offset: u64, boundary: Boundary) -> io::Result<u64> {
+        if offset == 0 {
+            return Ok(0);
+        }
+        let rest = boundary.read_block(&mut self.open_range(offset..u64::MAX), 0)?;
+        Ok(offset + rest.len() as u64)
+    }
+
+    fn decode_block(&mut self, block: Vec<u8>, offset: u64) -> Result<String, FileError> {
+        let problem = match decode(block) {
+            DecodedContent::Text(text, encoding) if encoding.is_ascii_compatible() => {
+                if encoding != UTF_8 {
+                    let note = format!("blocks read as {}", encoding.name());
+                    let location = self.describe_start("byte", offset);
+                    self.summary.findings.note_file(&note, &location);
+                }
+                return Ok(text);
+            }
+            DecodedContent::Damaged(reason) => reason,
+            _ => "NUL bytes or other binary data".to_owned(),
+        };
+        Err(FileError::Unusable(format!(
+            "the block from byte {offset} has {problem}, so the rest of its part is not read"
+        )))
+    }
+
+    fn read_parquet(&mut self) -> Result<(), FileError> {
+        let chunks = StreamedChunks::new(&self.text.files.stream, self.slice.file);
+        let parquet = match ParquetFile::new(chunks) {
+            Ok(parquet) => parquet,
+            Err(_) if !self.is_first() => return Ok(()),
+            Err(error) => return Err(FileError::Unusable(corruption_message(&error))),
+        };
+
+        // A slice takes the same share of the row groups as of the bytes.
+        let group_count = parquet.metadata.num_row_groups() as u128;
+        let group_at = |offset: u64| {
+            (group_count * u128::from(offset)).div_ceil(self.file_size().into()) as usize
+        };
+        let groups = group_at(self.slice.bytes.start)..group_at(self.slice.bytes.end);
+
+        let location = self.describe_start("row group", groups.start as u64);
+        let parquet = parquet.with_row_groups(groups);
+        let is_usable = self
+            .with_row_reader(&location, |it| it.read_parquet_rows(&parquet, PARQUET_BATCH_ROWS))?;
+        if is_usable && self.is_first() {
+            self.summary.findings.count_used_file();
+        }
+        Ok(())
+    }
+
+    /// Names the place from which messages count lines or rows.
+    fn describe_start(&self, unit: &str, position: u64) -> String {
+        match position {
+            0 => self.file.name.clone(),
+            _ => format!("{} (from {unit} {position})", self.file.name),
+        }
+    }
+
+    /// Calls `read` with a reader that passes its documents to the packer.
+    fn with_row_reader<T>(
+        &mut self,
+        file_name: &str,
+        read: impl FnOnce(&mut TextRowReader<'_>) -> T,
+    ) -> T {
+        let on_text = &mut |document: TextDocument| {
+            if document.sequences.is_empty() {
+                return self.packer.add(document);
+            }
+            Err(self.text.files.malformed(
+                self.slice.file,
+                "has conversations or completions, which cannot be streamed as whole examples: \
+                 remove the channel's `stream` and `weight`, or set hyperparameters.loss_on = \"windows\"",
+            ))
+        };
+        let findings = &mut self.summary.findings;
+        read(&mut TextRowReader { file_name, layout: self.layout, findings, on_text })
+    }
+}
+
+/// Rejects files that probably hold training data, but in a format that is not read here.
+fn check_format(path: &Path, head: &[u8]) -> Result<(), String> {
+    if let Some(archive_kind) = detect_archive(head)? {
+        return Err(format!("is {archive_kind}: unpack it first"));
+    }
+    if has_shard_signature(head) {
+        return Err("is tokenized, but other files are not: give them separate folders".into());
+    }
+    if has_extension(path, &["arrow"]) {
+        return Err("is an Arrow file: save the dataset with `to_parquet` or `to_json`".into());
+    }
+    Ok(())
+}

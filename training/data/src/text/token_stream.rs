@@ -1,0 +1,218 @@
+//! Fetches the samples of a streamed dataset in chunks, and keeps only the chunks that the
+//! trainer asks for.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::ops::Range;
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::shards::TokenShards;
+use crate::dataset::{SampleStream, TOKEN_CHUNK_BYTES, samples_per_chunk};
+use crate::error::DataError;
+use crate::files::streamed::PendingRead;
+
+/// A range of the samples in some shards.
+#[derive(Debug)]
+pub(super) struct TokenStream {
+    shards: Arc<TokenShards>,
+    /// The part of the channel's samples that belongs to this split.
+    samples: Range<u64>,
+    sequence_length: u64,
+    vocabulary: u32,
+    chunks: Mutex<HashMap<u64, Chunk>>,
+}
+
+/// The encoded tokens of a chunk.
+#[derive(Debug, Default)]
+struct Chunk {
+    bytes: Vec<u8>,
+    /// The parts that remain to be appended to `bytes`.
+    pending: VecDeque<ChunkPart>,
+}
+
+#[derive(Debug)]
+enum ChunkPart {
+    Read { file: usize, read: PendingRead },
+    Separator(u32),
+}
+
+impl TokenStream {
+    pub(super) fn new(
+        shards: Arc<TokenShards>,
+        samples: Range<u64>,
+        sequence_length: u64,
+        vocabulary: u32,
+    ) -> Self {
+        Self { shards, samples, sequence_length, vocabulary, chunks: Mutex::default() }
+    }
+
+    /// Returns a stream of other samples from the same shards.
+    pub(super) fn with_samples(&self, samples: Range<u64>) -> Self {
+        Self::new(Arc::clone(&self.shards), samples, self.sequence_length, self.vocabulary)
+    }
+
+    /// Returns whether a token separates the documents.
+    pub(super) fn has_separators(&self) -> bool {
+        self.shards.has_separators
+    }
+
+    /// Appends a sample's inputs and its last target to `output`, waiting for them if necessary.
+    pub(super) fn append_sample(&self, index: u64, output: &mut Vec<i32>) -> Result<(), DataError> {
+        let number = index / self.chunk_samples();
+        let mut chunks = self.lock_chunks();
+        let chunk = chunks.entry(number).or_insert_with(|| self.start_chunk(number));
+        // This wait has no timeout, so the chunk is complete afterwards.
+        self.receive(chunk, Duration::MAX)?;
+
+        let token_bytes = self.shards.token_bytes;
+        let start = (index % self.chunk_samples() * self.sequence_length) as usize * token_bytes;
+        let bytes = &chunk.bytes[start..][..(self.sequence_length as usize + 1) * token_bytes];
+        let decode = match token_bytes {
+            1 => decode_tokens::<1>,
+            2 => decode_tokens::<2>,
+            4 => decode_tokens::<4>,
+            _ => decode_tokens::<8>,
+        };
+
+        decode(bytes, self.vocabulary, output).map_err(|InvalidToken { offset, token }| {
+            let position = (self.samples.start + index) * self.sequence_length + offset as u64;
+            let shard = &self.shards.starting_at(position)[0];
+            self.shards.files.malformed(
+                shard.file,
+                format!(
+                    "token {token} at position {} is outside the vocabulary of {}: set \
+                 hyperparameters.tokenizer to the file that the data were tokenized with",
+                    position - shard.tokens.start,
+                    self.vocabulary
+                ),
+            )
+        })
+    }
+
+    fn lock_chunks(&self) -> MutexGuard<'_, HashMap<u64, Chunk>> {
+        self.chunks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts the reads for a chunk, which may span several shards.
+    fn start_chunk(&self, number: u64) -> Chunk {
+        let first_sample = self.samples.start + number * self.chunk_samples();
+        let end_sample = self.samples.end.min(first_sample + self.chunk_samples());
+        let tokens = first_sample * self.sequence_length..end_sample * self.sequence_length + 1;
+
+        let mut chunk = Chunk::default();
+        let shards = self.shards.starting_at(tokens.start).iter();
+        for shard in shards.take_while(|shard| shard.tokens.start < tokens.end) {
+            let byte_offset = |position: u64| {
+                let position = position.clamp(shard.tokens.start, shard.tokens.end);
+                shard.data_offset + (position - shard.tokens.start) * self.shards.token_bytes as u64
+            };
+            let range = byte_offset(tokens.start)..byte_offset(tokens.end);
+            let read = self.shards.files.stream.start_read(shard.file, range);
+
+            chunk.pending.push_back(ChunkPart::Read { file: shard.file, read });
+            if tokens.contains(&shard.tokens.end) {
+                chunk.pending.extend(self.shards.separator.map(ChunkPart::Separator));
+            }
+        }
+        chunk
+    }
+
+    /// Collects a chunk's pending parts. Returns `false` if one takes longer than `timeout`.
+    fn receive(&self, chunk: &mut Chunk, timeout: Duration) -> Result<bool, DataError> {
+        while let Some(part) = chunk.pending.front() {
+            let bytes = match part {
+                ChunkPart::Separator(token) => {
+                    u64::from(*token).to_le_bytes()[..self.shards.token_bytes].to_vec()
+                }
+                ChunkPart::Read { file, read } => {
+                    let result = match read.recv_timeout(timeout) {
+                        Ok(result) => result,
+                        Err(RecvTimeoutError::Timeout) => return Ok(false),
+                        Err(error) => Err(io::Error::other(error)),
+                    };
+                    result.map_err(|error| self.shards.files.unreadable(*file, error))?
+                }
+            };
+
+            chunk.pending.pop_front();
+            if chunk.bytes.is_empty() {
+                chunk.bytes = bytes;
+            } else {
+                chunk.bytes.extend(bytes);
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl SampleStream for TokenStream {
+    fn chunk_samples(&self) -> u64 {
+        let sample_bytes = self.sequence_length * self.shards.token_bytes as u64;
+        let sample_count = self.samples.end - self.samples.start;
+        samples_per_chunk(sample_count, sample_bytes, TOKEN_CHUNK_BYTES)
+    }
+
+    fn hold_chunks(&self, numbers: &[u64]) {
+        let mut chunks = self.lock_chunks();
+        let mut previous = std::mem::take(&mut *chunks);
+        for number in numbers {
+            let reuse_or_start =
+                || previous.remove(number).unwrap_or_else(|| self.start_chunk(*number));
+            chunks.entry(*number).or_insert_with(reuse_or_start);
+        }
+    }
+
+    fn wait_for(&self, indices: &[u64], timeout: Duration) -> Result<bool, DataError> {
+        let mut chunks = self.lock_chunks();
+        for index in indices {
+            let number = index / self.chunk_samples();
+            let chunk = chunks.entry(number).or_insert_with(|| self.start_chunk(number));
+            if !self.receive(chunk, timeout)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// A token outside the vocabulary.
+struct InvalidToken {
+    /// The position in the decoded sample.
+    offset: usize,
+    token: u64,
+}
+
+fn decode_tokens<const WIDTH: usize>(
+    bytes: &[u8],
+    vocabulary: u32,
+    output: &mut Vec<i32>,
+) -> Result<(), InvalidToken> {
+    let tokens = bytes.as_chunks::<WIDTH>().0.iter().map(|encoded| {
+        let mut word = [0; 8];
+        word[..WIDTH].copy_from_slice(encoded);
+        u64::from_le_bytes(word)
+    });
+
+    // These loops have no early exit, so that the compiler can vectorize them.
+    let start = output.len();
+    let largest_token = ops::vectorized!({
+        output.extend(tokens.clone().map(|token| u32::try_from(token).unwrap_or(u32::MAX) as i32));
+        let mut largest = 0;
+        for token in &output[start..] {
+            largest = (*token as u32).max(largest);
+        }
+        largest
+    });
+
+    if largest_token >= vocabulary
+        && let Some((offset, token)) = tokens.enumerate().find(|(_, it)| *it >= vocabulary.into())
+    {
+        return Err(InvalidToken { offset, token });
+    }
+    Ok(())
+}
