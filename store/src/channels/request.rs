@@ -145,7 +145,7 @@ impl ChannelRequest<'_> {
     }
 
     /// Returns the file or folder on this host that holds exactly this channel, if there is one.
-    /// Its files may be encrypted.
+    /// The channel's files may be encrypted.
     fn local_path(&self) -> Result<Option<PathBuf>, ChannelError> {
         let Self { name, uri, store, .. } = *self;
         // This call registers whether the buckets folder is encrypted.

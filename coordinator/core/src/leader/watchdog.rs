@@ -59,7 +59,7 @@ pub(super) struct ProgressMonitor {
     busy_with: Option<String>,
     /// When a task last reported that it waits for the store, unless a step has followed.
     store_wait_reported_at: Option<Millis>,
-    /// The same, without waits for streamed input, which put no unsaved results at risk.
+    /// Like `store_wait_reported_at`, but ignores waits for input, which risk no unsaved results.
     save_wait_reported_at: Option<Millis>,
     /// Whether the gang was busy when the previous generation stopped.
     was_busy: bool,
