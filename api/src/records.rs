@@ -223,6 +223,9 @@ pub struct JobStatus {
     /// results, such as the CPU type. With `determinism = "strict"`, only ranks with the same
     /// fingerprint can continue the job.
     pub fingerprint: Option<String>,
+    /// The compatibility level that a worker needs to resume from what the workload has saved.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub resume_level: u32,
     /// The newest checkpoint.
     pub checkpoint: Option<CheckpointInfo>,
     /// The last metrics that the processes reported.

@@ -123,10 +123,10 @@ impl Workload {
     }
 
     /// Returns the lowest compatibility level that a worker needs to read this workload's
-    /// assignments.
+    /// assignments and checkpoints.
     pub(super) fn min_worker_level(&self) -> u32 {
         match &self.spec {
-            WorkloadSpec::Command(spec) => spec.level(),
+            WorkloadSpec::Command(spec) => spec.level().max(self.status.resume_level),
             WorkloadSpec::Replicas(_) => self.status.model.as_ref().map_or(0, ModelArtifact::level),
             WorkloadSpec::Job(spec) => {
                 // The ranks may also have chosen to stream a channel.

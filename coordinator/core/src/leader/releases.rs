@@ -3,9 +3,13 @@
 //! Each worker brings its own copy of the Python library. At [`CommandSpec::STREAMING_LEVEL`], some
 //! algorithms changed the messages that their processes exchange, so a mixed gang would hang. These
 //! commands always restart as a whole, so no process joins a running gang.
+//!
+//! Their checkpoints changed too. An earlier worker would not recognize the checkpoint of a large
+//! table and would start over, so a command never moves from upgraded workers back to earlier ones.
 
 use std::borrow::Cow;
 
+use api::records;
 use api::spec::WorkloadSpec;
 use api::spec::command::CommandSpec;
 
@@ -18,15 +22,19 @@ use super::workers::Worker;
 const SINGLE_RELEASE_MODULES: [&str; 3] =
     ["algorithms.automl", "algorithms.lightgbm", "algorithms.xgboost"];
 
+fn runs_changed_module(spec: &WorkloadSpec) -> bool {
+    let WorkloadSpec::Command(spec) = spec else { return false };
+    spec.module().is_some_and(|module| SINGLE_RELEASE_MODULES.contains(&module))
+}
+
 /// Returns whether the workload can run on earlier or on upgraded workers, but not on both at once.
 fn needs_single_release(workload: &Workload) -> bool {
-    let WorkloadSpec::Command(spec) = &workload.spec else { return false };
-    // An earlier worker would not recognize the checkpoint of a large table, and would start over.
+    // An earlier leader does not record which release wrote a checkpoint.
     let is_resuming = workload.status.checkpoint.is_some();
 
-    (spec.ranks.max() > 1 || is_resuming)
-        && spec.level() < CommandSpec::STREAMING_LEVEL
-        && spec.module().is_some_and(|module| SINGLE_RELEASE_MODULES.contains(&module))
+    runs_changed_module(&workload.spec)
+        && (workload.task_count_range().1 > 1 || is_resuming)
+        && workload.min_worker_level() < CommandSpec::STREAMING_LEVEL
 }
 
 fn is_upgraded(worker: &Worker) -> bool {
@@ -34,6 +42,25 @@ fn is_upgraded(worker: &Worker) -> bool {
 }
 
 impl Leader {
+    /// Returns the level that a worker needs to resume the workload from now on.
+    pub(super) fn resume_level(&self, record: &records::Workload<WorkloadSpec>) -> u32 {
+        let status = &record.status;
+        if !runs_changed_module(&record.spec) {
+            return status.resume_level;
+        }
+
+        let mut workers = status.gang.iter().map(|placement| self.workers.get(&placement.worker));
+        let is_on_upgraded =
+            !status.gang.is_empty() && workers.all(|worker| worker.is_some_and(is_upgraded));
+        // The release of the cluster that wrote an adopted checkpoint is unknown.
+        let has_adopted_checkpoint = status.adopted_generation.0 > 0 && status.checkpoint.is_some();
+
+        if is_on_upgraded || has_adopted_checkpoint {
+            return status.resume_level.max(CommandSpec::STREAMING_LEVEL);
+        }
+        status.resume_level
+    }
+
     /// Returns the request with which to place a workload, limited to one release if necessary.
     ///
     /// The choice ignores other jobs, so that it does not change while they are being preempted.
