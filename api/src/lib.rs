@@ -25,6 +25,7 @@ mod lock;
 pub mod metrics;
 pub mod offline;
 pub mod price;
+pub mod progress;
 pub mod protocol;
 pub mod provenance;
 pub mod random;
@@ -45,7 +46,7 @@ pub use address::Address;
 pub use api_job::{
     chart, data_report, display, document, error_into_message, ids, impl_display_via_serde,
     impl_string_conversions, is_default, job, queue, resources, retired, rules, schema, space,
-    units,
+    units, weight_index,
 };
 pub use exit::ExitClass;
 pub use hex::hex;

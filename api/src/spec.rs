@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod command;
+pub mod engine;
 pub mod image;
 pub mod model;
 pub mod prefix;

@@ -140,6 +140,7 @@ rejects_above(
 rejects_above("4 MiB", "{n}", train_on_long_text, at="passes")
 row("unpacked archive")
 rejects_above("256 GiB", "more than {n}", deploy_large_archive, at="passes")
+covered_by_test("8 times", "store/src/archive.rs", "only_a_large_archive_may_unpack_to_a_70b_model")
 covered_by_test("16 MiB", "store/src/archive.rs", "oversized_entry_name_does_not_exhaust_memory")
 row("tags of a resource")
 rejects_above("50", AT_MOST_MESSAGE, add_tags)

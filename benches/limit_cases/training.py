@@ -97,7 +97,13 @@ GROUP_FORMATION_TEST = (
 covered_by_test("480", *GROUP_FORMATION_TEST)
 covered_by_test("960", *GROUP_FORMATION_TEST)
 row("manifest of a checkpoint")
-rejects_above("64 MiB", "{n}", verify_large_manifest, at="passes")
+rejects_above("128 MiB", "{n}", verify_large_manifest, at="passes")
+skip_limit("1 GiB", "it takes a checkpoint of about four million tensor pieces")
+covered_by_test(
+    "405 billion parameters on 1,024 ranks",
+    "checkpoint/src/format/manifest/compressed/tests.rs",
+    "a_manifest_for_405b_on_1024_ranks_is_within_the_limits",
+)
 row("metrics of a checkpoint")
 truncates_to("256", metrics)
 row("LoRA adapters")

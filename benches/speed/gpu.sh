@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests and measures Cohort on a host with NVIDIA's GPUs, within an hour, and writes one report in Markdown.
+# Tests and measures Cohort on a host with NVIDIA's GPUs, within 75 minutes, and writes one report in Markdown.
 #
 # Usage: benches/speed/gpu.sh [--program CLUSTER] [--pytorch VENV] [--model NAME] [--folder FOLDER] [--stand-ins]
 #   --program    a build of Cohort; default: a release build of this checkout
@@ -138,7 +138,8 @@ report() {
     echo "$(OMP_NUM_THREADS='' nproc) cores of$(grep -m 1 'model name' /proc/cpuinfo | cut -d: -f2 | grep . || echo " $HOSTTYPE")."
     echo 'Both sides ran in turns. A cell has the median, and the least and the most. A ratio above 1 means that Cohort is faster.'
     cat install/*.md
-    for title in 'check:Checks' 'train:Training beside PyTorch' 'kill:A killed rank' 'serve:Serving beside vLLM'; do
+    for title in 'check:Checks' 'train:Training beside PyTorch' 'kill:A killed rank' 'serve:Serving beside vLLM' \
+        'deploy:An endpoint on vLLM' 'library:An algorithm on PyTorch'; do
         printf '\n### %s\n\n' "${title#*:}"
         cat "$results/${title%%:*}.md" 2>/dev/null || echo 'It has not run.'
         [[ $running != "${title%%:*}" ]] || echo $'\n**It was interrupted.**'
@@ -171,7 +172,7 @@ mkdir -p "$results"
 export VIRTUAL_ENV=$work/libraries
 measure=(libraries/bin/python "$root/benches/speed/gpu_parts.py" --cluster "$program" --pytorch "$pytorch" --vllm "$work/vllm"
     --model "$model" --gpus "$count" --precision "$precision" --folder "$work/scratch" ${stand_ins:+--stand-ins})
-for limit in check:7 train:14 kill:5 serve:11; do
+for limit in check:7 train:14 kill:5 serve:11 deploy:10 library:5; do
     running=${limit%:*} command=("${measure[@]}" "${limit%:*}")
     [[ $running != check ]] || command=(bash -c check)
     rm -rf scratch && mkdir scratch

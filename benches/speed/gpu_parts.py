@@ -299,8 +299,68 @@ def serve(args: argparse.Namespace) -> None:
         sys.exit("Cohort has not written the same tokens alone and in a batch")
 
 
+@contextlib.contextmanager
+def running_cluster(args: argparse.Namespace) -> Iterator[list[str]]:
+    """Starts a cluster in the folder of `import_model`, and yields the start of its commands."""
+    cluster = [str(args.cluster), "--dir", str(args.folder / "served")]
+    command = [*cluster, "--json", "up", "--port=0"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            if not any(json.loads(line).get("event") == "up" for line in process.stdout or ()):
+                sys.exit("the cluster did not start")
+            yield cluster
+        finally:
+            process.terminate()
+
+
+def deploy(args: argparse.Namespace) -> None:
+    """Deploys through Cohort's vLLM backend, with the packages that Cohort chooses."""
+    if args.stand_ins:
+        print("Skipped, because vLLM needs a GPU.")
+        return
+
+    import_model(args)
+    gpus = min(args.gpus, 2)
+    with running_cluster(args) as cluster:
+        command = [*cluster, "deploy", "served", "--engine=vllm", f"--gpus={gpus}"]
+        # The command stops waiting after two minutes, while the replica keeps starting.
+        while True:
+            result = subprocess.run(command, check=False, capture_output=True, text=True)
+            if "it continues until it is ready" not in result.stderr:
+                break
+
+        subprocess.run([*cluster, "logs", "served"], check=False, stdout=sys.stderr)
+        if result.returncode:
+            sys.exit(result.stderr)
+        answer = run_command([*cluster, "predict", "served", "--text=The capital of France is"])
+
+    print(f"With tensor parallelism {gpus}, the endpoint writes: {answer.strip()!r}")
+
+
+def library(args: argparse.Namespace) -> None:
+    """Trains a built-in algorithm with the PyTorch build that Cohort chooses."""
+    if args.stand_ins:
+        print("Skipped, because PyTorch cannot use the mock GPUs.")
+        return
+
+    # With an empty cache, the job's environment is the only one that has PyTorch.
+    cache = args.folder / "cache"
+    os.environ["XDG_CACHE_HOME"] = str(cache)
+    with running_cluster(args) as cluster:
+        run_command([*cluster, "example", "ipinsights"], args.folder)
+        example = args.folder / "ipinsights"
+        run_command(["uv", "run", "fetch.py", "networks"], example)
+        submit = [*cluster, "submit", "ipinsights.toml", "--follow"]
+        run_command([*submit, "--set=resources.device=cuda"], example)
+
+    package = next(cache.glob("cohort/environments/*/lib/*/site-packages/torch"))
+    probe = "import torch; torch.ones(8).cuda().sum().item(); print(torch.__version__)"
+    version = run_command([package.parents[3] / "bin/python", "-c", probe]).strip()
+    print(f"`ipinsights` has trained with PyTorch {version}, which computes on this GPU.")
+
+
 def main() -> None:
-    benchmarks = {part.__name__: part for part in (train, kill, serve)}
+    benchmarks = {part.__name__: part for part in (train, kill, serve, deploy, library)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=benchmarks)
     for name in ("--cluster", "--pytorch", "--vllm", "--folder"):

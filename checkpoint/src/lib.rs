@@ -34,6 +34,7 @@ pub use format::{Dtype, FormatError, TensorEntry, TensorPiece, TensorRef, TileCh
 pub use references::{RetainedManifest, ShardReferences, delete_orphans, find_orphans};
 pub use restore::read::{PieceTarget, ReadOptions, ReadStats};
 pub use restore::{CheckpointReader, RestoreError, read_committed_manifest};
+pub use save::model_shards::{ChunkRequest, ModelShardUpload, UploadEvent};
 pub use save::plan::partition_tensors;
 pub use save::saver::{CheckpointSaver, SaveError, SaverOptions};
 pub use shared_memory::{SharedMemoryPiece, SharedMemoryShard, read_into_shared_memory};

@@ -140,6 +140,10 @@ async fn read_references(
         );
         return Err(StoreError::corrupt(key, problem));
     }
+    if manifest::is_compressed(&bytes) {
+        let outline = Manifest::parse_outline(key, &bytes)?;
+        return Ok(Some(outline.referenced_keys().into_iter().map(str::to_owned).collect()));
+    }
     if !manifest::check_version(key, &bytes)? {
         tracing::warn!(key, "ignoring an object that is not a manifest");
         return Ok(None);
@@ -175,7 +179,7 @@ pub async fn find_orphans(
         .map(|object| {
             let key = object.key.as_str();
             let read = with_retries(move || store.get_bounded(key, MAX_MANIFEST_BYTES));
-            async move { Manifest::parse(key, &read.await?) }.boxed()
+            async move { Manifest::parse_outline(key, &read.await?) }.boxed()
         })
         .collect();
     let manifests: Vec<Manifest> =

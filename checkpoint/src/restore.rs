@@ -8,16 +8,17 @@ pub(crate) mod fetch;
 pub(crate) mod read;
 pub(crate) mod reshard;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use api::Rank;
 use api::config::StoreSection;
 use api::protocol::events::CheckpointInfo;
+use bytes::Bytes;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::format::element_count;
 use crate::format::manifest::{self, MAX_MANIFEST_BYTES, Manifest};
+use crate::format::{TensorEntry, element_count};
 use crate::restore::read::{PieceTarget, ReadOptions, ReadStats, read_targets};
 use store::{Store, StoreError, with_retries};
 
@@ -92,6 +93,8 @@ impl RestoreError {
 pub struct CheckpointReader {
     store: Store,
     manifest: Arc<Manifest>,
+    /// The stored manifest, if it is compressed. Each read then parses the entries that it needs.
+    compressed_manifest: Option<Bytes>,
     /// Present until dropped.
     runtime: Option<Runtime>,
 }
@@ -114,11 +117,23 @@ impl CheckpointReader {
             .enable_all()
             .build()
             .map_err(|error| RestoreError::Runtime(error.to_string()))?;
-        let manifest = Arc::new(runtime.block_on(read_committed_manifest(&store, record))?);
-        Ok(Self { store, manifest, runtime: Some(runtime) })
+
+        let key = &record.manifest_key;
+        let bytes = runtime.block_on(fetch_manifest(&store, record))?;
+        let is_compressed = manifest::is_compressed(&bytes);
+        let manifest = match is_compressed {
+            true => Manifest::parse_needed_shards(key, &bytes, |_| false),
+            false => Manifest::parse(key, &bytes),
+        };
+        let manifest = Arc::new(manifest.map_err(parse_error)?);
+        check_step_and_generation(&manifest, record)?;
+
+        let compressed_manifest = is_compressed.then_some(bytes);
+        Ok(Self { store, manifest, compressed_manifest, runtime: Some(runtime) })
     }
 
-    /// Returns the checkpoint's manifest.
+    /// Returns the checkpoint's manifest. One that is large enough to be compressed has no shards
+    /// here; [`read_committed_manifest`] returns them all.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
@@ -126,16 +141,21 @@ impl CheckpointReader {
     /// Restores the whole checkpoint. `targets` must name every tensor in the checkpoint, and no
     /// others. After an error, the targets' contents are undefined.
     pub fn read_all(&mut self, targets: &mut [PieceTarget<'_>]) -> Result<(), RestoreError> {
+        let manifest = match &self.compressed_manifest {
+            Some(bytes) => {
+                Arc::new(Manifest::parse(&self.manifest.key(), bytes).map_err(parse_error)?)
+            }
+            None => self.manifest.clone(),
+        };
+
         let target_names: HashSet<&str> = targets.iter().map(|target| target.name).collect();
-        if let Some(extra) =
-            self.manifest.tensors().find(|t| !target_names.contains(t.name.as_str()))
-        {
+        if let Some(extra) = manifest.tensors().find(|t| !target_names.contains(t.name.as_str())) {
             let problem =
                 format!("it contains tensor `{}`, which this model does not have", extra.name);
             return Err(RestoreError::Tensors { key: self.manifest.key(), problem });
         }
         // `true` reads whole shards, so that every byte is verified.
-        self.read_pieces(targets, &ReadOptions::for_rank(Rank(0)), true).map(drop)
+        self.read_pieces(&manifest, targets, &ReadOptions::for_rank(Rank(0)), true).map(drop)
     }
 
     /// Restores arbitrary parts of tensors, regardless of how they were sharded when saved. After
@@ -149,11 +169,32 @@ impl CheckpointReader {
         targets: &mut [PieceTarget<'_>],
         options: &ReadOptions,
     ) -> Result<ReadStats, RestoreError> {
-        self.read_pieces(targets, options, false)
+        let manifest = self.manifest_for(targets)?;
+        self.read_pieces(&manifest, targets, options, false)
+    }
+
+    /// Returns a manifest that lists at least the shards that overlap the targets.
+    fn manifest_for(&self, targets: &[PieceTarget<'_>]) -> Result<Arc<Manifest>, RestoreError> {
+        let Some(bytes) = &self.compressed_manifest else { return Ok(self.manifest.clone()) };
+
+        let mut targets_by_name: HashMap<&str, Vec<&PieceTarget<'_>>> = HashMap::new();
+        for target in targets {
+            targets_by_name.entry(target.name).or_default().push(target);
+        }
+        let is_needed = |piece: &TensorEntry| {
+            let candidates = targets_by_name.get(piece.name.as_str());
+            candidates.into_iter().flatten().any(|target| needs_piece(target, piece))
+        };
+
+        let manifest = Manifest::parse_needed_shards(&self.manifest.key(), bytes, |shard| {
+            shard.used_tensors().any(|(_, piece)| is_needed(piece))
+        });
+        manifest.map(Arc::new).map_err(parse_error)
     }
 
     fn read_pieces(
         &self,
+        manifest: &Manifest,
         targets: &mut [PieceTarget<'_>],
         options: &ReadOptions,
         read_whole_shards: bool,
@@ -168,13 +209,7 @@ impl CheckpointReader {
         }
 
         let runtime = self.runtime.as_ref().expect("the runtime is present until drop");
-        runtime.block_on(read_targets(
-            &self.store,
-            &self.manifest,
-            targets,
-            options,
-            read_whole_shards,
-        ))
+        runtime.block_on(read_targets(&self.store, manifest, targets, options, read_whole_shards))
     }
 }
 
@@ -194,24 +229,47 @@ pub async fn read_committed_manifest(
     store: &Store,
     record: &CheckpointInfo,
 ) -> Result<Manifest, RestoreError> {
-    let key = &record.manifest_key;
-    let mismatch = |actual: String, expected: String| RestoreError::NotRecorded {
-        key: key.clone(),
-        problem: format!("found {actual}, expected {expected}"),
-    };
+    let bytes = fetch_manifest(store, record).await?;
+    let manifest = Manifest::parse(&record.manifest_key, &bytes).map_err(parse_error)?;
+    check_step_and_generation(&manifest, record)?;
+    Ok(manifest)
+}
 
+/// Downloads a manifest and verifies its digest.
+async fn fetch_manifest(store: &Store, record: &CheckpointInfo) -> Result<Bytes, RestoreError> {
+    let key = &record.manifest_key;
     let bytes = with_retries(|| store.get_bounded(key, MAX_MANIFEST_BYTES)).await?;
     let digest = manifest::digest(&bytes);
     if digest != record.manifest_digest {
-        return Err(mismatch(format!("BLAKE3 {digest}"), record.manifest_digest.clone()));
+        let problem = format!("found BLAKE3 {digest}, expected {}", record.manifest_digest);
+        return Err(RestoreError::NotRecorded { key: key.clone(), problem });
+    }
+    Ok(bytes)
+}
+
+fn check_step_and_generation(
+    manifest: &Manifest,
+    record: &CheckpointInfo,
+) -> Result<(), RestoreError> {
+    if (manifest.step, manifest.generation) == (record.step, record.generation) {
+        return Ok(());
     }
 
-    let parse_error = |error| RestoreError::Manifest(Box::new(error));
-    let manifest = Manifest::parse(key, &bytes).map_err(parse_error)?;
-    if (manifest.step, manifest.generation) != (record.step, record.generation) {
-        let describe = |step, generation| format!("{step} of {generation}");
-        let actual = describe(manifest.step, manifest.generation);
-        return Err(mismatch(actual, describe(record.step, record.generation)));
-    }
-    Ok(manifest)
+    let problem = format!(
+        "found {} of {}, expected {} of {}",
+        manifest.step, manifest.generation, record.step, record.generation
+    );
+    Err(RestoreError::NotRecorded { key: record.manifest_key.clone(), problem })
+}
+
+fn parse_error(error: StoreError) -> RestoreError {
+    RestoreError::Manifest(Box::new(error))
+}
+
+/// Returns whether a piece of the target's tensor is needed to fill the target, or to report that
+/// the two do not match.
+fn needs_piece(target: &PieceTarget<'_>, piece: &TensorEntry) -> bool {
+    let stored_slice = piece.stored_slice();
+    let is_comparable = stored_slice.fits(&target.shape) && target.slice.fits(&piece.shape);
+    !is_comparable || target.slice.is_empty() || stored_slice.intersection(&target.slice).is_some()
 }

@@ -45,7 +45,8 @@ pub async fn find_complete(
         }
 
         let bytes = store.get_bounded(&object.key, MAX_MANIFEST_BYTES).await;
-        let parsed = bytes.and_then(|bytes| Ok((Manifest::parse(&object.key, &bytes)?, bytes)));
+        let parsed =
+            bytes.and_then(|bytes| Ok((Manifest::parse_outline(&object.key, &bytes)?, bytes)));
         let (manifest, bytes) = match parsed {
             Ok(parsed) => parsed,
             // The manifest was deleted after it was listed.

@@ -88,7 +88,7 @@ impl AbortHandle {
         Some(CollectiveError::Aborted { reason })
     }
 
-    /// Sets the connections to shut down on an abort.
+    /// Adds connections to shut down on an abort.
     pub(crate) fn register_connections(
         &self,
         codec: FrameCodec,
@@ -101,7 +101,7 @@ impl AbortHandle {
             return Err(CollectiveError::Aborted { reason });
         }
 
-        details.connections = connections;
+        details.connections.extend(connections);
         details.codec = Some(codec);
         Ok(())
     }

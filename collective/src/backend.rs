@@ -1,9 +1,9 @@
 //! Negotiates the transport that carries a group's data.
 
 use crate::call::NumberedCall;
-use crate::communicator::{GroupOptions, Transport};
+use crate::communicator::{GroupOptions, Protocol, Transport};
 use crate::error::CollectiveError;
-use crate::hosts::HostTopology;
+use crate::hosts::{HostTopology, number_hosts};
 use crate::mixed::MixedTransport;
 use crate::shared::SharedMemory;
 use crate::tcp::peers::PeerMesh;
@@ -26,15 +26,20 @@ impl TransportBackend {
         peers: &mut PeerMesh,
         options: &GroupOptions,
     ) -> Result<Self, CollectiveError> {
-        if peers.world_size == 1 || options.transport == Transport::Tcp {
+        let is_tcp_only = options.transport == Transport::Tcp;
+        if peers.world_size == 1 || (is_tcp_only && options.protocol == Protocol::Flat) {
             return Ok(Self::Tcp);
         }
 
         let host = options.host.clone().or_else(local_host_id);
         // Round 0 of the setup exchange collects every rank's host id.
         let host_names = peers.exchange_setup(0, host.unwrap_or_default().as_bytes())?;
-        let hosts = HostTopology::from_host_names(&host_names, peers.rank);
+        peers.host_ids = number_hosts(&host_names);
+        if is_tcp_only {
+            return Ok(Self::Tcp);
+        }
 
+        let hosts = HostTopology::from_host_names(&host_names, peers.rank);
         let requires_shared_memory = options.transport == Transport::Shared;
         let fallback_reason = if hosts.has_one_rank_per_host()
             || (requires_shared_memory && !hosts.is_single_host())
@@ -81,8 +86,16 @@ impl TransportBackend {
 
 /// Returns an ID for this host, or `None` if the system does not provide one. Processes with the
 /// same ID share a kernel and a PID namespace, so they can open each other's file descriptors.
+///
+/// Processes with different values of `COHORT_HOST_LABEL` get different IDs. Tests and benchmarks
+/// set it for each worker, so that workers on one machine count as separate hosts.
 pub fn local_host_id() -> Option<String> {
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let namespace = std::fs::read_link("/proc/self/ns/pid").ok()?;
-    Some(format!("{} {}", boot_id.trim(), namespace.display()))
+    let host_id = format!("{} {}", boot_id.trim(), namespace.display());
+
+    match std::env::var("COHORT_HOST_LABEL") {
+        Ok(label) => Some(format!("{host_id} {label}")),
+        Err(_) => Some(host_id),
+    }
 }

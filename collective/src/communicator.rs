@@ -31,6 +31,19 @@ pub enum Transport {
     Tcp,
 }
 
+/// The version of the exchanges between ranks. All ranks of a group must use the same one. Results
+/// have the same bits with either.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Protocol {
+    /// Every rank connects to every other. Earlier releases know only this protocol, so a job uses
+    /// it during a rolling upgrade.
+    Flat,
+    /// Exchanges follow the hosts, and the ranks of a large group connect only to the peers that
+    /// they use.
+    #[default]
+    Hierarchical,
+}
+
 /// The settings that a rank needs to join a group.
 #[derive(Clone, Debug)]
 pub struct GroupOptions {
@@ -50,9 +63,11 @@ pub struct GroupOptions {
     pub connect_timeout: Duration,
     /// How ranks on one host reach each other.
     pub transport: Transport,
-    /// Identifies this host. Ranks with the same value try to share memory. Defaults to the
-    /// kernel's boot ID plus the PID namespace.
+    /// Identifies this host. Ranks with the same value try to share memory. Defaults to
+    /// [`crate::local_host_id`].
     pub host: Option<String>,
+    /// The version of the exchanges. Subgroups inherit it.
+    pub protocol: Protocol,
 }
 
 /// The name and members of a subgroup.
@@ -87,6 +102,14 @@ pub trait Communicator: Send {
 
     /// Returns the group's name.
     fn name(&self) -> &str;
+
+    /// Returns the version of the exchanges, which is the same on all members.
+    fn protocol(&self) -> Protocol;
+
+    /// Returns each member's host, numbered by first appearance. The result is the same on all
+    /// members. A member whose host is unknown counts as a host of its own, as do all members of a
+    /// group with [`Protocol::Flat`] and [`Transport::Tcp`].
+    fn host_ids(&self) -> Vec<u32>;
 
     /// Reduces `buffer` over all ranks, in place; the result has the same bits on every rank.
     /// The order is that of a [`LaneTree`] with one lane per rank.

@@ -14,7 +14,7 @@ use crate::checks::{
     check_average, check_chunk, check_equal_lengths, check_partials, check_peer, invalid_call,
     typed_input, typed_output,
 };
-use crate::communicator::{Communicator, GroupOptions, PartialSum, SubgroupSpec};
+use crate::communicator::{Communicator, GroupOptions, PartialSum, Protocol, SubgroupSpec};
 use crate::error::{CollectiveError, CollectiveResult};
 use crate::flight::FlightRecorder;
 use crate::sums::chunk::chunk_range;
@@ -158,6 +158,7 @@ impl ProcessGroup {
     /// Closes the connections without a notice, as if the process had been killed.
     #[cfg(test)]
     pub(crate) fn simulate_crash(mut self) {
+        self.core.peers.stop_connecting();
         self.core.peers.abort.clear_connections();
         self.core.peers.links.clear();
         std::mem::forget(self);
@@ -206,6 +207,14 @@ impl Communicator for ProcessGroup {
 
     fn name(&self) -> &str {
         &self.options.group
+    }
+
+    fn protocol(&self) -> Protocol {
+        self.options.protocol
+    }
+
+    fn host_ids(&self) -> Vec<u32> {
+        self.core.peers.host_ids.clone()
     }
 
     fn all_reduce(&mut self, buffer: BufferMut<'_>, op: ReduceOp) -> CollectiveResult<()> {
@@ -393,6 +402,8 @@ impl Communicator for ProcessGroup {
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
+        self.core.peers.stop_connecting();
+
         // Announce a clean exit only if nothing has failed. After a panic, just close the
         // connections, so that the peers report an error.
         if self.first_error.is_none() && !std::thread::panicking() {

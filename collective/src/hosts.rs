@@ -102,6 +102,20 @@ impl HostTopology {
     }
 }
 
+/// Numbers the ranks' hosts by first appearance. A rank with an empty name is alone on its host.
+pub(crate) fn number_hosts(names: &[Vec<u8>]) -> Vec<u32> {
+    let mut hosts: Vec<&Vec<u8>> = Vec::new();
+    let mut host_ids = Vec::new();
+    for name in names {
+        let known_host = hosts.iter().position(|host| !name.is_empty() && *host == name);
+        host_ids.push(known_host.unwrap_or(hosts.len()) as u32);
+        if known_host.is_none() {
+            hosts.push(name);
+        }
+    }
+    host_ids
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -109,6 +123,11 @@ mod tests {
     /// Parses one host name per rank, separated by spaces. `-` stands for an empty name.
     fn parse_host_names(text: &str) -> Vec<Vec<u8>> {
         text.split(' ').map(|name| name.trim_matches('-').as_bytes().to_vec()).collect()
+    }
+
+    #[test]
+    fn hosts_are_numbered_by_first_appearance() {
+        assert_eq!(number_hosts(&parse_host_names("b b - a b - a")), [0, 0, 1, 2, 0, 3, 2]);
     }
 
     #[test]

@@ -64,6 +64,9 @@ fn fuzz_input(bytes: &[u8]) {
             }
         }
     }
+    let compressed = zstd::bulk::compress(bytes, 1).unwrap();
+    let _ = Manifest::parse_needed_shards("manifest.json", &compressed, |_| true);
+
     let Ok(key) = serde_json::from_slice(bytes).map(|parsed: Manifest| parsed.key()) else {
         return;
     };

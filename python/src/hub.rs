@@ -5,14 +5,15 @@ use std::path::Path;
 
 use api::Name;
 use api::spec::command::CommandSpec;
+pub use api::spec::engine::ENGINE_MODULE;
 use serde_json::Value;
 
 /// The module whose packages are installed for the task handlers.
 pub const TASKS_MODULE: &str = "serving.hub";
-/// The module that runs a language model with vLLM or `transformers`.
-pub const ENGINE_MODULE: &str = "serving.hub.engine";
 /// The module name that selects the engine's requirements on a GPU host.
 pub const GPU_ENGINE_MODULE: &str = "serving.hub.gpu";
+/// Like [`GPU_ENGINE_MODULE`], for a host whose driver or GPUs do not support CUDA 13.
+pub const CUDA_12_ENGINE_MODULE: &str = "serving.hub.gpu_cuda12";
 /// The repository of an image with the packages of [`TASKS_MODULE`].
 pub const IMAGE: &str = "huggingface-hub";
 

@@ -200,6 +200,7 @@ impl LibraryAlgorithm {
         let unsupported_settings = [
             ("[model]", job.model.is_some()),
             ("[checkpoint]", job.checkpoint != CheckpointPolicy::default()),
+            ("[output]", job.output.requests_shards()),
             ("[recovery]", job.recovery != RecoveryPolicy::default()),
             ("stop.max_steps", stop.max_steps.is_some()),
             ("allow_skipped", job.allow_skipped),

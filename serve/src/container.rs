@@ -76,6 +76,8 @@ pub(crate) struct ReplicaContext {
     pub(crate) gpu: Option<Gpu>,
     /// Reports why the container exited, which shuts the replica down.
     pub(crate) failure_sender: mpsc::Sender<ServeError>,
+    /// Receives the name of a slow setup step whenever that step advances.
+    pub(crate) progress_sender: Option<mpsc::Sender<String>>,
 }
 
 pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {

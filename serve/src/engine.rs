@@ -29,6 +29,7 @@ use tokio::sync::mpsc;
 
 use crate::container::{BatchPreferences, Container, Payload, ReplicaContext, join_header_values};
 use crate::content::decode_text;
+use crate::converted_model::{self, ConvertedAdapters};
 use crate::dialect::ApiDialect;
 use crate::error::ServeError;
 use crate::generation::{
@@ -47,6 +48,7 @@ use crate::server::{CHAT_PATH, COMPLETIONS_PATH};
 /// A handle to the model's process, which exits when this is dropped.
 pub(crate) struct PythonEngine {
     model: EngineHandshake,
+    adapters: ConvertedAdapters,
     dialect: Option<ApiDialect>,
     channel: Arc<EngineChannel>,
     max_jobs: usize,
@@ -180,15 +182,23 @@ impl PythonEngine {
         let dialect = ApiDialect::from_environment(&variables)
             .map_err(|message| ServeError::Malformed { file: "Environment".into(), message })?;
 
+        let adapters = converted_model::inspect(artifact, exec, context).await?;
+
         // There is only one process, so its index is 0.
         let socket = spawn_handler(exec, 0, Vec::new(), &context.failure_sender)
             .map_err(|error| ServeError::Server(format!("cannot start Python: {error}")))?;
         let (reader, mut writer) = socket.into_split();
         let mut reader = BufReader::new(reader);
 
-        // The process sends a first message before it loads the model. Start the timeout only after
-        // that message, so that package setup does not count towards it.
-        let _ = read_head::<Value>(&mut reader).await;
+        // `cluster exec` sends strings while it downloads and converts the model. Python then sends
+        // `null` before it loads the model. Start the timeout only then, so that setup does not
+        // count towards it.
+        while let Ok(Value::String(activity)) = read_head::<Value>(&mut reader).await {
+            if let Some(progress_sender) = &context.progress_sender {
+                // If the channel is full, a report is pending anyway.
+                let _ = progress_sender.try_send(activity);
+            }
+        }
         let seconds =
             crate::program::numeric_variable(exec, PING_VARIABLE).unwrap_or(u32::MAX.into());
         let handshake = tokio::time::timeout(Duration::from_secs(seconds), read_head(&mut reader));
@@ -229,7 +239,7 @@ impl PythonEngine {
         let dialect = dialect
             .map(|it| if model.continues_prompt { it } else { it.without_prompt_in_output() });
         let max_jobs = (context.config.queue_max + context.config.batch_max.max(1)) as usize;
-        Ok(Self { model, dialect, channel, max_jobs })
+        Ok(Self { model, adapters, dialect, channel, max_jobs })
     }
 
     /// Starts generating. Waits for the first event, so that a rejection can still set the HTTP
@@ -240,6 +250,12 @@ impl PythonEngine {
         engine_options: Map<String, Value>,
     ) -> Result<BoxStream<'static, StreamEvent>, GenerationError> {
         check_tokens(inputs.iter())?;
+        for input in inputs {
+            if let AdapterSelection::Named(name) = &input.adapter {
+                self.adapters.check_adapter(name)?;
+            }
+        }
+
         let encoded_inputs = inputs.iter().map(encode_input).collect::<Result<Vec<_>, _>>()?;
         if self.queue_depth() >= self.max_jobs {
             return Err(GenerationError::from_inference_error(&InferenceError::QueueFull, false));
@@ -325,6 +341,10 @@ impl PythonEngine {
         parse: impl FnOnce(RequestFields) -> Result<GenerationRequest, String> + Send + 'static,
     ) -> Result<Response, GenerationError> {
         let mut fields = RequestFields::parse("the body", &decode_text("", bytes)?)?;
+        if let Some(name) = fields.peek_string("model") {
+            self.adapters.check_model_name(&name)?;
+        }
+
         let engine_options = fields.extract(&self.model.extra_options)?;
         // Parse on a blocking thread, because compiling the request's JSON schema can take a
         // second.
@@ -395,12 +415,11 @@ fn encode_input(input: &GenerateInput) -> Result<Value, String> {
             "`separate_reasoning`",
             input.response_parsing.as_ref().is_some_and(|it| it.separates_reasoning),
         ),
-        ("adapters", matches!(&input.adapter, AdapterSelection::Named(name) if name != "base")),
     ];
     if let Some((feature, _)) = unsupported_features.iter().find(|(_, is_requested)| *is_requested)
     {
         return Err(format!(
-            "only the built-in engine supports {feature}, and it does not support this architecture: remove that option"
+            "only the built-in engine supports {feature}, and it does not serve this model: remove that option"
         ));
     }
 

@@ -36,7 +36,8 @@ pub enum ServeError {
     /// The weights do not fit in GPU memory.
     #[error(
         "the model's {} MiB of weights do not fit: {error}; use a GPU with more free memory, or \
-         the CPU. While an endpoint is being updated, the GPU may also hold its previous model",
+         the CPU; vLLM can shard a language model across several GPUs (--gpus N, or \
+         COHORT_ENGINE=vllm in a SageMaker model). While an endpoint is being updated, the GPU may also hold its previous model",
         bytes.div_ceil(1 << 20)
     )]
     TooLarge {

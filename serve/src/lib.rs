@@ -20,6 +20,7 @@ mod compute;
 mod container;
 mod container_server;
 mod content;
+mod converted_model;
 mod dialect;
 mod document;
 mod endpoint_middleware;

@@ -42,7 +42,15 @@ impl ProgramServer {
         let (failure_sender, failure_receiver) = tokio::sync::mpsc::channel(1);
         let serving = ServingOptions::default();
         let metrics = frontend.metrics.clone();
-        let context = ReplicaContext { config, serving, store, metrics, gpu, failure_sender };
+        let context = ReplicaContext {
+            config,
+            serving,
+            store,
+            metrics,
+            gpu,
+            failure_sender,
+            progress_sender: None,
+        };
         ContainerServer::start(frontend, artifact, plans, context, failure_receiver).await.map(Self)
     }
 

@@ -1,4 +1,4 @@
-//! Loads a trained model: `model.safetensors` and `model.json` side by side.
+//! Loads a trained model: `model.json`, beside one weight file or the shards of the weights.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -11,13 +11,15 @@ use cuda::Gpu;
 use futures::TryStreamExt;
 use inference::{SharedBytes, WeightFormat};
 use ops::Device;
-use sha2::{Digest, Sha256};
-use store::Store;
+use store::model_files::{StoredWeights, weights_name, weights_path};
+use store::{ObjectReader, Store};
 
 use crate::dialect::ApiDialect;
 use crate::error::ServeError;
 
 const WEIGHTS_FILE: &str = "model.safetensors";
+/// Weights up to this size are kept in memory if the disk has no room for them.
+const MAX_IN_MEMORY_BYTES: u64 = 16 << 30;
 /// The descriptor, from which the model is rebuilt.
 pub const DESCRIPTOR_FILE: &str = "model.json";
 
@@ -27,7 +29,7 @@ pub struct LoadedModel {
     pub descriptor: ModelDescriptor,
     /// Runs the model.
     pub predictor: Box<dyn Predictor>,
-    /// SHA-256 of the weights file, hex.
+    /// SHA-256 of the weights file or of a sharded model's index, hex.
     pub sha256: String,
     /// `None` if the model runs on the CPU.
     pub gpu: Option<Gpu>,
@@ -48,7 +50,7 @@ impl std::fmt::Debug for LoadedModel {
 pub struct ModelFiles {
     /// Describes how to rebuild the model.
     pub descriptor: ModelDescriptor,
-    /// `model.safetensors`.
+    /// The weights.
     pub weights: WeightFile,
     /// The hash of the weights, if already verified.
     sha256: Option<String>,
@@ -62,25 +64,42 @@ impl ModelFiles {
         let path = folder.join(DESCRIPTOR_FILE);
         let json =
             std::fs::read(&path).map_err(|source| ServeError::Unreadable { path, source })?;
-        Self::new(&json, map_file(&folder.join(WEIGHTS_FILE))?)
+        let descriptor = read_descriptor(&json)?;
+
+        algorithms::import::check_index_exists(folder)?;
+        let path = weights_path(folder);
+        let weights = match path.ends_with(WEIGHTS_FILE) {
+            true => WeightFile::new(map_file(&path)?)?,
+            false => WeightFile::open_folder(folder)?,
+        };
+        Ok(Self::new(descriptor, weights))
     }
 
     /// Fetches a model from the cluster's store, and verifies the weights against the registered
     /// hash.
     pub async fn fetch(store: &Store, model: &ModelArtifact) -> Result<Self, ServeError> {
         let descriptor = store.get(&format!("{}/{DESCRIPTOR_FILE}", model.key)).await?;
-        let file = format!("{}/{WEIGHTS_FILE}", model.key);
-        let files = Self::new(&descriptor, map_object(store, &file).await?)?;
+        let descriptor = read_descriptor(&descriptor)?;
+        let files = Self::new(descriptor, map_weights(store, &model.key).await?);
 
-        let actual = hash_weights(&files.weights);
+        let actual = files.weights.sha256()?;
         let expected = &model.sha256;
         if actual != *expected {
+            let file = format!("{}/{}", model.key, weights_name(files.weights.index().is_some()));
             let message = format!(
                 "sha256 is {actual}, expected {expected}: the file changed after it was registered"
             );
             return Err(ServeError::Malformed { file, message });
         }
         Ok(Self { sha256: Some(actual), ..files })
+    }
+
+    /// Checks a sharded model against the checksums in its index, unless `fetch` has done so.
+    pub fn verify_shards(&self) -> Result<(), ServeError> {
+        if self.sha256.is_none() && self.weights.index().is_some() {
+            self.weights.sha256()?;
+        }
+        Ok(())
     }
 
     /// Fetches a model that a user's program (`cluster run`) saved as a file tree.
@@ -92,14 +111,16 @@ impl ModelFiles {
                 || ServeError::Malformed { file: name.into(), message: "missing".into() };
             entry.map(|(_, file)| file.key.clone()).ok_or_else(missing_error)
         };
-        let descriptor = find_key(DESCRIPTOR_FILE)?;
-        let weights = find_key(WEIGHTS_FILE)?;
-        Self::new(&store.get(&descriptor).await?, map_object(store, &weights).await?)
+        let descriptor = read_descriptor(&store.get(&find_key(DESCRIPTOR_FILE)?).await?)?;
+
+        let weights_key = find_key(WEIGHTS_FILE)?;
+        let object = store.open_object(&weights_key).await?;
+        let weights = WeightFile::new(map_object(store, &weights_key, &object).await?)?;
+        Ok(Self::new(descriptor, weights))
     }
 
-    fn new(descriptor: &[u8], weights: SharedBytes) -> Result<Self, ServeError> {
-        let descriptor = read_descriptor(descriptor)?;
-        Ok(Self { descriptor, weights: WeightFile::new(weights)?, sha256: None, dialect: None })
+    fn new(descriptor: ModelDescriptor, weights: WeightFile) -> Self {
+        Self { descriptor, weights, sha256: None, dialect: None }
     }
 
     /// Applies the endpoint's or transform's environment variables, such as
@@ -134,9 +155,9 @@ impl ModelFiles {
             ops::gpu::load_kernels(gpu)?;
         }
 
-        let sha256 = self.sha256.unwrap_or_else(|| hash_weights(&self.weights));
+        let sha256 = self.sha256.map_or_else(|| self.weights.sha256(), Ok)?;
         let device = gpu.map_or(Device::Cpu, Device::Gpu);
-        let bytes = self.weights.len();
+        let bytes = self.weights.byte_len() as usize;
         let load_result =
             cuda::catch(|| algorithm.predictor(&self.descriptor, &self.weights, &device));
         let predictor = load_result.map_err(|error| match error {
@@ -161,10 +182,24 @@ impl ModelFiles {
     }
 }
 
-fn hash_weights(weights: &WeightFile) -> String {
-    let mut hasher = Sha256::new();
-    weights.streaming_chunks().for_each(|chunk| hasher.update(&*chunk));
-    api::hex(hasher.finalize())
+/// Memory-maps the weights in the store folder `key`.
+async fn map_weights(store: &Store, key: &str) -> Result<WeightFile, ServeError> {
+    let weights = StoredWeights::open(store, key).await?;
+    if store.unencrypted_folder().is_none() && weights.bytes() > MAX_IN_MEMORY_BYTES {
+        let purpose = "a temporary copy of the model (in TMPDIR)";
+        store::model_files::check_free_space(&std::env::temp_dir(), weights.bytes(), purpose)?;
+    }
+
+    let mut mappings = BTreeMap::new();
+    for (name, object) in weights.files {
+        let mapping = map_object(store, &format!("{key}/{name}"), &object).await?;
+        mappings.insert(name, mapping);
+    }
+
+    Ok(match weights.index {
+        Some(index) => WeightFile::from_shards(index, mappings)?,
+        None => WeightFile::new(mappings[WEIGHTS_FILE].clone())?,
+    })
 }
 
 fn map_file(path: &Path) -> Result<SharedBytes, ServeError> {
@@ -174,9 +209,12 @@ fn map_file(path: &Path) -> Result<SharedBytes, ServeError> {
 
 /// Memory-maps an object's local file, or else an unnamed temporary copy that disappears with this
 /// process.
-async fn map_object(store: &Store, key: &str) -> Result<SharedBytes, ServeError> {
-    // Opening also rejects keys that escape the store.
-    let object = store.open_object(key).await?;
+async fn map_object(
+    store: &Store,
+    key: &str,
+    object: &ObjectReader,
+) -> Result<SharedBytes, ServeError> {
+    // The key cannot escape the store, because `object` was opened with it.
     if let Some(folder) = store.unencrypted_folder() {
         return map_file(&folder.join(key));
     }
@@ -184,7 +222,7 @@ async fn map_object(store: &Store, key: &str) -> Result<SharedBytes, ServeError>
     // The outer `Result` holds errors of the temporary file, and the inner one holds store errors.
     let copy_to_temp_file = async {
         let mut file = tempfile::tempfile()?;
-        let mut chunks = object.read(0..object.bytes);
+        let mut chunks = object.read_concurrently();
         loop {
             match chunks.try_next().await {
                 Ok(Some(chunk)) => file.write_all(&chunk)?,

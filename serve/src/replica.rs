@@ -184,6 +184,15 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
         }
     };
 
+    // Each report extends the leader's deadline for this replica's start.
+    let (progress_sender, mut progress_receiver) = tokio::sync::mpsc::channel(1);
+    let report_progress = async {
+        while let Some(activity) = progress_receiver.recv().await {
+            let _ = control.report(&RankReport::Busy { activity });
+        }
+        std::future::pending::<std::convert::Infallible>().await
+    };
+
     let startup = async {
         let server_parts: (_, _, BoxFuture<'_, _>) = match exec {
             Some(exec) => {
@@ -199,6 +208,7 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
                         .then(|| gpu::open_replica_gpu(&assignment, control))
                         .flatten(),
                     failure_sender,
+                    progress_sender: Some(progress_sender),
                 };
                 let server = ContainerServer::start(
                     frontend,
@@ -228,6 +238,7 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
 
     let (address, preferences, mut server_task) = tokio::select! {
         server_parts = startup => server_parts?,
+        never = report_progress => match never {},
         // A stop request is an error for a transform, which succeeds only if it has produced all of
         // its output.
         () = wait_for_stop() => return if is_transform { Err(ServeError::Stopped) } else { Ok(()) },

@@ -36,6 +36,11 @@ impl RequestFields {
         self.fields.get(key).is_some_and(|value| value.get() != "null")
     }
 
+    /// Returns a string field without consuming it.
+    pub(crate) fn peek_string(&self, key: &str) -> Option<String> {
+        serde_json::from_str(self.fields.get(key)?.get()).ok()
+    }
+
     /// Returns an unconsumed key that is neither null nor in `ignored_keys`.
     pub(crate) fn first_unread(&self, ignored_keys: &[&str]) -> Option<&str> {
         self.fields

@@ -13,8 +13,10 @@ use tracing::warn;
 
 use crate::{FileTree, TreeEntry};
 
-/// Maximum unpacked size of an archive.
-const MAX_ARCHIVE_BYTES: u64 = 256 << 30;
+/// Any archive may unpack to this size.
+const BASE_UNPACK_LIMIT: u64 = 256 << 30;
+/// Beyond that, an archive may grow by this factor. Weights compress far less.
+const MAX_EXPANSION: u64 = 8;
 /// Limit on the long names and attributes of one entry, which `tar` reads into memory regardless of
 /// size.
 const MAX_HEADER_BYTES: u64 = 16 << 20;
@@ -91,7 +93,13 @@ pub fn pack(source_folder: &Path, archive: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the archive is corrupt or a file cannot be written.
 pub async fn unpack(archive: PathBuf, folder: PathBuf) -> io::Result<()> {
-    unpack_with_limit(archive, folder, MAX_ARCHIVE_BYTES, None).await.map(drop)
+    let max_bytes = unpack_limit(fs::metadata(&archive)?.len());
+    unpack_with_limit(archive, folder, max_bytes, None).await.map(drop)
+}
+
+/// Returns a limit that admits a model of any size, but stops a decompression bomb.
+fn unpack_limit(archive_bytes: u64) -> u64 {
+    archive_bytes.saturating_mul(MAX_EXPANSION).max(BASE_UNPACK_LIMIT)
 }
 
 /// Unpacks like `unpack`, with a size limit, and returns the total size of the files. A file named
@@ -183,6 +191,13 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn only_a_large_archive_may_unpack_to_a_70b_model() {
+        let model_bytes = 4 * 70_600_000_000;
+        assert!(unpack_limit(model_bytes / 3) > model_bytes);
+        assert!(unpack_limit(model_bytes / 1000) < model_bytes);
+    }
 
     #[test]
     fn copy_does_not_follow_symlinks_in_the_destination() {

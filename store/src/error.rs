@@ -8,6 +8,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
+use api::display::format_bytes;
 use api::spec::buckets::StorageService;
 use bytes::Bytes;
 use object_store::client::{HttpError, HttpErrorKind};
@@ -229,6 +230,22 @@ pub enum StoreError {
         location: StoreLocation,
         /// The guarantee that was violated.
         problem: String,
+    },
+    /// A disk on this host has no room for a write that has not started yet.
+    #[error(
+        "`{path}`: {purpose} needs {}, but the disk has {} free: free some space, or use another disk",
+        format_bytes(*needed_bytes),
+        format_bytes(*free_bytes)
+    )]
+    DiskTooSmall {
+        /// The local path.
+        path: String,
+        /// What would be written, such as "the export".
+        purpose: String,
+        /// The size of the write.
+        needed_bytes: u64,
+        /// The free space.
+        free_bytes: u64,
     },
     /// An operation on this host, not on the store, failed.
     #[error("`{path}`: {problem}")]

@@ -18,6 +18,7 @@ mod error;
 mod git;
 pub mod keys;
 pub mod local;
+pub mod model_files;
 mod nonce;
 pub mod objects;
 mod offloaded;

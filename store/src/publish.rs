@@ -226,6 +226,8 @@ impl Publisher {
         let to_store_error = |error| StoreError::from_local_io(&archive, &error);
 
         let bytes = with_retries(|| self.store.size(&key)).await?;
+        crate::model_files::check_free_space(staging_folder.path(), bytes, "publishing the model")?;
+
         let mut archive_file = File::create(&archive).map_err(to_store_error)?;
         for offset in (0..bytes).step_by(READ_CHUNK_BYTES as usize) {
             let end = bytes.min(offset + READ_CHUNK_BYTES);

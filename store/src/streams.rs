@@ -13,6 +13,8 @@ use crate::upload::{part_size_for, upload_parts};
 
 /// Bytes that a reader holds in memory at a time.
 const READ_CHUNK_BYTES: u64 = 4 << 20;
+/// Requests in flight during a download. One at a time would spend most of it waiting.
+const CONCURRENT_READS: usize = 8;
 
 /// Reads the version of an object that existed when it was opened.
 #[derive(Clone, Debug)]
@@ -28,6 +30,19 @@ impl ObjectReader {
     /// Streams a byte range, clamped to the object's size. The stream fails if the object is
     /// replaced.
     pub fn read(&self, range: Range<u64>) -> BoxStream<'static, Result<Bytes, StoreError>> {
+        self.read_chunks(range, 1)
+    }
+
+    /// Streams the whole object with several requests in flight, for a consumer that never pauses.
+    pub fn read_concurrently(&self) -> BoxStream<'static, Result<Bytes, StoreError>> {
+        self.read_chunks(0..self.bytes, CONCURRENT_READS)
+    }
+
+    fn read_chunks(
+        &self,
+        range: Range<u64>,
+        concurrency: usize,
+    ) -> BoxStream<'static, Result<Bytes, StoreError>> {
         let object = self.clone();
         let end = range.end.min(self.bytes);
         let read_chunk = move |offset: u64| {
@@ -40,7 +55,8 @@ impl ObjectReader {
                 .await
             }
         };
-        stream::iter((range.start..end).step_by(READ_CHUNK_BYTES as usize)).then(read_chunk).boxed()
+        let offsets = (range.start..end).step_by(READ_CHUNK_BYTES as usize);
+        stream::iter(offsets).map(read_chunk).buffered(concurrency).boxed()
     }
 }
 

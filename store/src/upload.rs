@@ -4,6 +4,8 @@
 //! The hash covers the stored bytes and is computed during the upload. A failed attempt leaves
 //! nothing visible, and is retried if the error is transient.
 
+mod tarball;
+
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Take, Write};
 use std::path::Path;
@@ -18,6 +20,7 @@ use object_store::PutPayload;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
+pub use self::tarball::pack_objects;
 use crate::direct_io;
 use crate::error::StoreError;
 use crate::store::{Store, retry_for};
@@ -102,15 +105,25 @@ pub async fn write_chunks<I: Iterator<Item = Result<Bytes, StoreError>>>(
     total_bytes: u64,
     chunks: impl Fn() -> I,
 ) -> Result<(), StoreError> {
+    write_stream(store, key, total_bytes, || stream::iter(chunks())).await
+}
+
+/// Works like [`write_chunks`], for chunks that arrive asynchronously.
+pub async fn write_stream<S: Stream<Item = Result<Bytes, StoreError>>>(
+    store: &Store,
+    key: &str,
+    total_bytes: u64,
+    chunks: impl Fn() -> S,
+) -> Result<(), StoreError> {
     if total_bytes <= MAX_SINGLE_PUT_BYTES {
-        let content = UploadContent::from_chunks(chunks().collect::<Result<_, _>>()?);
+        let content = UploadContent::from_chunks(chunks().try_collect().await?);
         return write_object(store, key, &content, Compression::None).await.map(drop);
     }
 
     let attempt = || {
         let mut remainder = Vec::new();
         let mut bytes_seen = 0;
-        let parts = stream::iter(chunks()).map_ok(move |chunk| {
+        let parts = chunks().map_ok(move |chunk| {
             bytes_seen += chunk.len() as u64;
             remainder.push(chunk);
             let mut parts = split_into_parts(
@@ -327,7 +340,11 @@ async fn upload_parts_checked(
     let to_store_error = |error| context.convert_error(error);
     let mut upload = store.put_multipart(key).await?;
 
-    let part_uploads = parts.map_ok(|part| upload.put_part(part).map_err(to_store_error));
+    let part_uploads = parts.map_ok(|part| {
+        // Apart from the first few, a part starts when another one has been stored.
+        api::progress::record_chunk();
+        upload.put_part(part).map_err(to_store_error)
+    });
     let mut outcome = part_uploads.try_buffer_unordered(PARTS_IN_FLIGHT).try_collect::<()>().await;
     if outcome.is_ok() {
         outcome = precondition.await;

@@ -14,6 +14,8 @@ mod nccl;
 mod nvrtc;
 mod serving;
 mod step;
+mod traffic;
+mod vllm;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -137,8 +139,8 @@ pub fn assert_near(actual: &[f64], expected: &[f64], tolerance: f64, context: &s
 #[derive(Clone, Debug)]
 pub struct GpuCall {
     /// `launch` (a kernel), `product` (a cuBLAS matrix multiplication), `exchange` (an NCCL call),
-    /// `load` (a CUDA module), `copy`, `memset`, `upload`, `download`, `wait`, `allocate` or
-    /// `free`.
+    /// `load` (a CUDA module), `copy`, `memset`, `upload`, `download`, `wait`, `allocate`,
+    /// `free` or `traffic` (the bytes that an exchange sends).
     pub kind: String,
     pub name: String,
     /// `0` for the compute stream, `1` for the communication stream, `-` for none.

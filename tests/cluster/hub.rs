@@ -408,6 +408,19 @@ fn an_import_waits_out_a_short_rate_limit_and_reports_a_long_one() {
 }
 
 #[test]
+fn a_missing_shard_is_reported_before_any_shard_is_downloaded() {
+    let folder = &*new_scratch_dir();
+    let (_, mut files) = train_and_export(folder);
+    files.remove(SHARDS[1]);
+    let hub = MockHub::start(folder, BTreeMap::from([("org/partial".to_owned(), files)]));
+
+    let import = build_cli_command(&folder.join("c"), &["import", "hf://org/partial"]);
+    let stderr = run(&mut hub.configure(import)).expect_code(3).stderr;
+    assert!(stderr.contains(&format!("is missing the shard `{}`", SHARDS[1])), "{stderr}");
+    assert!(!hub.take_requests().contains(SHARDS[0]));
+}
+
+#[test]
 fn the_sdk_serves_a_model_with_tgi_and_djl_images() {
     check_hub_import(true);
 }

@@ -112,6 +112,18 @@ fn check_meshes(models: [&[&str]; 2]) {
     }
 }
 
+/// With several microbatches per lane, tied embeddings are sensitive to the order of the passes.
+#[test]
+fn blockwise_rounds_and_bf16_gathers_give_the_same_weights() {
+    let job = ["batch.microbatch=1", "resources.precision=bf16", "stop.max_steps=3"];
+    let model = [LLAMA_OVERRIDES, &job].concat();
+    let expected = train_and_digest(&model, "resources.ranks=1", &[]);
+
+    for (ranks, mesh) in [("resources.ranks=3", &["parallel.zero=2"][..]), SHARD_GROUPS] {
+        assert_eq!(train_and_digest(&model, ranks, mesh), expected, "{ranks} {mesh:?}");
+    }
+}
+
 #[test]
 fn tensor_parallelism_gives_nearly_the_same_weights() {
     const GROUPED_QUERY_LLAMA: &[&str] = &[
@@ -174,6 +186,16 @@ pub fn assert_at_most_one_step_redone(
 /// The override for the rank count, and the overrides for `[parallel]`.
 type Mesh<'a> = (&'a str, &'a [&'a str]);
 const TENSOR_PARALLEL: Mesh<'_> = ("resources.ranks=2", &["parallel.tensor=2"]);
+const SHARD_GROUPS: Mesh<'_> =
+    ("resources.ranks=4", &["parallel.zero=3", "parallel.shard_group=2", "parallel.copies=false"]);
+
+#[test]
+fn shard_groups_recover_without_copies_and_resume_on_another_mesh() {
+    check_rank_loss(("resources.ranks=1", &[]), &[SHARD_GROUPS]);
+
+    let one_group: Mesh<'_> = ("resources.ranks=3", &["parallel.zero=1", "parallel.shard_group=3"]);
+    check_mesh_changes(&[(SHARD_GROUPS, one_group)]);
+}
 
 #[test]
 fn losing_the_sole_owner_of_a_shard_costs_at_most_one_step() {

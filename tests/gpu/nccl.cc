@@ -31,6 +31,8 @@ struct Launch : Call {
     // For the trace: the function, and the bytes that this rank contributes.
     std::string function;
     size_t bytes = 0;
+    // For a collective: the bytes that each rank of a ring would send to the next.
+    size_t ring_bytes = 0;
     // Runs after the transfers.
     std::function<void()> finish = [] {};
 };
@@ -102,6 +104,34 @@ void form(ncclComm_t handle) {
     handle->has_formed = true;
 }
 
+int host_of(const Communicator& comm, int rank) {
+    static const int gpus_per_host = standin::setting("STANDIN_GPUS_PER_HOST", 0);
+    return gpus_per_host > 0 ? (comm.shared->members[rank].gpu - 1) / gpus_per_host : 0;
+}
+
+// The rank after this one, in a ring that visits the hosts in turn.
+int next_in_ring(const Communicator& comm) {
+    std::vector<int> ring;
+    for (int rank = 0; rank < comm.ranks; rank++) ring.push_back(rank);
+    std::stable_sort(ring.begin(), ring.end(), [&](int a, int b) { return host_of(comm, a) < host_of(comm, b); });
+
+    int position = std::find(ring.begin(), ring.end(), comm.rank) - ring.begin();
+    return ring[(position + 1) % comm.ranks];
+}
+
+// Counts what the real NCCL would send. The mock's own collectives go directly to every rank.
+void count_traffic(const Launch& launch, standin::Work& work) {
+    const Communicator& comm = *launch.comm;
+    auto count = [&](int peer, size_t bytes) {
+        if (host_of(comm, peer) != host_of(comm, comm.rank)) work.between_hosts += bytes;
+        else if (peer != comm.rank) work.inside_hosts += bytes;
+    };
+
+    if (launch.is_collective) return count(next_in_ring(comm), launch.ring_bytes);
+    for (auto& transfer : launch.transfers)
+        if (transfer.is_send) count(transfer.peer, transfer.bytes);
+}
+
 void enqueue(ncclComm_t handle) {
     std::shared_ptr<Launch> launch = handle->waiting;
     Communicator& comm = *handle->comm;
@@ -120,7 +150,9 @@ void enqueue(ncclComm_t handle) {
         if (!standin::is_dry()) launch->finish();
         launch->comm->owner->in_streams--;
     };
-    if (standin::enqueue(launch->stream, {"exchange", launch->function, launch->ranges, run, launch->bytes}) != CUDA_SUCCESS)
+    standin::Work work{"exchange", launch->function, launch->ranges, run, launch->bytes};
+    count_traffic(*launch, work);
+    if (standin::enqueue(launch->stream, std::move(work)) != CUDA_SUCCESS)
         comm.fail(ncclUnhandledCudaError, "the driver has refused " + launch->name);
 }
 
@@ -303,6 +335,7 @@ EXPORT ncclResult_t ncclAllReduce(const void* from, void* to, size_t count, nccl
         std::shared_ptr<float[]> all(new float[ranks * count]);
         to_and_from_all(launch, from, all.get(), bytes, what);
         launch.ranges = {{from, bytes, false}, {to, bytes, true}};
+        launch.ring_bytes = 2 * (ranks - 1) * bytes / ranks;
         // Around a ring, from a rank that depends on the element.
         launch.finish = [=] {
             for (size_t i = 0; i < count; i++) {
@@ -316,12 +349,43 @@ EXPORT ncclResult_t ncclAllReduce(const void* from, void* to, size_t count, nccl
     });
 }
 
+EXPORT ncclResult_t ncclReduceScatter(const void* from, void* to, size_t count, ncclDataType_t type, ncclRedOp_t op, ncclComm_t handle,
+                                      cudaStream_t stream) {
+    return operation(__func__, count, type, INT_MIN, handle, stream, [=](Launch& launch, size_t bytes, std::string what) -> const char* {
+        int rank = launch.comm->rank;
+        int ranks = launch.comm->ranks;
+        if (type != ncclFloat32 || op != ncclSum) return "the stand-in only adds floats";
+        if (((uintptr_t)from | (uintptr_t)to) % sizeof(float)) return "a buffer is misaligned";
+        if (to != (char*)from + rank * bytes && overlap(from, ranks * bytes, to, bytes)) return "its buffers overlap";
+
+        std::shared_ptr<float[]> shards(new float[ranks * count]);
+        for (int peer = 0; peer < ranks; peer++) {
+            launch.transfers.push_back({true, peer, (char*)from + peer * bytes, bytes, what});
+            launch.transfers.push_back({false, peer, (char*)shards.get() + peer * bytes, bytes, what});
+        }
+        launch.ranges = {{from, ranks * bytes, false}, {to, bytes, true}};
+        launch.bytes = ranks * bytes;
+        launch.ring_bytes = (ranks - 1) * bytes;
+
+        // Around a ring that ends at this rank.
+        launch.finish = [=] {
+            for (size_t i = 0; i < count; i++) {
+                float sum = shards[(rank + 1) % ranks * count + i];
+                for (int next = 2; next <= ranks; next++) sum += shards[(rank + next) % ranks * count + i];
+                static_cast<float*>(to)[i] = sum;
+            }
+        };
+        return nullptr;
+    });
+}
+
 EXPORT ncclResult_t ncclAllGather(const void* from, void* to, size_t count, ncclDataType_t type, ncclComm_t handle, cudaStream_t stream) {
     return operation(__func__, count, type, INT_MIN, handle, stream, [=](Launch& launch, size_t bytes, std::string what) -> const char* {
         size_t all = launch.comm->ranks * bytes;
         if (from != (char*)to + launch.comm->rank * bytes && overlap(from, bytes, to, all)) return "its buffers overlap";
         to_and_from_all(launch, from, to, bytes, what);
         launch.ranges = {{from, bytes, false}, {to, all, true}};
+        launch.ring_bytes = all - bytes;
         return nullptr;
     });
 }

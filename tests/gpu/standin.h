@@ -30,6 +30,8 @@ struct Work {
     std::function<void()> run;
     // For the trace. Without `bytes`, the sum of the ranges is written.
     uint64_t bytes = 0, operations = 0;
+    // The bytes that an exchange sends to other ranks. Each count above 0 gets a line in the trace.
+    uint64_t inside_hosts = 0, between_hosts = 0;
 };
 
 // Checks the work, traces it and appends it to the stream. Refuses, with a line on stderr: a stream that is not of the

@@ -124,6 +124,8 @@ CUresult submit(Call& call, Work work) {
         bytes += range.bytes;
     }
     trace(work.kind, work.name, call.gpu, call.stream, work.bytes ? work.bytes : bytes, work.operations);
+    if (work.inside_hosts) trace("traffic", "inside_hosts", call.gpu, call.stream, work.inside_hosts);
+    if (work.between_hosts) trace("traffic", "between_hosts", call.gpu, call.stream, work.between_hosts);
     call.stream->has_work_since_wait = true;
     push(call.stream, std::move(work.run));
     return CUDA_SUCCESS;

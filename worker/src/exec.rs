@@ -153,6 +153,9 @@ pub enum ExecError {
     /// The model cannot be fetched.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The model cannot be converted for its engine.
+    #[error("cannot convert the model for vLLM: {0}")]
+    Conversion(io::Error),
     /// `mpirun` cannot use the other hosts.
     #[error("cannot use the other hosts for `mpirun`: {0}")]
     Mpi(io::Error),
@@ -287,6 +290,9 @@ impl ExecSteps for ExecPlan {
             return confinement.exec_second_stage(self, inputs).map_err(ExecError::Confinement);
         }
 
+        if let Some((model, folder)) = self.model.as_ref().zip(inputs.model.as_mut()) {
+            *folder = model.convert_if_needed(folder)?;
+        }
         if let Some(folder) = &inputs.model {
             std::env::set_current_dir(folder).map_err(file_error(folder))?;
             inputs.channels.insert(MODEL_CHANNEL.to_owned(), folder.clone());
@@ -388,6 +394,12 @@ impl ExecSteps for ExecPlan {
                 None => (self.module.as_ref(), self.extra_packages.as_ref()),
             };
         let module = builtin_module.map(BuiltinModule::unpack).transpose()?;
+        if self.python.is_none()
+            && let Some(interpreter) = builtin_module.and_then(|module| module.interpreter.as_ref())
+            && let Some(program) = argv.first_mut()
+        {
+            program.clone_from(interpreter);
+        }
 
         // A built-in Python module normally gets its own environment. If the plan has
         // `extra_packages`, as when serving a model, the module's packages are added to the

@@ -43,6 +43,7 @@ pub use host::heap::keep_heap_small;
 pub use host::locked_memory::LockedMemory;
 pub use host::network::nccl_environment;
 pub use host::procfs;
+pub use host::resources::detect_local_resources;
 pub use provenance::code::{IGNORE_FILE, source_files};
 pub use tasks::app::has_issued_keys;
 pub use tasks::program::standalone::StandaloneWorkspace;

@@ -3,7 +3,9 @@
 //! [`JobSpec`] is the parsed file, with defaults filled in, `--set` overrides applied and paths
 //! made absolute. It is stored in the job's record and never changes.
 
+mod batch;
 mod checks;
+mod output;
 mod overrides;
 mod parallel;
 mod ranks;
@@ -14,7 +16,9 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::batch::{BatchConfig, DEFAULT_LANES, MAX_LANES};
 use self::checks::invalid_uri_error;
+pub use self::output::{OutputConfig, OutputDtype};
 pub use self::overrides::apply_overrides;
 pub use self::parallel::{Determinism, ParallelConfig, PipelineSchedule, PlanningMode, Recompute};
 pub use self::ranks::{ElasticRange, RankCount};
@@ -32,10 +36,6 @@ use crate::units::{ByteSize, TimeSpan};
 
 /// The kind (record type) under which jobs are stored. A job's record is keyed by its workload id.
 pub const KIND_JOB: &str = "job";
-/// Default of `batch.lanes`. Lanes are the equal parts into which each batch is split.
-pub const DEFAULT_LANES: u32 = 8;
-/// Largest `batch.lanes`.
-pub const MAX_LANES: u32 = 1024;
 
 /// A job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -79,6 +79,9 @@ pub struct JobSpec {
     /// When checkpoints are written, and which are kept.
     #[serde(default)]
     pub checkpoint: CheckpointPolicy,
+    /// How the final model is stored.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub output: OutputConfig,
     /// When the job ends.
     #[serde(default)]
     pub stop: StopConditions,
@@ -117,47 +120,9 @@ pub struct ModelSection {
     pub from: String,
 }
 
-/// Number of samples per step. The global batch is lanes × microbatches per lane × microbatch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct BatchConfig {
-    /// Samples per step over all ranks.
-    pub global: NonZeroU32,
-    /// Number of equal parts (lanes) of the batch. A rank computes one or more whole lanes. The
-    /// lanes' gradients are always summed in the same order, so the result does not depend on the
-    /// number of ranks.
-    pub lanes: NonZeroU32,
-    /// Samples that are computed at once. Defaults to global / lanes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub microbatch: Option<NonZeroU32>,
-}
-
 /// Converts a nonzero constant to a `NonZeroU32`.
 const fn non_zero(number: u32) -> NonZeroU32 {
     NonZeroU32::new(number).expect("not zero")
-}
-
-impl Default for BatchConfig {
-    fn default() -> Self {
-        Self { global: non_zero(64), lanes: non_zero(DEFAULT_LANES), microbatch: None }
-    }
-}
-
-impl BatchConfig {
-    /// Returns the number of samples that are computed at once.
-    pub fn microbatch_size(&self) -> u32 {
-        self.microbatch.map_or(self.global.get() / self.lanes.get(), NonZeroU32::get)
-    }
-
-    /// Returns the number of microbatches in one lane.
-    pub fn microbatches_per_lane(&self) -> u32 {
-        self.global.get() / self.lanes.get() / self.microbatch_size().max(1)
-    }
-
-    /// Returns the number of microbatches per step.
-    pub fn microbatches(&self) -> u32 {
-        self.lanes.get() * self.microbatches_per_lane()
-    }
 }
 
 /// The device that a rank computes on.
@@ -489,11 +454,15 @@ impl JobSpec {
     ) -> Result<Self, JobError> {
         // Parsed without the overrides first, so that an error in the file names its line.
         let mut spec: Self = document::parse(text, source_name)?;
+        let mut table: toml::Table = document::parse(text, source_name)?;
+        apply_overrides(&mut table, overrides)?;
+        let sets_lanes = table.get("batch").is_some_and(|batch| batch.get("lanes").is_some());
         if !overrides.is_empty() {
-            let mut table = document::parse(text, source_name)?;
-            apply_overrides(&mut table, overrides)?;
             spec = document::from_table(table, &format!("{source_name} with --set"))?;
         }
+
+        spec.batch.has_automatic_lanes = !sets_lanes;
+        spec.choose_lanes();
 
         let reserved_keys = [
             ("marks", spec.marks.is_some()),
@@ -575,7 +544,7 @@ mod tests {
 
     #[test]
     fn conflict_errors_name_both_values() {
-        let ranks_error = parse_error(MINIMAL_JOB, &["resources.ranks=9"]);
+        let ranks_error = parse_error(MINIMAL_JOB, &["resources.ranks=9", "batch.lanes=8"]);
         assert!(
             ranks_error.contains("resources.ranks = 9") && ranks_error.contains("batch.lanes = 8")
         );

@@ -27,6 +27,7 @@ pub mod schema;
 pub mod serve;
 pub mod space;
 pub mod units;
+pub mod weight_index;
 
 pub use ids::{Generation, Name, Rank, Secret};
 pub use job::JobSpec;

@@ -306,7 +306,8 @@ mod tests {
         };
         // Orders are handled in sequence, so receiving this marker proves that the earlier orders
         // were handled.
-        let marker_order = || RankOrder::Peers { generation: Generation(0), addresses: Vec::new() };
+        let marker_order =
+            || RankOrder::Peers { generation: Generation(0), addresses: Vec::new(), level: 0 };
         let receive_order = || orders.next(Duration::from_secs(60)).expect("an order");
 
         send_order(stop_order());

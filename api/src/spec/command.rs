@@ -212,9 +212,11 @@ pub struct CommandSpec {
 
 impl CommandSpec {
     /// The highest [`Self::level`] that this release knows.
-    pub const LEVEL: u32 = Self::STREAMING_LEVEL;
+    pub const LEVEL: u32 = Self::LARGE_MODEL_LEVEL;
     /// The level from which workers can stream and shuffle channels.
     pub const STREAMING_LEVEL: u32 = 3;
+    /// The level from which workers support sharded models and hierarchical collectives.
+    pub const LARGE_MODEL_LEVEL: u32 = 4;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.

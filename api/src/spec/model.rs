@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::Step;
 use crate::samples::SampleTally;
 use crate::spec::command::CommandSpec;
+use crate::spec::engine::variables::{CONVERT_VARIABLE, ENGINE_MODULE, ENGINE_VARIABLES};
 
 /// Maximum number of containers in a model, as in SageMaker.
 pub const MAX_CONTAINERS: usize = 15;
@@ -20,10 +21,13 @@ pub struct ModelArtifact {
     /// The store key of the folder with `model.safetensors` and `model.json`.
     #[serde(serialize_with = "super::address::model")]
     pub key: String,
-    /// SHA-256 hash of `model.safetensors`, in hexadecimal digits.
+    /// SHA-256 hash of `model.safetensors` or of a sharded model's index, in hexadecimal digits.
     pub sha256: String,
-    /// Size of `model.safetensors`.
+    /// Size of the weight files.
     pub bytes: u64,
+    /// Whether the folder has shards and an index instead of `model.safetensors`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sharded: bool,
     /// Number of completed steps.
     pub step: Step,
     /// The last metrics of training and validation.
@@ -76,10 +80,28 @@ impl ModelArtifact {
         container_programs.chain(self.program.as_deref_mut())
     }
 
-    /// Returns the protocol level that a worker needs to serve this model: the highest
-    /// [`CommandSpec::level`] of its programs.
+    /// Returns the protocol level that a worker needs to serve this model and its containers.
     pub fn level(&self) -> u32 {
-        self.programs().map(CommandSpec::level).max().unwrap_or(0)
+        let has_engine_settings = ENGINE_VARIABLES.iter().any(|name| self.has_engine_setting(name));
+        let own_level =
+            if self.sharded || has_engine_settings { CommandSpec::LARGE_MODEL_LEVEL } else { 0 };
+
+        let containers = self.chain.iter().flat_map(|chain| &chain.containers);
+        containers
+            .map(|container| container.artifact.level())
+            .chain(self.program.as_deref().map(CommandSpec::level))
+            .fold(own_level, u32::max)
+    }
+
+    /// Returns whether the files are in Cohort's format, and must be converted for vLLM.
+    pub fn needs_conversion(&self) -> bool {
+        self.has_engine_setting(CONVERT_VARIABLE)
+    }
+
+    fn has_engine_setting(&self, variable: &str) -> bool {
+        self.program.as_ref().is_some_and(|program| {
+            program.module() == Some(ENGINE_MODULE) && program.environment.contains_key(variable)
+        })
     }
 
     /// Returns the multi-model folders of the model and its containers.

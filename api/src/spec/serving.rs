@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::queue::HostSelector;
+use crate::spec::engine::ServingEngine;
 use crate::units::{ByteSize, TimeSpan};
 
 /// The header that selects a model on a multi-model endpoint.
@@ -35,6 +36,12 @@ pub struct ServingOptions {
     /// Maximum number of requests in a batch. Defaults to `serve.batch_max`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub batch_max: Option<u32>,
+    /// The engine for a language model.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub engine: ServingEngine,
+    /// The context length in vLLM. Defaults to the longest that fits the GPUs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_model_len: Option<u32>,
     /// The memory in which a multi-model replica caches models. By default, the worker decides.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model_memory: Option<ByteSize>,

@@ -7,6 +7,8 @@
 //! An incremental checkpoint *reuses* shards of earlier checkpoints for unchanged tensors. A
 //! *generation* is one launch of a job's ranks.
 
+mod compressed;
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use api::job::Compression;
@@ -15,6 +17,7 @@ use api::samples::SampleTally;
 use api::{Generation, Name, Rank, Step};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::compressed::is_compressed;
 use crate::format::{self, TensorEntry};
 use crate::restore::reshard;
 use store::upload::max_compressed_bytes;
@@ -27,8 +30,10 @@ pub const MANIFEST_VERSION: u32 = 3;
 const SELF_CONTAINED_VERSION: u32 = 2;
 /// The oldest version that can be read.
 const MIN_MANIFEST_VERSION: u32 = 1;
-/// Enough for about half a million tensors.
-pub(crate) const MAX_MANIFEST_BYTES: u64 = 64 << 20;
+/// The limit on a stored manifest.
+pub(crate) const MAX_MANIFEST_BYTES: u64 = 128 << 20;
+/// The largest manifest that earlier releases read. Larger ones are compressed.
+const MAX_PLAIN_MANIFEST_BYTES: usize = 64 << 20;
 /// The limit on an uncompressed shard, far larger than a host's memory.
 const MAX_SHARD_BYTES: u64 = 1 << 42;
 /// The maximum number of ranks in a job.
@@ -181,23 +186,34 @@ impl Manifest {
     /// key.
     pub(crate) fn parse(key: &str, bytes: &[u8]) -> Result<Self, StoreError> {
         let corrupt = |problem| StoreError::corrupt(key, problem);
-        check_version(key, bytes)?;
-        let manifest: Self = serde_json::from_slice(bytes)
-            .map_err(|error| corrupt(format!("it is not a manifest: {error}")))?;
-        if manifest.key() != key {
-            let declared_key = manifest.key();
-            return Err(corrupt(format!(
-                "it describes `{declared_key}`: the object was moved or copied"
-            )));
-        }
+        let manifest: Self = if is_compressed(bytes) {
+            compressed::decode(key, bytes, Some)?
+        } else {
+            check_version(key, bytes)?;
+            serde_json::from_slice(bytes)
+                .map_err(|error| corrupt(format!("it is not a manifest: {error}")))?
+        };
 
+        manifest.check_key(key)?;
         manifest.validate().map_err(corrupt)?;
         Ok(manifest)
     }
 
-    /// Serializes the manifest as JSON.
+    fn check_key(&self, key: &str) -> Result<(), StoreError> {
+        let declared_key = self.key();
+        if declared_key == key {
+            return Ok(());
+        }
+        let problem = format!("it describes `{declared_key}`: the object was moved or copied");
+        Err(StoreError::corrupt(key, problem))
+    }
+
+    /// Serializes the manifest as JSON, which is compressed if it is very large.
     pub(crate) fn to_bytes(&self) -> Result<Vec<u8>, String> {
-        let bytes = serde_json::to_vec(self).map_err(|error| error.to_string())?;
+        let mut bytes = serde_json::to_vec(self).map_err(|error| error.to_string())?;
+        if bytes.len() > MAX_PLAIN_MANIFEST_BYTES {
+            bytes = compressed::encode(self).map_err(|error| error.to_string())?;
+        }
         if bytes.len() as u64 > MAX_MANIFEST_BYTES {
             let length = bytes.len();
             return Err(format!("it has {length} bytes, expected at most {MAX_MANIFEST_BYTES}"));
@@ -228,6 +244,11 @@ impl Manifest {
             if !keys.insert(shard.key.as_str()) {
                 return Err(format!("`{}` is the key of two shards", shard.key));
             }
+        }
+
+        if self.referenced_keys().is_empty() {
+            // Avoid copying the entries, of which there can be a million.
+            return reshard::check_coverage(&self.shards);
         }
 
         self.validate_reused_shards()?;

@@ -51,6 +51,7 @@ pub(crate) async fn read_shard(
     let mut chunks = read_ahead(store, &entry.key, entry.stored_bytes);
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
+        api::progress::record_chunk();
         // The chunk is hashed on another thread while it is decoded here.
         let chunk_to_hash = chunk.clone();
         let hash_task = tokio::task::spawn_blocking(move || {

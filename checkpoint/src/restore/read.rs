@@ -164,6 +164,7 @@ pub(crate) async fn read_targets(
     let mut fetches = stream::iter(fetches).buffered(MAX_CONCURRENT_BATCHES);
     while let Some(fetched) = fetches.next().await {
         fetched?.copy_to_targets(shards, &requested_pieces, targets)?;
+        api::progress::record_chunk();
     }
     Ok(stats)
 }

@@ -86,8 +86,8 @@ fn check_disjoint(name: &str, slices: &[&Slice]) -> Result<(), String> {
     Ok(())
 }
 
-/// Finds exactly one source for every requested element. The shards must have passed
-/// [`check_coverage`].
+/// Finds exactly one source for every requested element. The shards must be all or some of those
+/// that have passed [`check_coverage`].
 ///
 /// If several shards hold the same piece, the shard written by the reader's rank is preferred,
 /// since it may be on the same host. The next choice is the shard read least so far. Remaining ties
@@ -114,6 +114,7 @@ pub(crate) fn find_sources(
             return Err(format!("{slice} does not lie inside tensor `{name}` of shape {shape:?}"));
         }
 
+        let mut found_elements = 0;
         for (stored_slice, replicas) in replicas_by_slice {
             let Some(common) = stored_slice.intersection(&slice) else { continue };
             let preference = |(shard, _): &&(usize, usize)| {
@@ -129,7 +130,11 @@ pub(crate) fn find_sources(
                 continue;
             };
             *bytes_by_shard.entry(shard).or_default() += common.elements() * request.dtype.bytes();
+            found_elements += common.elements();
             sources.push(PieceSource { target_index: index, shard, tensor, slice: common });
+        }
+        if found_elements != slice.elements() {
+            return Err(format!("its shards do not cover {slice} of tensor `{name}` exactly"));
         }
     }
     Ok(sources)

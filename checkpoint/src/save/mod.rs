@@ -1,6 +1,7 @@
 //! Saves the state of a rank while training continues.
 
 pub(crate) mod incremental;
+pub(crate) mod model_shards;
 pub(crate) mod plan;
 pub(crate) mod priority;
 pub(crate) mod saver;

@@ -389,18 +389,20 @@ impl CheckpointSaver {
     /// its shard. [`poll_committed`](Self::poll_committed) reports success. A failure is returned
     /// by a later call on this saver.
     pub fn commit(&mut self, step: Step, shards: Vec<ShardEntry>, info: ManifestInfo) {
-        let manifest = build_manifest(&self.options, &self.writer_id, step, shards, info);
         drop(
             self.shared.wait_while(|state| state.manifests.running.len() >= MAX_CONCURRENT_COMMITS),
         );
 
         let store = self.store.clone();
+        let options = self.options.clone();
+        let writer_id = self.writer_id.clone();
         let handoff = chain_handoff(&mut self.previous_keys);
         self.spawn_task(step, |state| &mut state.manifests, async move {
             let (previous_keys, successor) = await_handoff(handoff).await;
             let mut previous_keys = previous_keys.unwrap_or_default();
             let commit_future = async {
-                let manifest = manifest?;
+                // Validating the entries of a thousand ranks would hold up training for seconds.
+                let manifest = build_manifest(&options, &writer_id, step, shards, info)?;
                 let record = write_manifest(&store, &manifest, &previous_keys).await?;
                 Ok((record, shard_keys(&manifest)))
             };
@@ -431,7 +433,7 @@ impl CheckpointSaver {
     /// A generation writes at most one model. An existing model must therefore come from another
     /// cluster, or from this cluster before it was restored from a backup.
     pub fn check_model_absent(&self) -> Result<(), SaveError> {
-        let folder = keys::model(&self.options.job, self.options.generation);
+        let folder = self.model_folder();
         let descriptor_key = format!("{folder}/{}", keys::MODEL_DESCRIPTOR);
         let lookup = store::retry_for(self.store.retry_window, || self.store.size(&descriptor_key));
 
@@ -488,7 +490,7 @@ impl CheckpointSaver {
             std::iter::once(Ok(Bytes::copy_from_slice(&header))).chain(tensors)
         };
 
-        let folder = keys::model(&self.options.job, self.options.generation);
+        let folder = self.model_folder();
         let descriptor = UploadContent::from_chunks(vec![Bytes::copy_from_slice(descriptor_json)]);
         let weights_key = format!("{folder}/{}", keys::MODEL_WEIGHTS);
         let descriptor_key = format!("{folder}/{}", keys::MODEL_DESCRIPTOR);
@@ -499,6 +501,11 @@ impl CheckpointSaver {
             write_object(store, &descriptor_key, &descriptor, Compression::None).await
         })?;
         Ok((folder, api::hex(hasher.into_inner().finalize()), bytes))
+    }
+
+    /// Returns the key of the folder for this generation's model.
+    pub fn model_folder(&self) -> String {
+        keys::model(&self.options.job, self.options.generation)
     }
 
     /// Returns the store, and a runtime for other operations on it.
@@ -597,7 +604,8 @@ fn build_runtime(is_background: bool) -> Result<Runtime, SaveError> {
 
 /// Returns the keys of all shards that a checkpoint needs.
 fn shard_keys(manifest: &Manifest) -> BTreeSet<String> {
-    manifest.all_shards().into_iter().map(|shard| shard.key).collect()
+    let own_keys = manifest.shards.iter().map(|shard| shard.key.as_str());
+    own_keys.chain(manifest.referenced_keys()).map(str::to_owned).collect()
 }
 
 /// Returns a receiver that already holds `value`, to start a chain of tasks.

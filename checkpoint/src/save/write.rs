@@ -1,6 +1,6 @@
 //! Writes a checkpoint's objects: one shard per rank, and the manifest.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -88,9 +88,14 @@ pub(crate) async fn write_manifest(
         )));
     }
 
-    let shards = manifest.all_shards();
+    let mut shards: BTreeMap<&str, &ShardEntry> = BTreeMap::new();
+    for own_shard in &manifest.shards {
+        for shard in own_shard.reused_shards.iter().chain([own_shard]) {
+            shards.insert(&shard.key, shard);
+        }
+    }
     let lookups: Vec<_> =
-        shards.iter().map(|shard| check_shard_exists(store, step, shard).boxed()).collect();
+        shards.into_values().map(|shard| check_shard_exists(store, step, shard).boxed()).collect();
     stream::iter(lookups).buffer_unordered(MAX_CONCURRENT_LOOKUPS).try_collect::<()>().await?;
 
     let bytes = manifest.to_bytes().map_err(commit_error)?;

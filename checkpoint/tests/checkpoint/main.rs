@@ -6,6 +6,7 @@ mod faults;
 mod folder;
 mod incremental;
 mod kill;
+mod model_shards;
 mod outages;
 mod pressure;
 mod reshard;

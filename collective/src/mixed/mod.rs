@@ -9,8 +9,8 @@
 //! All transports add values in the same fixed binary tree. To keep that order, a host adds only
 //! the complete subtrees that its ranks own, and contributes one sum per subtree.
 //!
-//! Pairwise exchanges (`all_to_all`, `gather_bytes`) gain nothing from these phases, and use TCP
-//! between all pairs.
+//! Pairwise exchanges (`all_to_all`, `gather_bytes`) gain nothing from these phases, and use only
+//! TCP.
 
 mod rail;
 mod reduce;

@@ -11,8 +11,11 @@ use crate::shared::SharedMemory;
 use crate::sums::chunk::chunk_range;
 use crate::sums::element::Element;
 use crate::tcp::exchange::FrameExchange;
-use crate::tcp::payload::{BufferTransfers, ExchangePayload, ReceiveTarget, WriteSlices};
+use crate::tcp::payload::{
+    BufferTransfers, ExchangePayload, ExpectedLength, ReceiveTarget, WriteSlices,
+};
 use crate::tcp::peers::PeerMesh;
+use crate::tcp::transfers::MAX_DIRECT_BROADCAST_BYTES;
 
 impl MixedTransport {
     /// Waits for all ranks, with a barrier within each host, then across hosts, then within each
@@ -24,13 +27,17 @@ impl MixedTransport {
     ) -> CollectiveResult<()> {
         self.shared.barrier(peers, numbered_call)?;
 
-        if self.hosts.rail() == Some(0) {
+        let is_on_first_rail = self.hosts.rail() == Some(0);
+        if is_on_first_rail && peers.is_sparse() {
+            let rail = Some(self.rail_peer_hosts.as_slice());
+            peers.bruck_gather(numbered_call, rail, Vec::new(), |_| ExpectedLength::Exactly(0))?;
+        } else if is_on_first_rail {
             let mut transfers = BufferTransfers::empty(peers.world_size);
             for rank in self.rail_peers() {
                 transfers.send[rank] = Some(&[]);
                 transfers.receive[rank] = Some(ReceiveTarget::Exact(&mut []));
             }
-            // Each call in this file needs only one TCP exchange, numbered 0.
+            // A call with a single TCP exchange numbers it 0.
             FrameExchange::run(peers, numbered_call, 0, &mut transfers)?;
         }
 
@@ -53,8 +60,15 @@ impl MixedTransport {
             self.shared.broadcast(peers, numbered_call, buffer, root)?;
         }
 
-        if self.hosts.rail().is_some() {
-            let share = &mut buffer[shares[self.hosts.local_rank as usize].clone()];
+        let is_on_rail = self.hosts.rail().is_some();
+        let is_small = size_of_val(buffer) <= MAX_DIRECT_BROADCAST_BYTES;
+        let share = &mut buffer[shares[self.hosts.local_rank as usize].clone()];
+        if is_on_rail && is_small && peers.is_sparse() {
+            let rail = Some(self.rail_peer_hosts.as_slice());
+            let root_host = self.hosts.rank_ranges.partition_point(|ranks| ranks.end <= root);
+            let bytes = bytemuck::cast_slice_mut(share);
+            peers.bruck_broadcast(numbered_call, rail, bytes, self.hosts.host_index, root_host)?;
+        } else if is_on_rail {
             let mut transfers = BufferTransfers::empty(peers.world_size);
             if is_root_host {
                 let share: &[u8] = bytemuck::cast_slice(share);

@@ -18,6 +18,7 @@ use crate::nccl::library::Nccl;
 /// rank.
 pub(super) enum NcclCall<T> {
     AllReduce(Buffer, Buffer),
+    ReduceScatter(Buffer, Buffer),
     AllGather(Buffer<T>, Buffer<T>),
     Send(Buffer<T>, u32),
     Receive(Buffer<T>, u32),
@@ -26,7 +27,7 @@ pub(super) enum NcclCall<T> {
 impl<T: Element> NcclCall<T> {
     fn is_empty(&self) -> bool {
         match self {
-            Self::AllReduce(buffer, _) => buffer.is_empty(),
+            Self::AllReduce(buffer, _) | Self::ReduceScatter(buffer, _) => buffer.is_empty(),
             Self::AllGather(buffer, _) | Self::Send(buffer, _) | Self::Receive(buffer, _) => {
                 buffer.is_empty()
             }
@@ -132,6 +133,12 @@ impl NcclComm {
                         let input = input.address();
                         let output = output.address();
                         (nccl.ncclAllReduce)(input, output, len, FLOAT32, SUM, comm, stream)
+                    }
+                    NcclCall::ReduceScatter(input, output) => {
+                        let len = output.len();
+                        let input = input.address();
+                        let output = output.address();
+                        (nccl.ncclReduceScatter)(input, output, len, FLOAT32, SUM, comm, stream)
                     }
                     NcclCall::AllGather(input, output) => {
                         let bytes = input.byte_len();

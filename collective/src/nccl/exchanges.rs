@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 use cuda::{Buffer, Gpu};
 
 use crate::abort::AbortHandle;
-use crate::communicator::Communicator;
+use crate::communicator::{Communicator, Protocol};
 use crate::error::{CollectiveError, CollectiveResult};
 use crate::nccl::comm::NcclComm;
 use crate::nccl::connect::rendezvous;
 use crate::nccl::group::NcclGroup;
+use crate::nccl::kernels::{PACK_SOURCE, SOURCE};
 use crate::nccl::library::Nccl;
-use crate::nccl::ordered::SOURCE;
 use crate::nccl::progress::{GroupFlightLog, LaunchedExchange};
 use crate::queue::lock;
 
@@ -67,8 +67,9 @@ impl Exchanges {
     /// # Errors
     /// Fails if the GPU cannot load the summation kernel.
     pub fn new(nccl: &Nccl, gpu: Gpu, timeout: Duration) -> CollectiveResult<Self> {
-        // Load the kernel up front, because loading it later could block on pending exchanges.
+        // Load the kernels up front, because loading them later could block on pending exchanges.
         gpu.load(&SOURCE)?;
+        gpu.load(&PACK_SOURCE)?;
 
         let state = Arc::new(WatchdogState {
             gpu,
@@ -123,13 +124,14 @@ impl Exchanges {
             &comm,
             self.spawn_watchdog("nccl-watchdog", poll, move || comm_to_abort.abort()),
         )?;
-        Ok(NcclGroup::new(
-            self.clone(),
-            comm,
-            GroupFlightLog::for_cpu_group(cpu_group),
-            rank,
-            world_size,
-        ))
+
+        // The flat protocol ignores hosts, as earlier releases do.
+        let host_ids = match cpu_group.protocol() {
+            Protocol::Flat => vec![0; world_size as usize],
+            Protocol::Hierarchical => cpu_group.host_ids(),
+        };
+        let flight_log = GroupFlightLog::for_cpu_group(cpu_group);
+        Ok(NcclGroup::new(self.clone(), comm, flight_log, rank, host_ids))
     }
 
     /// Aborts all exchanges and the associated CPU groups, without waiting.

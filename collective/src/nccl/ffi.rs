@@ -90,6 +90,7 @@ functions! {
     ncclGroupStart() -> c_int;
     ncclGroupEnd() -> c_int;
     ncclAllReduce(u64, u64, usize, c_int, c_int, CommHandle, *mut c_void) -> c_int;
+    ncclReduceScatter(u64, u64, usize, c_int, c_int, CommHandle, *mut c_void) -> c_int;
     ncclAllGather(u64, u64, usize, c_int, CommHandle, *mut c_void) -> c_int;
     ncclSend(u64, usize, c_int, c_int, CommHandle, *mut c_void) -> c_int;
     ncclRecv(u64, usize, c_int, c_int, CommHandle, *mut c_void) -> c_int;

@@ -12,6 +12,7 @@ use crate::checks::invalid_call;
 use crate::error::CollectiveResult;
 use crate::nccl::comm::{NcclCall, NcclComm};
 use crate::nccl::exchanges::Exchanges;
+use crate::nccl::gpu_schedule::{DEFAULT_PIECE_LEN, ScheduleCache};
 use crate::nccl::progress::{GroupFlightLog, LaunchedExchange};
 
 /// The GPU counterpart of a CPU group. Cheap to clone. Only the compute thread may launch
@@ -29,6 +30,11 @@ pub struct NcclGroup {
     /// Cached addition orders for deterministic sums, keyed by the number of lanes (slices of the
     /// batch).
     pub(super) addition_plans: Arc<Mutex<HashMap<u32, Buffer<u32>>>>,
+    /// Each rank's host.
+    pub(super) host_ids: Arc<[u32]>,
+    pub(super) schedules: Arc<Mutex<ScheduleCache>>,
+    /// See [`DEFAULT_PIECE_LEN`].
+    pub(super) piece_len: usize,
 }
 
 /// A launched exchange. Taking or dropping it makes the compute stream wait for the exchange.
@@ -72,15 +78,18 @@ impl NcclGroup {
         comm: Arc<NcclComm>,
         flight_log: GroupFlightLog,
         rank: u32,
-        world_size: u32,
+        host_ids: Vec<u32>,
     ) -> Self {
         Self {
             exchanges,
             comm,
             flight_log: Arc::new(flight_log),
             rank,
-            world_size,
+            world_size: host_ids.len() as u32,
             addition_plans: Arc::default(),
+            host_ids: host_ids.into(),
+            schedules: Arc::default(),
+            piece_len: DEFAULT_PIECE_LEN,
         }
     }
 
@@ -105,6 +114,19 @@ impl NcclGroup {
         )
     }
 
+    /// Adds up the buffers of all ranks, in an order that NCCL chooses, and gives rank i the i-th of
+    /// equal parts.
+    pub fn reduce_scatter(&self, input: Buffer) -> CollectiveResult<PendingExchange> {
+        let shard_len = self.equal_part_len("reduce_scatter", input.len())?;
+        let output: Buffer = self.exchanges.gpu().alloc_uninit(shard_len);
+        let log_entry = describe_sum(Operation::ReduceScatter, input.len());
+        self.start_exchange(
+            log_entry,
+            vec![output.clone()],
+            vec![NcclCall::ReduceScatter(input, output)],
+        )
+    }
+
     /// Concatenates the buffers of all ranks, which must have equal lengths.
     pub fn all_gather<T: Element>(&self, input: Buffer<T>) -> CollectiveResult<PendingExchange<T>> {
         let output = self.exchanges.gpu().alloc_uninit(input.len() * self.world_size as usize);
@@ -119,17 +141,11 @@ impl NcclGroup {
     /// Splits `input` into equal parts, sends part i to rank i, and receives part i from it.
     pub fn all_to_all<T: Element>(&self, input: Buffer<T>) -> CollectiveResult<PendingExchange<T>> {
         let len = input.len();
-        let world_size = self.world_size as usize;
-        if !len.is_multiple_of(world_size) {
-            return invalid_call(
-                "all_to_all",
-                format!("{len} elements cannot be split into {world_size} equal parts"),
-            );
-        }
+        let part_len = self.equal_part_len("all_to_all", len)?;
 
         let output = self.exchanges.gpu().alloc_uninit(len);
         let calls = (0..self.world_size).flat_map(|peer| {
-            let part = len / world_size * peer as usize..len / world_size * (peer as usize + 1);
+            let part = part_len * peer as usize..part_len * (peer as usize + 1);
             [
                 NcclCall::Send(input.view(part.clone()), peer),
                 NcclCall::Receive(output.view(part), peer),
@@ -167,6 +183,15 @@ impl NcclGroup {
             receives.map(|(buffer, (from, _))| NcclCall::Receive(buffer.clone(), from.0));
         let calls = sends.chain(receives).collect();
         self.start_exchange(Logged::without_data(Operation::SendReceive), results, calls)
+    }
+
+    fn equal_part_len(&self, call: &str, len: usize) -> CollectiveResult<usize> {
+        let world_size = self.world_size as usize;
+        if !len.is_multiple_of(world_size) {
+            let message = format!("{len} elements cannot be split into {world_size} equal parts");
+            return invalid_call(call, message);
+        }
+        Ok(len / world_size)
     }
 
     fn start_exchange<T: Element>(

@@ -15,22 +15,26 @@
 //! aborts all of a rank's groups. Their kernels then produce garbage, and so may the peers'
 //! kernels. No result is valid until [`Exchanges::confirm`] succeeds.
 //!
-//! **Sums.** [`NcclGroup::all_reduce`] adds in an order that NCCL chooses.
-//! [`NcclGroup::sum`] and [`NcclGroup::reduce_lanes`] are bit-identical to the CPU groups,
-//! except for NaN payloads.
+//! **Sums.** [`NcclGroup::all_reduce`] and [`NcclGroup::reduce_scatter`] add in an order that NCCL
+//! chooses. [`NcclGroup::sum`], [`NcclGroup::reduce_lanes`] and [`NcclGroup::scatter_lanes`] are
+//! bit-identical to the CPU groups, except for NaN payloads.
 
 mod comm;
 mod connect;
 mod exchanges;
 mod ffi;
+mod gpu_schedule;
 mod group;
+mod kernels;
 mod library;
 mod ordered;
 mod progress;
+mod scatter;
 mod version;
 
 pub use exchanges::Exchanges;
+pub use gpu_schedule::DEFAULT_PIECE_LEN;
 pub use group::{NcclGroup, PendingExchange};
+pub use kernels::{PACK_SOURCE, SOURCE};
 pub use library::{LIBRARY_ENV_VAR, Nccl};
-pub use ordered::SOURCE;
 pub use version::NcclVersion;

@@ -1,32 +1,28 @@
 //! Deterministic GPU sums. The global batch is split into fixed slices (*lanes*), which are added
 //! in a fixed binary tree.
 //!
-//! A sum takes three launches. Each rank receives its shard of every partial sum, a kernel adds
-//! them, and the ranks all-gather the results. This moves as many bytes as a ring all-reduce.
+//! On one host, a sum takes three launches. Each rank receives its shard of every partial sum, a
+//! kernel adds them, and the ranks all-gather the results. This moves as many bytes as a ring
+//! all-reduce. For several hosts, see `scatter.rs`.
 //!
 //! The shards are equal in size, and every rank sums the leftover elements itself. A short buffer
 //! is not sharded at all.
 
 use std::ops::Range;
 
-use cuda::{Buffer, Grid, Source};
+use cuda::{Buffer, Grid};
 
 use crate::call::Operation;
 use crate::checks::invalid_call;
 use crate::error::CollectiveResult;
 use crate::nccl::comm::NcclCall;
+use crate::nccl::gpu_schedule::upload_additions;
 use crate::nccl::group::{NcclGroup, PendingExchange, describe_sum, sum_output_buffer};
+use crate::nccl::kernels::SOURCE;
 use crate::queue::lock;
 use crate::sums::combine::ReductionPlan;
 use crate::sums::lane_tree::LaneTree;
-
-/// The CUDA source of the summation kernel.
-pub static SOURCE: Source = cuda::source!("ordered_sum.cu");
-
-/// Up to this length, skipping the all-gather saves more time than the extra bytes cost.
-const MAX_UNSHARDED_LEN: usize = 16 * 1024;
-/// The alignment in f32 elements. NCCL is fastest on multiples of 16 bytes.
-const ALIGNMENT: usize = 4;
+use crate::sums::traffic::{ALIGNMENT, single_host_shard_len, spans_hosts};
 
 impl NcclGroup {
     /// Adds up the buffers of all ranks as [`crate::Communicator::all_reduce`] does.
@@ -63,6 +59,10 @@ impl NcclGroup {
             return invalid_call("reduce_lanes", message);
         }
 
+        if spans_hosts(&self.host_ids) {
+            return self.reduce_lanes_across_hosts(tree, &subtrees_by_rank, partials);
+        }
+
         let len = partial_lens[0];
         let all_subtrees = subtrees_by_rank.concat();
         let output = sum_output_buffer(&partials[0]);
@@ -70,13 +70,11 @@ impl NcclGroup {
             .or_insert_with(|| {
                 let plan = ReductionPlan::new(tree.root(), &all_subtrees)
                     .expect("the ranks own all lanes");
-                let pairs = plan.additions().into_iter();
-                gpu.upload(&pairs.flat_map(|(a, b)| [a as u32, b as u32]).collect::<Vec<_>>())
+                upload_additions(gpu, &plan.additions())
             })
             .clone();
 
-        let shard_len =
-            if len <= MAX_UNSHARDED_LEN { 0 } else { len / world_size / ALIGNMENT * ALIGNMENT };
+        let shard_len = single_host_shard_len(len, world_size);
         let shard_range = |rank: usize| rank * shard_len..(rank + 1) * shard_len;
         let remainder = shard_len * world_size..len;
         // Each scratch row holds this rank's part of one partial sum, followed by the remainder.

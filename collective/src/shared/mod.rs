@@ -61,6 +61,10 @@ impl SharedMemory {
         let rank = peers.rank as usize - first_rank;
         let layout = SegmentLayout::new(rank_count);
 
+        // A rank that waits in shared memory relies on these links to notice that a peer has died.
+        let call = NumberedCall { call: CallSignature::without_data(Operation::Join), number: 1 };
+        peers.ensure_links(call, |peer| host_ranks.contains(&(peer as u32)))?;
+
         let mut created_segment: Option<(Segment, OwnedFd)> = None;
         let mut announcement = Vec::new();
         let mut failure = None;

@@ -38,11 +38,19 @@ impl<T> LaneFold<T> {
     /// # Panics
     /// If the lane is not in the tree, or does not follow the last one.
     pub fn push(&mut self, lane: u32, values: T) {
-        assert!(lane < self.tree.lanes(), "lane is out of range for the tree");
+        self.push_subtree(Subtree { start: lane, len: 1 }, values);
+    }
+
+    /// Adds the finished sum of a node of the tree.
+    ///
+    /// # Panics
+    /// If its lanes are not in the tree, or do not follow the last one.
+    pub fn push_subtree(&mut self, subtree: Subtree, values: T) {
+        assert!(subtree.end() <= self.tree.lanes(), "lane is out of range for the tree");
         if let Some((last, _)) = self.pending_subtrees.last() {
-            assert_eq!(last.end(), lane, "lanes are pushed in order");
+            assert_eq!(last.end(), subtree.start, "lanes are pushed in order");
         }
-        self.pending_subtrees.push((Subtree { start: lane, len: 1 }, values));
+        self.pending_subtrees.push((subtree, values));
         self.fold_siblings();
     }
 

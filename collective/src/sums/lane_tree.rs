@@ -92,9 +92,18 @@ impl LaneTree {
     }
 
     /// Returns the [`LaneTree::owned_subtrees`] of each rank.
-    pub(crate) fn subtrees_by_rank(&self, world_size: u32) -> Vec<Vec<Subtree>> {
+    pub fn subtrees_by_rank(&self, world_size: u32) -> Vec<Vec<Subtree>> {
         let subtrees_for_rank = |rank| self.owned_subtrees(self.lanes_of(rank, world_size));
         (0..world_size).map(subtrees_for_rank).collect()
+    }
+
+    /// Returns the largest subtrees that can be summed from the disjoint `parts`, in lane order.
+    pub fn merge_subtrees<'a>(&self, parts: impl IntoIterator<Item = &'a Subtree>) -> Vec<Subtree> {
+        let mut parts: Vec<Subtree> = parts.into_iter().copied().collect();
+        parts.sort_unstable();
+
+        let runs = parts.chunk_by(|left, right| left.end() == right.start);
+        runs.flat_map(|run| self.owned_subtrees(run[0].start..run[run.len() - 1].end())).collect()
     }
 
     /// Returns the parent of `left` and `right`, if they are siblings in this tree.

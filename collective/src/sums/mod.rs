@@ -3,6 +3,9 @@
 pub(crate) mod chunk;
 pub(crate) mod combination;
 pub(crate) mod combine;
+pub(crate) mod cpu_scatter;
 pub(crate) mod element;
 pub(crate) mod lane_fold;
 pub(crate) mod lane_tree;
+pub(crate) mod scatter;
+pub mod traffic;

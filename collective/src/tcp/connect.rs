@@ -1,5 +1,5 @@
-//! Builds the full mesh of connections: each rank connects to the lower ranks and accepts the
-//! higher ones.
+//! Connects a rank to its peers: each rank connects to the lower ranks and accepts the higher ones.
+//! A small group connects every pair when it forms. A large one adds connections in `on_demand`.
 //!
 //! Each pair of ranks has one connection per [`Channel`], and a single thread polls them all.
 //!
@@ -7,9 +7,11 @@
 //! fail the group, because any process can connect to a port. Outbound connections go to the
 //! configured addresses of lower ranks. For those, a rejection or a failed authentication is fatal.
 
+pub(crate) mod on_demand;
+
 use std::io::{ErrorKind, IoSlice};
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use api_job::Rank;
@@ -19,6 +21,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::abort::AbortHandle;
 use crate::error::CollectiveError;
+use crate::tcp::frame::encode_failure_notice;
 use crate::tcp::handshake::{
     Channel, ENVELOPE_BYTES, Handshake, HandshakeFailure, HandshakeStep, RankIdentity,
     UNEXPECTED_TLS_MESSAGE, encode_rejection, is_tls_record, parse_body_len, random_nonce,
@@ -26,7 +29,8 @@ use crate::tcp::handshake::{
 use crate::tcp::tls::{TlsMaterial, TlsSession};
 use crate::tcp::wire::{PeerConnections, PeerSocket};
 
-/// Limit on concurrent inbound handshakes. Above it, the oldest connection is closed.
+/// Limit on concurrent inbound handshakes, unless the group itself can need more. Above it, the
+/// oldest connection is closed.
 const MAX_PENDING_HANDSHAKES: usize = 64;
 /// Time limit for an inbound handshake, so that unrelated processes cannot block the queue.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +51,12 @@ struct ConnectionSlot {
 impl ConnectionSlot {
     /// Returns the index into per-slot lists, which are ordered by rank and then by channel.
     fn index(self, streams: u8) -> usize {
-        self.rank as usize * channels_per_peer(streams) + usize::from(self.channel.code())
+        let offset = match self.channel {
+            // A callback is needed until the peer's first channel has connected.
+            Channel::Callback => 0,
+            channel => usize::from(channel.code()),
+        };
+        self.rank as usize * channels_per_peer(streams) + offset
     }
 }
 
@@ -60,7 +69,7 @@ fn channels_per_peer(streams: u8) -> usize {
 struct ConnectionAttempt {
     wire: PeerSocket,
     peer_address: SocketAddr,
-    /// The lower rank being connected to, or `None` for an inbound connection.
+    /// The rank being connected to, or `None` for an inbound connection.
     target: Option<ConnectionSlot>,
     handshake: Handshake,
     /// The kernel has not finished connecting.
@@ -97,7 +106,7 @@ enum CausePriority {
     RankIdentified,
 }
 
-/// Connects this rank to all other ranks of the group.
+/// Connects this rank to other ranks of the group.
 pub(crate) struct GroupConnector<'a> {
     identity: &'a RankIdentity,
     peers: &'a [SocketAddr],
@@ -106,10 +115,14 @@ pub(crate) struct GroupConnector<'a> {
     tls: Option<&'a TlsMaterial>,
     timeout: Duration,
     deadline: Option<Instant>,
+    /// Whether connections to each rank are needed.
+    is_wanted: Vec<bool>,
+    /// Whether an attempt found nothing listening at each rank's address.
+    was_unreachable: Vec<bool>,
     /// Established connections, indexed by slot.
     connections: Vec<Option<PeerSocket>>,
     attempts: Vec<ConnectionAttempt>,
-    /// Indexed by slot, for the lower ranks only.
+    /// Indexed by slot.
     retries: Vec<RetryBackoff>,
     /// The likeliest reason why each rank has not connected, indexed by rank.
     failure_causes: Vec<Option<(CausePriority, String)>>,
@@ -134,18 +147,38 @@ impl<'a> GroupConnector<'a> {
             tls,
             timeout,
             deadline: Instant::now().checked_add(timeout),
+            is_wanted: vec![false; peers.len()],
+            was_unreachable: vec![false; peers.len()],
             connections: (0..peers.len() * channels_per_peer(identity.streams))
                 .map(|_| None)
                 .collect(),
             attempts: Vec::new(),
-            retries: vec![retry; identity.rank as usize * channels_per_peer(identity.streams)],
+            retries: vec![retry; peers.len() * channels_per_peer(identity.streams)],
             failure_causes: vec![None; peers.len()],
             rejected_count: 0,
         }
     }
 
-    /// Returns the connections to all peers, indexed by rank, with `None` for this rank.
-    pub(crate) fn run(mut self) -> Result<Vec<Option<PeerConnections>>, CollectiveError> {
+    /// Connects to `ranks`, each of which must ask for this rank too. Returns the connections,
+    /// indexed by rank.
+    pub(crate) fn run(
+        mut self,
+        ranks: &[usize],
+    ) -> Result<Vec<Option<PeerConnections>>, CollectiveError> {
+        for rank in ranks {
+            self.is_wanted[*rank] = true;
+        }
+
+        if let Err(error) = self.connect_wanted_ranks() {
+            if ranks.len() + 1 < self.peers.len() {
+                self.send_failure_notices(&error);
+            }
+            return Err(error);
+        }
+        Ok((0..self.peers.len()).map(|rank| self.connections_to(rank)).collect())
+    }
+
+    fn connect_wanted_ranks(&mut self) -> Result<(), CollectiveError> {
         while self.missing_ranks().next().is_some() {
             if let Some(abort_error) = self.abort.abort_error() {
                 return Err(abort_error);
@@ -157,7 +190,7 @@ impl<'a> GroupConnector<'a> {
 
             self.close_expired_handshakes(now);
             self.start_due_attempts(now)?;
-            let (ready_attempts, can_accept) = self.poll_sockets(now)?;
+            let (ready_attempts, can_accept) = self.poll_sockets(now, None)?;
 
             // Iterate in reverse, because `advance_attempt` may remove an attempt.
             for index in ready_attempts.into_iter().rev() {
@@ -168,31 +201,41 @@ impl<'a> GroupConnector<'a> {
             }
         }
 
-        match self.abort.abort_error() {
-            Some(abort_error) => Err(abort_error),
-            None => {
-                let channel_count = channels_per_peer(self.identity.streams);
-                let take_peer_connection = |wires: &mut [Option<PeerSocket>]| {
-                    let (notices, data) = wires.split_first_mut()?;
-                    let data = data.iter_mut().map(Option::take).collect::<Option<Vec<_>>>()?;
-                    Some(PeerConnections { data, notices: notices.take()? })
-                };
-                Ok(self
-                    .connections
-                    .chunks_exact_mut(channel_count)
-                    .map(take_peer_connection)
-                    .collect())
+        self.abort.abort_error().map_or(Ok(()), Err)
+    }
+
+    /// Tells the connected peers why the group did not form. They may not be waiting for the
+    /// missing rank themselves, and would otherwise blame this one.
+    fn send_failure_notices(&self, error: &CollectiveError) {
+        let culprit = match error {
+            CollectiveError::ConnectTimeout { .. } => {
+                self.missing_ranks().next().map(|rank| Rank(rank as u32))
             }
+            _ => error.peer(),
+        };
+        let notice = encode_failure_notice(&self.identity.codec(), culprit, &error.to_string());
+
+        for connections in (0..self.peers.len()).filter_map(|rank| self.connections_to(rank)) {
+            // An error means that the connection is already broken.
+            let _ = connections.notices.write(&[IoSlice::new(&notice)]);
         }
     }
 
+    /// Returns the connections to a rank, once all of them are established.
+    fn connections_to(&self, rank: usize) -> Option<PeerConnections> {
+        let channel_count = channels_per_peer(self.identity.streams);
+        let sockets = &self.connections[rank * channel_count..][..channel_count];
+        let (notices, data) = sockets.split_first()?;
+        let data = data.iter().cloned().collect::<Option<Vec<_>>>()?;
+        Some(PeerConnections { data, notices: notices.clone()? })
+    }
+
     fn missing_ranks(&self) -> impl Iterator<Item = usize> {
-        let local_rank = self.identity.rank as usize;
         self.connections
             .chunks_exact(channels_per_peer(self.identity.streams))
             .enumerate()
             .filter(move |(rank, streams)| {
-                *rank != local_rank && streams.iter().any(Option::is_none)
+                self.is_wanted[*rank] && streams.iter().any(Option::is_none)
             })
             .map(|(rank, _)| rank)
     }
@@ -228,21 +271,32 @@ impl<'a> GroupConnector<'a> {
     fn start_due_attempts(&mut self, now: Instant) -> Result<(), CollectiveError> {
         for rank in 0..self.identity.rank {
             for channel in Channel::all(self.identity.streams) {
-                let slot = ConnectionSlot { rank, channel };
-                let is_in_progress =
-                    self.attempts.iter().any(|attempt| attempt.target == Some(slot));
-                let index = slot.index(self.identity.streams);
-                if is_in_progress
-                    || self.connections[index].is_some()
-                    || self.retries[index].next_attempt_at > now
-                {
-                    continue;
-                }
+                self.start_attempt_if_due(ConnectionSlot { rank, channel }, now)?;
+            }
+        }
+        Ok(())
+    }
 
-                match start_connection(self.identity, self.tls, slot, self.peers[rank as usize])? {
-                    Ok(attempt) => self.attempts.push(attempt),
-                    Err(cause) => self.schedule_retry(slot, cause),
-                }
+    fn start_attempt_if_due(
+        &mut self,
+        slot: ConnectionSlot,
+        now: Instant,
+    ) -> Result<(), CollectiveError> {
+        let rank = slot.rank as usize;
+        let index = slot.index(self.identity.streams);
+        if !self.is_wanted[rank]
+            || self.connections[index].is_some()
+            || self.retries[index].next_attempt_at > now
+            || self.attempts.iter().any(|attempt| attempt.target == Some(slot))
+        {
+            return Ok(());
+        }
+
+        match start_connection(self.identity, self.tls, slot, self.peers[rank])? {
+            Ok(attempt) => self.attempts.push(attempt),
+            Err(cause) => {
+                self.was_unreachable[rank] = true;
+                self.schedule_retry(slot, cause);
             }
         }
         Ok(())
@@ -256,8 +310,12 @@ impl<'a> GroupConnector<'a> {
     }
 
     /// Waits until there is something to do. Returns which attempts are ready, and whether a
-    /// connection can be accepted.
-    fn poll_sockets(&self, now: Instant) -> Result<(Vec<usize>, bool), CollectiveError> {
+    /// connection can be accepted. Also returns when `wake` becomes readable.
+    fn poll_sockets(
+        &self,
+        now: Instant,
+        wake: Option<BorrowedFd<'_>>,
+    ) -> Result<(Vec<usize>, bool), CollectiveError> {
         let mut descriptors = vec![PollFd::new(self.abort.wake_descriptor(), PollFlags::POLLIN)];
         descriptors.push(PollFd::new(self.listener.as_fd(), PollFlags::POLLIN));
         for attempt in &self.attempts {
@@ -267,6 +325,9 @@ impl<'a> GroupConnector<'a> {
             flags.set(PollFlags::POLLIN, !attempt.is_connecting);
             flags.set(PollFlags::POLLOUT, attempt.is_connecting || attempt.is_writing());
             descriptors.push(PollFd::new(attempt.wire.descriptor(), flags));
+        }
+        if let Some(wake) = wake {
+            descriptors.push(PollFd::new(wake, PollFlags::POLLIN));
         }
 
         let retry_times = (self.retries.iter().zip(&self.connections))
@@ -287,8 +348,8 @@ impl<'a> GroupConnector<'a> {
         }
 
         let is_ready = |descriptor: &PollFd<'_>| descriptor.any().unwrap_or(true);
-        // Descriptor 0 signals an abort, 1 is the listener, and the rest belong to the attempts.
-        let ready_attempts = descriptors[2..]
+        // Descriptor 0 signals an abort, 1 is the listener, and the attempts follow.
+        let ready_attempts = descriptors[2..2 + self.attempts.len()]
             .iter()
             .enumerate()
             .filter(|(_, descriptor)| is_ready(descriptor))
@@ -298,6 +359,7 @@ impl<'a> GroupConnector<'a> {
     }
 
     fn accept_connections(&mut self) -> Result<(), CollectiveError> {
+        let max_pending = MAX_PENDING_HANDSHAKES.max(self.connections.len());
         for _ in 0..MAX_PENDING_HANDSHAKES {
             let (stream, from) = match self.listener.accept() {
                 Ok(connection) => connection,
@@ -318,7 +380,7 @@ impl<'a> GroupConnector<'a> {
             // Evict the oldest handshake, so that silent clients cannot lock out real ranks.
             let inbound_attempts =
                 self.attempts.iter().enumerate().filter(|(_, attempt)| attempt.target.is_none());
-            if inbound_attempts.clone().count() >= MAX_PENDING_HANDSHAKES
+            if inbound_attempts.clone().count() >= max_pending
                 && let Some((oldest_index, _)) =
                     inbound_attempts.min_by_key(|(_, attempt)| attempt.deadline)
             {
@@ -350,12 +412,23 @@ impl<'a> GroupConnector<'a> {
         let attempt = self.attempts.swap_remove(index);
         match (status, attempt.target) {
             (AttemptStatus::Pending, _) => Ok(()),
+            (AttemptStatus::Connected(slot), None) if slot.channel == Channel::Callback => {
+                self.is_wanted[slot.rank as usize] = true;
+                Ok(())
+            }
+            (AttemptStatus::Connected(slot), Some(_)) if slot.channel == Channel::Callback => {
+                // Ask again later, to notice if the peer exits before it has connected.
+                let retry = &mut self.retries[slot.index(self.identity.streams)];
+                retry.next_attempt_at = Instant::now() + MAX_RETRY_DELAY;
+                Ok(())
+            }
             (AttemptStatus::Connected(slot), _) => {
                 // If a higher rank connects again, its first connection broke: keep the new one.
                 self.connections[slot.index(self.identity.streams)] = Some(attempt.wire);
                 Ok(())
             }
             (AttemptStatus::Broken(cause), Some(target)) => {
+                self.was_unreachable[target.rank as usize] |= attempt.is_connecting;
                 self.schedule_retry(target, cause);
                 Ok(())
             }
@@ -424,7 +497,7 @@ impl<'a> GroupConnector<'a> {
     }
 }
 
-/// Starts connecting to a lower rank. The inner error is retryable, and the outer one is fatal.
+/// Starts connecting to a rank. The inner error is retryable, and the outer one is fatal.
 fn start_connection(
     identity: &RankIdentity,
     tls: Option<&TlsMaterial>,

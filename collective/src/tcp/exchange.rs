@@ -56,6 +56,10 @@ impl<'m> FrameExchange<'m> {
         phase: u16,
         payload: &'m mut dyn ExchangePayload,
     ) -> CollectiveResult<()> {
+        peers.ensure_links(numbered_call, |peer| {
+            payload.outgoing_len(peer).is_some() || payload.incoming_len(peer).is_some()
+        })?;
+
         let mut exchange = Self::new(peers, numbered_call, phase, payload);
         exchange.start()?;
         exchange.finish()?;
@@ -224,10 +228,10 @@ impl<'m> FrameExchange<'m> {
         let wake_descriptor = self.peers.abort.wake_descriptor();
         let placeholder = PollFd::new(wake_descriptor, PollFlags::empty());
         let links = || self.peers.links.iter().enumerate();
-        let descriptor_count = 1 + links()
-            .flat_map(|(_, link)| link)
-            .map(|link| link.stream_count() + 1)
-            .sum::<usize>();
+        // The first descriptor signals an abort. In a sparse group, the last one signals new links.
+        let descriptor_count = 1
+            + usize::from(self.peers.is_sparse())
+            + links().flat_map(|(_, link)| link).map(|link| link.stream_count() + 1).sum::<usize>();
         let mut stack_descriptors: [PollFd<'_>; MAX_STACK_DESCRIPTORS] =
             std::array::from_fn(|_| placeholder.clone());
         let mut heap_descriptors = Vec::new();
@@ -258,6 +262,10 @@ impl<'m> FrameExchange<'m> {
             }
             index += 1;
         }
+        if let Some(sparse) = &self.peers.sparse {
+            descriptors[index] =
+                PollFd::new(sparse.connector.event_descriptor(), PollFlags::POLLIN);
+        }
 
         let has_unread_data = self.pending.iter().any(|pending| pending.may_have_more_data);
         let timeout = if has_unread_data { Duration::ZERO } else { timeout };
@@ -284,6 +292,14 @@ impl<'m> FrameExchange<'m> {
             let has_notice = notice[0].any().unwrap_or(true);
             if has_notice || !data_events.is_empty() {
                 self.ready_peers.push(PeerReadiness { peer, data_events, has_notice });
+            }
+        }
+
+        if self.peers.is_sparse() && descriptors[index].any().unwrap_or(true) {
+            for peer in self.peers.add_new_links()? {
+                // TLS may have buffered frames during the handshake, which `poll` would not report.
+                let data_events = PollFlags::POLLIN;
+                self.ready_peers.push(PeerReadiness { peer, data_events, has_notice: true });
             }
         }
         Ok(())
@@ -516,13 +532,22 @@ impl PeerMesh {
         &mut self,
         numbered_call: NumberedCall,
     ) -> CollectiveResult<()> {
+        self.watch_connections(numbered_call, Duration::ZERO)
+    }
+
+    /// Like [`PeerMesh::check_connections`], but waits up to `timeout` for something to happen.
+    pub(crate) fn watch_connections(
+        &mut self,
+        numbered_call: NumberedCall,
+        timeout: Duration,
+    ) -> CollectiveResult<()> {
         if let Some(abort_error) = self.abort.abort_error() {
             return Err(abort_error);
         }
 
         let mut empty_payload = EmptyPayload;
         let mut exchange = FrameExchange::new(self, numbered_call, 0, &mut empty_payload);
-        exchange.poll_connections(Duration::ZERO)?;
+        exchange.poll_connections(timeout)?;
         exchange.handle_ready_peers()?;
 
         let FrameExchange { pending, ready_peers: ready, .. } = exchange;

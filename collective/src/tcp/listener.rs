@@ -1,13 +1,9 @@
 //! The socket on which a rank waits for its peers.
 
-use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::time::Duration;
 
 use api_job::Rank;
-use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::TcpCongestion;
-use socket2::{SockRef, TcpKeepalive};
+use socket2::SockRef;
 
 use crate::abort::AbortHandle;
 use crate::backend::TransportBackend;
@@ -15,28 +11,25 @@ use crate::communicator::GroupOptions;
 use crate::error::CollectiveError;
 use crate::group::ProcessGroup;
 use crate::tcp::connect::GroupConnector;
-use crate::tcp::frame::FrameCodec;
+use crate::tcp::connect::on_demand::OnDemandConnector;
 use crate::tcp::handshake::RankIdentity;
 use crate::tcp::link::PeerLink;
 use crate::tcp::peers::PeerMesh;
+use crate::tcp::socket_options::configure_connections;
+use crate::tcp::sparse::{initial_peers, is_sparse};
+use crate::tcp::sparse_links::SparseLinks;
 use crate::tcp::tcp_options::{MAX_STREAMS, TcpOptions};
-use crate::tcp::wire::{PeerConnections, PeerSocket};
+use crate::tcp::wire::PeerConnections;
 
 /// Limited because a rank needs at least two file descriptors per peer.
 const MAX_WORLD_SIZE: u32 = 480;
-/// File descriptor budget of one group. A process is usually limited to 1,024 and needs some for
-/// other uses.
+/// File descriptor budget of a group that connects every pair. A process is usually limited to
+/// 1,024 and needs some for other uses.
 const MAX_DESCRIPTORS: usize = 960;
+/// All peers may connect at once. A connection that overflows the backlog is delayed by a second.
+const LISTEN_BACKLOG: i32 = 4096;
 const MAX_GROUP_NAME_CHARS: usize = 256;
 const MAX_HOST_NAME_BYTES: usize = 1024;
-/// Keepalives on the idle failure notice connection detect a lost host after 30 s: this idle time,
-/// then 4 probes 5 s apart. A suspended process does not count as dead, because its kernel still
-/// responds.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_RETRIES: u32 = 4;
-/// A congestion control algorithm without pacing that every Linux kernel offers to every process.
-const UNPACED_CONGESTION_CONTROL: &str = "reno";
 
 /// A bound socket. The peers must know its address before the group can form.
 #[derive(Debug)]
@@ -66,6 +59,7 @@ impl Listener {
         let socket_error =
             |source| CollectiveError::socket(format!("listen on `{display_address}`"), source);
         let socket = TcpListener::bind(address).map_err(socket_error)?;
+        SockRef::from(&socket).listen(LISTEN_BACKLOG).map_err(socket_error)?;
         socket.set_nonblocking(true).map_err(socket_error)?;
         let address = socket.local_addr().map_err(socket_error)?;
         Ok(Self { socket, address, abort: AbortHandle::new()?, tcp: TcpOptions::default() })
@@ -105,13 +99,12 @@ impl Listener {
         let address = self.address;
         let tcp = self.tcp.clone();
         let identity = RankIdentity::new(&options, &tcp);
-        let codec = FrameCodec { generation: options.generation, group_id: identity.group_id };
+        let codec = identity.codec();
 
         let links = if options.world_size == 1 {
             vec![None]
         } else {
-            let connections =
-                self.establish_connections(&identity, peers, options.connect_timeout)?;
+            let connections = self.establish_connections(&options, peers)?;
             abort.register_connections(codec, connections.iter().flatten().cloned().collect())?;
             connections
                 .into_iter()
@@ -124,46 +117,44 @@ impl Listener {
                 .collect()
         };
 
-        let mut mesh = PeerMesh::new(options.rank.0, codec, links, abort, tcp, address.ip());
+        let mut mesh = PeerMesh::new(options.rank.0, codec, links, abort, tcp, address.ip(), peers);
+        if is_sparse(&options) {
+            let connector = OnDemandConnector::spawn(
+                identity,
+                peers.to_vec(),
+                self.socket,
+                self.abort,
+                self.tcp.tls,
+            )
+            .map_err(|source| CollectiveError::socket("start accepting peers", source))
+            .inspect_err(|error| mesh.fail_and_disconnect(error))?;
+            mesh.sparse = Some(SparseLinks::new(connector, peers, options.connect_timeout));
+        } else {
+            drop(self.socket);
+        }
+
         // Report any error to the peers, which may be waiting for this rank.
         let transport = TransportBackend::negotiate(&mut mesh, &options)
             .inspect_err(|error| mesh.fail_and_disconnect(error))?;
         Ok(ProcessGroup::new(mesh, transport, options, address.ip()))
     }
 
-    /// Returns authenticated connections indexed by rank, with `None` for this rank.
+    /// Returns the authenticated connections with which the group forms, indexed by rank.
     pub(crate) fn establish_connections(
-        self,
-        identity: &RankIdentity,
+        &self,
+        options: &GroupOptions,
         peers: &[SocketAddr],
-        timeout: Duration,
     ) -> Result<Vec<Option<PeerConnections>>, CollectiveError> {
+        let identity = RankIdentity::new(options, &self.tcp);
         let tls = self.tcp.tls.as_deref();
+        let timeout = options.connect_timeout;
         let connector =
-            GroupConnector::new(identity, peers, &self.socket, &self.abort, tls, timeout);
-        let connections = connector.run()?;
+            GroupConnector::new(&identity, peers, &self.socket, &self.abort, tls, timeout);
+        let connections = connector.run(&initial_peers(options))?;
 
-        let sockets = connections
-            .iter()
-            .flatten()
-            .flat_map(|connection| connection.data.iter().chain([&connection.notices]));
-        for stream in sockets.map(PeerSocket::socket) {
-            let socket_error =
-                |source| CollectiveError::socket("set up a connection to a peer", source);
-            stream.set_nodelay(true).map_err(socket_error)?;
-            if stream.peer_addr().is_ok_and(|peer| peer.ip() == self.address.ip()) {
-                // Pacing slows down connections within a host. Disabling it is best effort.
-                let _ =
-                    setsockopt(stream, TcpCongestion, &OsString::from(UNPACED_CONGESTION_CONTROL));
-            }
-
-            let keepalive = TcpKeepalive::new()
-                .with_time(KEEPALIVE_IDLE)
-                .with_interval(KEEPALIVE_INTERVAL)
-                .with_retries(KEEPALIVE_RETRIES);
-            SockRef::from(stream).set_tcp_keepalive(&keepalive).map_err(socket_error)?;
+        for peer_connections in connections.iter().flatten() {
+            configure_connections(peer_connections, self.address.ip())?;
         }
-
         Ok(connections)
     }
 }
@@ -179,7 +170,7 @@ fn validate_options(
     } else if tcp.streams == 0 || tcp.streams > MAX_STREAMS {
         format!("{} streams per peer, expected 1 to {MAX_STREAMS}", tcp.streams)
     // Each peer needs one connection for failure notices, plus the data streams.
-    } else if world_size as usize * (1 + tcp.streams) > MAX_DESCRIPTORS {
+    } else if !is_sparse(options) && world_size as usize * (1 + tcp.streams) > MAX_DESCRIPTORS {
         format!(
             "{} streams to each of {world_size} ranks need more than {MAX_DESCRIPTORS} file descriptors",
             tcp.streams

@@ -1,5 +1,6 @@
 //! The transport between hosts: connections, frames, and the calls over them.
 
+pub(crate) mod bruck;
 pub(crate) mod connect;
 pub(crate) mod direct;
 pub(crate) mod exchange;
@@ -13,6 +14,9 @@ pub(crate) mod peers;
 pub(crate) mod pipeline;
 pub(crate) mod reduce;
 pub(crate) mod schedule;
+pub(crate) mod socket_options;
+pub(crate) mod sparse;
+pub(crate) mod sparse_links;
 pub(crate) mod stripes;
 pub(crate) mod tcp_options;
 pub(crate) mod tls;

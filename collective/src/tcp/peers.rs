@@ -1,4 +1,4 @@
-//! The connections of a rank to all others. The state of each connection is in `link`.
+//! The connections of a rank to its peers. The state of each connection is in `link`.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -16,6 +16,7 @@ use crate::sums::combination::PartialCombiner;
 use crate::sums::element::Element;
 use crate::tcp::frame::{FrameCodec, FrameError, FrameKind, encode_failure_notice};
 use crate::tcp::link::{LinkError, PeerLink, WaitingNotice};
+use crate::tcp::sparse_links::SparseLinks;
 use crate::tcp::tcp_options::TcpOptions;
 
 /// How long a departing rank waits for its peers to leave too.
@@ -66,9 +67,14 @@ pub(crate) struct PeerProgress {
 pub(crate) struct PeerMesh {
     pub rank: u32,
     pub world_size: u32,
+    /// Each rank's host. Until the ranks have exchanged host names, each is on its own host.
+    pub host_ids: Vec<u32>,
     pub codec: FrameCodec,
-    /// Indexed by rank. `None` for this rank, and for all ranks once the group has failed.
+    /// Indexed by rank. `None` for this rank, for peers that a sparse group has not used, and for
+    /// all ranks once the group has failed.
     pub links: Vec<Option<PeerLink>>,
+    /// `None` if every pair of ranks connected when the group formed.
+    pub sparse: Option<SparseLinks>,
     pub abort: AbortHandle,
     /// Connection options, which subgroups inherit.
     pub tcp: TcpOptions,
@@ -100,16 +106,19 @@ impl PeerMesh {
         abort: AbortHandle,
         tcp: TcpOptions,
         address: IpAddr,
+        peer_addresses: &[SocketAddr],
     ) -> Self {
-        let is_on_this_host =
-            |link: &&PeerLink| link.address.ip() == address || address.is_loopback();
-        let spin_budget =
-            SpinBudget::new(1 + links.iter().flatten().filter(is_on_this_host).count());
+        let local_peers = peer_addresses.iter().enumerate().filter(|(peer, peer_address)| {
+            *peer != rank as usize && (peer_address.ip() == address || address.is_loopback())
+        });
+        let spin_budget = SpinBudget::new(1 + local_peers.count());
         Self {
             rank,
             world_size: links.len() as u32,
+            host_ids: (0..links.len() as u32).collect(),
             codec,
             links,
+            sparse: None,
             abort,
             tcp,
             spin_budget,
@@ -227,7 +236,16 @@ impl PeerMesh {
 
     /// Sends a failure notice to all peers and closes the connections.
     pub(crate) fn fail_and_disconnect(&mut self, error: &CollectiveError) {
-        let failure_frame = encode_failure_notice(&self.codec, error.peer(), &error.to_string());
+        self.stop_connecting();
+
+        let message = match error {
+            // A notice can take many hops. If each added its name, the cause would be cut off.
+            CollectiveError::PeerFailed { culprit: Some(_), message, .. } if self.is_sparse() => {
+                message.clone()
+            }
+            _ => error.to_string(),
+        };
+        let failure_frame = encode_failure_notice(&self.codec, error.peer(), &message);
         for link in self.links.iter_mut().flatten() {
             match error {
                 CollectiveError::Mismatch { rank, local_call, peer_call, .. }

@@ -13,7 +13,7 @@ use crate::sums::element::Element;
 use crate::sums::lane_tree::LaneTree;
 use crate::tcp::direct::{DirectReduction, fits_direct_reduction};
 use crate::tcp::exchange::FrameExchange;
-use crate::tcp::payload::ExchangePayload;
+use crate::tcp::payload::{ExchangePayload, ExpectedLength};
 use crate::tcp::peers::PeerMesh;
 use crate::tcp::pipeline::{PipelinedReduction, ReductionInput, scratch_elements};
 use crate::tcp::schedule::SegmentSchedule;
@@ -160,12 +160,43 @@ impl PeerMesh {
         let mut scratch = std::mem::take(&mut self.receive_scratch);
         let remote_partials = scratch.elements::<T>(combiner.remote_count * len);
 
-        let mut payload =
-            DirectReduction::new(members.local_index, combiner, partials, remote_partials, len);
-        self.run_exchange(call, members, &mut payload)?;
+        if self.is_sparse() {
+            self.gather_partials(call, members, partials, remote_partials, len)?;
+        } else {
+            let mut payload =
+                DirectReduction::new(members.local_index, combiner, partials, remote_partials, len);
+            self.run_exchange(call, members, &mut payload)?;
+        }
         combiner.combine(partials, remote_partials, output, op, self.world_size);
 
         self.receive_scratch = scratch;
+        Ok(())
+    }
+
+    /// Collects the other members' partials, each of `len` elements, over a logarithmic number of
+    /// links.
+    fn gather_partials<T: Element>(
+        &mut self,
+        call: NumberedCall,
+        members: ReductionMembers<'_>,
+        partials: &[&[T]],
+        remote_partials: &mut [T],
+        len: usize,
+    ) -> CollectiveResult<()> {
+        let partial_bytes = len * size_of::<T>();
+        let local_partials: Vec<T> = partials.concat();
+        let local_block = bytemuck::cast_slice::<T, u8>(&local_partials).to_vec();
+        let blocks = self.bruck_gather(call, members.member_indices, local_block, |member| {
+            ExpectedLength::Exactly(members.plan.partial_counts[member] * partial_bytes)
+        })?;
+
+        let remote_bytes: &mut [u8] = bytemuck::cast_slice_mut(remote_partials);
+        for (member, block) in blocks.iter().enumerate() {
+            if member != members.local_index {
+                let offset = members.plan.remote_offsets[member] * partial_bytes;
+                remote_bytes[offset..][..block.len()].copy_from_slice(block);
+            }
+        }
         Ok(())
     }
 

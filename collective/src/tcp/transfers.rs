@@ -9,12 +9,12 @@ use crate::error::CollectiveResult;
 use crate::sums::chunk::chunk_range;
 use crate::sums::element::Element;
 use crate::tcp::exchange::FrameExchange;
-use crate::tcp::payload::{BufferTransfers, ExchangePayload, ReceiveTarget};
+use crate::tcp::payload::{BufferTransfers, ExchangePayload, ExpectedLength, ReceiveTarget};
 use crate::tcp::peers::PeerMesh;
 
 /// The root sends buffers up to this size to every rank in full. Larger buffers are scattered and
 /// then all-gathered, so that the root's bandwidth is not the bottleneck.
-const MAX_DIRECT_BROADCAST_BYTES: usize = 256 << 10;
+pub(crate) const MAX_DIRECT_BROADCAST_BYTES: usize = 256 << 10;
 /// Limit on one rank's message in each step of group setup.
 const MAX_SETUP_BYTES: usize = 4096;
 /// Limit on one rank's input to `gather_bytes`.
@@ -66,6 +66,11 @@ impl PeerMesh {
         let len = buffer.len();
         let world_size = self.world_size;
         let is_direct = size_of_val(buffer) <= MAX_DIRECT_BROADCAST_BYTES;
+        if is_direct && self.is_sparse() {
+            let bytes = bytemuck::cast_slice_mut(buffer);
+            return self.bruck_broadcast(call, None, bytes, self.rank as usize, root as usize);
+        }
+
         let range_for_rank =
             |rank| if is_direct { 0..len } else { chunk_range(len, world_size, rank) };
 
@@ -168,6 +173,11 @@ impl PeerMesh {
         local_bytes: &[u8],
         max_bytes: usize,
     ) -> CollectiveResult<Vec<Vec<u8>>> {
+        if self.is_sparse() {
+            let block_len = |_| ExpectedLength::AtMost(max_bytes);
+            return self.bruck_gather(call, None, local_bytes.to_vec(), block_len);
+        }
+
         let mut bytes_by_rank = vec![Vec::new(); self.world_size as usize];
         bytes_by_rank[self.rank as usize] = local_bytes.to_vec();
 

@@ -15,12 +15,12 @@ use super::{
 use crate::{Communicator, ReduceOp, TcpOptions, TlsMaterial};
 
 /// Sets the options that the test helpers use for the groups they create afterwards.
-fn set_tcp_options(streams: usize, tls: Option<Arc<TlsMaterial>>) {
+pub(super) fn set_tcp_options(streams: usize, tls: Option<Arc<TlsMaterial>>) {
     TCP.set(TcpOptions { streams, tls });
 }
 
 /// Generates a new CA and a host certificate signed by it.
-fn generate_tls_material() -> Arc<TlsMaterial> {
+pub(super) fn generate_tls_material() -> Arc<TlsMaterial> {
     let mut ca_params = CertificateParams::default();
     ca_params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     ca_params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -138,8 +138,9 @@ fn rejects_mismatched_or_invalid_stream_counts() {
         let (mut listeners, peers) = super::bind_listeners(world_size);
         let tcp = TcpOptions { streams, ..TcpOptions::default() };
         let listener = listeners.remove(0).with_tcp(tcp);
-        let actual_error =
-            expect_error(listener.connect(group_options(0, world_size), &peers).map(|_| ()));
+        let mut options = group_options(0, world_size);
+        options.protocol = crate::Protocol::Flat;
+        let actual_error = expect_error(listener.connect(options, &peers).map(|_| ()));
         assert!(actual_error.to_string().contains(expected), "`{actual_error}`");
     }
 }

@@ -15,7 +15,9 @@ use crate::call::{CallSignature, NumberedCall};
 use crate::tcp::frame::{FrameCodec, FrameHeader, FrameKind, HEADER_BYTES, MAX_DATA_BYTES};
 use crate::tcp::handshake::RankIdentity;
 use crate::tcp::wire::PeerSocket;
-use crate::{AbortHandle, CollectiveError, Communicator, Operation, ProcessGroup};
+use crate::{
+    AbortHandle, CollectiveError, Communicator, GroupOptions, Operation, ProcessGroup, Protocol,
+};
 
 /// Plays rank 1 over raw sockets, against a real rank 0 that runs on its own thread.
 struct RawPeer {
@@ -36,16 +38,18 @@ impl RawPeer {
         let rank0_listener = listeners.remove(0);
         let abort = rank0_listener.abort_handle();
 
+        // With the flat protocol, no setup frames precede the first call.
+        let options = |rank| GroupOptions { protocol: Protocol::Flat, ..group_options(rank, 2) };
         let (sender, rank0_result) = mpsc::channel();
         let addresses = peers.clone();
         thread::spawn(move || {
-            let mut communicator = rank0_listener.connect(group_options(0, 2), &addresses).unwrap();
+            let mut communicator = rank0_listener.connect(options(0), &addresses).unwrap();
             let _ = sender.send(calls(&mut communicator));
         });
 
-        let identity = RankIdentity::new(&group_options(1, 2), &Default::default());
+        let identity = RankIdentity::new(&options(1), &Default::default());
         let connection = raw_listener
-            .establish_connections(&identity, &peers, HANG_TIMEOUT)
+            .establish_connections(&options(1), &peers)
             .unwrap()
             .swap_remove(0)
             .unwrap();

@@ -6,6 +6,8 @@ mod hostile;
 mod queue;
 mod random_calls;
 mod results;
+mod scatter;
+mod sparse;
 mod transfers;
 
 use std::cell::{Cell, RefCell};
@@ -72,6 +74,7 @@ fn group_options(rank: u32, world_size: u32) -> GroupOptions {
         world_size,
         secret: Secret::new("correct horse battery staple"),
         connect_timeout: HANG_TIMEOUT,
+        protocol: Default::default(),
         transport: TRANSPORT.get(),
         host: HOSTS.get().get(rank as usize..=rank as usize).map(str::to_owned),
     }

@@ -15,7 +15,7 @@ fn data_between<T: Element>(from: u32, to: u32, len: usize) -> Vec<T> {
     rank_data(from * 100 + to, len)
 }
 
-fn check_all_to_all<T: Element + Send>(rank: u32, communicator: &mut dyn Communicator)
+pub(super) fn check_all_to_all<T: Element + Send>(rank: u32, communicator: &mut dyn Communicator)
 where
     for<'a> Buffer<'a>: From<&'a Vec<T>>,
     for<'a> BufferMut<'a>: From<&'a mut Vec<T>>,

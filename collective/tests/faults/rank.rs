@@ -177,6 +177,7 @@ fn group_options(generation: u64, rank: u32, world_size: u32, transport: &str) -
         // only the generation number excludes a stale rank.
         secret: Secret::new("correct horse battery staple"),
         connect_timeout: CONNECT_TIMEOUT,
+        protocol: Default::default(),
         transport: match transport {
             "shm" => Transport::Shared,
             "tcp" => Transport::Tcp,

@@ -4,5 +4,6 @@
 #![allow(clippy::unwrap_used, reason = "a test panics where it fails")]
 
 mod faults;
+mod hosts;
 mod operations;
 mod ranks;

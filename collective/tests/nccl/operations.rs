@@ -7,7 +7,7 @@ use collective::{Communicator, LaneTree, PartialSum, ReduceOp};
 use crate::ranks::{HANG_TIMEOUT, run_ranks};
 
 /// Generates values of widely varying magnitude, so that summation order affects the result.
-fn test_values(seed: u32, len: usize) -> Vec<f32> {
+pub fn test_values(seed: u32, len: usize) -> Vec<f32> {
     let value = |index: u32| {
         let bits = (index ^ (seed << 20)).wrapping_mul(2_654_435_761).rotate_left(seed + 7);
         (bits as i32 as f32) / (1u64 << (20 + bits % 17)) as f32
@@ -15,7 +15,7 @@ fn test_values(seed: u32, len: usize) -> Vec<f32> {
     (0..len as u32).map(value).collect()
 }
 
-fn read_result(pending: PendingExchange) -> Vec<f32> {
+pub fn read_result(pending: PendingExchange) -> Vec<f32> {
     pending.take().iter().flat_map(cuda::Buffer::read).collect()
 }
 

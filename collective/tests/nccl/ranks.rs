@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use api_job::{Generation, Rank, Secret};
 use collective::nccl::{Exchanges, Nccl};
-use collective::{Communicator, GroupOptions, Listener, ProcessGroup, SubgroupSpec, Transport};
+use collective::{
+    Communicator, GroupOptions, Listener, ProcessGroup, Protocol, SubgroupSpec, Transport,
+};
 use cuda::{Gpu, Libraries};
 
 /// Much longer than any test takes on a busy machine. A test that exceeds it is considered hung.
@@ -39,6 +41,16 @@ pub fn run_ranks<R: Send + 'static>(
     world_size: u32,
     body: impl Fn(TestRank) -> R + Send + Sync + 'static,
 ) -> Vec<R> {
+    run_ranks_on_hosts(&vec![0; world_size as usize], Protocol::Hierarchical, body)
+}
+
+/// Works like [`run_ranks`], with each rank on the given host.
+pub fn run_ranks_on_hosts<R: Send + 'static>(
+    host_ids: &[u32],
+    protocol: Protocol,
+    body: impl Fn(TestRank) -> R + Send + Sync + 'static,
+) -> Vec<R> {
+    let world_size = host_ids.len() as u32;
     let bind = |_| Listener::bind(Ipv4Addr::LOCALHOST.into()).unwrap();
     let listeners: Vec<Listener> = (0..world_size).map(bind).collect();
     let peers: Vec<SocketAddr> = listeners.iter().map(Listener::address).collect();
@@ -58,7 +70,8 @@ pub fn run_ranks<R: Send + 'static>(
             secret: Secret::new("correct horse battery staple"),
             connect_timeout: HANG_TIMEOUT,
             transport: Transport::Tcp,
-            host: None,
+            host: Some(format!("host {}", host_ids[rank as usize])),
+            protocol,
         };
 
         thread::spawn(move || {

@@ -7,6 +7,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::error::{Error, catch};
 use crate::gpu::Gpu;
 
+/// Turns the optimized kernels off, for a GPU on which one crashes or hangs during validation.
+const PLAIN_KERNELS_VARIABLE: &str = "COHORT_PLAIN_KERNELS";
+/// Stands in for the difference of a kernel that was turned off.
+const TURNED_OFF: &str = "turned off";
+
+fn uses_plain_kernels() -> bool {
+    std::env::var(PLAIN_KERNELS_VARIABLE)
+        .is_ok_and(|value| !matches!(value.as_str(), "" | "0" | "false"))
+}
+
 /// An optimized kernel that failed validation on a GPU and is not used there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejectedKernel {
@@ -18,6 +28,9 @@ pub struct RejectedKernel {
 
 impl fmt::Display for RejectedKernel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.difference == TURNED_OFF {
+            return write!(f, "{PLAIN_KERNELS_VARIABLE} turns the kernel {} off", self.kernel);
+        }
         write!(
             f,
             "the kernel {} differs from the reference kernel ({})",
@@ -57,11 +70,15 @@ impl Gpu {
         }
 
         // Do not hold the lock here, because `compare` may validate another kernel.
-        let difference = match catch(compare) {
+        let comparison =
+            if uses_plain_kernels() { Ok(Err(TURNED_OFF.into())) } else { catch(compare) };
+        let difference = match comparison {
             Ok(outcome) => outcome.err(),
             Err(Error::Failed { call, message }) => {
                 // A GPU that has faulted cannot run the fallback either, so propagate the error.
                 if catch(|| self.wait()).is_err() {
+                    let message =
+                        format!("{message}; {PLAIN_KERNELS_VARIABLE}=1 avoids this kernel");
                     Error::Failed { call: kernel.into(), message }.raise();
                 }
                 Some(format!("{call} failed: {}", message.lines().next().unwrap_or_default()))

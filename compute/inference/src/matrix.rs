@@ -98,14 +98,31 @@ impl Matrix {
     /// # Errors
     /// If the length of `columns` does not match the shape.
     pub fn from_columns(shape: [usize; 2], columns: &[u8]) -> Result<Self, MatrixError> {
-        checked_row_bytes(WeightFormat::F32, shape, columns)?;
-        Self::from_panel_fn(WeightFormat::F32, shape, |first_output, panel| {
-            // Each f32 weight takes 4 bytes.
-            let length = 4 * PANEL_WIDTH.min(shape[0] - first_output);
-            for (destination, column) in
-                panel.chunks_mut(4 * PANEL_WIDTH).zip(columns.chunks(4 * shape[0]))
-            {
-                destination[..length].copy_from_slice(&column[4 * first_output..][..length]);
+        Self::from_float_columns(WeightFormat::F32, shape, columns)
+    }
+
+    /// Works like [`Self::from_columns`] for any float format.
+    ///
+    /// # Errors
+    /// If the length of `columns` does not match the shape.
+    ///
+    /// # Panics
+    /// If the format is quantised.
+    pub fn from_float_columns(
+        format: WeightFormat,
+        shape: [usize; 2],
+        columns: &[u8],
+    ) -> Result<Self, MatrixError> {
+        assert!(!format.is_quantised(), "{format} cannot be stored by columns");
+        checked_row_bytes(format, shape, columns)?;
+
+        let (_, weight_bytes) = format.block_layout();
+        Self::from_panel_fn(format, shape, |first_output, panel| {
+            let start = weight_bytes * first_output;
+            let length = weight_bytes * PANEL_WIDTH.min(shape[0] - first_output);
+            let destinations = panel.chunks_mut(weight_bytes * PANEL_WIDTH);
+            for (destination, column) in destinations.zip(columns.chunks(weight_bytes * shape[0])) {
+                destination[..length].copy_from_slice(&column[start..][..length]);
             }
             Ok(())
         })

@@ -185,6 +185,37 @@ impl FlatBuffer {
         }
     }
 
+    /// Rounds the values to bf16, and packs each pair into one element. The result can be copied
+    /// and sent like any buffer, but only [`FlatBuffer::unpack_bf16`] can interpret it.
+    ///
+    /// # Panics
+    /// If the length is odd.
+    #[must_use]
+    pub fn pack_bf16(&self) -> Self {
+        assert!(self.len().is_multiple_of(2), "bf16 values are packed in pairs");
+        if let Some(values) = self.gpu_values() {
+            return values.clone().into_bf16().cast::<f32>().into();
+        }
+
+        let bits = |value: f32| u32::from(bf16::from_f32(value).to_bits());
+        let pack = |pair: &[f32]| f32::from_bits(bits(pair[0]) | (bits(pair[1]) << 16));
+        let words: Vec<f32> = self.read().par_chunks_exact(2).map(pack).collect();
+        words.into()
+    }
+
+    /// Returns the values that [`FlatBuffer::pack_bf16`] packed. A GPU does not copy them.
+    #[must_use]
+    pub fn unpack_bf16(&self) -> Self {
+        if let Some(words) = self.gpu_buffer() {
+            return Self::from_gpu_values(words.cast::<bf16>().into());
+        }
+
+        let unpack =
+            |word: &f32| [word.to_bits() << 16, word.to_bits() & 0xffff_0000].map(f32::from_bits);
+        let pairs: Vec<[f32; 2]> = self.read().par_iter().map(unpack).collect();
+        pairs.into_flattened().into()
+    }
+
     /// Adds a bf16 copy for matmuls, if the buffer's GPU computes in bf16. The optimiser keeps the
     /// copy up to date.
     pub fn attach_bf16_copy(&mut self) {
@@ -292,6 +323,23 @@ impl FlatBuffer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn values_packed_on_one_device_unpack_on_any() {
+        let values = FlatBuffer::from(vec![1.001, -2.7, 3e-20, 0.0]);
+        let expected = values.clone().round_to_bf16(&Device::Cpu);
+        let devices = [Device::Cpu, Device::Gpu(cuda::testing::mock_gpu())];
+        for source in &devices {
+            for destination in &devices {
+                let mut values = values.clone();
+                values.move_to(source);
+                let mut packed = values.pack_bf16();
+                packed.move_to(destination);
+                assert_eq!(packed.len(), 2);
+                assert_eq!(packed.unpack_bf16().read(), expected.read());
+            }
+        }
+    }
 
     #[test]
     fn mutation_is_not_visible_through_other_views() {

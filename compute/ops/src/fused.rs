@@ -6,6 +6,7 @@
 
 use std::fmt::Debug;
 
+use burn::backend::autodiff::NodeId;
 use burn::backend::autodiff::checkpoint::base::Checkpointer;
 use burn::backend::autodiff::checkpoint::strategy::NoCheckpointing;
 use burn::backend::autodiff::grads::Gradients;
@@ -91,10 +92,15 @@ pub(crate) fn op_input<const D: usize>(tensor: Tensor<D>) -> OpInput {
     }
 }
 
-/// An operation in the autodiff graph. Each input on a GPU has a flag that says whether it has
-/// received a gradient yet.
+/// An operation in the autodiff graph.
 #[derive(Debug)]
-struct FusedNode<O>(O, Vec<Option<GradientFlag>>);
+struct FusedNode<O> {
+    op: O,
+    /// For each input on a GPU, whether it has received a gradient yet.
+    gradient_flags: Vec<Option<GradientFlag>>,
+    /// The lent weight, if any. burn does not list a frozen weight among the node's parents.
+    lent_node: Option<NodeId>,
+}
 
 impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for FusedNode<O> {
     type State = O::Saved;
@@ -106,10 +112,9 @@ impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for FusedNode<O> {
         _checkpointer: &mut Checkpointer,
     ) {
         let mut gradient = contiguous(gradients.consume::<Flex>(&ops.node));
-        let Self(op, gradient_flags) = self;
+        let Self { op, gradient_flags, lent_node } = self;
         let mut saved = ops.state;
-        let lent_weight =
-            ops.parents.iter().flatten().find_map(|parent| matrices::lent_values(parent.id));
+        let lent_weight = lent_node.and_then(matrices::lent_values);
         if let (Some(lent_weight), Some(matrix)) = (lent_weight, O::saved_weight(&mut saved)) {
             *matrix = lent_weight;
         }
@@ -193,14 +198,16 @@ pub(crate) fn apply_op<O: FusedOp<N>, const N: usize, const D: usize>(
 
     let mut guards = Vec::with_capacity(N);
     let mut gradient_flags = Vec::with_capacity(N);
-    let mut has_lent_weight = false;
+    let mut lent_node: Option<NodeId> = None;
     let primitives = inputs.map(|input| {
         let tracked_tensor = match input {
             OpInput::Tracked(tensor) => *tensor,
             OpInput::Untracked(tensor) => TrackedTensor::new(tensor),
         };
         let lent_weight = matrices::lent_values(tracked_tensor.id());
-        has_lent_weight |= lent_weight.is_some();
+        if lent_weight.is_some() {
+            lent_node.get_or_insert(tracked_tensor.id());
+        }
         gradient_flags.push(
             gpu::find_values(tracked_tensor.primitive())
                 .map(|_| GradientFlag::for_node(tracked_tensor.id())),
@@ -211,7 +218,7 @@ pub(crate) fn apply_op<O: FusedOp<N>, const N: usize, const D: usize>(
     });
 
     let guards: [_; N] = guards.try_into().expect("one guard per input");
-    let prepared_node = FusedNode(op.clone(), gradient_flags)
+    let prepared_node = FusedNode { op: op.clone(), gradient_flags, lent_node }
         .prepare::<NoCheckpointing>(guards)
         .compute_bound()
         .stateful();
@@ -220,7 +227,7 @@ pub(crate) fn apply_op<O: FusedOp<N>, const N: usize, const D: usize>(
             let (output, mut saved) = op.forward(&primitives, true);
             // A lent weight is supplied again for the backward pass, so do not hold on to it.
             O::saved_weight(&mut saved)
-                .filter(|_| has_lent_weight)
+                .filter(|_| lent_node.is_some())
                 .into_iter()
                 .for_each(release_tensor);
             node.finish(saved, output)

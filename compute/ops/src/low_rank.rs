@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use burn::backend::Flex;
+use burn::backend::autodiff::NodeId;
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use rayon::prelude::*;
@@ -13,6 +15,7 @@ use crate::fused::{FusedOp, OpInput, apply_op, as_slice, from_vec, op_input};
 use crate::gpu;
 use crate::linear::{Activation, activation_backward, linear};
 use crate::matmul::{Addend, Matrix, RightOperand, product};
+use crate::matrices::{lent_node, lent_values};
 use crate::mode::Mode;
 use crate::parallel::uninitialized_vec;
 
@@ -65,20 +68,22 @@ pub fn lora_linear(
         return linear(x, weight, bias, activation);
     }
 
-    let weight = FlatBuffer::from(weight);
+    let frozen_matrix = match lent_node(&weight) {
+        Some(node) => FrozenMatrix::Lent(node),
+        None => FrozenMatrix::Owned(weight.clone().into()),
+    };
     let bias = bias.map(FlatBuffer::from);
-    if let Some(gpu) = weight.gpu() {
-        let sums = linear(
-            x.clone(),
-            weight.into_tensor(),
-            bias.map(FlatBuffer::into_tensor),
-            Activation::None,
-        );
+    if let Some(gpu) = frozen_matrix.values().gpu() {
+        let weight = match frozen_matrix {
+            FrozenMatrix::Lent(_) => weight,
+            FrozenMatrix::Owned(values) => values.into_tensor(),
+        };
+        let sums = linear(x.clone(), weight, bias.map(FlatBuffer::into_tensor), Activation::None);
         return gpu::low_rank::apply_lora_updates(gpu, x, sums, activation, pairs);
     }
 
     let updates = pairs.iter().map(|pair| pair.update.clone()).collect();
-    let op = LoraLinear { weight, bias, activation, updates };
+    let op = LoraLinear { weight: frozen_matrix, bias, activation, updates };
     let factors = pairs.into_iter().flat_map(|pair| pair.factors).map(op_input);
     let inputs: Vec<OpInput> = [op_input(x)].into_iter().chain(factors).collect();
     // The inputs are `x` and two factors per update.
@@ -89,9 +94,29 @@ pub fn lora_linear(
     }
 }
 
+/// A dense layer's frozen weight.
+#[derive(Clone, Debug)]
+enum FrozenMatrix {
+    Owned(FlatBuffer),
+    /// In memory only while a pass runs through the layer; see `matrices.rs`.
+    Lent(NodeId),
+}
+
+impl FrozenMatrix {
+    fn values(&self) -> FlatBuffer {
+        match self {
+            Self::Owned(values) => values.clone(),
+            Self::Lent(node) => {
+                let values = lent_values(*node).expect("the matrix is lent for both passes");
+                Tensor::<1>::from_primitive::<Flex>(values).into()
+            }
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 struct LoraLinear {
-    weight: FlatBuffer,
+    weight: FrozenMatrix,
     bias: Option<FlatBuffer>,
     activation: Activation,
     updates: Vec<LoraUpdate>,
@@ -157,7 +182,8 @@ impl<const N: usize> FusedOp<N> for LoraLinear {
     ) -> (FlexTensor, LoraState) {
         let [rows, inputs] = [0, 1].map(|i| tensors[0].layout().shape()[i]);
         let x = as_slice(&tensors[0]);
-        let weight = self.weight.read();
+        let weight = self.weight.values();
+        let weight = weight.read();
         let bias = self.bias.as_ref().map(FlatBuffer::read);
         let outputs = weight.len() / inputs;
         let mut out =
@@ -196,8 +222,9 @@ impl<const N: usize> FusedOp<N> for LoraLinear {
     ) -> [Option<FlexTensor>; N] {
         let [rows, inputs] = [0, 1].map(|i| tensors[0].layout().shape()[i]);
         let x = as_slice(&tensors[0]);
-        let weight = self.weight.read();
-        let outputs = self.weight.len() / inputs;
+        let weight = self.weight.values();
+        let weight = weight.read();
+        let outputs = weight.len() / inputs;
         let gradient = Matrix::dense(as_slice(&gradient), outputs);
         let mut d_x = needs_gradient[0]
             .then(|| product(&gradient, &Matrix::dense(&weight, outputs).transposed(), None));

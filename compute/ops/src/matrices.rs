@@ -79,6 +79,11 @@ pub(crate) fn lent_values(node: NodeId) -> Option<FlexTensor> {
     lock_registry().get(&node)?.lent_values.clone()
 }
 
+/// Returns the tensor's node in the autodiff graph, if it is the placeholder of a lent matrix.
+pub(crate) fn lent_node(tensor: &Tensor<1>) -> Option<NodeId> {
+    node_id(tensor).filter(|node| lent_values(*node).is_some())
+}
+
 pub(crate) fn is_deferred(node: NodeId) -> bool {
     lock_registry().get(&node).is_some_and(|matrix| matrix.is_deferred)
 }

@@ -63,6 +63,7 @@ mod retain;
 mod rules;
 mod schedule;
 mod scheduler;
+mod serving_engine;
 mod setup;
 mod shared_folder;
 mod shares;

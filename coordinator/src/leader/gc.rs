@@ -355,17 +355,28 @@ impl CollectorState {
         job: &Name,
         retention: &CheckpointRetention,
     ) -> Result<(), StoreError> {
-        let mut orphaned_keys = Vec::new();
-        for object in self.store.list(&keys::models(job)).await? {
-            let generation = keys::parse_model_generation(job, &object.key);
-            let is_orphaned =
-                |generation| retention.can_delete_model(&keys::model(job, generation), generation);
-            if generation.is_some_and(is_orphaned) {
-                orphaned_keys.push(object.key);
+        let is_orphaned = |key: &str| {
+            keys::parse_model_generation(job, key).is_some_and(|generation| {
+                retention.can_delete_model(&keys::model(job, generation), generation)
+            })
+        };
+
+        let models = keys::models(job);
+        let objects = self.store.list(&models).await?;
+        let mut orphaned_keys: Vec<String> = objects.into_iter().map(|object| object.key).collect();
+        orphaned_keys.retain(|key| is_orphaned(key));
+        self.store.delete_all(orphaned_keys).await?;
+
+        // In a local store, killed writers also leave partial shards, which no listing shows.
+        let Some(root) = self.store.folder() else { return Ok(()) };
+        let folder_names = store::local::subfolders(&root.join(&models))?;
+        for name in folder_names {
+            let folder = format!("{models}/{name}");
+            if is_orphaned(&format!("{folder}/")) {
+                self.store.delete_prefix(&folder, |_| false).await?;
             }
         }
-
-        self.store.delete_all(orphaned_keys).await
+        Ok(())
     }
 
     /// Deletes checkpoints, except for shards that kept checkpoints refer to. Returns

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use ::queue::RequestId;
 use api::Name;
-use api::units::TimeSpan;
+use api::units::{ByteSize, TimeSpan};
 use clap::{Args, Subcommand, ValueEnum};
 
 mod bench;
@@ -272,9 +272,19 @@ pub struct ServeArgs {
     /// Address to listen on [default: serve.listen in cluster.toml].
     #[arg(long)]
     pub listen: Option<SocketAddr>,
-    /// Compute on the first GPU that CUDA_VISIBLE_DEVICES allows.
+    /// Compute on the first GPU that CUDA_VISIBLE_DEVICES allows. A language model that does not
+    /// fit there uses all of them, with vLLM.
     #[arg(long)]
     pub gpu: bool,
+    /// Number of GPUs for a language model. With several, vLLM serves it.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    pub gpus: Option<u32>,
+    /// Engine for a language model: `auto` or `vllm`.
+    #[arg(long, default_value = "auto")]
+    pub engine: api::spec::engine::ServingEngine,
+    /// Context length in vLLM [default: the longest that fits the GPUs].
+    #[arg(long, value_name = "TOKENS")]
+    pub max_model_len: Option<u32>,
     /// With roles enabled: run the Python code of another user's model on this machine, with your
     /// permissions.
     #[arg(long)]
@@ -353,17 +363,36 @@ pub struct ExportArgs {
     /// the model's default adapter].
     #[arg(long, value_name = "NAME")]
     pub adapter: Option<String>,
+    /// The type of the exported weights [default: f32, or a sharded model's own type].
+    #[arg(long, value_enum, value_name = "TYPE")]
+    pub dtype: Option<ExportDtype>,
+    /// Split a language model into files of at most this size, with Hugging Face's index [default:
+    /// one file, or 5GB for a sharded model].
+    #[arg(long, value_name = "SIZE")]
+    pub max_shard_size: Option<ByteSize>,
     /// File or folder to write; it must not exist yet [default: MODEL.onnx or MODEL-FORMAT in the
     /// current folder].
     #[arg(long, short, value_name = "PATH")]
     pub output: Option<PathBuf>,
 }
 
+/// The types that `cluster export` can write weights in.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum ExportDtype {
+    /// 32-bit floats.
+    #[value(aliases = ["float32", "fp32"])]
+    F32,
+    /// 16-bit floats.
+    #[value(alias = "bfloat16")]
+    Bf16,
+}
+
 /// Arguments of `cluster import`.
 #[derive(Debug, Args)]
 pub struct ImportArgs {
     /// A model on the Hugging Face hub as `hf://ORG/NAME[@REVISION][/FILE.gguf]`, a folder in the
-    /// hub's layout (config.json, tokenizer.json, *.safetensors), or a .gguf file.
+    /// hub's layout (config.json, tokenizer.json, *.safetensors), a .gguf file, or a folder with a
+    /// model that Cohort trained.
     pub path: PathBuf,
     /// The model's name [default: the name of the repository, file or folder].
     #[arg(long)]

@@ -12,6 +12,8 @@ pub struct CliError {
     class: ExitClass,
     message: String,
     hint: Option<String>,
+    /// Lets a parent process recognize the cause.
+    code: Option<&'static str>,
     is_in_result: bool,
 }
 
@@ -21,7 +23,7 @@ pub type Result<T, E = CliError> = std::result::Result<T, E>;
 impl CliError {
     /// Creates an error whose `class` determines the exit code.
     pub fn new(class: ExitClass, message: impl Into<String>) -> Self {
-        Self { class, message: message.into(), hint: None, is_in_result: false }
+        Self { class, message: message.into(), hint: None, code: None, is_in_result: false }
     }
 
     /// Creates an error for a mistake in the command line or a file.
@@ -73,7 +75,12 @@ impl CliError {
 
     /// Returns the error as a JSON document, for `--json`.
     pub fn to_json(&self) -> serde_json::Value {
-        serde_json::json!({ "error": self.message, "class": self.class, "hint": self.hint })
+        let mut document =
+            serde_json::json!({ "error": self.message, "class": self.class, "hint": self.hint });
+        if let Some(code) = self.code {
+            document["code"] = code.into();
+        }
+        document
     }
 }
 
@@ -144,13 +151,15 @@ from_errors!(
 
 impl From<requests::RequestError> for CliError {
     fn from(requests::RequestError { class, message, hint }: requests::RequestError) -> Self {
-        Self { class, message, hint, is_in_result: false }
+        Self { class, message, hint, code: None, is_in_result: false }
     }
 }
 
 impl From<store::StoreError> for CliError {
     fn from(error: store::StoreError) -> Self {
-        requests::RequestError::from(error).into()
+        let code = matches!(error, store::StoreError::DiskTooSmall { .. })
+            .then_some(store::model_files::DISK_TOO_SMALL_CODE);
+        Self { code, ..Self::from(requests::RequestError::from(error)) }
     }
 }
 

@@ -249,7 +249,12 @@ impl HuggingFaceHub {
                     if files.contains(WEIGHTS_FILE) { WEIGHTS_FILE } else { INDEX_FILE };
                 download_named(weights_entry).await?;
                 if weights_entry == INDEX_FILE {
-                    for shard in shard_files(uri, &read_json(&snapshot.join(INDEX_FILE))?)? {
+                    let shards = shard_files(uri, &read_json(&snapshot.join(INDEX_FILE))?)?;
+                    if let Some(shard) = shards.difference(&files).next() {
+                        let missing = format!("the shard `{shard}`, which {INDEX_FILE} lists");
+                        return Err(missing_file_error(uri, &missing, &files));
+                    }
+                    for shard in shards {
                         download_named(&shard).await?;
                     }
                 }

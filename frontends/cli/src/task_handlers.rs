@@ -96,7 +96,8 @@ async fn publish(options: ApiOptions, publication: Publication) -> Result<(), Ta
         }
 
         // The disk of this host can be full, for example.
-        let is_temporary = matches!(error, StoreError::Host { .. });
+        let is_temporary =
+            matches!(error, StoreError::Host { .. } | StoreError::DiskTooSmall { .. });
         TaskError { message: error.to_string(), is_temporary, code: None }
     })
 }

@@ -64,7 +64,7 @@ impl From<store::StoreError> for RequestError {
             E::Uri { .. } | E::Settings(_) | E::Key { .. } => ExitClass::Usage,
             E::Denied { .. } => ExitClass::Denied,
             E::Corrupt { .. } | E::TooLarge { .. } => ExitClass::Corrupt,
-            E::Host { .. } => ExitClass::Internal,
+            E::Host { .. } | E::DiskTooSmall { .. } => ExitClass::Internal,
             _ => ExitClass::Unavailable,
         };
         Self::new(class, error.to_string())

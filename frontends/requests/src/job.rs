@@ -5,14 +5,19 @@ use algorithms::{BASE_CHANNEL, ModelDescriptor};
 use api::JobSpec;
 use api::config::StoreSection;
 use api::job::{Channel, JobError};
-use api::records::ModelRecord;
+use api::records::{ModelRecord, WorkerState};
+use api::resources::HostResources;
 use api::schema::{AlgorithmSchema, Engine};
+use client::ClusterClient;
 use python::LibraryAlgorithm;
 use store::keys::MODEL_DESCRIPTOR;
 use store::{Store, StoreKey};
 
 use crate::error::{RequestError, Result};
 use crate::library;
+
+/// A smaller shard size is most likely a number whose unit was forgotten.
+const MIN_SHARD_BYTES: u64 = 1000;
 
 /// The model that a job starts from: the URI of its files, and its descriptor.
 pub type BaseModel = (String, ModelDescriptor);
@@ -76,6 +81,7 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
     }
 
     check_mixture_names(spec, &schema)?;
+    check_shard_size("output.shard_size", spec.output.max_shard_bytes())?;
 
     let is_batch_size =
         |name: &String| name.ends_with("batch_size") && schema.engine == Engine::Network;
@@ -84,6 +90,34 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
         true => error.with_hint("set the batch size with `global` in the table [batch]"),
         false => error,
     })
+}
+
+/// Applies `--set` to a job that is being resumed, and validates the result.
+pub fn apply_resume_overrides(job: &JobSpec, overrides: &[String]) -> Result<JobSpec> {
+    let spec = job.with_overrides(overrides).map_err(|error| {
+        // A resumed job cannot change `[batch]`, so that advice applies only to a new job.
+        let message = error
+            .to_string()
+            .replace("ranks, or more lanes", "ranks, or submit a new job with more lanes")
+            .replace("ranks, or a batch", "ranks, or submit a new job that has a batch");
+        RequestError::usage(message)
+    })?;
+
+    if spec.output.requests_shards() {
+        // Validate `[output]` on a copy, so that the job keeps its hyperparameters.
+        resolve(&mut spec.clone(), None)?;
+    }
+    Ok(spec)
+}
+
+/// Rejects a shard size under 1 kB. `setting` is its name in the message.
+pub fn check_shard_size(setting: &str, bytes: u64) -> Result<()> {
+    if bytes < MIN_SHARD_BYTES {
+        return Err(RequestError::usage(format!(
+            "{setting} is {bytes}B, expected at least 1KB: write a size such as \"5GB\""
+        )));
+    }
+    Ok(())
 }
 
 /// Rejects a channel such as `train_code`, with the advice to write `train-code`.
@@ -106,13 +140,35 @@ fn check_mixture_names(spec: &JobSpec, schema: &AlgorithmSchema) -> Result<()> {
     Ok(())
 }
 
-/// Plans a resolved job's parallelism and validates the job. If the planner had to make an
-/// assumption, returns a note about it for the user.
-pub fn plan_and_validate(spec: &mut JobSpec) -> Result<Option<String>> {
-    let assumption = match library::for_job(spec) {
-        Some(library) => library.build_command(spec).map(|_| None).map_err(RequestError::usage)?,
-        None => planner::resolve_auto_plan(spec)?,
-    };
+/// Returns the resources of the workers that take tasks, or soon will.
+pub async fn worker_resources(client: &ClusterClient) -> Result<Vec<HostResources>> {
+    let mut workers = client.workers().await?;
+    workers.retain(|worker| {
+        matches!(worker.state, WorkerState::Attached | WorkerState::Away | WorkerState::Checking)
+    });
+    Ok(workers.into_iter().map(|worker| worker.resources).collect())
+}
+
+/// Returns the hosts for [`plan_and_validate`]. Asks the cluster only if the plan depends on them.
+pub async fn hosts_for_plan(client: &ClusterClient, spec: &JobSpec) -> Result<Vec<HostResources>> {
+    if planner::plan_depends_on_hosts(spec) {
+        worker_resources(client).await
+    } else {
+        Ok(Vec::new())
+    }
+}
+
+/// Plans a resolved job's parallelism for `hosts`, and validates the job. Returns notes for the
+/// user about the choices that were made.
+pub fn plan_and_validate(spec: &mut JobSpec, hosts: &[HostResources]) -> Result<Vec<String>> {
+    let mut notes = Vec::new();
+    if let Some(library) = library::for_job(spec) {
+        library.build_command(spec).map_err(RequestError::usage)?;
+    } else {
+        notes.extend(planner::resolve_auto_plan(spec, hosts)?);
+        notes.extend(spec.batch.chosen_lanes_note());
+    }
+
     spec.validate()?;
-    Ok(assumption)
+    Ok(notes)
 }

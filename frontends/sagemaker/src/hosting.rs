@@ -365,18 +365,17 @@ async fn import_native_model(
     folder: &Path,
     algorithm: &str,
 ) -> Result<ModelArtifact> {
-    let [weights, descriptor] =
-        [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR].map(|name| folder.join(name));
-    for path in [&weights, &descriptor] {
-        // Reject symlinks, which could point to files on this host.
-        if !path.symlink_metadata().is_ok_and(|metadata| metadata.is_file()) {
-            return Err(ApiError::validation(format!(
-                "the model data has no file {}: only models that were trained here can be deployed",
-                path.file_name().unwrap_or_default().display()
-            )));
-        }
+    let missing_file = store::model_files::find_missing_file(folder)
+        .map_err(|error| ApiError::validation(error.to_string()))?;
+    if let Some(path) = missing_file {
+        return Err(ApiError::validation(format!(
+            "the model data has no file {}: only models that were trained here can be deployed",
+            path.file_name().unwrap_or_default().display()
+        )));
     }
 
+    let weights = store::model_files::weights_path(folder);
+    let descriptor = folder.join(keys::MODEL_DESCRIPTOR);
     let bytes = descriptor.metadata()?.len();
     if bytes > MAX_DESCRIPTOR_BYTES {
         return Err(ApiError::validation(format!(

@@ -13,7 +13,7 @@ use axum::http::{Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use gateway::{reject, with_retry_after};
 use serde_json::{Value, json};
-use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
+use store::keys::MODEL_DESCRIPTOR;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -242,9 +242,7 @@ impl ModelInstance {
 /// Returns whether a folder holds a built-in algorithm's model. Symlinks do not count, as they
 /// could point to any file on this host.
 fn is_built_in(model_dir: &Path) -> bool {
-    let is_file =
-        |name| model_dir.join(name).symlink_metadata().is_ok_and(|metadata| metadata.is_file());
-    [MODEL_WEIGHTS, MODEL_DESCRIPTOR].into_iter().all(is_file)
+    matches!(store::model_files::find_missing_file(model_dir), Ok(None))
         && std::fs::read(model_dir.join(MODEL_DESCRIPTOR))
             .is_ok_and(|it| read_descriptor(&it).is_ok())
 }

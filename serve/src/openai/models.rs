@@ -8,7 +8,7 @@ use super::envelope::unix_seconds;
 /// The model as deployed. Any name that has never belonged to an adapter also selects it.
 pub(super) const DEFAULT_MODEL_ID: &str = "default";
 /// The model without an adapter.
-pub(super) const BASE_MODEL_ID: &str = "base";
+pub(crate) const BASE_MODEL_ID: &str = "base";
 
 /// The `/v1/models` entries for one deployed model and its adapters. The default entry comes first.
 pub(crate) struct ModelList(Vec<Value>);

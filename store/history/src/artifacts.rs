@@ -272,7 +272,7 @@ impl ArtifactStore {
         // A built-in algorithm's model is not stored as a file tree.
         for object in self.store.list(model_folder).await? {
             let name = object.key.rsplit('/').next().unwrap_or_default();
-            if [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR].contains(&name) {
+            if store::model_files::is_model_file(name) {
                 files.insert(format!("{folder}{name}"), (object.key.clone(), object.bytes));
             }
         }

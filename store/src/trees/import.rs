@@ -9,10 +9,12 @@ use api::Name;
 use api::protocol::events::ModelArtifact;
 use api::spec::command::CommandSpec;
 use api::spec::model::ContainerChain;
+use api::weight_index::INDEX_FILE;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use crate::upload::copy_file_to_store;
+use crate::model_files::{check_sha256, index_sha256, read_index, weights_name};
+use crate::upload::{copy_file_to_store, copy_to_store};
 use crate::{FileTree, Store, StoreError, TreeEntry, keys};
 
 /// Returns the hex SHA-256 and the length of a file, from its current position.
@@ -63,7 +65,7 @@ pub async fn import_model(
 
 /// Imports a built-in algorithm's descriptor and weights, as if a job called `name` had trained
 /// them. Without a `key`, one is derived from the name and content. `on_progress` receives the size
-/// of each uploaded part.
+/// of each uploaded part. `weights_path` is the single weight file, or the index of the shards.
 ///
 /// # Errors
 /// Fails on a store error, or if the weights cannot be read.
@@ -75,11 +77,12 @@ pub async fn import_weights(
     weights_path: &Path,
     on_progress: &(dyn Fn(u64) + Sync),
 ) -> Result<ModelArtifact, StoreError> {
-    let path = weights_path.to_owned();
-    let hash_task = tokio::task::spawn_blocking(move || sha256_of(&File::open(path)?));
-    let hash_result = hash_task.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-    let (sha256, bytes) =
-        hash_result.map_err(|error| StoreError::from_local_io(weights_path, &error))?;
+    let folder = weights_path.parent().unwrap_or(weights_path);
+    let index = if weights_path.ends_with(INDEX_FILE) { read_index(folder)? } else { None };
+    let (sha256, bytes) = match &index {
+        Some(index) => (index_sha256(index), index.file_bytes()),
+        None => hash_file(weights_path).await?,
+    };
 
     let identity = [name.as_str().as_bytes(), &descriptor, sha256.as_bytes()].concat();
     let hash = blake3::hash(&identity).to_hex();
@@ -87,15 +90,34 @@ pub async fn import_weights(
         keys::imported_content(&store.project_prefix, &store.cluster_tag, &hash)
     });
 
-    let weights_key = format!("{key}/{}", keys::MODEL_WEIGHTS);
+    let sharded = index.is_some();
+    let weights_key = format!("{key}/{}", weights_name(sharded));
     store.check_encryption_key_once().await?;
-    copy_file_to_store(store, &weights_key, weights_path, on_progress).await?;
+    if let Some(index) = index {
+        for (file_name, shard) in &index.metadata.shards {
+            let path = folder.join(file_name);
+            let (actual, _) = hash_file(&path).await?;
+            check_sha256(&path.to_string_lossy(), &actual, Some(&shard.sha256))?;
+            copy_file_to_store(store, &format!("{key}/{file_name}"), &path, on_progress).await?;
+        }
+        copy_to_store(store, &weights_key, index.to_json().into()).await?;
+    } else {
+        copy_file_to_store(store, &weights_key, weights_path, on_progress).await?;
+    }
 
     // Write the descriptor last, so that a model with a descriptor always has its weights.
     let descriptor_key = format!("{key}/{}", keys::MODEL_DESCRIPTOR);
     crate::store::retry_for(store.retry_window, || store.put(&descriptor_key, descriptor.clone()))
         .await?;
-    Ok(ModelArtifact { key, sha256, bytes, ..ModelArtifact::default() })
+    Ok(ModelArtifact { key, sha256, bytes, sharded, ..ModelArtifact::default() })
+}
+
+/// Returns a file's SHA-256 and size, without blocking the runtime.
+async fn hash_file(path: &Path) -> Result<(String, u64), StoreError> {
+    let owned_path = path.to_owned();
+    let hash_task = tokio::task::spawn_blocking(move || sha256_of(&File::open(owned_path)?));
+    let hash_result = hash_task.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    hash_result.map_err(|error| StoreError::from_local_io(path, &error))
 }
 
 /// Uploads a model again if files are missing. Imports of the same content share a folder, so
@@ -114,9 +136,12 @@ pub async fn complete_import(
     let key = &model.key;
     let existing_keys = BTreeSet::from_iter(store.list(key).await?.into_iter().map(|it| it.key));
 
-    // A model without a program belongs to a built-in algorithm, and has only these two files.
+    // A model without a program belongs to a built-in algorithm, and has no file tree.
     if model.program.is_none() {
-        for name in [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR] {
+        let shards = read_index(folder)?.unwrap_or_default().metadata.shards;
+        let mut names = Vec::from_iter(shards.keys().map(String::as_str));
+        names.extend([weights_name(model.sharded), keys::MODEL_DESCRIPTOR]);
+        for name in names {
             let object = format!("{key}/{name}");
             if !existing_keys.contains(&object) {
                 copy_file_to_store(store, &object, &folder.join(name), &|_| ()).await?;

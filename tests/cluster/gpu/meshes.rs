@@ -89,7 +89,7 @@ fn check_calls(folder: &Path, mesh: &str, label: &str) {
         assert_eq!(collectives.is_empty(), rank_traces.len() == 1, "{label}");
         // Stream 1 is the communication stream.
         assert!(collectives.iter().all(|call| call.stream == "1"), "{label}: {collectives:#?}");
-        let is_unordered = collectives.iter().any(|call| call.name.contains("AllReduce"));
+        let is_unordered = collectives.iter().any(|call| call.name.contains("Reduce"));
         assert_eq!(is_unordered, mesh.contains("relaxed"), "{label}: {collectives:#?}");
     }
 }
@@ -104,6 +104,8 @@ fn the_gpt_trains_on_meshes() {
         "2 pipeline=2 schedule=gpipe recompute=full",
         "3 pipeline=3 schedule=zero-bubble",
         "3 determinism=relaxed",
+        "3 zero=3 determinism=relaxed",
+        "4 zero=1 shard_group=2",
         "2 tensor=2 determinism=relaxed",
     ];
     check_training(Gpt, &meshes);
@@ -116,6 +118,7 @@ fn the_llama_trains_on_meshes() {
         "3 zero=3",
         "6 pipeline=2 schedule=interleaved zero=1",
         "3 pipeline=3 schedule=1f1b",
+        "8 pipeline=2 schedule=interleaved zero=3 shard_group=2",
         "2 tensor=2",
         "8 tensor=2 pipeline=2 schedule=zero-bubble zero=3 recompute=selective",
     ];
@@ -174,6 +177,92 @@ fn frozen_matrices_stay_in_bf16() {
         f32_bytes - bf16_bytes > weights_bytes * 45 / 100,
         "{f32_bytes} and {bf16_bytes} bytes, with {weights_bytes}"
     );
+}
+
+/// Runs a Llama without computing, and returns the GPU calls of each process and the model's size.
+fn trace_dry_run(folder: &Path, overrides: &[String]) -> (Vec<Vec<GpuCall>>, u64) {
+    let overrides: Vec<&str> = overrides.iter().map(String::as_str).collect();
+    let mut command = Llama.on_gpu(folder, &overrides);
+    // The worker's self-test needs real results, and stays below this much GPU memory.
+    command.env("STANDIN_DRY_ABOVE_MIB", "33");
+    let output = run(&mut command).expect_code(0);
+
+    let model_file = crate::lora::model_folder(&output).join("model.safetensors");
+    (read_traces(folder), std::fs::metadata(model_file).expect("a model").len())
+}
+
+#[test]
+fn zero_exchanges_gradients_and_weights_once_for_all_lanes() {
+    let job = "2 batch.global=8 batch.lanes=8 hyperparameters.width=256 hyperparameters.layers=4 \
+               hyperparameters.validation_fraction=0";
+    for (mesh, expected_models) in [
+        ("zero=1", 1.5),
+        ("zero=2", 1.5),
+        ("zero=3", 2.0),
+        ("zero=3 resources.precision=bf16", 1.5),
+    ] {
+        let overrides = mesh_overrides(&format!("{job} {mesh}"));
+        let (traces, model_bytes) = trace_dry_run(&new_scratch_dir(), &overrides);
+
+        let messages = traces.iter().flatten().filter(|call| call.kind == "traffic");
+        let sent_bytes: u64 = messages.map(|call| call.bytes).sum();
+        let models_per_rank_and_step = sent_bytes as f64 / model_bytes as f64 / (2 * STEPS) as f64;
+        assert!(
+            (models_per_rank_and_step - expected_models).abs() < 0.1,
+            "{mesh}: {models_per_rank_and_step}"
+        );
+    }
+}
+
+#[test]
+fn zero_3_shards_frozen_weights() {
+    const CUBLAS_WORKSPACE_BYTES: u64 = 32 << 20;
+    let folder = &*new_scratch_dir();
+    let job = [
+        "hyperparameters.layers=32",
+        "hyperparameters.width=128",
+        "hyperparameters.sequence_length=4",
+        "hyperparameters.validation_fraction=0.05",
+        "stop.max_steps=2",
+    ];
+    let base_run = run(&mut Llama.on_cpu(&folder.join("base"), &job)).expect_code(0);
+
+    let mut overrides = mesh_overrides("4 zero=3 hyperparameters.lora_rank=1");
+    overrides.extend(job.map(String::from));
+    overrides.push(format!("model.from={}", crate::lora::model_folder(&base_run).display()));
+    let (traces, model_bytes) = trace_dry_run(&folder.join("lora"), &overrides);
+
+    let percent_held =
+        |call: &GpuCall| call.live_bytes.saturating_sub(CUBLAS_WORKSPACE_BYTES) * 100 / model_bytes;
+    let updates = traces.iter().flatten().filter(|call| call.name == "adamw");
+    let between_steps = updates.map(percent_held).max().expect("steps");
+    assert!(between_steps < 40, "{between_steps} % of the model");
+
+    // The peak adds a few gathered blocks and the activations, but never the whole model.
+    let peak = traces.iter().flatten().map(percent_held).max().expect("calls");
+    assert!(peak < 70, "{peak} % of the model");
+}
+
+#[test]
+fn sharded_frozen_weights_give_the_same_adapter() {
+    let folder = &*new_scratch_dir();
+    let base_run = run(&mut Llama.on_cpu(&folder.join("base"), &[])).expect_code(0);
+    let base_override = format!("model.from={}", crate::lora::model_folder(&base_run).display());
+    let job = [base_override.as_str(), "hyperparameters.lora_rank=2", "resources.precision=bf16"];
+
+    for uses_gpu in [false, true] {
+        let [whole, sharded] = ["resources.ranks=1", "resources.ranks=3"].map(|ranks| {
+            let folder = &*new_scratch_dir();
+            let overrides = [&job[..], &[ranks, "parallel.zero=3"]].concat();
+            let mut command = if uses_gpu {
+                Llama.on_gpu(folder, &overrides)
+            } else {
+                Llama.on_cpu(folder, &overrides)
+            };
+            weights_digest(&run(&mut command).expect_code(0))
+        });
+        assert_eq!(sharded, whole, "on a GPU: {uses_gpu}");
+    }
 }
 
 /// Kills one rank on each mesh, and checks that the job still produces the weights of an

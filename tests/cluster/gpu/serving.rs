@@ -187,6 +187,10 @@ fn weights_keep_their_format_and_sequences_share_batches_and_cache_pages() {
     );
     assert!(fallback_output.stderr.contains("import --weights f32"), "{fallback_output:?}");
     assert_eq!(fallback_output.last_json(), expected);
+
+    let plain_output = predict_on_gpu(&[("COHORT_PLAIN_KERNELS", "1")]);
+    assert!(plain_output.stderr.contains("turns the kernel serve_product"), "{plain_output:?}");
+    assert_eq!(plain_output.last_json(), expected);
     assert_eq!(predict_on_gpu(&[("STANDIN_ARCHITECTURE", "75")]).last_json(), expected);
 
     let (_server, address) = start_server(folder, "bf16", &[("STANDIN_WRONG_TENSOR_CORES", "0")]);

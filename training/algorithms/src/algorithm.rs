@@ -2,6 +2,7 @@
 //! neural network or a learner, which implements its own loss and update rule.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use api_job::JobSpec;
@@ -144,6 +145,8 @@ pub struct NetworkProblem {
     pub descriptor: ModelDescriptor,
     /// The model to start from, or `None` to start from random weights.
     pub base: Option<BaseModel>,
+    /// Called whenever initial values have been read or generated.
+    pub on_load_progress: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
 impl NetworkProblem {
@@ -158,19 +161,34 @@ impl NetworkProblem {
         seed: u64,
         tensor_rank: usize,
     ) -> Result<Vec<f32>, AlgorithmError> {
+        self.initial_range(entry, seed, tensor_rank, 0..entry.range.len())
+    }
+
+    /// Returns a range of [`Self::initial_values`], without building the rest. Prefer one large
+    /// range to many small ones: each call reads from all panels of an imported matrix.
+    ///
+    /// # Errors
+    /// Fails if the base model's weights cannot be read.
+    pub fn initial_range(
+        &self,
+        entry: &ParamEntry,
+        seed: u64,
+        tensor_rank: usize,
+        range: Range<usize>,
+    ) -> Result<Vec<f32>, AlgorithmError> {
         let name = &entry.spec.name;
-        // A new LoRA adapter is not in the base model's weight file, so it gets fresh initial
-        // values.
-        match self
-            .base
-            .as_ref()
-            .filter(|base| !name.starts_with(ADAPTER_PREFIX) || base.weights.contains(name))
-        {
-            Some(base) => {
-                Ok(entry.extract_shard(&base.weights.read_values(&entry.spec)?, tensor_rank))
+        let values = match &self.base {
+            // A new LoRA adapter is not in the base model, so it gets fresh initial values.
+            Some(base) if !name.starts_with(ADAPTER_PREFIX) || base.contains(name) => {
+                base.read_shard_range(entry, tensor_rank, range)?
             }
-            None => Ok(entry.initial_shard(seed, tensor_rank)),
+            _ => entry.initial_range(seed, tensor_rank, range),
+        };
+
+        if let Some(on_progress) = &self.on_load_progress {
+            on_progress();
         }
+        Ok(values)
     }
 }
 

@@ -1,51 +1,213 @@
 //! A trained model from which training starts instead of random weights.
+//!
+//! The weights are hashed once, which gives the model's digest and a checksum for every page. The
+//! ranks share that work if the model is streamed. Each rank then reads the parts that it needs,
+//! and verifies them, so a file that changes during the job cannot affect the result.
 
+mod checksums;
+mod files;
+mod reader;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
+use api_job::weight_index::INDEX_FILE;
+use data::StreamedFiles;
+
+use self::checksums::{VerifiedFile, hash_shards, hash_single_file};
+use self::files::ModelFolder;
+use self::reader::VerifiedReader;
+use crate::block::ParamSpec;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
-use crate::weights::WeightFile;
+use crate::parameters::{ParamEntry, relative_overlap};
+use crate::weights::{
+    BlockRead, SINGLE_FILE, TensorHeader, TensorLocation, matrix_shape, read_header, shards,
+};
 
-/// The input channel for the base model: a folder with `model.safetensors` and `model.json`.
+/// The input channel for the base model: a folder with the weights and `model.json`.
 pub const BASE_CHANNEL: &str = "model";
+/// The approximate size of the blocks in which a whole tensor is scanned.
+const SCAN_BLOCK_ELEMENTS: usize = 4 << 20;
 
 /// A model from which training starts.
 pub struct BaseModel {
     /// The contents of `model.json`.
     pub(crate) descriptor: ModelDescriptor,
-    /// The BLAKE3 hash of the weights.
+    /// The BLAKE3 hash of `model.safetensors`, or the SHA-256 of a sharded model's index.
     pub digest: String,
-    pub(crate) weights: WeightFile,
+    folder: ModelFolder,
+    tensors: BTreeMap<String, BaseTensor>,
+}
+
+struct BaseTensor {
+    file: Arc<VerifiedFile>,
+    location: TensorLocation,
 }
 
 impl BaseModel {
-    pub(crate) fn open(folder: &Path) -> Result<Self, AlgorithmError> {
-        let path = folder.join("model.json");
-        let invalid_descriptor =
-            |error: &dyn std::fmt::Display| AlgorithmError::model_file(&path, error.to_string());
-        let json = std::fs::read(&path).map_err(|error| invalid_descriptor(&error))?;
+    /// Opens the model at `path`, which is a local folder or else the URI of `stream`.
+    pub(crate) fn open(
+        path: &Path,
+        stream: Option<&Arc<dyn StreamedFiles>>,
+    ) -> Result<Self, AlgorithmError> {
+        let folder = ModelFolder::new(path, stream.cloned());
+        let descriptor_file = folder.open("model.json")?;
         let descriptor =
-            serde_json::from_slice(&json).map_err(|error| invalid_descriptor(&error))?;
-        let weights = WeightFile::open(&folder.join("model.safetensors"))?;
-        Ok(Self { descriptor, digest: hash_weights(&weights), weights })
+            serde_json::from_slice(&descriptor_file.read_metadata()?).map_err(|error| {
+                AlgorithmError::model_file(&descriptor_file.path, error.to_string())
+            })?;
+
+        let mut index = None;
+        if folder.file_size(SINGLE_FILE).is_none() && folder.file_size(INDEX_FILE).is_some() {
+            index = Some(shards::parse_index(path, &folder.open(INDEX_FILE)?.read_metadata()?)?);
+        }
+        let (digest, files) = match &index {
+            Some(index) => {
+                shards::check_sizes(path, index, |name| folder.file_size(name))?;
+                (shards::index_digest(index), hash_shards(&folder, index)?)
+            }
+            None => hash_single_file(&folder).map(|(digest, file)| (digest, vec![file]))?,
+        };
+
+        let mut tensors = BTreeMap::new();
+        for file in files.into_iter().map(Arc::new) {
+            let read = |range| VerifiedReader::read_once(&file, range);
+            let locations = read_header(&file.source.path, file.source.bytes, read)?;
+            if let Some(index) = &index {
+                shards::check_tensors(path, index, &file.source.name, &locations)?;
+            }
+
+            for (name, location) in locations {
+                tensors.insert(name, BaseTensor { file: Arc::clone(&file), location });
+            }
+        }
+        Ok(Self { descriptor, digest, folder, tensors })
     }
 
-    /// Fails if the memory-mapped weight file has been overwritten since it was opened.
-    pub(crate) fn check_unchanged(&self) -> Result<(), AlgorithmError> {
-        if hash_weights(&self.weights) == self.digest {
-            return Ok(());
+    /// Returns whether the model has a tensor called `name`.
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.tensors.contains_key(name)
+    }
+
+    /// Lists all tensors, including those of adapters, in name order.
+    pub(crate) fn stored_tensors(&self) -> impl Iterator<Item = (&str, &TensorHeader)> {
+        self.tensors.iter().map(|(name, tensor)| (name.as_str(), &tensor.location.header))
+    }
+
+    /// Returns a range of a tensor's bytes as they are stored. Fails if they have changed since the
+    /// model was hashed.
+    pub(crate) fn read_stored(
+        &self,
+        name: &str,
+        range: Range<usize>,
+    ) -> Result<Vec<u8>, AlgorithmError> {
+        let tensor = self.find_tensor(name)?;
+        VerifiedReader::read_once(&tensor.file, tensor.file_range(range))
+    }
+
+    /// Reads a range of the shard that `tensor_rank` holds, in flat buffer order.
+    pub(crate) fn read_shard_range(
+        &self,
+        entry: &ParamEntry,
+        tensor_rank: usize,
+        range: Range<usize>,
+    ) -> Result<Vec<f32>, AlgorithmError> {
+        let spec = &entry.spec;
+        assert!(spec.shape.len() <= 2, "a base model has only vectors and matrices");
+        let tensor = self.find_tensor(&spec.name)?;
+        let [height, width] = matrix_shape(spec);
+
+        let mut values = Vec::new();
+        let mut offset = 0;
+        for (dimension, slice) in entry.slices(tensor_rank) {
+            let slices_columns = dimension + 1 == spec.shape.len();
+            let (rows, columns) =
+                if slices_columns { (0..height, slice) } else { (slice, 0..width) };
+            let row_len = columns.len();
+            let overlap = relative_overlap(&range, offset, rows.len() * row_len);
+            offset += rows.len() * row_len;
+            if overlap.is_empty() {
+                continue;
+            }
+
+            // Read whole rows of the slice, then trim the first and the last.
+            let first_row = rows.start + overlap.start / row_len;
+            let end_row = rows.start + overlap.end.div_ceil(row_len);
+            let mut block = tensor.read_block(spec, first_row..end_row, columns)?;
+            block.drain(..overlap.start % row_len);
+            block.truncate(overlap.len());
+            if overlap.len() == range.len() {
+                return Ok(block);
+            }
+            values.append(&mut block);
         }
-        Err(AlgorithmError::Adapter(
-            "the weights of `[model] from` have changed during the job: restore them, and resume it"
-                .into(),
-        ))
+        Ok(values)
+    }
+
+    /// Reads a whole parameter in file order. Calls `visit` with each block's rows, columns and
+    /// row-major values.
+    pub(crate) fn scan_blocks(
+        &self,
+        spec: &ParamSpec,
+        mut visit: impl FnMut(Range<usize>, Range<usize>, &[f32]),
+    ) -> Result<(), AlgorithmError> {
+        let tensor = self.find_tensor(&spec.name)?;
+        let [height, width] = matrix_shape(spec);
+        let by_columns = tensor.location.header.is_stored_by_columns();
+        let (line_count, line_len) = if by_columns { (width, height) } else { (height, width) };
+
+        let lines_per_block = SCAN_BLOCK_ELEMENTS.div_ceil(line_len.max(1));
+        for start in (0..line_count).step_by(lines_per_block) {
+            let lines = start..line_count.min(start + lines_per_block);
+            let (rows, columns) = if by_columns { (0..height, lines) } else { (lines, 0..width) };
+            let values = tensor.read_block(spec, rows.clone(), columns.clone())?;
+            visit(rows, columns, &values);
+        }
+        Ok(())
+    }
+
+    /// Runs `compute` on one rank if the model is streamed, and returns its result on all. The
+    /// result must depend only on the weights and `key`.
+    pub(crate) fn compute_once(
+        &self,
+        activity: &str,
+        key: &str,
+        compute: impl Fn() -> Result<Vec<u8>, AlgorithmError> + Sync,
+    ) -> Result<Vec<u8>, AlgorithmError> {
+        let keys = [format!("{key} {}", self.digest)];
+        Ok(self.folder.run_tasks(activity, &keys, |_| compute())?.concat())
+    }
+
+    fn find_tensor(&self, name: &str) -> Result<&BaseTensor, AlgorithmError> {
+        let missing = || AlgorithmError::weights(format!("tensor `{name}` is missing"));
+        self.tensors.get(name).ok_or_else(missing)
     }
 }
 
-fn hash_weights(weights: &WeightFile) -> String {
-    let mut hasher = blake3::Hasher::new();
-    for piece in weights.streaming_chunks() {
-        hasher.update(&piece);
+impl BaseTensor {
+    /// Converts a range of the tensor's bytes to a range of its file.
+    fn file_range(&self, range: Range<usize>) -> Range<usize> {
+        let tensor_range = &self.location.range;
+        assert!(range.end <= tensor_range.len(), "the tensor has the bytes {range:?}");
+        tensor_range.start + range.start..tensor_range.start + range.end
     }
-    hasher.finalize().to_hex().to_string()
+
+    fn read_block(
+        &self,
+        spec: &ParamSpec,
+        rows: Range<usize>,
+        columns: Range<usize>,
+    ) -> Result<Vec<f32>, AlgorithmError> {
+        self.location.header.check_shape(spec)?;
+        let block = BlockRead::new(spec, &self.location.header, rows, columns)?;
+
+        let ranges = block.byte_ranges().into_iter().map(|range| self.file_range(range));
+        let mut reader = VerifiedReader::new(&self.file, &Vec::from_iter(ranges));
+        block.decode(|range| Ok(reader.read(self.file_range(range))?.into()))
+    }
 }

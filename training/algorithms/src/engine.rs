@@ -90,6 +90,7 @@ enum SavedBlock {
 /// The autograd leaves of a computed block.
 struct BlockGraph {
     block: usize,
+    /// The frozen weights, followed by the parameters.
     weights: Vec<Tensor<1>>,
     /// The block's input, if it needs a gradient.
     input_leaf: Option<Tensor<2>>,
@@ -387,45 +388,46 @@ impl BlockGraph {
         model: &Model,
         index: usize,
         first_block: usize,
-        mut weights: Vec<Tensor<1>>,
+        weights: Vec<Tensor<1>>,
         mut input: BlockInput,
         context: &ForwardContext,
         omits_matrices: bool,
     ) -> (Self, Tensor<2>) {
         let Block { params, frozen, .. } = &model.blocks[index];
-        let frozen: Vec<_> = weights.drain(..frozen.len()).map(Tensor::autodiff).collect();
         // A block with frozen weights trains only adapters. These are small, so the graph retains
-        // them.
-        let omits_matrices = omits_matrices && frozen.is_empty();
+        // them. Either way, the weights that it omits come first in `weights`.
+        let omitted_specs: &[ParamSpec] = match omits_matrices {
+            true if frozen.is_empty() => params.as_slice(),
+            true => frozen.as_slice(),
+            false => &[],
+        };
 
         // The graph retains the 1-D weights even if it omits the matrices. As views they would keep
         // all of the block's weights alive, so copy them out in a single operation.
-        let vectors = weights
-            .iter()
-            .zip(params)
-            .filter(|(_, param)| omits_matrices && param.shape.len() == 1);
+        let vectors = weights.iter().zip(omitted_specs).filter(|(_, spec)| spec.shape.len() == 1);
         let mut vectors =
             FlatBuffer::concat(vectors.map(|(vector, _)| vector.clone().into())).deep_copy();
-        let track = |(weight, param): (&Tensor<1>, &ParamSpec)| {
-            let weight = match param.shape.len() {
-                _ if !omits_matrices => weight.clone(),
-                1 => {
+        let track = |(position, weight): (usize, &Tensor<1>)| {
+            let weight = match omitted_specs.get(position).map(|spec| spec.shape.len()) {
+                None => weight.clone(),
+                Some(1) => {
                     let [len] = weight.dims();
                     let remaining_vectors = std::mem::take(&mut vectors);
                     vectors = remaining_vectors.view(len..remaining_vectors.len());
                     remaining_vectors.view(0..len).into_tensor()
                 }
-                _ => create_placeholder(weight),
+                Some(_) => create_placeholder(weight),
             };
-            weight.autodiff().require_grad()
+            let weight = weight.autodiff();
+            if position < frozen.len() { weight } else { weight.require_grad() }
         };
 
-        let tracked_weights: Vec<Tensor<1>> = weights.iter().zip(params).map(track).collect();
+        let tracked_weights: Vec<Tensor<1>> = weights.iter().enumerate().map(track).collect();
         let borrowed_weights = tracked_weights
             .iter()
             .zip(weights)
-            .zip(params)
-            .filter(|(_, param)| omits_matrices && param.shape.len() > 1);
+            .zip(omitted_specs)
+            .filter(|(_, spec)| spec.shape.len() > 1);
         let _lending_guard =
             MatrixGuard::lend(borrowed_weights.map(|(borrowed_weights, _)| borrowed_weights));
 
@@ -443,8 +445,7 @@ impl BlockGraph {
             }
         }
 
-        let output =
-            model.blocks[index].forward(&[&frozen[..], &tracked_weights].concat(), input, context);
+        let output = model.blocks[index].forward(&tracked_weights, input, context);
         (Self { block: index, weights: tracked_weights, input_leaf, omits_matrices }, output)
     }
 
@@ -459,15 +460,16 @@ impl BlockGraph {
     ) -> (Option<Tensor<2>>, ParamGradients) {
         let mut matrices = MatrixGuard::lend(self.weights.iter().zip(borrowed_weights));
         let Block { params, frozen, .. } = &model.blocks[self.block];
+        let trained_weights = &self.weights[frozen.len()..];
         // Adapter gradients are too cheap to be worth deferring.
-        let params = self.weights.iter().zip(params);
+        let params = trained_weights.iter().zip(params);
         let should_defer = should_defer && frozen.is_empty();
         let postponed = params.filter(|(_, param)| should_defer && param.shape.len() > 1);
         postponed.for_each(|(weight, _)| matrices.defer_gradient(weight));
 
         let mut gradients = root.backward();
         let mut param_gradients = Vec::new();
-        for (param, tensor) in self.weights.iter().enumerate() {
+        for (param, tensor) in trained_weights.iter().enumerate() {
             let computed_gradient = tensor.grad_remove(&mut gradients).map(Gradient::Computed);
             let postponed = matrices.take_deferred_gradient(tensor).map(Gradient::Postponed);
             param_gradients.extend(

@@ -1,16 +1,12 @@
 //! Loads the weights that a job does not train. Each rank reads its shard from the base model.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
 
 use burn::tensor::Tensor;
 
 use crate::algorithm::NetworkProblem;
-use crate::base::BaseModel;
-use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
 use crate::parameters::ParamTable;
-use crate::weights::write_weights;
 use ops::{Device, FlatBuffer};
 
 /// The frozen weights of a rank.
@@ -70,28 +66,5 @@ impl FrozenWeights {
             .map(|&entry| self.tensors[&(entry, self.tensor_rank)].clone())
             .chain(trainable_tensors)
             .collect()
-    }
-}
-
-impl NetworkProblem {
-    /// Writes `model.safetensors`: the base model's weights, with the entries of `table` set to
-    /// `values`.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written or the base model has changed.
-    pub fn write_over_base(
-        &self,
-        table: &ParamTable,
-        values: Vec<Vec<f32>>,
-        output: &mut dyn Write,
-    ) -> Result<(), AlgorithmError> {
-        let specs: Vec<&ParamSpec> = table.entries.iter().map(|entry| &entry.spec).collect();
-        let values: BTreeMap<&str, _> =
-            specs.iter().map(|it| it.name.as_str()).zip(values).collect();
-
-        let retain_all: &dyn Fn(&str) -> bool = &|_| true;
-        let base_weights = self.base.as_ref().map(|base| (&base.weights, retain_all));
-        write_weights(base_weights, &specs, output, |spec| Ok(values[spec.name.as_str()].clone()))?;
-        self.base.as_ref().map_or(Ok(()), BaseModel::check_unchanged)
     }
 }

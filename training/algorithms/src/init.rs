@@ -2,33 +2,43 @@
 //! machine, the rank, or what was initialised before.
 
 use std::f64::consts::TAU;
+use std::ops::Range;
 
 use crate::block::{Init, ParamSpec};
 use ops::random;
 
-/// Returns a parameter's initial values. The RNG is ChaCha8, keyed by the BLAKE3 hash of the seed
-/// and name. Normal samples use Box–Muller in `f64` with `libm`, whose results are identical on
-/// every machine.
-pub(crate) fn initial_values(seed: u64, spec: &ParamSpec) -> Vec<f32> {
-    let mut values = vec![0.0; spec.element_count()];
+/// Each uniform sample takes two of the generator's 32-bit words.
+const WORDS_PER_SAMPLE: u128 = 2;
+
+/// Returns a parameter's initial values in `ranges`, concatenated. The RNG is ChaCha8, keyed by the
+/// BLAKE3 hash of the seed and name, and can seek to any element. Normal samples use Box–Muller in
+/// `f64` with `libm`, whose results are identical on every machine.
+pub(crate) fn initial_values(seed: u64, spec: &ParamSpec, ranges: &[Range<usize>]) -> Vec<f32> {
+    let mut values = Vec::with_capacity(ranges.iter().map(Range::len).sum());
     let parts: [&[u8]; 2] = [&seed.to_le_bytes(), spec.name.as_bytes()];
     let mut rng = random::derive_rng("cohort initial values", &parts);
 
-    match spec.init {
-        Init::Zeros => {}
-        Init::Ones => values.fill(1.0),
-        Init::Uniform { bound } => {
-            values
-                .fill_with(|| (2.0 * random::sample_unit_interval(&mut rng) - 1.0) as f32 * bound);
-        }
-        Init::Normal { std } => {
-            for pair in values.chunks_mut(2) {
-                let radius = (-2.0 * libm::log(random::sample_unit_interval(&mut rng))).sqrt();
-                let angle = TAU * random::sample_unit_interval(&mut rng);
-                let samples = [radius * libm::cos(angle), radius * libm::sin(angle)];
-                for (value, normal) in pair.iter_mut().zip(samples) {
-                    *value = (normal * f64::from(std)) as f32;
-                }
+    for range in ranges {
+        let new_len = values.len() + range.len();
+        match spec.init {
+            Init::Zeros => values.resize(new_len, 0.0),
+            Init::Ones => values.resize(new_len, 1.0),
+            Init::Uniform { bound } => {
+                rng.set_word_pos(range.start as u128 * WORDS_PER_SAMPLE);
+                let sample = || (2.0 * random::sample_unit_interval(&mut rng) - 1.0) as f32 * bound;
+                values.resize_with(new_len, sample);
+            }
+            Init::Normal { std } => {
+                // Two uniform samples give two values, so start at an even element.
+                let skipped = range.start % 2;
+                rng.set_word_pos((range.start - skipped) as u128 * WORDS_PER_SAMPLE);
+                let pairs = std::iter::repeat_with(|| {
+                    let radius = (-2.0 * libm::log(random::sample_unit_interval(&mut rng))).sqrt();
+                    let angle = TAU * random::sample_unit_interval(&mut rng);
+                    [radius * libm::cos(angle), radius * libm::sin(angle)]
+                });
+                let samples = pairs.flatten().skip(skipped).take(range.len());
+                values.extend(samples.map(|normal| (normal * f64::from(std)) as f32));
             }
         }
     }
@@ -40,7 +50,8 @@ mod tests {
     use super::*;
 
     fn normal_values(seed: u64, name: &str, std: f32, length: usize) -> Vec<f32> {
-        initial_values(seed, &ParamSpec::vector(name.into(), length, Init::Normal { std }))
+        let spec = ParamSpec::vector(name.into(), length, Init::Normal { std });
+        initial_values(seed, &spec, std::slice::from_ref(&(0..length)))
     }
 
     #[test]

@@ -41,8 +41,10 @@ impl Algorithm for LearnerAlgorithm {
         _device: &Device,
     ) -> Result<Box<dyn Predictor>, AlgorithmError> {
         let AlgorithmSchema { name, request_types, .. } = self.schema();
-        let model =
-            self.0.load(&SavedModel::new(&descriptor.parse_parameters(&name)?, weights)?)?;
+        let model = self.0.load(&SavedModel::new(
+            &descriptor.parse_parameters(&name)?,
+            weights.single_file()?,
+        )?)?;
         Ok(Box::new(LearnerPredictor { model, request_types }))
     }
 

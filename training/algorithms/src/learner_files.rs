@@ -8,6 +8,7 @@ use learners::{BUILTIN_ALGORITHMS, LearningAlgorithm, SavedModel};
 
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
+use crate::weights::WeightFile;
 
 fn find_learner(algorithm: &str) -> Option<&'static dyn LearningAlgorithm> {
     BUILTIN_ALGORITHMS.iter().copied().find(|learner| learner.schema().name == algorithm)
@@ -20,12 +21,14 @@ fn find_learner(algorithm: &str) -> Option<&'static dyn LearningAlgorithm> {
 /// If the model is damaged, or a file cannot be written.
 pub fn write_exports(
     descriptor: &ModelDescriptor,
-    weights: &[u8],
+    weights: &WeightFile,
     folder: &Path,
 ) -> Result<Vec<&'static str>, AlgorithmError> {
     let Some(learner) = find_learner(&descriptor.algorithm) else { return Ok(Vec::new()) };
-    let model = learner
-        .load(&SavedModel::new(&descriptor.parse_parameters(&descriptor.algorithm)?, weights)?)?;
+    let model = learner.load(&SavedModel::new(
+        &descriptor.parse_parameters(&descriptor.algorithm)?,
+        weights.single_file()?,
+    )?)?;
 
     for name in model.export_file_names() {
         let result = File::create(folder.join(name)).and_then(|file| {

@@ -49,7 +49,7 @@ pub use engine::{
     RetentionPolicy, free_abandoned_passes, gpu_targets_per_chunk,
 };
 pub use error::AlgorithmError;
-pub use export::{ExportedFile, ExportedModel};
+pub use export::{ExportOptions, ExportedFile, ExportedModel, FolderExport, check_onnx_size};
 pub use frozen::FrozenWeights;
 pub use generation::{
     AdapterSelection, Completion, CompletionDelta, GenerateInput, GeneratedToolCall, Prompt,
@@ -64,9 +64,10 @@ pub use sampling_options::SamplingOptions;
 pub use sizes::{TensorParallelError, TransformerSizes};
 pub use sums::{LOSS_SUMS_LEN, LossSums, PendingLossSums};
 pub use transformer::{
-    AdapterEditor, DetachedAdapter, PromptPreview, ReasoningFormat, ToolCallFormat, is_peft_folder,
+    AdapterEditor, DetachedAdapter, PromptPreview, ReasoningFormat, ToolCallFormat,
+    build_transformer, count_exported_parameters, is_peft_folder,
 };
 pub use transformer::{
     GenerateInputError, GenerationEvent, RequestPreprocessor, SequenceState, TextGenerator,
 };
-pub use weights::WeightFile;
+pub use weights::{ShardChunk, ShardFile, ShardPlan, WeightFile};

@@ -105,18 +105,67 @@ impl ParamTable {
 impl ParamEntry {
     /// Returns the initial values of the shard held by `tensor_rank` in its tensor-parallel group.
     pub fn initial_shard(&self, seed: u64, tensor_rank: usize) -> Vec<f32> {
-        self.extract_shard(&initial_values(seed, &self.spec), tensor_rank)
+        self.initial_range(seed, tensor_rank, 0..self.range.len())
     }
 
-    /// Extracts a rank's shard from the full parameter.
-    pub(crate) fn extract_shard(&self, full_tensor: &[f32], tensor_rank: usize) -> Vec<f32> {
-        self.element_ranges(tensor_rank).flat_map(|run| full_tensor[run].iter().copied()).collect()
+    /// Returns a range of [`Self::initial_shard`], without generating the rest.
+    pub(crate) fn initial_range(
+        &self,
+        seed: u64,
+        tensor_rank: usize,
+        range: Range<usize>,
+    ) -> Vec<f32> {
+        let mut runs = Vec::new();
+        let mut offset = 0;
+        for run in self.element_ranges(tensor_rank) {
+            let overlap = relative_overlap(&range, offset, run.len());
+            offset += run.len();
+            if !overlap.is_empty() {
+                runs.push(run.start + overlap.start..run.start + overlap.end);
+            }
+        }
+        initial_values(seed, &self.spec, &runs)
     }
+}
+
+/// Returns the part of `range` within the `length` elements at `offset`, counted from `offset`.
+pub(crate) fn relative_overlap(range: &Range<usize>, offset: usize, length: usize) -> Range<usize> {
+    range.start.saturating_sub(offset).min(length)..range.end.saturating_sub(offset).min(length)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::block::{Init, Sharding};
+
+    #[test]
+    fn every_initial_range_equals_that_part_of_the_full_tensor() {
+        let shardings = [Sharding::Replicated, Sharding::Rows, Sharding::Columns(vec![6, 2, 2])];
+        for init in [Init::Ones, Init::Uniform { bound: 0.5 }, Init::Normal { std: 2.0 }] {
+            let vector = ParamSpec::vector("weight".into(), 0, init);
+            for sharding in shardings.clone() {
+                let spec = ParamSpec { shape: vec![6, 10], sharding, ..vector.clone() };
+                let table = ParamTable::new([vec![spec]]);
+                let full_tensor = table.initial_buffer(7);
+
+                let entry = &table.sharded(2).entries[0];
+                let shard = entry.extract_shard(&full_tensor, 1);
+                for end in 0..=shard.len() {
+                    for start in 0..=end {
+                        assert_eq!(entry.initial_range(7, 1, start..end), shard[start..end]);
+                    }
+                }
+            }
+        }
+    }
+
+    impl ParamEntry {
+        /// Extracts a rank's shard from the full parameter.
+        pub(crate) fn extract_shard(&self, full_tensor: &[f32], tensor_rank: usize) -> Vec<f32> {
+            let runs = self.element_ranges(tensor_rank);
+            runs.flat_map(|run| full_tensor[run].iter().copied()).collect()
+        }
+    }
 
     impl ParamTable {
         /// Copies a flat buffer into the tensors of each block.

@@ -39,8 +39,8 @@ pub fn algorithm_schemas() -> Vec<AlgorithmSchema> {
     schemas
 }
 
-/// Converts a model from another framework. Streams `model.safetensors` to `weights` tensor by
-/// tensor, and returns the contents of `model.json`.
+/// Converts a model from another framework. Streams `model.safetensors` to `weights` block by
+/// block, and returns the contents of `model.json`.
 ///
 /// # Errors
 /// Fails if the model uses an unsupported feature, which the message names.

@@ -15,7 +15,7 @@ use crate::engine::{
     Activations, BackwardSeed, BlockHost, CPU_TARGETS_PER_CHUNK, DeferredGradients, PassAbandoned,
     RetentionPolicy,
 };
-use crate::export::ExportedModel;
+use crate::export::{ExportOptions, ExportedModel};
 use crate::parameters::{ParamEntry, ParamTable};
 use crate::sums::{LossSums, PendingLossSums};
 use data::{BlockInput, ImageGeometry, Microbatch};
@@ -419,13 +419,10 @@ pub(crate) fn compare_with_external_runtimes(
         std::fs::write(folder.path().join(name), bytes).expect("written");
     };
     write("model.onnx", &export().into_onnx().expect("encodes"));
-    let pytorch = export().into_pytorch(|_| include_str!("image/model.py"));
-    let folders = [("safetensors", export().into_weights()), ("pytorch", pytorch)];
-    for (name, files) in folders {
-        std::fs::create_dir(folder.path().join(name)).expect("made");
-        for file in files.expect("encodes") {
-            write(&format!("{name}/{}", file.name), &file.bytes);
-        }
+    let pytorch = export().with_pytorch_script(|_| include_str!("image/model.py"));
+    for (name, model) in [("safetensors", export()), ("pytorch", pytorch)] {
+        let files = model.into_folder(ExportOptions::default()).expect("planned");
+        files.write(&folder.path().join(name), &|_| ()).expect("written");
     }
 
     let expected = serde_json::json!({ "shape": shape, "input": input, "output": output });

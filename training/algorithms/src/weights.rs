@@ -1,31 +1,43 @@
-//! Reads a model's parameters from `model.safetensors`.
+//! Reads a model's parameters from `model.safetensors`, or from its shards.
 //!
-//! Training writes f32 tensors. An import stores each matrix in its original number format, in the
-//! layout that the `inference` crate computes with, so that replicas can memory-map the file. See
-//! [`MatrixPacking`].
+//! Training writes f32 or bf16 tensors. An import stores each matrix in its original number format,
+//! in the layout that the `inference` crate computes with, so that replicas can memory-map the
+//! file. See [`MatrixPacking`].
 
+mod block_read;
+mod header;
 mod packing;
+pub(crate) mod shards;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::ops::Deref;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use api_job::weight_index::{INDEX_FILE, WeightIndex};
 use burn::tensor::Tensor;
 use inference::{Matrix, SharedBytes, WeightFormat};
 use ops::{Device, FlatBuffer};
-use safetensors::{Dtype, SafeTensors};
+use safetensors::Dtype;
+use sha2::{Digest, Sha256};
 
 use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
 use crate::parameters::ParamTable;
+pub(crate) use block_read::{BlockRead, matrix_shape};
+pub(crate) use header::{TensorHeader, TensorLocation, read_header};
 pub(crate) use packing::{MatrixPacking, check_finite};
-pub(crate) use write::{TensorContent, write_packed, write_weights};
+#[cfg(test)]
+pub(crate) use write::write_packed;
+pub(crate) use write::{BlockSink, TensorContent, write_blocks, write_weights};
+pub use write::{ShardChunk, ShardFile, ShardPlan};
 
+/// The weight file of a model that is not sharded.
+pub(crate) const SINGLE_FILE: &str = "model.safetensors";
 /// Name prefix of all adapter tensors.
 pub(crate) const ADAPTER_PREFIX: &str = "adapters.";
 /// The metadata key whose JSON value holds each matrix's [`MatrixPacking`].
@@ -33,19 +45,13 @@ const PACKINGS_KEY: &str = "matrices";
 /// Bytes that stay resident at a time while scanning a mapped file.
 const SCAN_CHUNK_BYTES: usize = 8 << 20;
 
-/// A `model.safetensors` whose header has been checked. Clones share its bytes.
+/// A `model.safetensors` or a set of shards, with checked headers. Clones share the bytes.
 #[derive(Clone)]
 pub struct WeightFile {
-    bytes: SharedBytes,
+    /// The contents of each file, by name.
+    files: Arc<BTreeMap<String, SharedBytes>>,
+    index: Option<Arc<WeightIndex>>,
     tensors: Arc<BTreeMap<String, StoredTensor>>,
-}
-
-/// A tensor's entry in the file header.
-#[derive(Clone)]
-struct TensorHeader {
-    dtype: Dtype,
-    shape: Vec<usize>,
-    packing: Option<MatrixPacking>,
 }
 
 struct StoredTensor {
@@ -53,17 +59,9 @@ struct StoredTensor {
     bytes: SharedBytes,
 }
 
-impl Deref for WeightFile {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 impl std::fmt::Debug for WeightFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "WeightFile({} tensors, {} bytes)", self.tensors.len(), self.bytes.len())
+        write!(f, "WeightFile({} tensors, {} bytes)", self.tensors.len(), self.byte_len())
     }
 }
 
@@ -73,8 +71,26 @@ impl WeightFile {
     /// # Errors
     /// Fails if the file cannot be read or its header is corrupt.
     pub fn open(path: &Path) -> Result<Self, AlgorithmError> {
-        let mapped = File::open(path).and_then(|file| SharedBytes::map_file(&file));
-        Self::new(mapped.map_err(|error| AlgorithmError::model_file(path, error.to_string()))?)
+        Self::new(map_file(path)?)
+    }
+
+    /// Memory-maps the `model.safetensors` in a folder, or else the shards that its index lists.
+    ///
+    /// # Errors
+    /// Fails if a file is missing, has a corrupt header, or disagrees with the index.
+    pub fn open_folder(folder: &Path) -> Result<Self, AlgorithmError> {
+        let single_path = folder.join(SINGLE_FILE);
+        let index_path = folder.join(INDEX_FILE);
+        if single_path.exists() || !index_path.exists() {
+            return Self::open(&single_path);
+        }
+
+        let index = shards::parse_index(folder, &map_file(&index_path)?)?;
+        let mut files = BTreeMap::new();
+        for name in index.metadata.shards.keys().filter(|name| folder.join(name).exists()) {
+            files.insert(name.clone(), map_file(&folder.join(name))?);
+        }
+        Self::from_files(folder, Some(index), files)
     }
 
     /// Parses the contents of a weight file.
@@ -82,49 +98,129 @@ impl WeightFile {
     /// # Errors
     /// Fails if the header is corrupt.
     pub fn new(bytes: SharedBytes) -> Result<Self, AlgorithmError> {
-        let (header_length, metadata) = SafeTensors::read_metadata(&bytes)
-            .map_err(|error| AlgorithmError::weights(format!("not a safetensors file: {error}")))?;
-        let packings = metadata.metadata().as_ref().and_then(|keys| keys.get(PACKINGS_KEY));
-        let mut packings: BTreeMap<String, MatrixPacking> =
-            serde_json::from_str(packings.map_or("{}", String::as_str)).map_err(|error| {
-                AlgorithmError::weights(format!(
-                    "its metadata `{PACKINGS_KEY}` is damaged: {error}"
-                ))
-            })?;
-
-        let mut tensors = BTreeMap::new();
-        for (name, info) in metadata.tensors() {
-            let data_start = size_of::<u64>() + header_length;
-            let (from, to) = info.data_offsets;
-            let packing = packings.remove(&name);
-            let header = TensorHeader { dtype: info.dtype, shape: info.shape.clone(), packing };
-            tensors.insert(
-                name,
-                StoredTensor { header, bytes: bytes.slice(data_start + from..data_start + to) },
-            );
-        }
-
-        Ok(Self { bytes, tensors: Arc::new(tensors) })
+        Self::from_files(Path::new(""), None, [(SINGLE_FILE.to_owned(), bytes)].into())
     }
 
-    /// Returns whether the file has a parameter called `name`.
-    pub(crate) fn contains(&self, name: &str) -> bool {
-        self.tensors.contains_key(name)
+    /// Parses shards, given by file name. Only [`Self::sha256`] verifies their checksums.
+    ///
+    /// # Errors
+    /// Fails if a shard is missing, has a corrupt header, or disagrees with the index.
+    pub fn from_shards(
+        index: WeightIndex,
+        mut files: BTreeMap<String, SharedBytes>,
+    ) -> Result<Self, AlgorithmError> {
+        files.retain(|name, _| index.metadata.shards.contains_key(name));
+        Self::from_files(Path::new(""), Some(index), files)
+    }
+
+    /// Parses the files' headers. `folder` only appears in messages.
+    fn from_files(
+        folder: &Path,
+        index: Option<WeightIndex>,
+        files: BTreeMap<String, SharedBytes>,
+    ) -> Result<Self, AlgorithmError> {
+        if let Some(index) = &index {
+            shards::check_sizes(folder, index, |name| Some(files.get(name)?.len()))?;
+        }
+
+        let mut tensors = BTreeMap::new();
+        for (file_name, bytes) in &files {
+            let path = folder.join(file_name);
+            let locations = read_header(&path, bytes.len(), |range| Ok(bytes[range].to_vec()))?;
+            bytes.release_pages();
+            if let Some(index) = &index {
+                shards::check_tensors(folder, index, file_name, &locations)?;
+            }
+
+            for (name, TensorLocation { header, range }) in locations {
+                tensors.insert(name, StoredTensor { header, bytes: bytes.slice(range) });
+            }
+        }
+        Ok(Self { files: Arc::new(files), index: index.map(Arc::new), tensors: Arc::new(tensors) })
+    }
+
+    /// Returns the index if the model is sharded.
+    pub fn index(&self) -> Option<&WeightIndex> {
+        self.index.as_deref()
+    }
+
+    /// Returns the total size of the safetensors files.
+    pub fn byte_len(&self) -> u64 {
+        self.files.values().map(|bytes| bytes.len() as u64).sum()
+    }
+
+    /// Returns the contents of `model.safetensors`.
+    ///
+    /// # Errors
+    /// Fails if the model is sharded.
+    pub fn single_file(&self) -> Result<&[u8], AlgorithmError> {
+        match self.files.get(SINGLE_FILE) {
+            Some(bytes) => Ok(&bytes[..]),
+            None => Err(AlgorithmError::weights("found shards, expected a single file")),
+        }
+    }
+
+    /// Reads all weights, and returns the model's digest: the SHA-256 of its file or its index.
+    ///
+    /// # Errors
+    /// Fails if a shard does not have the checksum that the index lists.
+    pub fn sha256(&self) -> Result<String, AlgorithmError> {
+        let hash_file = |name: &str| {
+            let mut hasher = Sha256::new();
+            stream_chunks(&self.files[name]).for_each(|chunk| hasher.update(&*chunk));
+            shards::hex_digest(hasher)
+        };
+        let Some(index) = self.index() else { return Ok(hash_file(SINGLE_FILE)) };
+
+        for (name, shard) in &index.metadata.shards {
+            shards::check_sha256(Path::new(name), &hash_file(name), &shard.sha256)?;
+        }
+        Ok(shards::index_digest(index))
+    }
+
+    /// Returns a parameter's number format. For a fused matrix whose parts differ in format, this
+    /// is f32, which holds them all exactly.
+    ///
+    /// # Errors
+    /// Fails if the tensor is missing or has another shape.
+    pub fn stored_format(&self, spec: &ParamSpec) -> Result<WeightFormat, AlgorithmError> {
+        let header = &self.find_tensor(spec)?.header;
+        match &header.packing {
+            Some(packing) => packing.common_format().map_err(tensor_error(spec)),
+            None => Ok(header.plain_format()),
+        }
     }
 
     /// Decodes a parameter to row-major f32, whatever its storage format.
     pub(crate) fn read_values(&self, spec: &ParamSpec) -> Result<Vec<f32>, AlgorithmError> {
-        let tensor = self.find_tensor(spec)?;
-        let values = match &tensor.header.packing {
-            Some(packing) => packing.decode_values(&tensor.bytes).map_err(tensor_error(spec))?,
-            None => WeightFormat::F32.decode(&tensor.bytes),
-        };
-        tensor.bytes.release_pages();
+        let [height, width] = matrix_shape(spec);
+        self.read_block(spec, 0..height, 0..width)
+    }
 
-        match values.iter().find(|value| !value.is_finite()) {
-            Some(non_finite) => Err(tensor_error(spec)(format!("contains {non_finite}"))),
-            None => Ok(values),
-        }
+    /// Decodes a block of a parameter to row-major f32. A vector is one row. In other tensors, the
+    /// first dimension counts the rows. Only a few MiB of the file are resident at a time.
+    ///
+    /// # Errors
+    /// Fails if the tensor is missing, has another shape, or has NaN or infinity in the block.
+    pub fn read_block(
+        &self,
+        spec: &ParamSpec,
+        rows: Range<usize>,
+        columns: Range<usize>,
+    ) -> Result<Vec<f32>, AlgorithmError> {
+        let StoredTensor { header, bytes } = self.find_tensor(spec)?;
+        let block = BlockRead::new(spec, header, rows, columns)?;
+
+        let mut released_until = 0;
+        let values = block.decode(|range| {
+            if range.start - released_until >= SCAN_CHUNK_BYTES {
+                bytes.release_pages();
+                released_until = range.start;
+            }
+            Ok(bytes.slice(range))
+        });
+        bytes.release_pages();
+        values
     }
 
     /// Reads a linear layer's `[inputs, outputs]` weight, as parts split along the output axis.
@@ -149,9 +245,10 @@ impl WeightFile {
         let parts = match (&header.packing, spec.shape.as_slice()) {
             (Some(packing), _) if packing.is_table == is_embedding_table => packing.matrices(bytes),
             (None, &[rows, columns]) => {
+                let format = header.plain_format();
                 let matrix = match is_embedding_table {
-                    true => Matrix::from_rows(WeightFormat::F32, [rows, columns], bytes),
-                    false => Matrix::from_columns([columns, rows], bytes),
+                    true => Matrix::from_rows(format, [rows, columns], bytes),
+                    false => Matrix::from_float_columns(format, [columns, rows], bytes),
                 };
                 bytes.release_pages();
                 matrix.map(|matrix| vec![matrix]).map_err(|error| error.to_string())
@@ -174,20 +271,8 @@ impl WeightFile {
     fn find_tensor(&self, spec: &ParamSpec) -> Result<&StoredTensor, AlgorithmError> {
         let tensor = self.tensors.get(&spec.name);
         let tensor = tensor.ok_or_else(|| tensor_error(spec)("is missing".into()))?;
-
-        let mismatch = match &tensor.header {
-            TensorHeader { packing: Some(packing), .. } if packing.shape() == *spec.shape => None,
-            TensorHeader { packing: Some(packing), .. } => {
-                Some(format!("has the shape {:?}, expected", packing.shape()))
-            }
-            TensorHeader { dtype: Dtype::F32, shape, .. } if *shape == spec.shape => None,
-            TensorHeader { dtype, shape, .. } => {
-                Some(format!("is {dtype:?} {shape:?}, expected F32"))
-            }
-        };
-        mismatch.map_or(Ok(tensor), |mismatch| {
-            Err(tensor_error(spec)(format!("{mismatch} {:?}", spec.shape)))
-        })
+        tensor.header.check_shape(spec)?;
+        Ok(tensor)
     }
 
     /// Fails if a tensor is neither in `specs` nor part of an adapter.
@@ -222,22 +307,28 @@ impl WeightFile {
         hasher.finalize().to_hex().to_string()
     }
 
-    /// Iterates over the whole file, with only one chunk resident at a time.
-    pub fn streaming_chunks(&self) -> impl Iterator<Item = SharedBytes> {
-        stream_chunks(&self.bytes)
-    }
-
     /// Returns the matrices' number formats, in descending order of element count.
     pub fn formats(&self) -> Vec<WeightFormat> {
-        let packings = || self.tensors.values().filter_map(|tensor| tensor.header.packing.as_ref());
         let element_count = |format: &WeightFormat| -> u128 {
-            packings().map(|it| it.element_count(*format)).sum()
+            let count_in = |tensor: &StoredTensor| match &tensor.header {
+                TensorHeader { packing: Some(packing), .. } => packing.element_count(*format),
+                TensorHeader { dtype: Dtype::BF16, .. } if *format == WeightFormat::Bf16 => {
+                    tensor.bytes.len() as u128 / 2
+                }
+                _ => 0,
+            };
+            self.tensors.values().map(count_in).sum()
         };
         let mut used_formats: Vec<WeightFormat> =
             WeightFormat::ALL.into_iter().filter(|it| element_count(it) > 0).collect();
         used_formats.sort_by_key(|format| std::cmp::Reverse(element_count(format)));
         if used_formats.is_empty() { vec![WeightFormat::F32] } else { used_formats }
     }
+}
+
+fn map_file(path: &Path) -> Result<SharedBytes, AlgorithmError> {
+    let mapped = File::open(path).and_then(|file| SharedBytes::map_file(&file));
+    mapped.map_err(|error| AlgorithmError::model_file(path, error.to_string()))
 }
 
 /// Iterates over `bytes`, releasing each chunk's pages before reading the next.

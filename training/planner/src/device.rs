@@ -3,9 +3,14 @@
 use std::collections::BTreeMap;
 
 use api::job::Precision;
+use api::queue::HostSelector;
+use api::resources::Gpu;
 use api::units::ByteSize;
 use api::{JobSpec, document};
 use serde::Deserialize;
+
+/// The GPU that stands in for an unknown one.
+pub(super) const ASSUMED_GPU: &str = "h100";
 
 /// The performance of a GPU or of one CPU thread. Rates are per second.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
@@ -80,6 +85,21 @@ impl DeviceProfile {
             flops: device.flops * threads,
             memory: spec.resources.memory.unwrap_or(memory),
             ..device
+        })
+    }
+
+    /// Returns the profile of a worker's GPU, with the memory that the worker reports.
+    pub(super) fn for_gpu(gpu: &Gpu) -> Self {
+        let name = Self::name_for_gpu(gpu).unwrap_or(ASSUMED_GPU);
+        let profile = Self::from_name(name).expect("devices.toml lists it");
+        if gpu.memory.0 == 0 { profile } else { Self { memory: gpu.memory, ..profile } }
+    }
+
+    /// Returns the entry of `devices.toml` for a GPU such as "NVIDIA A100-SXM4-40GB".
+    pub(super) fn name_for_gpu(gpu: &Gpu) -> Option<&'static str> {
+        ["a100-40gb", "a100", "h100", "h200"].into_iter().find(|&name| {
+            let selector = HostSelector { gpu_kind: Some(name.into()), ..HostSelector::default() };
+            selector.allows_gpu(gpu)
         })
     }
 

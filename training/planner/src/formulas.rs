@@ -3,12 +3,18 @@
 //!
 //! A lane is a fixed slice of the global batch. Lanes are distributed over the data-parallel ranks.
 
+use std::fmt;
+
 use algorithms::TransformerSizes;
 use api::job::{Determinism, PipelineSchedule, Precision, Recompute};
+use collective::Protocol;
 use serde::Serialize;
+
+use crate::rounds::{LaneRounds, ShardedStep};
 
 /// Bytes per weight, gradient and residual value.
 pub(super) const F32_BYTES: f64 = 4.0;
+pub(super) const BF16_BYTES: f64 = 2.0;
 
 /// Returns `amount` if the condition holds, otherwise 0.
 pub(super) fn amount_if(condition: bool, amount: f64) -> f64 {
@@ -23,6 +29,9 @@ pub struct ParallelLayout {
     pub data: usize,
     /// The ZeRO stage, 0 to 3.
     pub zero: u8,
+    /// The number of `data` ranks across which ZeRO shards the state, if not all. It divides `data`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shard_group: Option<usize>,
     /// The number of ranks that each matrix is sharded over.
     pub tensor: usize,
     /// The number of pipeline stages.
@@ -33,18 +42,37 @@ pub struct ParallelLayout {
     pub recompute: Recompute,
 }
 
+/// Formats the settings that shard the model, as in a job file.
+impl fmt::Display for ParallelLayout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { zero, tensor, pipeline, .. } = self;
+        write!(f, "zero = {zero}, tensor = {tensor}, pipeline = {pipeline}")?;
+        self.shard_group.map_or(Ok(()), |ranks| write!(f, ", shard_group = {ranks}"))
+    }
+}
+
 impl ParallelLayout {
+    /// Returns the number of data-parallel ranks across which the state is sharded.
+    pub(super) fn shards(&self) -> usize {
+        if self.zero == 0 { 1 } else { self.shard_group.unwrap_or(self.data) }
+    }
+
+    /// Returns the number of ranks that hold the same shard.
+    pub(super) fn replicas(&self) -> usize {
+        self.data / self.shards()
+    }
+
     /// Returns the number of training state shards that a rank holds: 1, or 2 if it also backs up
     /// another rank's shard. A backup is needed only if no second rank holds the same shard.
     pub(super) fn state_copy_count(&self, workload: &Workload) -> f64 {
         let holds_unique_shard =
-            self.data * self.pipeline * self.tensor > 1 && (self.data == 1 || self.zero > 0);
+            self.data * self.pipeline * self.tensor > 1 && self.replicas() == 1;
         if workload.replicates_state && holds_unique_shard { 2.0 } else { 1.0 }
     }
 
     /// Returns whether the GPU optimizer also writes a bf16 copy of the weights.
     pub(super) fn stores_bf16_weights(&self, workload: &Workload) -> bool {
-        workload.precision == Precision::Bf16 && (self.zero == 0 || self.data == 1)
+        workload.precision == Precision::Bf16 && self.shards() == 1
     }
 
     /// Returns the number of ranks that attention is sharded over.
@@ -75,7 +103,7 @@ impl ParallelLayout {
 
     /// Estimates the number of parameters that a rank's optimizer updates.
     pub(super) fn updated_parameters_per_rank(&self, sizes: &TransformerSizes) -> f64 {
-        self.parameters_per_rank(sizes) / if self.zero > 0 { self.data as f64 } else { 1.0 }
+        self.parameters_per_rank(sizes) / self.shards() as f64
     }
 }
 
@@ -98,6 +126,11 @@ pub struct Workload {
     pub precision: Precision,
     /// Whether GPUs must sum gradients in a fixed order.
     pub determinism: Determinism,
+    /// Whether the job sets `resources.memory`.
+    pub has_memory_limit: bool,
+    /// The exchanges to estimate. `Flat` gives the memory and the CPU times that earlier releases
+    /// estimated. These must not change, because they decide the bits of jobs with automatic plans.
+    pub protocol: Protocol,
 }
 
 /// The number of parameters in each part of a model.
@@ -151,6 +184,10 @@ pub(super) fn layers_per_stage(sizes: &TransformerSizes, mesh: &ParallelLayout) 
 }
 
 impl Workload {
+    pub(super) fn with_flat_protocol(self) -> Self {
+        Self { protocol: Protocol::Flat, ..self }
+    }
+
     /// Returns the lane count of the busiest rank.
     pub(super) fn lanes_per_rank(&self, mesh: &ParallelLayout) -> usize {
         self.lanes.div_ceil(mesh.data)
@@ -161,6 +198,49 @@ impl Workload {
         self.lanes_per_rank(mesh) * self.microbatches_per_lane
     }
 
+    /// Returns how ZeRO groups a rank's lanes into rounds, each of which sends one gradient.
+    pub(super) fn rounds(&self, mesh: &ParallelLayout) -> LaneRounds {
+        if self.protocol == Protocol::Flat && mesh.zero >= 2 {
+            return LaneRounds::SINGLE_LANES;
+        }
+
+        let step = ShardedStep {
+            sizes: self.sizes,
+            zero: mesh.zero,
+            shards: mesh.shards(),
+            tensor: mesh.tensor,
+            pipeline: mesh.pipeline,
+            recompute: mesh.recompute,
+            lanes_per_rank: self.lanes_per_rank(mesh),
+            microbatches_per_lane: self.microbatches_per_lane,
+            microbatch_size: self.microbatch_size,
+            has_memory_limit: self.has_memory_limit,
+        };
+        step.rounds()
+    }
+
+    pub(super) fn round_count(&self, mesh: &ParallelLayout) -> usize {
+        self.lanes_per_rank(mesh).div_ceil(self.rounds(mesh).lanes_per_round)
+    }
+
+    /// Returns how often a step gathers the sharded weights.
+    pub(super) fn gather_count(&self, mesh: &ParallelLayout) -> usize {
+        match mesh.zero {
+            0 => 0,
+            1 | 2 => 1,
+            _ if self.rounds(mesh).is_blockwise => 2 * self.round_count(mesh),
+            _ => 2 * self.microbatches(mesh),
+        }
+    }
+
+    /// Returns the bytes of a rank's gathered weights. The embedding always travels in f32.
+    pub(super) fn gathered_bytes(&self, mesh: &ParallelLayout) -> f64 {
+        let embedding = ParameterCounts::from_sizes(&self.sizes).embedding;
+        let embedding = embedding / (mesh.tensor * mesh.pipeline) as f64;
+        let matrices = mesh.parameters_per_rank(&self.sizes) - embedding;
+        F32_BYTES * embedding + self.operand_bytes() * matrices
+    }
+
     pub(super) fn microbatch_tokens(&self) -> f64 {
         (self.microbatch_size * self.sizes.sequence_length) as f64
     }
@@ -168,6 +248,6 @@ impl Workload {
     /// Returns the bytes per GPU matmul operand, which also applies to activations inside a
     /// residual branch.
     pub(super) fn operand_bytes(&self) -> f64 {
-        if self.precision == Precision::Bf16 { 2.0 } else { F32_BYTES }
+        if self.precision == Precision::Bf16 { BF16_BYTES } else { F32_BYTES }
     }
 }

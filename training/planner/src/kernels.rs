@@ -15,7 +15,7 @@ use super::formulas::{
 use crate::BUCKET_BYTES;
 
 /// The fraction of memory bandwidth that a kernel achieves.
-const BANDWIDTH_EFFICIENCY: f64 = 0.8;
+pub(super) const BANDWIDTH_EFFICIENCY: f64 = 0.8;
 /// The fraction of peak f32 FLOPS that attention achieves without tensor cores.
 const F32_ATTENTION_EFFICIENCY: f64 = 0.45;
 /// The fraction of cuBLAS throughput that attention achieves on tensor cores: 200 TFLOP/s on an

@@ -1,10 +1,14 @@
 //! Estimates a job's memory use and step time before it runs, and chooses how to parallelize it.
 
+mod auto;
+mod capacity;
 mod device;
+mod exchanges;
 mod formulas;
 mod kernels;
 mod memory;
 mod optimizer;
+mod rounds;
 mod schedule;
 mod search;
 mod simulation;
@@ -15,13 +19,16 @@ mod published;
 #[cfg(test)]
 mod tests;
 
+pub use auto::{choose_lanes, plan_depends_on_hosts, replan_with_tensor, resolve_auto_plan};
+pub use capacity::{CapacityWarning, FreeSpace, GpuHost, ModelFootprint, WarningKind};
 pub use device::{ClusterTopology, DeviceError, DeviceProfile};
 pub use formulas::{ParallelLayout, Workload, total_parameters};
 pub use kernels::KernelCost;
 pub use memory::MemoryEstimate;
 pub use optimizer::UpdateRule;
+pub use rounds::{LaneRounds, ShardedStep};
 pub use schedule::{PassKind, PipelineLayout, StageAction};
-pub use search::{ParallelPlan, PlanError, PlanViolation, RankedPlans, resolve_auto_plan};
+pub use search::{ParallelPlan, PlanError, PlanViolation, RankedPlans};
 pub use simulation::{Deadlock, PassDurations, Timeline, simulate};
 pub use time::StepTime;
 

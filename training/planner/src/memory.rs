@@ -6,6 +6,7 @@
 
 use algorithms::{CPU_TARGETS_PER_CHUNK, gpu_targets_per_chunk};
 use api::job::PipelineSchedule;
+use collective::Protocol;
 use serde::Serialize;
 
 use super::device::DeviceProfile;
@@ -22,6 +23,8 @@ const PROCESS_OVERHEAD_BYTES: f64 = 110.0 * 1024.0 * 1024.0;
 /// Measured as the difference between the trainer's peak memory and the other terms.
 const ALLOCATOR_OVERHEAD: f64 = 0.04;
 const CUBLAS_WORKSPACE_BYTES: f64 = 32.0 * 1024.0 * 1024.0;
+/// The most values that an ordered reduce-scatter on GPUs handles at once.
+const SCATTER_PIECE_LEN: f64 = collective::nccl::DEFAULT_PIECE_LEN as f64;
 
 /// The memory breakdown of the rank with the highest usage, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
@@ -78,9 +81,10 @@ fn stage_memory(
 ) -> MemoryEstimate {
     let sizes = &workload.sizes;
     let tokens = workload.microbatch_tokens();
+    let is_flat = workload.protocol == Protocol::Flat;
     let is_first = stage == 0;
     let is_last = stage + 1 == mesh.pipeline;
-    let [data, tensor] = [mesh.data, mesh.tensor].map(|n| n as f64);
+    let [data, shards, tensor] = [mesh.data, mesh.shards(), mesh.tensor].map(|n| n as f64);
     let layers = layers_per_stage(sizes, mesh);
 
     let ParameterCounts { embedding, layer, head } = ParameterCounts::from_sizes(sizes);
@@ -93,6 +97,13 @@ fn stage_memory(
     let has_adapter = sizes.adapter_params_per_layer > 0;
     let base_model_parameters = (owned_parameters, tied_parameters, largest_block);
 
+    // ZeRO 3 also shards frozen weights, and gathers the current block and the next one.
+    let frozen_parameters = match owned_parameters + tied_parameters {
+        _ if !has_adapter => 0.0,
+        all if mesh.zero == 3 && shards > 1.0 && !is_flat => all / shards + largest_block + layer,
+        all => all,
+    };
+
     // With a LoRA adapter, the base model is frozen. Only the adapter has optimizer state,
     // gradients and communication. About half of the adapter is sharded over the tensor-parallel
     // ranks.
@@ -102,7 +113,7 @@ fn stage_memory(
             _ => (layer, base_model_parameters),
         };
     let shard_size = |zero_stage: u8| {
-        if mesh.zero >= zero_stage { owned_parameters / data } else { owned_parameters }
+        if mesh.zero >= zero_stage { owned_parameters / shards } else { owned_parameters }
     };
 
     // A rank can back up another rank's training state. With several stages, that rank belongs to a
@@ -127,18 +138,40 @@ fn stage_memory(
     let repacked_parameters =
         amount_if(mesh.zero < 3 && !has_adapter, layers * sizes.width as f64 * columns / tensor);
 
-    let gathered_parameters = match mesh.zero {
-        3 => largest_block + layer,
-        1 | 2 if mesh.data > 1 => owned_parameters,
+    let operand_bytes = if is_cpu { F32_BYTES } else { workload.operand_bytes() };
+    let trained_embedding = amount_if(!has_adapter, embedding);
+    let gathered_bytes = match mesh.zero {
+        3 => F32_BYTES * (largest_block + layer),
+        1 | 2 if shards > 1.0 && is_flat => F32_BYTES * owned_parameters,
+        1 | 2 if shards > 1.0 => {
+            F32_BYTES * trained_embedding + operand_bytes * (owned_parameters - trained_embedding)
+        }
         // The blocks compute with views of the weights.
         _ => 0.0,
     };
-    // Sums of earlier lanes wait for their siblings in the reduction tree. A lane's gradient is not
-    // sharded until its last microbatch.
-    let pending_sums = shard_size(2) * f64::from(workload.lanes_per_rank(mesh).ilog2())
-        + amount_if(workload.microbatches_per_lane > 1, owned_parameters);
 
-    let operand_bytes = if is_cpu { F32_BYTES } else { workload.operand_bytes() };
+    // Sums of earlier lanes wait for their siblings in the reduction tree. A lane's gradient is not
+    // sharded until its last microbatch, unless the microbatches pass through each block together.
+    let rounds = workload.rounds(mesh);
+    let accumulates_lanes = workload.microbatches_per_lane > 1;
+    let pending_sums = if rounds.is_blockwise {
+        shard_size(2) * f64::from(workload.round_count(mesh).ilog2())
+    } else {
+        shard_size(2) * f64::from(workload.lanes_per_rank(mesh).ilog2())
+            + amount_if(accumulates_lanes, owned_parameters)
+    };
+
+    let round_microbatches = rounds.lanes_per_round * workload.microbatches_per_lane;
+    let extra_microbatches = amount_if(rounds.is_blockwise, (round_microbatches - 1) as f64);
+    let block_sums = rounds.lanes_per_round.ilog2() + u32::from(accumulates_lanes);
+    let block_sums = amount_if(rounds.is_blockwise, f64::from(block_sums));
+    // The head's gradients for tied embeddings wait for block 0, whose sums then replace them.
+    let round_gradients = if sizes.has_tied_embeddings {
+        extra_microbatches * trained_embedding + block_sums * layer
+    } else {
+        block_sums * largest_block
+    };
+
     let layer_activation_bytes = activation_bytes_per_token(workload, mesh, operand_bytes);
     let bytes_per_token = layers
         * (layer_activation_bytes
@@ -147,6 +180,9 @@ fn stage_memory(
     let activations = tokens
         * bytes_per_token
         * max_microbatches_in_flight(mesh, workload.microbatches(mesh), stage);
+    // Each further microbatch of a round also holds the head's input and the current gradient.
+    let activations = activations
+        + extra_microbatches * tokens * (bytes_per_token + 2.0 * F32_BYTES * sizes.width as f64);
 
     let classes = sizes.vocabulary as f64 / tensor;
     let logits = if is_cpu {
@@ -167,6 +203,8 @@ fn stage_memory(
         0 | 1 => 2.0 * owned_parameters.min(largest_block + BUCKET_BYTES as f64 / F32_BYTES),
         _ => 4.0 * largest_block,
     };
+    let scatter_scratch =
+        amount_if(!is_cpu && !is_flat && shards > 1.0, 2.0 * largest_block.min(SCATTER_PIECE_LEN));
 
     // A GPU pads a frozen matrix by copying it. The largest block of the base model bounds that
     // copy.
@@ -181,12 +219,10 @@ fn stage_memory(
 
     let memory = MemoryEstimate {
         weights: F32_BYTES * shard_size(1) * state_copies,
-        tensors: F32_BYTES * (gathered_parameters + tied_parameters + repacked_parameters)
+        tensors: F32_BYTES * (tied_parameters + repacked_parameters)
+            + gathered_bytes
             + bf16_weight_bytes
-            + amount_if(
-                has_adapter,
-                operand_bytes * (base_model_parameters.0 + base_model_parameters.1),
-            ),
+            + operand_bytes * frozen_parameters,
         gradients: gradients.max(0.0),
         lanes: F32_BYTES * pending_sums,
         optimizer: F32_BYTES * shard_size(1) * workload.moments as f64 * state_copies,
@@ -195,7 +231,8 @@ fn stage_memory(
             F32_BYTES * owned_parameters / data * (1 + workload.moments) as f64,
         ),
         activations,
-        block: F32_BYTES * (2.0 * largest_block + transfer_buffers)
+        block: F32_BYTES
+            * (2.0 * largest_block + transfer_buffers + scatter_scratch + round_gradients)
             + padding_bytes
             + amount_if(is_last, logits)
             + tokens * layer_activation_bytes,

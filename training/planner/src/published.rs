@@ -7,13 +7,12 @@ use algorithms::TransformerSizes;
 use api::job::{Determinism, PipelineSchedule, Precision, Recompute};
 
 use super::device::{ClusterTopology, DeviceProfile};
-use super::formulas::{F32_BYTES, ParallelLayout, Workload, amount_if};
+use super::formulas::{BF16_BYTES, F32_BYTES, ParallelLayout, Workload, amount_if};
 use super::time::{
     ATTENTION_EFFICIENCY, LINK_EFFICIENCY, MEMORY_ACCESSES_PER_VALUE, REPLICATED_TRAFFIC_FRACTION,
     StepComponents, ring_time, stage_transfer_time,
 };
 
-const BF16_BYTES: f64 = 2.0;
 /// Memory accesses per attention weight in the forward pass of unfused attention. Forward and
 /// backward together take 16, for two matmuls, softmax and dropout.
 const ATTENTION_WEIGHT_ACCESSES: f64 = 16.0 / 3.0;
@@ -114,10 +113,13 @@ fn load_benchmarks() -> Vec<PublishedBenchmark> {
                 replicates_state: false,
                 precision: Precision::Bf16,
                 determinism: Determinism::Relaxed,
+                has_memory_limit: false,
+                protocol: collective::Protocol::Hierarchical,
             },
             mesh: ParallelLayout {
                 data,
                 zero: number(5) as u8,
+                shard_group: None,
                 tensor,
                 pipeline,
                 schedule,

@@ -7,6 +7,7 @@ use algorithms::AlgorithmError;
 use api::JobSpec;
 use api::job::{DeviceKind, ParallelConfig, PipelineSchedule, PlanningMode, RankCount, Recompute};
 use api::units::ByteSize;
+use collective::Protocol;
 use serde::Serialize;
 
 use super::device::{ClusterTopology, DeviceError, DeviceProfile};
@@ -18,17 +19,13 @@ use super::time::{StepTime, step_time};
 
 /// The fraction of device memory that a plan may use. The rest is left for the process, its
 /// libraries and fragmentation.
-const USABLE_MEMORY_FRACTION: f64 = 0.9;
+pub(super) const USABLE_MEMORY_FRACTION: f64 = 0.9;
 /// A simpler plan is preferred if it is slower by less than this fraction, which is within the
 /// estimates' error.
 const SLOWDOWN_TOLERANCE: f64 = 0.1;
 /// A job is rejected if its memory limit is below this fraction of the estimate. The margin allows
 /// for overestimates.
 const MIN_LIMIT_FRACTION: f64 = 0.9;
-/// The GPU that `parallel.plan = "auto"` assumes.
-const ASSUMED_GPU: &str = "h100";
-/// The GPU count of a typical host.
-const GPUS_PER_HOST: usize = 8;
 
 /// A parallel layout with its estimated cost.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -58,9 +55,15 @@ impl ParallelPlan {
         let ParallelConfig { zero, schedule, recompute, .. } = *parallel;
         let [tensor, pipeline] = [parallel.tensor, parallel.pipeline].map(|n| n.get() as usize);
         let data = cluster.ranks() / tensor / pipeline;
-        let mesh = ParallelLayout { data, zero, tensor, pipeline, schedule, recompute };
-        (data * tensor * pipeline == cluster.ranks())
-            .then(|| estimate_plan(workload, cluster, mesh))
+        if data * tensor * pipeline != cluster.ranks() {
+            return None;
+        }
+
+        let shards = parallel.shard_count(data as u32) as usize;
+        let shard_group = (zero > 0 && shards < data).then_some(shards);
+        let mesh =
+            ParallelLayout { data, zero, shard_group, tensor, pipeline, schedule, recompute };
+        Some(estimate_plan(workload, cluster, mesh))
     }
 
     /// Returns the estimated step time.
@@ -87,7 +90,7 @@ pub enum PlanViolation {
     },
 }
 
-fn to_gib(bytes: f64) -> f64 {
+pub(super) fn to_gib(bytes: f64) -> f64 {
     bytes / f64::from(1 << 30)
 }
 
@@ -149,6 +152,8 @@ impl Workload {
             replicates_state: spec.parallel.copies,
             precision: spec.resources.precision,
             determinism: spec.parallel.determinism,
+            has_memory_limit: spec.resources.memory.is_some(),
+            protocol: Protocol::Hierarchical,
         })
     }
 }
@@ -168,9 +173,18 @@ pub struct RankedPlans {
 impl RankedPlans {
     /// Compares all plans.
     pub fn search(workload: &Workload, cluster: &ClusterTopology) -> Self {
+        Self::search_among(workload, cluster, |_| true)
+    }
+
+    /// Compares the plans whose layout is allowed.
+    pub(super) fn search_among(
+        workload: &Workload,
+        cluster: &ClusterTopology,
+        is_allowed: impl Fn(&ParallelLayout) -> bool,
+    ) -> Self {
         // Maps (tensor, pipeline) to [feasible plans, infeasible plans].
         let mut shapes: BTreeMap<(usize, usize), [Vec<ParallelPlan>; 2]> = BTreeMap::new();
-        for mesh in candidate_layouts(workload, cluster) {
+        for mesh in candidate_layouts(workload, cluster).filter(is_allowed) {
             let plan = estimate_plan(workload, cluster, mesh);
             let shape = shapes.entry((mesh.tensor, mesh.pipeline)).or_default();
             shape[usize::from(plan.problem.is_some())].push(plan);
@@ -231,11 +245,11 @@ fn lowest_memory_plan(plans: &[ParallelPlan]) -> Option<&ParallelPlan> {
 /// Returns a sort key that puts simpler layouts first. The most intrusive features are compared
 /// first.
 fn complexity(mesh: &ParallelLayout) -> impl Ord {
-    let ParallelLayout { tensor, pipeline, recompute, zero, schedule, .. } = *mesh;
-    (tensor, pipeline, recompute as u8, zero, schedule != PipelineSchedule::default())
+    let ParallelLayout { tensor, pipeline, recompute, zero, shard_group, schedule, .. } = *mesh;
+    (tensor, pipeline, recompute as u8, zero, shard_group, schedule != PipelineSchedule::default())
 }
 
-fn divisors(number: usize) -> impl Iterator<Item = usize> {
+pub(super) fn divisors(number: usize) -> impl Iterator<Item = usize> {
     (1..=number).filter(move |divisor| number.is_multiple_of(*divisor))
 }
 
@@ -245,14 +259,15 @@ fn candidate_layouts(
 ) -> impl Iterator<Item = ParallelLayout> {
     use PipelineSchedule::{Gpipe, Interleaved, OneForwardOneBackward, ZeroBubble};
     let ranks = cluster.ranks();
+    let ranks_per_host = cluster.ranks_per_host;
     let layers = workload.sizes.layers;
     // Tensor-parallel ranks communicate so much that they must share a host.
-    let shapes = divisors(cluster.ranks_per_host)
+    let shapes = divisors(ranks_per_host)
         .flat_map(move |tensor| divisors(ranks / tensor).map(move |pipeline| (tensor, pipeline)));
 
     shapes.flat_map(move |(tensor, pipeline)| {
         let data = ranks / tensor / pipeline;
-        let zero_stages = if data > 1 { 0..=3 } else { 0..=0 };
+        let shardings = candidate_shardings(data, ranks_per_host / tensor);
         let schedules = [OneForwardOneBackward, Gpipe, Interleaved, ZeroBubble];
         let schedules = schedules.into_iter().filter(move |schedule| match schedule {
             OneForwardOneBackward => true,
@@ -260,14 +275,34 @@ fn candidate_layouts(
             // Interleaving gives each stage two model chunks, each of which needs a layer.
             Interleaved => pipeline > 1 && 2 * pipeline <= layers,
         });
-        zero_stages.flat_map(move |zero| {
+        shardings.into_iter().flat_map(move |(zero, shard_group)| {
             schedules.clone().flat_map(move |schedule| {
                 [Recompute::None, Recompute::Selective, Recompute::Full].map(move |recompute| {
-                    ParallelLayout { data, zero, tensor, pipeline, schedule, recompute }
+                    ParallelLayout {
+                        data,
+                        zero,
+                        shard_group,
+                        tensor,
+                        pipeline,
+                        schedule,
+                        recompute,
+                    }
                 })
             })
         })
     })
+}
+
+/// Returns the pairs of ZeRO stage and shard group to compare. A shard group consists of whole hosts.
+fn candidate_shardings(data: usize, data_ranks_per_host: usize) -> Vec<(u8, Option<usize>)> {
+    let mut shardings = vec![(0, None)];
+    for shards in divisors(data).skip(1) {
+        if shards == data || shards.is_multiple_of(data_ranks_per_host) {
+            let shard_group = (shards < data).then_some(shards);
+            shardings.extend((1..=3).map(|zero| (zero, shard_group)));
+        }
+    }
+    shardings
 }
 
 fn estimate_plan(
@@ -306,7 +341,7 @@ fn find_size_conflict(workload: &Workload, mesh: &ParallelLayout) -> Option<Stri
 }
 
 /// Rejects a resolved job whose memory limit is well below its estimated need.
-fn check_memory_limit(spec: &JobSpec) -> Result<(), PlanError> {
+pub(super) fn check_memory_limit(spec: &JobSpec) -> Result<(), PlanError> {
     let (Some(limit), RankCount::Fixed(ranks)) = (spec.resources.memory, spec.resources.ranks)
     else {
         return Ok(());
@@ -321,9 +356,14 @@ fn check_memory_limit(spec: &JobSpec) -> Result<(), PlanError> {
     };
     let device = DeviceProfile::for_job("cpu", spec)?;
     let cluster = ClusterTopology { hosts: 1, ranks_per_host: ranks.get() as usize, device };
-    let needed = ParallelPlan::from_settings(&spec.parallel, &workload, &cluster)
-        .map_or(0.0, |plan| plan.memory.total());
-    if needed * MIN_LIMIT_FRACTION <= limit.0 as f64 {
+    let estimate = |workload: &Workload| {
+        ParallelPlan::from_settings(&spec.parallel, workload, &cluster)
+            .map_or(0.0, |plan| plan.memory.total())
+    };
+    let needed = estimate(&workload);
+    // Accept every job that earlier releases accepted.
+    let lowest_estimate = needed.min(estimate(&workload.with_flat_protocol()));
+    if lowest_estimate * MIN_LIMIT_FRACTION <= limit.0 as f64 {
         return Ok(());
     }
 
@@ -333,8 +373,8 @@ fn check_memory_limit(spec: &JobSpec) -> Result<(), PlanError> {
         let plans =
             RankedPlans::search(&Workload { replicates_state: copies, ..workload }, &cluster);
         let mesh = &plans.recommended().ok()?.mesh;
-        let ParallelLayout { zero, tensor, pipeline, recompute, schedule, .. } = mesh;
-        let mut settings = format!("zero = {zero}, tensor = {tensor}, pipeline = {pipeline}");
+        let ParallelLayout { pipeline, recompute, schedule, .. } = mesh;
+        let mut settings = mesh.to_string();
         if *recompute != spec.parallel.recompute {
             settings += &format!(", recompute = {}", serde_json::json!(recompute));
         }
@@ -344,49 +384,6 @@ fn check_memory_limit(spec: &JobSpec) -> Result<(), PlanError> {
         Some(settings + if copies == workload.replicates_state { "" } else { ", copies = false" })
     });
     Err(PlanError::MemoryLimitExceeded { needed, limit, suggested_settings })
-}
-
-/// Replaces `parallel.plan = "auto"` in a resolved job with the recommended settings. Returns a
-/// note for the user about any hardware assumptions.
-///
-/// # Errors
-/// Fails if no plan is feasible, or if manual settings need much more memory than the job's limit.
-pub fn resolve_auto_plan(spec: &mut JobSpec) -> Result<Option<String>, PlanError> {
-    if std::mem::take(&mut spec.parallel.plan) == PlanningMode::Manual {
-        return check_memory_limit(spec).map(|()| None);
-    }
-
-    let RankCount::Fixed(ranks) = spec.resources.ranks else {
-        return Err(PlanError::ElasticRanks(spec.resources.ranks));
-    };
-    let ranks = ranks.get() as usize;
-    let workload = match Workload::from_spec(spec) {
-        Err(PlanError::UnsupportedAlgorithm(_)) => return Ok(None),
-        workload => workload?,
-    };
-
-    let (device, max_ranks_per_host) = match spec.resources.device {
-        DeviceKind::Cpu => ("cpu", ranks),
-        DeviceKind::Cuda => (ASSUMED_GPU, GPUS_PER_HOST),
-    };
-    let ranks_per_host = divisors(ranks).filter(|&n| n <= max_ranks_per_host).last().unwrap_or(1);
-    let hosts = ranks / ranks_per_host;
-    let cluster =
-        ClusterTopology { hosts, ranks_per_host, device: DeviceProfile::for_job(device, spec)? };
-
-    let plans = RankedPlans::search(&workload, &cluster);
-    let plan = plans.recommended()?;
-    spec.parallel = plan.mesh.to_settings(&spec.parallel);
-
-    Ok((!cluster.device.is_cpu).then(|| {
-        format!(
-            "parallel.plan = \"auto\" assumes GPUs of type {ASSUMED_GPU} with {}, and its plan \
-             needs about {:.2} GiB per GPU. If yours have less, choose the settings with `cluster \
-             plan`",
-            cluster.device.memory,
-            to_gib(plan.memory.total())
-        )
-    }))
 }
 
 impl ParallelLayout {
@@ -399,6 +396,7 @@ impl ParallelLayout {
             plan: PlanningMode::Manual,
             data: None,
             zero: self.zero,
+            shard_group: self.shard_group.map(to_nonzero),
             pipeline: to_nonzero(self.pipeline),
             schedule: self.schedule,
             tensor: to_nonzero(self.tensor),

@@ -3,13 +3,15 @@
 use algorithms::TransformerSizes;
 use api::JobSpec;
 use api::job::{Determinism, PipelineSchedule, PlanningMode, Precision, Recompute};
+use api::resources::{Gpu, HostResources};
+use api::units::ByteSize;
 
 use super::device::{ClusterTopology, DeviceProfile};
 use super::formulas::{ParallelLayout, Workload, total_parameters};
 use super::memory::{estimate_memory, max_microbatches_in_flight};
-use super::search::{RankedPlans, resolve_auto_plan};
+use super::search::{ParallelPlan, RankedPlans};
 use super::time::step_time;
-use crate::{PassDurations, PipelineLayout, simulate};
+use crate::{PassDurations, PipelineLayout, resolve_auto_plan, simulate};
 
 /// The `gpt` model in benches/train.py reaches 1,568 tokens per second with AVX-512.
 #[test]
@@ -73,9 +75,8 @@ fn memory_estimate_matches_measurements() {
         (2, 0, 2, 1, true, 2187.0),
         (2, 0, 1, 2, true, 2295.0),
     ] {
-        let (schedule, recompute) = Default::default();
         let workload = Workload { sizes, lanes: 4, replicates_state: copies, ..BASE_WORKLOAD };
-        let mesh = ParallelLayout { data, zero, tensor, pipeline, schedule, recompute };
+        let mesh = ParallelLayout { data, zero, tensor, pipeline, ..SINGLE_RANK };
         let estimate = estimate_memory(&workload, &mesh, &device).total() / f64::from(1 << 20);
         println!("{estimate:.0} MiB, measured {measured_mib} MiB: {mesh:?}");
         assert!((estimate / measured_mib - 1.0).abs() < 0.1);
@@ -106,6 +107,18 @@ const BASE_WORKLOAD: Workload = Workload {
     replicates_state: true,
     precision: Precision::Bf16,
     determinism: Determinism::Strict,
+    has_memory_limit: false,
+    protocol: collective::Protocol::Hierarchical,
+};
+
+const SINGLE_RANK: ParallelLayout = ParallelLayout {
+    data: 1,
+    zero: 0,
+    shard_group: None,
+    tensor: 1,
+    pipeline: 1,
+    schedule: PipelineSchedule::OneForwardOneBackward,
+    recompute: Recompute::None,
 };
 
 fn cluster(hosts: usize, ranks_per_host: usize, device_name: &str) -> ClusterTopology {
@@ -139,8 +152,7 @@ fn pipeline_estimates_match_the_simulator() {
         PipelineSchedule::Interleaved,
         PipelineSchedule::ZeroBubble,
     ] {
-        let recompute = Recompute::None;
-        let mesh = ParallelLayout { data: 1, zero: 0, tensor: 1, pipeline: 4, schedule, recompute };
+        let mesh = ParallelLayout { pipeline: 4, schedule, ..SINGLE_RANK };
         let pipeline = PipelineLayout::new(schedule, 4, workload.microbatches(&mesh));
         let action_lists: Vec<_> = (0..4).map(|stage| pipeline.actions(stage)).collect();
         let times = PassDurations {
@@ -198,15 +210,14 @@ fn tf32_speeds_up_matmuls_and_bf16_also_speeds_up_attention() {
 }
 
 #[test]
-fn deterministic_reduction_is_slower_across_hosts() {
-    let (schedule, recompute) = Default::default();
-    let mesh = ParallelLayout { data: 64, zero: 0, tensor: 1, pipeline: 1, schedule, recompute };
+fn ordered_sums_across_hosts_take_less_than_twice_a_ring() {
+    let mesh = ParallelLayout { data: 64, ..SINGLE_RANK };
     let sizes = TransformerSizes { sequence_length: 128, ..LLAMA_3_8B };
     let [ordered, relaxed] = [Determinism::Strict, Determinism::Relaxed].map(|determinism| {
         let workload = Workload { sizes, lanes: 64, determinism, ..BASE_WORKLOAD };
         step_time(&workload, &mesh, &cluster(8, 8, "h100")).communication
     });
-    assert!(ordered > 3.0 * relaxed && relaxed > 0.0, "{ordered} {relaxed}");
+    assert!(relaxed < ordered && ordered < 2.0 * relaxed, "{ordered} {relaxed}");
 }
 
 #[test]
@@ -221,25 +232,139 @@ fn infeasible_plan_reports_the_memory_shortfall() {
 const JOB: &str = "name = \"a\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1\n[channels]\n\
                    train = { uri = \"file://x\" }\n[parallel]\nplan = \"auto\"\n[resources]\nranks = 4\n";
 
+pub(crate) const LLAMA_70B_SETTINGS: &str = "hyperparameters={family='llama',layers=80,width=8192,\
+    heads=64,key_value_heads=8,mlp_width=28672,vocabulary=128256,sequence_length=4096}";
+const GPT_2_XL_SETTINGS: &str = "resources.device=cuda resources.precision=bf16 \
+    hyperparameters={layers=48,width=1600,heads=25,vocabulary=50304,sequence_length=1024}";
+
+/// Returns [`JOB`] with overrides, which are separated by spaces.
+pub(crate) fn resolved_job(overrides: &str) -> JobSpec {
+    let overrides = Vec::from_iter(overrides.split_whitespace().map(str::to_owned));
+    let mut spec = JobSpec::parse(JOB, "job.toml", "/".as_ref(), &overrides).expect("valid");
+    let schema = algorithms::find_algorithm(&spec.algorithm).expect("known").schema();
+    spec.resolve(&schema).expect("valid");
+    spec
+}
+
+fn gpu_host(gpus: u32, kind: &str, gib: u64) -> HostResources {
+    let gpu = |id| Gpu { id, kind: kind.into(), memory: ByteSize(gib << 30) };
+    HostResources { gpus: (0..gpus).map(gpu).collect(), ..HostResources::default() }
+}
+
 #[test]
 fn auto_plan_resolves_to_explicit_settings() {
-    let parse = |overrides: &[String]| {
-        let mut spec = JobSpec::parse(JOB, "job.toml", "/".as_ref(), overrides).expect("valid");
-        let schema = algorithms::find_algorithm(&spec.algorithm).expect("known").schema();
-        spec.resolve(&schema).expect("valid");
-        spec
-    };
-
-    let mut spec = parse(&[]);
-    assert_eq!(resolve_auto_plan(&mut spec).expect("it fits"), None);
-    let assumption_note =
-        resolve_auto_plan(&mut parse(&["resources.device=cuda".to_owned()])).expect("it fits");
-    assert!(assumption_note.is_some_and(|text| text.contains("h100 with 80")));
+    let mut spec = resolved_job("");
+    assert_eq!(resolve_auto_plan(&mut spec, &[]).expect("it fits"), None);
     assert_eq!(spec.parallel.plan, PlanningMode::Manual);
     assert!(!serde_json::to_string(&spec).expect("plain values").contains("auto"));
 
-    let mut elastic_spec = parse(&["resources.ranks={min=1,max=4}".to_owned()]);
+    let note = resolve_auto_plan(&mut resolved_job("resources.device=cuda"), &[]).expect("it fits");
+    assert!(note.is_some_and(|text| text.contains("h100 with 80")));
+
+    let mut elastic_spec = resolved_job("resources.ranks={min=1,max=4}");
+    let error = resolve_auto_plan(&mut elastic_spec, &[]).expect_err("elastic");
+    assert!(error.to_string().contains("1..4"));
+}
+
+#[test]
+fn auto_plan_fits_the_smallest_eligible_gpu() {
+    let hosts = [gpu_host(8, "NVIDIA H200", 140), gpu_host(8, "NVIDIA L4", 22)];
+    let plan_with = |overrides: &str| {
+        let mut spec = resolved_job(&format!("{GPT_2_XL_SETTINGS} resources.ranks=8 {overrides}"));
+        let note = resolve_auto_plan(&mut spec, &hosts).expect("it fits").expect("a note");
+        let is_sharded = spec.parallel.zero > 0 || spec.parallel.model_parallel_size() > 1;
+        (is_sharded, note)
+    };
+
+    let (is_sharded, note) = plan_with("");
     assert!(
-        resolve_auto_plan(&mut elastic_spec).expect_err("elastic").to_string().contains("1..4")
+        is_sharded && note.contains("8 × NVIDIA L4") && note.contains("assumed speed"),
+        "{note}"
     );
+
+    let (is_sharded, note) = plan_with("queue.gpu_kind=H200");
+    assert!(!is_sharded && note.contains("8 × NVIDIA H200") && !note.contains("assumed"), "{note}");
+}
+
+#[test]
+fn auto_plans_on_cpus_are_those_of_earlier_releases() {
+    for (ranks, gib, batch, zero_tensor_pipeline) in [
+        (2, 4, "global=8", (3, 1, 1)),
+        (4, 3, "global=8", (0, 2, 1)),
+        (4, 6, "global=8", (1, 1, 1)),
+        (8, 2, "global=8", (1, 2, 1)),
+        (8, 6, "global=8", (1, 2, 1)),
+        (4, 3, "microbatch=1", (0, 1, 2)),
+        (8, 2, "microbatch=1", (1, 1, 2)),
+        (8, 4, "microbatch=1", (0, 1, 1)),
+    ] {
+        let settings = format!(
+            "resources.ranks={ranks} resources.memory={gib}GiB batch.{batch} \
+             hyperparameters={{layers=12,width=1024,heads=16,sequence_length=32}}"
+        );
+        let mut spec = resolved_job(&settings);
+        resolve_auto_plan(&mut spec, &[]).expect("it fits");
+
+        let parallel = spec.parallel;
+        let chosen = (parallel.zero, parallel.tensor.get(), parallel.pipeline.get());
+        assert_eq!(chosen, zero_tensor_pipeline, "{settings}");
+    }
+}
+
+#[test]
+fn a_worker_with_a_tiny_gpu_does_not_reject_an_auto_plan() {
+    let hosts = [gpu_host(8, "NVIDIA H100", 80), gpu_host(1, "NVIDIA T400", 2)];
+    let mut spec = resolved_job(GPT_2_XL_SETTINGS);
+
+    let note = resolve_auto_plan(&mut spec, &hosts).expect("accepted").expect("a note");
+    assert!(note.contains("may run out of memory") && note.contains("T400"), "{note}");
+}
+
+#[test]
+fn auto_plan_adds_lanes_only_if_the_default_allows_no_plan() {
+    // 11 ranks can form neither stages nor tensor groups of this model.
+    for (ranks, lanes) in [(16, 8), (11, 64)] {
+        let mut spec = resolved_job(&format!("resources.ranks={ranks}"));
+        resolve_auto_plan(&mut spec, &[]).expect("it fits");
+        spec.validate().expect("valid");
+        assert_eq!(spec.batch.lanes.get(), lanes, "{ranks} ranks");
+    }
+}
+
+#[test]
+fn gpt_2_xl_scales_from_8_to_256_h100s_with_ordered_sums() {
+    let step_seconds = |hosts: usize, lanes: usize, zero: u8| {
+        let settings =
+            format!("parallel.zero={zero} batch.lanes={lanes} batch.global={}", 8 * lanes);
+        let spec = resolved_job(&format!("{GPT_2_XL_SETTINGS} {settings}"));
+        let workload = Workload::from_spec(&spec).expect("a transformer");
+        let plan =
+            ParallelPlan::from_settings(&spec.parallel, &workload, &cluster(hosts, 8, "h100"));
+        let plan = plan.expect("only data-parallel");
+        assert_eq!((workload.determinism, &plan.problem), (Determinism::Strict, &None));
+        plan.seconds()
+    };
+
+    let same_batch_per_gpu = step_seconds(1, 8, 0) / step_seconds(32, 256, 0);
+    assert!((0.9..=1.0).contains(&same_batch_per_gpu), "{same_batch_per_gpu}");
+
+    // The same lanes give the same bits. On one host, their partial sums fit only with ZeRO.
+    let same_job = step_seconds(1, 256, 1) / (32.0 * step_seconds(32, 256, 0));
+    assert!((0.9..=1.0).contains(&same_job), "{same_job}");
+}
+
+#[test]
+fn a_slow_network_favors_sharding_inside_each_host() {
+    // The vocabulary rules out tensor parallelism.
+    let sizes = TransformerSizes { vocabulary: 32_001, sequence_length: 4096, ..LLAMA_3_8B };
+    let workload = Workload { sizes, lanes: 256, ..BASE_WORKLOAD };
+    let mut cluster = cluster(4, 8, "a100-40gb");
+    cluster.device.network_bandwidth = 1e9;
+
+    let plans = RankedPlans::search(&workload, &cluster);
+    let plan = plans.feasible.iter().find(|plan| plan.mesh.data == 32).expect("it fits");
+    assert_eq!(plan.mesh.shard_group, Some(8), "{plan:?}");
+
+    let settings = plan.mesh.to_settings(&Default::default());
+    assert_eq!(ParallelPlan::from_settings(&settings, &workload, &cluster).as_ref(), Some(plan));
 }

@@ -3,10 +3,12 @@
 //! Sources: Narayanan et al. 2021, "Efficient large-scale language model training on GPU clusters using Megatron-LM"; Qi et
 //! al. 2023, "Zero bubble pipeline parallelism".
 
-use api::job::{Determinism, PipelineSchedule, Precision};
+use api::job::{PipelineSchedule, Precision};
+use collective::Protocol;
 use serde::Serialize;
 
 use super::device::ClusterTopology;
+use super::exchanges::{GpuGroup, NCCL_LATENCY_SECONDS};
 use super::formulas::{
     F32_BYTES, ParallelLayout, Workload, amount_if, layers_per_stage, query_width,
 };
@@ -16,8 +18,6 @@ use super::kernels::GpuCostModel;
 pub(super) const LINK_EFFICIENCY: f64 = 0.8;
 /// The fraction of ZeRO 2 and 3 communication that does not overlap with computation.
 const ZERO_EXPOSED_FRACTION: f64 = 0.34;
-/// The fixed cost of an NCCL call.
-const NCCL_LATENCY_SECONDS: f64 = 15e-6;
 /// The speed of fused attention relative to other matmuls. Attention is slower because its matrices
 /// are small. This constant and the next two do not apply to Cohort's GPU kernels, which
 /// [`super::kernels`] models.
@@ -85,15 +85,6 @@ pub(super) fn ring_time(bytes: f64, ranks: usize, stride: usize, cluster: &Clust
     bytes * (1.0 - 1.0 / ranks as f64) / (LINK_EFFICIENCY * cluster.bandwidth(ranks, stride))
 }
 
-/// Returns the seconds for every rank to send each shard directly to its owner. Ranks on one host
-/// do not reduce first, so far more data crosses the network than in a ring.
-fn all_to_all_time(bytes: f64, ranks: usize, stride: usize, cluster: &ClusterTopology) -> f64 {
-    let ranks_on_host = (cluster.ranks_per_host / stride).clamp(1, ranks);
-    let network_bytes = bytes * (1.0 - ranks_on_host as f64 / ranks as f64);
-    ring_time(bytes, ranks, stride, cluster)
-        .max(network_bytes / (LINK_EFFICIENCY * cluster.device.network_bandwidth))
-}
-
 /// Returns the seconds to send a microbatch's activations to the next stage.
 pub(super) fn stage_transfer_time(
     bytes_per_value: f64,
@@ -134,9 +125,24 @@ impl StepComponents {
             0.5 * attention + mesh.recomputed_fraction() * (forward - 0.5 * attention);
 
         let classes = sizes.vocabulary as f64 / tensor;
-        let model_ring_time =
-            ring_time(F32_BYTES * mesh.parameters_per_rank(sizes), mesh.data, mesh.tensor, cluster);
-        let zero = usize::from(mesh.zero);
+        let shards = mesh.shards();
+        let gradient_bytes = F32_BYTES * mesh.parameters_per_rank(sizes);
+        let scatter_time = ring_time(gradient_bytes, shards, mesh.tensor, cluster);
+        let gather_time = ring_time(workload.gathered_bytes(mesh), shards, mesh.tensor, cluster);
+        let shard_bytes = gradient_bytes / shards as f64;
+        let replica_time =
+            2.0 * ring_time(shard_bytes, mesh.replicas(), mesh.tensor * shards, cluster);
+        let (scatters, weight_sync) = match (workload.protocol, mesh.zero) {
+            (Protocol::Hierarchical, _) => (
+                workload.round_count(mesh) as f64,
+                gather_time * workload.gather_count(mesh) as f64,
+            ),
+            // Weights travel in f32, so a gather takes as long as a scatter.
+            (Protocol::Flat, 0 | 1) => (1.0, scatter_time),
+            (Protocol::Flat, 2) => (microbatches, scatter_time * microbatches),
+            (Protocol::Flat, _) => (microbatches, 2.0 * scatter_time * microbatches),
+        };
+
         Self {
             forward,
             backward: 2.0 * (matmul_seconds + attention + memory_traffic_seconds)
@@ -150,9 +156,8 @@ impl StepComponents {
                 * mesh.parameters_per_rank(sizes)
                 * seconds_per_value
                 * microbatches,
-            // The arrays give the ring passes per step for ZeRO stages 0 to 3.
-            gradient_sync: model_ring_time * [2.0, 1.0, microbatches, microbatches][zero],
-            weight_sync: model_ring_time * [0.0, 1.0, microbatches, 2.0 * microbatches][zero],
+            gradient_sync: scatter_time * scatters + replica_time,
+            weight_sync,
             overlap: 1.0,
             update: 8.0
                 * mesh.state_copy_count(workload)
@@ -161,51 +166,32 @@ impl StepComponents {
         }
     }
 
-    /// Estimates the components on a GPU. Ranks always communicate in f32, regardless of the job's
-    /// precision.
+    /// Estimates the components on a GPU. Gradients and activations always travel in f32.
     fn on_gpu(workload: &Workload, mesh: &ParallelLayout, cluster: &ClusterTopology) -> Self {
         let sizes = &workload.sizes;
         let cost_model = GpuCostModel { workload, mesh, device: &cluster.device };
         let layer = cost_model.layer_cost();
-        // A lane is a fixed slice of the global batch.
-        let lanes = workload.lanes_per_rank(mesh);
+        let determinism = workload.determinism;
+        let group = |ranks, stride| GpuGroup { ranks, stride, cluster, determinism };
 
-        // With a fixed reduction order, each rank sends `partials` partial sums. Otherwise NCCL
-        // reduces in transit.
-        let all_reduce = |bytes: f64, partials: f64, ranks: usize, stride: usize| {
-            let ring_phase = ring_time(bytes, ranks, stride, cluster) + NCCL_LATENCY_SECONDS;
-            let in_switch =
-                cluster.device.has_in_switch_reduction && ranks * stride <= cluster.ranks_per_host;
-            match workload.determinism {
-                _ if ranks == 1 => 0.0,
-                Determinism::Strict => {
-                    partials * all_to_all_time(bytes, ranks, stride, cluster)
-                        + NCCL_LATENCY_SECONDS
-                        + ring_phase
-                }
-                Determinism::Relaxed if in_switch => (bytes
-                    / (LINK_EFFICIENCY * cluster.device.host_bandwidth)
-                    + NCCL_LATENCY_SECONDS)
-                    .min(2.0 * ring_phase),
-                Determinism::Relaxed => 2.0 * ring_phase,
-            }
-        };
-
-        let tensor_all_reduce = all_reduce(
-            F32_BYTES * sizes.width as f64 * workload.microbatch_tokens(),
-            1.0,
-            mesh.tensor,
-            1,
-        );
+        let activation_bytes = F32_BYTES * sizes.width as f64 * workload.microbatch_tokens();
+        let tensor_all_reduce =
+            group(mesh.tensor, 1).all_reduce_time(activation_bytes, mesh.tensor);
         let tensor_sync =
             tensor_all_reduce + amount_if(mesh.attention_ranks(sizes) > 1.0, tensor_all_reduce);
         let forward = layer.forward.seconds() + tensor_sync;
         let backward = (layer.backward + layer.weight_gradients).seconds() + tensor_sync;
 
-        let parameter_bytes = F32_BYTES * mesh.parameters_per_rank(sizes);
-        let microbatches = workload.microbatches(mesh) as f64;
-        // The number of weight all-gathers per step, for ZeRO stages 0 to 3.
-        let gathers = [0.0, 1.0, 1.0, 2.0 * microbatches][usize::from(mesh.zero)];
+        // Without ZeRO there is one shard, and without a shard group there is one replica.
+        let shards = mesh.shards();
+        let gradient_bytes = F32_BYTES * mesh.parameters_per_rank(sizes);
+        let round_lanes = shards * workload.rounds(mesh).lanes_per_round;
+        let round_lanes = round_lanes.min(workload.lanes.div_ceil(mesh.replicas()));
+        let scatter_time = group(shards, mesh.tensor).scatter_time(gradient_bytes, round_lanes);
+        let gather_time = ring_time(workload.gathered_bytes(mesh), shards, mesh.tensor, cluster);
+        let replica_time = group(mesh.replicas(), mesh.tensor * shards)
+            .all_reduce_time(gradient_bytes / shards as f64, workload.lanes);
+
         Self {
             forward,
             backward: backward + mesh.recomputed_fraction() * forward,
@@ -216,15 +202,8 @@ impl StepComponents {
             stage_transfer: stage_transfer_time(F32_BYTES, workload, mesh, cluster)
                 + NCCL_LATENCY_SECONDS,
             gradient_accumulation: cost_model.gradient_accumulation_cost().seconds(),
-            gradient_sync: match mesh.zero {
-                0 | 1 => {
-                    all_reduce(parameter_bytes, lanes.count_ones().into(), mesh.data, mesh.tensor)
-                }
-                _ => {
-                    lanes as f64 * all_to_all_time(parameter_bytes, mesh.data, mesh.tensor, cluster)
-                }
-            },
-            weight_sync: gathers * ring_time(parameter_bytes, mesh.data, mesh.tensor, cluster),
+            gradient_sync: scatter_time * workload.round_count(mesh) as f64 + replica_time,
+            weight_sync: gather_time * workload.gather_count(mesh) as f64,
             // All collectives share one stream, so the next tensor-parallel all-reduce waits for
             // the data-parallel ones.
             overlap: if mesh.tensor > 1 { 0.5 } else { 1.0 },

@@ -8,7 +8,7 @@ mod task_queue;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use algorithms::{AlgorithmError, TrainingTask};
+use algorithms::{AlgorithmError, BASE_CHANNEL, TrainingTask};
 use api::JobSpec;
 use api::config::StoreSection;
 use checkpoint::SaveError;
@@ -22,6 +22,9 @@ use store::{ChannelListing, ChannelRequest, Store, StoreError};
 pub(crate) use self::preparation::SharedPreparation;
 use self::store_files::StoreFiles;
 use crate::error::TrainError;
+
+/// For a smaller base model, sharing the hashing through the store costs more than it saves.
+const MIN_STREAMED_MODEL_BYTES: u64 = 64 << 20;
 
 /// Opens the job's streamed channels, and downloads the others where needed. Calls `on_progress`
 /// whenever a download advances. Unlike [`read_channels`], this never revises that choice.
@@ -82,6 +85,8 @@ enum Streaming {
 enum ChannelAccess {
     Path(PathBuf),
     Stream(Arc<dyn StreamedFiles>),
+    /// A large base model. The path is its folder if that is readable in place, and else its URI.
+    BaseModel(PathBuf, Arc<dyn StreamedFiles>),
 }
 
 /// Opens a job's channels.
@@ -190,6 +195,10 @@ impl<'a> ChannelOpener<'a> {
         channels.streams.remove(name);
         let path = match access? {
             ChannelAccess::Path(path) => path,
+            ChannelAccess::BaseModel(path, stream) => {
+                channels.streams.insert(name.to_owned(), stream);
+                path
+            }
             ChannelAccess::Stream(stream) => {
                 channels.streams.insert(name.to_owned(), stream);
                 self.spec.channels[name].uri.trim_start_matches("file://").into()
@@ -217,8 +226,27 @@ impl<'a> ChannelOpener<'a> {
             (false, Streaming::Always) if is_built_in => Err(TrainError::Job(format!(
                 "channels.{name}: `{algorithm}` cannot stream this channel: remove `stream = true`"
             ))),
+            _ if name == BASE_CHANNEL && self.preparation.is_some() => {
+                self.open_base_model(request)
+            }
             _ => Ok(ChannelAccess::Path(request.localize()?)),
         }
+    }
+
+    /// Streams a large base model, so that no rank fetches or hashes all of it.
+    fn open_base_model(&self, request: &ChannelRequest<'_>) -> Result<ChannelAccess, TrainError> {
+        let is_in_place = request.is_readable_in_place()?;
+        let listing = match request.list() {
+            // The folder may contain unreadable entries that are not part of the model.
+            Err(_) if is_in_place => return Ok(ChannelAccess::Path(request.localize()?)),
+            result => result?,
+        };
+        if listing.file_sizes().sum::<u64>() < MIN_STREAMED_MODEL_BYTES {
+            return Ok(ChannelAccess::Path(request.localize()?));
+        }
+
+        let path = if is_in_place { request.localize()? } else { request.uri.into() };
+        Ok(ChannelAccess::BaseModel(path, self.open_stream(request, listing, Streaming::Always)?))
     }
 
     /// Streams a channel only if the in-memory reader does not support its format or size.
@@ -301,7 +329,15 @@ fn add_megatron_hint(error: TrainError, request: &ChannelRequest<'_>) -> TrainEr
 
 /// Returns whether a read before the start of training may succeed after a restart.
 fn is_transient(error: &DataError) -> bool {
-    let DataError::Unreadable { source, .. } = error else { return false };
-    let cause = source.get_ref().and_then(|cause| cause.downcast_ref());
-    matches!(cause, Some(StoreError::Unavailable { .. } | StoreError::Changed { .. }))
+    matches!(store_error(error), Some(StoreError::Unavailable { .. } | StoreError::Changed { .. }))
+}
+
+/// Returns whether a read failed because of the store or this host, and not because of the data.
+pub(crate) fn is_outage(error: &DataError) -> bool {
+    matches!(store_error(error), Some(StoreError::Unavailable { .. } | StoreError::Host { .. }))
+}
+
+fn store_error(error: &DataError) -> Option<&StoreError> {
+    let DataError::Unreadable { source, .. } = error else { return None };
+    source.get_ref()?.downcast_ref()
 }

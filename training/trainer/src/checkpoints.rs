@@ -19,7 +19,7 @@ use api::{JobSpec, Rank, Step};
 use checkpoint::{
     CheckpointSaver, Manifest, ManifestInfo, SaverOptions, ShardEntry, partition_tensors,
 };
-use collective::Communicator;
+use collective::{Communicator, Protocol, ReduceOp};
 use store::Store;
 
 use crate::error::TrainError;
@@ -29,6 +29,9 @@ use crate::state::{SavedTensor, TrainState};
 
 /// Shorter waits for the store are not reported. They still show in the step times.
 const MIN_REPORTED_WAIT: Duration = Duration::from_secs(1);
+/// The bounds of the pause between two counts of the written shards.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The data that a checkpoint holds in addition to the training state.
 pub struct CheckpointMetadata {
@@ -199,6 +202,36 @@ impl Checkpointer {
         Ok(())
     }
 
+    /// Waits until every rank has written its shard of the pending checkpoint.
+    ///
+    /// All ranks report the wait, so that a stop does not kill those that have finished first. If a
+    /// rank hangs, the others block and stop reporting.
+    pub fn wait_for_all_shards(
+        &mut self,
+        communicator: &mut dyn Communicator,
+    ) -> Result<(), TrainError> {
+        if self.pending.is_none() || communicator.protocol() == Protocol::Flat {
+            return Ok(());
+        }
+        self.report_earlier_checkpoints()?;
+
+        let should_abandon = abandon_condition(self.control.clone());
+        let started_at = Instant::now();
+        loop {
+            let mut written_shards = [self.poll_shard_written()?];
+            communicator.all_reduce((&mut written_shards).into(), ReduceOp::Sum)?;
+            if written_shards[0] == i64::from(self.world_size) {
+                return Ok(());
+            }
+
+            let waited = started_at.elapsed();
+            if should_abandon(waited) {
+                return Err(checkpoint::SaveError::Abandoned.into());
+            }
+            std::thread::sleep((waited / 20).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
+        }
+    }
+
     /// Finishes the earlier checkpoints and reports them to the leader. Rank 0 does this before it
     /// waits for the pending upload. If a spot host were reclaimed during that wait, the leader
     /// would never learn of the earlier checkpoints.
@@ -222,11 +255,13 @@ impl Checkpointer {
             None => self.saver()?.wait_shard(pending.step)?,
         };
 
-        let bytes = serde_json::to_vec(&local_shard).map_err(shard_entry_error)?;
+        // Uncompressed, the entries of a thousand ranks would exceed the limit of the gather.
+        let should_compress = communicator.protocol() != Protocol::Flat;
+        let bytes = local_shard.to_message(should_compress).map_err(shard_entry_error)?;
         let gathered_entries = communicator.gather_bytes(&bytes)?;
         if self.rank == Rank(0) {
             let shards: Result<Vec<ShardEntry>, _> =
-                gathered_entries.iter().map(|bytes| serde_json::from_slice(bytes)).collect();
+                gathered_entries.iter().map(|bytes| ShardEntry::from_message(bytes)).collect();
             let shards = shards.map_err(shard_entry_error)?;
             self.committing_steps.insert(pending.step);
             let info = self.info.clone();
@@ -303,6 +338,6 @@ fn saver_closed_error() -> TrainError {
     checkpoint::SaveError::Background("the saver of this generation has been closed".into()).into()
 }
 
-fn shard_entry_error(error: serde_json::Error) -> TrainError {
+fn shard_entry_error(error: std::io::Error) -> TrainError {
     api::protocol::control::ControlError(format!("a shard entry: {error}")).into()
 }

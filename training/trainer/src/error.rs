@@ -143,7 +143,12 @@ impl From<checkpoint::SaveError> for TrainError {
 
 impl From<algorithms::AlgorithmError> for TrainError {
     fn from(error: algorithms::AlgorithmError) -> Self {
-        Self::Job(error.to_string())
+        match &error {
+            algorithms::AlgorithmError::Data(cause) if crate::channels::is_outage(cause) => {
+                Self::Fetch(error.to_string())
+            }
+            _ => Self::Job(error.to_string()),
+        }
     }
 }
 

@@ -32,6 +32,7 @@ pub use channels::{localize_channels, open_task, open_task_with_cache, read_chan
 pub use data_plane::{DataPlaneError, tcp_options};
 pub use device::USE_CPU_HINT;
 pub use error::TrainError;
+pub use parallel::step_traffic;
 pub use rank::run_rank;
 pub use scan::{ScanOptions, ScanReport, scan_data};
 pub use self_test::run_self_test;

@@ -222,7 +222,7 @@ fn open_task(
     store_config: &StoreSection,
     store: &Store,
 ) -> Result<TrainingTask, TrainError> {
-    let on_progress = Arc::new(data_progress_reporter(control.clone()));
+    let on_progress = Arc::new(progress_reporter(control.clone(), "the data"));
     let preparation = assignment.prepared_folder.clone().map(|folder| SharedPreparation {
         store: store.clone(),
         folder,
@@ -245,7 +245,13 @@ fn open_task(
     }
     let channels = opener.localize()?;
     wait_out_store_outages(control);
-    opener.open_task(channels)
+
+    let mut task = opener.open_task(channels)?;
+    if let TrainingTask::Network(problem) = &mut task {
+        let reporter = progress_reporter(control.clone(), "the initial weights");
+        problem.on_load_progress = Some(Arc::new(reporter));
+    }
+    Ok(task)
 }
 
 /// Returns this rank's lanes if the job is only data-parallel, as learners are.
@@ -263,16 +269,16 @@ fn wait_out_store_outages(control: &ControlSocket) {
     Store::wait_out_outages(move || drop(reporter.report(&RankReport::waiting_for_store())));
 }
 
-/// Returns a callback that tells the leader that a download or preparation is advancing, which
+/// Returns a callback that tells the leader that the work on `activity` is advancing, which
 /// extends the deadline for starting.
-fn data_progress_reporter(control: ControlSocket) -> impl Fn() + Send + Sync {
+fn progress_reporter(control: ControlSocket, activity: &'static str) -> impl Fn() + Send + Sync {
     let last_report_at = Mutex::new(Instant::now());
     move || {
         let mut last_report_at = api::lock(&last_report_at);
         if last_report_at.elapsed() >= DOWNLOAD_REPORT_INTERVAL {
             *last_report_at = Instant::now();
             // A report fails only if the worker is gone, and then this process exits too.
-            let _ = control.report(&RankReport::Busy { activity: "the data".into() });
+            let _ = control.report(&RankReport::Busy { activity: activity.into() });
         }
     }
 }

@@ -143,8 +143,8 @@ fn plan_transfers(
             }
             for range in layout.ranges() {
                 // All elements between two adjacent edges have the same holders.
-                let inner_edges =
-                    edges.iter().copied().filter(|edge| range.start < *edge && *edge < range.end);
+                let later_edges = &edges[edges.partition_point(|edge| *edge <= range.start)..];
+                let inner_edges = later_edges.iter().copied().take_while(|edge| *edge < range.end);
                 let mut start = range.start;
                 for end in inner_edges.chain([range.end]) {
                     let piece = std::mem::replace(&mut start, end)..end;

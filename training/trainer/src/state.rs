@@ -54,9 +54,10 @@ impl TrainState {
         for param in layout.param_slices(&rank_state.table) {
             let seed = rank_state.spec.seed;
             let tensor_rank = layout.tensor_rank as usize;
-            let values = rank_state.problem().initial_values(param.entry, seed, tensor_rank)?;
-            state.values.host_slice_mut()[param.local_range]
-                .copy_from_slice(&values[param.param_range]);
+            let problem = rank_state.problem();
+            let values =
+                problem.initial_range(param.entry, seed, tensor_rank, param.param_range)?;
+            state.values.host_slice_mut()[param.local_range].copy_from_slice(&values);
         }
         Ok(state)
     }

@@ -24,6 +24,7 @@ pub fn run_ranks<T: Send>(count: u32, work: impl Fn(Rank, ProcessGroup) -> T + S
                 world_size: count,
                 secret: Secret::new("of the test"),
                 connect_timeout: Duration::from_secs(60),
+                protocol: Default::default(),
                 transport: Default::default(),
                 host: None,
             };

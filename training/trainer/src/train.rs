@@ -16,9 +16,12 @@ pub(crate) mod norm;
 pub(crate) mod optimizer;
 pub(crate) mod order;
 mod passes;
+pub(crate) mod progress_reporter;
+mod row_gather;
 pub(crate) mod sampler;
 pub(crate) mod samples;
 pub(crate) mod schedule;
+mod sharded_model;
 pub(crate) mod slowest;
 mod stage;
 mod step;
@@ -41,6 +44,7 @@ use crate::parallel::{
 use crate::recovery::membership::Membership;
 use crate::recovery::rank_state::RankState;
 use crate::train::divergence::MicrobatchLosses;
+use crate::train::norm::NormSubtrees;
 use crate::train::order::SampleOrder;
 use crate::train::sampler::Sampler;
 use crate::train::samples::StepSamples;
@@ -68,6 +72,7 @@ pub struct Trainer {
     checkpoints: Checkpointer,
     weights: BlockWeights,
     gradients: Box<dyn GradientReducer>,
+    norm_subtrees: NormSubtrees,
     control: ControlSocket,
     recorder: FlightRecorder,
     started_at: Instant,
@@ -125,6 +130,7 @@ impl Trainer {
             membership: membership.clone(),
             weights: BlockWeights::new(&mesh, &rank_state.table, membership.rank.0),
             gradients: create_gradient_reducer(&rank_state.table, &lanes, &mesh, membership.rank.0),
+            norm_subtrees: NormSubtrees::new(&rank_state.table, &mesh, membership.rank.0),
             mesh,
             lanes,
             groups,

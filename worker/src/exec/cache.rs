@@ -18,6 +18,7 @@ use std::time::{Duration, SystemTime};
 
 use api::units::ByteSize;
 use serde::{Deserialize, Serialize};
+use store::StoreError;
 
 use self::entry::{CacheEntry, EntryState};
 use self::eviction::{CacheRoot, DiskSpace};
@@ -144,13 +145,14 @@ impl HostCache {
         &self,
         write: impl Fn() -> Result<T, E>,
     ) -> Result<T, E> {
-        self.retry_if_full(write, || ())
+        self.retry_if_full(write, reports_full_disk, || ())
     }
 
     /// Like [`Self::write_with_eviction`], but calls `undo` to clean up after each failed `write`.
-    fn retry_if_full<T, E: ToString>(
+    fn retry_if_full<T, E>(
         &self,
         write: impl Fn() -> Result<T, E>,
+        is_space_error: impl Fn(&E) -> bool,
         undo: impl Fn(),
     ) -> Result<T, E> {
         // The size of the write is not known in advance. Before the second attempt, evict until
@@ -161,7 +163,7 @@ impl HostCache {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            let is_full = DiskSpace::measure(&self.0).is_critical() || reports_full_disk(&error);
+            let is_full = DiskSpace::measure(&self.0).is_critical() || is_space_error(&error);
             undo();
 
             let Some(factor) = space_factors.next().filter(|_| is_full) else { return Err(error) };
@@ -195,7 +197,7 @@ impl HostCache {
             (recipe.build)(&entry.folder)?;
             entry.seal().map_err(file_error(&entry.folder))
         };
-        self.retry_if_full(build_and_seal, || drop(entry.delete_files()))
+        self.retry_if_full(build_and_seal, lacks_disk_space, || drop(entry.delete_files()))
     }
 
     /// Seals or replaces an entry from an earlier release. The caller must hold its exclusive lock.
@@ -220,7 +222,7 @@ impl HostCache {
 
                 match self.create(entry, recipe) {
                     Ok(()) => force_remove_dir(&backup).map_err(folder_error),
-                    Err(error) if reports_full_disk(&error) => {
+                    Err(error) if lacks_disk_space(&error) => {
                         force_remove_dir(&backup).map_err(folder_error)?;
                         self.create(entry, recipe)
                     }
@@ -233,6 +235,15 @@ impl HostCache {
                 }
             }
         }
+    }
+}
+
+/// Returns whether more free space could let a failed build succeed.
+fn lacks_disk_space(error: &ExecError) -> bool {
+    match error {
+        ExecError::Store(StoreError::DiskTooSmall { .. }) => true,
+        ExecError::Conversion(error) if error.kind() == std::io::ErrorKind::StorageFull => true,
+        _ => reports_full_disk(error),
     }
 }
 

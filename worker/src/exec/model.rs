@@ -1,12 +1,16 @@
 //! Downloads the model that a program serves into the host cache, once per host.
 
-use std::fs;
+mod conversion;
+mod progress;
+
 use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
 use serde::{Deserialize, Serialize};
-use store::{FileTree, Store, keys};
+use store::model_files::download_model;
+use store::{FileTree, Store};
 
+use self::progress::ensure_with_progress;
 use super::cache::{EntryRecipe, HostCache};
 use super::{ExecError, file_error};
 use crate::tenant::jail::{Jail, chown_recursive};
@@ -24,9 +28,13 @@ pub(crate) struct StoredModel {
     /// A hash of the model's files.
     pub(crate) sha256: String,
     /// Whether a built-in algorithm produced the model. Such a model consists of just a descriptor
-    /// and a weights file, with no `FileTree` listing.
+    /// and its weights, with no `FileTree` listing.
     #[serde(default)]
     pub(crate) is_built_in: bool,
+    /// Set if the program needs the model in Hugging Face's format. The program's user can write to
+    /// this cache.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) conversion_cache: Option<HostCache>,
 }
 
 impl StoredModel {
@@ -47,12 +55,7 @@ impl StoredModel {
             runtime.map_err(file_error(folder))?.block_on(async {
                 let store = Store::open(store, &store.uri)?;
                 if self.is_built_in {
-                    fs::create_dir_all(folder.join(FILES_FOLDER)).map_err(file_error(folder))?;
-                    for name in [keys::MODEL_DESCRIPTOR, keys::MODEL_WEIGHTS] {
-                        let content = store.get(&format!("{}/{name}", self.key)).await?;
-                        fs::write(folder.join(FILES_FOLDER).join(name), content)
-                            .map_err(file_error(folder))?;
-                    }
+                    self.download_built_in(&store, &folder.join(FILES_FOLDER)).await?;
                     return Ok::<_, ExecError>(());
                 }
 
@@ -65,6 +68,22 @@ impl StoredModel {
             chown_result.unwrap_or(Ok(())).map_err(file_error(folder))
         };
 
-        Ok(self.cache.ensure_and_pin(&name, &EntryRecipe::new(&download))?.join(FILES_FOLDER))
+        // Only a replica that waits for a conversion expects progress messages.
+        let recipe = EntryRecipe::new(&download);
+        let entry = if self.conversion_cache.is_some() {
+            ensure_with_progress(&self.cache, &name, &recipe, "downloading the model")?
+        } else {
+            self.cache.ensure_and_pin(&name, &recipe)?
+        };
+        Ok(entry.join(FILES_FOLDER))
+    }
+
+    async fn download_built_in(&self, store: &Store, folder: &Path) -> Result<(), ExecError> {
+        std::fs::create_dir_all(folder).map_err(file_error(folder))?;
+
+        // Conversions are cached by this hash, so they cannot do without one.
+        let must_verify = self.conversion_cache.is_some() || !self.sha256.is_empty();
+        let expected_sha256 = must_verify.then_some(self.sha256.as_str());
+        Ok(download_model(store, &self.key, expected_sha256, folder, &|_| ()).await?)
     }
 }

@@ -14,11 +14,14 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::cache::EntryRecipe;
+use super::python::needs_cuda_12;
 use super::{ExecError, HostCache, PythonEnvironment, file_error};
 use crate::host::gpu_use::has_driver;
 
 /// The variable that lists the folders Python searches first.
 pub(super) const PYTHONPATH: &str = "PYTHONPATH";
+/// Names a Python on this host that already has vLLM and `transformers`.
+const VLLM_PYTHON_VARIABLE: &str = "COHORT_VLLM_PYTHON";
 
 /// A module of Cohort's Python package, with the host caches that it needs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -31,6 +34,9 @@ pub(crate) struct BuiltinModule {
     /// The host's Python environments.
     #[serde(rename = "environments")]
     pub(crate) environment_cache: HostCache,
+    /// A Python that has the module's packages, so that none are installed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) interpreter: Option<String>,
 }
 
 /// A module whose files are on this host.
@@ -117,14 +123,23 @@ pub(super) fn try_unpack_package(package_cache: &HostCache, site: &Path) -> Opti
 }
 
 impl BuiltinModule {
+    /// Returns the Python that the worker's environment names for a module.
+    pub(crate) fn configured_interpreter(name: &str) -> Option<String> {
+        let path = std::env::var(VLLM_PYTHON_VARIABLE).ok();
+        path.filter(|path| name == hub::ENGINE_MODULE && !path.is_empty())
+    }
+
     pub(super) fn unpack(&self) -> Result<UnpackedModule, ExecError> {
         let folder = unpack_package(&self.package_cache)?;
+        if self.interpreter.is_some() {
+            return Ok(UnpackedModule { folder, python: None });
+        }
 
         let has_gpu = || {
             has_driver() && std::env::var_os("CUDA_VISIBLE_DEVICES").is_none_or(|it| !it.is_empty())
         };
         let requirements_name = if self.name == hub::ENGINE_MODULE && has_gpu() {
-            hub::GPU_ENGINE_MODULE
+            if needs_cuda_12() { hub::CUDA_12_ENGINE_MODULE } else { hub::GPU_ENGINE_MODULE }
         } else {
             &self.name
         };

@@ -46,6 +46,7 @@ use list::PathContext;
 pub use requirements::read_requirement_files;
 use requirements::{EnvironmentRequirements, NOTE_FILE, RESTORING_MESSAGE, is_requirements_txt};
 pub use support::{PythonSupport, check_python_support};
+pub(super) use torch::needs_cuda_12;
 use uv::{Uv, git_credential_env};
 
 /// The path at which a replica finds its model.
@@ -128,13 +129,18 @@ impl ResolvedEnvironment {
     ) -> Result<BTreeMap<String, OsString>, ExecError> {
         let PythonEnvironment { cache, requirements, .. } = &self.spec;
         let to_error = |error: io::Error| self.install_error(error.to_string());
-        let package_spec =
+        let mut package_spec =
             EnvironmentRequirements::read(requirements, &self.path_context).map_err(to_error)?;
+        let is_for_cuda_12 = package_spec.adapt_to_cuda_version();
         let install = |folder: &Path| {
             package_spec.install(&Uv::find(cache, git_credentials)?, folder).map_err(to_error)
         };
 
         let mut name = self.cache_key(&package_spec);
+        if is_for_cuda_12 && torch::can_choose_backend() {
+            // Earlier releases cached a build for CUDA 13 under the plain name.
+            name = format!("{name}-{}", torch::CUDA_12_BACKEND);
+        }
         let mut folder = self.spec.get_or_create(&name, install)?;
         // The cached environment may hold a PyTorch build for other hardware. If so, use a separate
         // entry for this kind of host.

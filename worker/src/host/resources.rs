@@ -59,6 +59,11 @@ impl ResourceSources {
     }
 }
 
+/// Returns the resources that a worker in this process would offer. `gpus` is `worker.gpus`.
+pub async fn detect_local_resources(gpus: Option<&GpuList>) -> HostResources {
+    detect(&ResourceSources::from_host(), gpus).await
+}
+
 /// Detects the host's resources. If `gpus` is set, it replaces GPU detection.
 pub(crate) async fn detect(sources: &ResourceSources, gpus: Option<&GpuList>) -> HostResources {
     // This respects the affinity of the process and the quota of its control group.

@@ -208,8 +208,11 @@ impl MockSession {
 
     /// Sends a harmless order to a rank that is waiting for one.
     pub async fn unblock_rank(&self, task: &TaskId) {
-        self.deliver(task, RankOrder::Peers { generation: task.generation, addresses: Vec::new() })
-            .await;
+        self.deliver(
+            task,
+            RankOrder::Peers { generation: task.generation, addresses: Vec::new(), level: 0 },
+        )
+        .await;
     }
 
     pub async fn acknowledge(&self, sequence: u64) {

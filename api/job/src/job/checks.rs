@@ -42,10 +42,16 @@ impl JobSpec {
         let model_parallel_size = self.parallel.model_parallel_size();
         if ranks / model_parallel_size > lanes && self.parallel.plan == PlanningMode::Manual {
             let max_ranks = lanes * model_parallel_size;
+            let alternative = match self.batch.has_automatic_lanes && lanes < MAX_LANES {
+                true => {
+                    format!("a batch with more microbatches than batch.global = {global_batch} has")
+                }
+                false => "more lanes".to_owned(),
+            };
             return fail(format!(
                 "resources.ranks = {ranks} is too high for batch.lanes = {lanes}: ranks that \
                  compute different samples need at least one lane each. Use at most {max_ranks} \
-                 ranks, or more lanes"
+                 ranks, or {alternative}"
             ));
         }
 
@@ -145,6 +151,7 @@ impl JobSpec {
             ("stop.divergence", stop.divergence != DivergencePolicy::Stop),
             ("evaluate.every_steps", self.evaluate != EvaluationConfig::default()),
             ("checkpoint.keep_best", self.checkpoint.keep_best.is_some()),
+            ("[output]", self.output.requests_shards()),
             ("resources.precision", resources.precision != Precision::F32),
             ("resources.device", is_learner && resources.device != DeviceKind::Cpu),
             (

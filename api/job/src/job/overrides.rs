@@ -9,11 +9,12 @@ const MAX_KEY_DEPTH: usize = 80;
 
 /// The sections that may change when a job is resumed. Any other change would invalidate its
 /// checkpoints.
-const SECTIONS_CHANGEABLE_ON_RESUME: [&str; 10] = [
+const SECTIONS_CHANGEABLE_ON_RESUME: [&str; 11] = [
     "allow_skipped",
     "checkpoint",
     "evaluate",
     "experiment",
+    "output",
     "parallel",
     "recovery",
     "resources",

@@ -84,6 +84,10 @@ pub struct ParallelConfig {
     /// The state that is sharded across the `data` ranks instead of replicated (Rajbhandari et al.
     /// 2020). 0: nothing; 1: the optimiser state; 2: also the gradients; 3: also the weights.
     pub zero: u8,
+    /// Number of consecutive `data` ranks across which `zero` shards the state. Each such group
+    /// holds a replica (hybrid sharding, or HSDP). Defaults to all `data` ranks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shard_group: Option<NonZeroU32>,
     /// Number of stages, each with some of the model's blocks.
     pub pipeline: NonZeroU32,
     /// The order in which the stages compute.
@@ -108,6 +112,7 @@ impl Default for ParallelConfig {
             plan: PlanningMode::default(),
             data: None,
             zero: 0,
+            shard_group: None,
             pipeline: NonZeroU32::MIN,
             schedule: PipelineSchedule::default(),
             tensor: NonZeroU32::MIN,
@@ -123,6 +128,20 @@ impl ParallelConfig {
     /// Returns the number of ranks that compute the same samples, each with a part of the model.
     pub fn model_parallel_size(&self) -> u32 {
         self.pipeline.get().saturating_mul(self.tensor.get())
+    }
+
+    /// Returns the number of ranks across which `zero` shards the state.
+    pub fn shard_count(&self, data_parallel_size: u32) -> u32 {
+        if self.zero == 0 {
+            return 1;
+        }
+
+        // An elastic job's ranks may not divide into the requested groups. Use larger groups then,
+        // because the shards of smaller ones might not fit in memory.
+        let requested = self.shard_group.map_or(data_parallel_size, NonZeroU32::get);
+        (requested..data_parallel_size)
+            .find(|size| data_parallel_size.is_multiple_of(*size))
+            .unwrap_or(data_parallel_size)
     }
 
     /// Returns a rank's index in its data-parallel group, and its pipeline stage.
@@ -141,6 +160,30 @@ impl ParallelConfig {
             return Ok(());
         }
 
+        self.check_mesh(ranks)?;
+        self.check_shard_group(ranks)
+    }
+
+    fn check_shard_group(&self, ranks: RankCount) -> Result<(), String> {
+        let group_size = self.shard_group.map_or(1, NonZeroU32::get);
+        if group_size > 1 && self.zero == 0 {
+            return Err(format!(
+                "parallel.shard_group = {group_size}, but parallel.zero = 0 shards nothing: set \
+                 parallel.zero to 1, 2 or 3, or parallel.shard_group to 1"
+            ));
+        }
+
+        let data_size = ranks.max() / self.model_parallel_size();
+        if !data_size.is_multiple_of(group_size) {
+            return Err(format!(
+                "parallel.shard_group = {group_size} does not divide the {data_size} data-parallel \
+                 ranks of resources.ranks = {ranks}: use a divisor of {data_size}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_mesh(&self, ranks: RankCount) -> Result<(), String> {
         let Self { data, zero, pipeline, tensor, .. } = self;
         if *zero > 3 {
             return Err(format!("parallel.zero = {zero}, expected 0 to 3"));
@@ -182,5 +225,30 @@ impl ParallelConfig {
             "resources.ranks = {rank_count} is not {data} × parallel.pipeline = {pipeline} × \
              parallel.tensor = {tensor}"
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn groups_of_four(zero: u8) -> ParallelConfig {
+        ParallelConfig { zero, shard_group: NonZeroU32::new(4), ..ParallelConfig::default() }
+    }
+
+    #[test]
+    fn shard_groups_grow_to_divide_the_ranks() {
+        let shards = [1, 3, 4, 7, 8, 10].map(|ranks| groups_of_four(3).shard_count(ranks));
+        assert_eq!(shards, [1, 3, 4, 7, 4, 5]);
+    }
+
+    #[test]
+    fn a_shard_group_needs_zero_and_must_divide_the_ranks() {
+        let check = |zero, ranks| {
+            groups_of_four(zero).check(RankCount::Fixed(NonZeroU32::new(ranks).expect("not 0")))
+        };
+        assert_eq!(check(1, 8), Ok(()));
+        assert!(check(0, 8).expect_err("no sharding").contains("parallel.zero = 0"));
+        assert!(check(3, 6).expect_err("indivisible").contains("use a divisor of 6"));
     }
 }

@@ -63,6 +63,10 @@ pub enum RankOrder {
         generation: Generation,
         /// The address of each rank, in the order of the ranks.
         addresses: Vec<SocketAddr>,
+        /// The lowest compatibility level among the ranks' workers. It tells the ranks which
+        /// protocol all of them understand during a rolling upgrade.
+        #[serde(default)]
+        level: u32,
     },
     /// Leave the group, keep the process, the model and the state, and join the next generation.
     Regroup(Box<Regroup>),

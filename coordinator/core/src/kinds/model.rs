@@ -20,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::ids::{ModelId, ModelIdError, Name};
 use api::protocol::events::ModelArtifact;
 use api::records::{
-    DesiredState, KIND_ENDPOINT, KIND_MODEL, KIND_REPLICAS, ModelRecord, Phase, ReplicasRecord,
+    DesiredState, JobRecord, KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, ModelRecord,
+    Phase, ReplicasRecord,
 };
 use api::resources::InstanceType;
 use serde::{Deserialize, Serialize};
@@ -373,6 +374,16 @@ fn check_unused(view: &ReconcileView<'_>, name: &str) -> Result<(), Rejection> {
     in_use_message(view, &id).map_or(Ok(()), |text| Err(Rejection::Conflict(text)))
 }
 
+/// Returns whether an unfinished job starts from the version. Its ranks read the files at every
+/// restart, and a LoRA job copies them into its result. This delays a deletion without refusing it.
+fn is_base_of_active_job(view: &ReconcileView<'_>, model: &ModelId) -> bool {
+    let model = model.to_string();
+    view.list_live::<JobRecord>(KIND_JOB).iter().any(|job| {
+        !job.status.phase.is_terminal()
+            && job.spec.model.as_ref().is_some_and(|base| base.from == model)
+    })
+}
+
 /// Returns the name of an endpoint that needs the version.
 fn endpoint_using(view: &ReconcileView<'_>, model: &ModelId) -> Option<Name> {
     let serves = |ReplicasRecord { spec, status, .. }: &ReplicasRecord| {
@@ -469,7 +480,7 @@ impl Kind for Model {
         let ended_ms = model.status.ended_ms.or(Some(model.created_ms));
         let (phase, reason, ended_ms) = match state(model) {
             _ if model.desired_state == DesiredState::Deleted => {
-                (Phase::Stopping, "deleted, but an endpoint still uses it", None)
+                (Phase::Stopping, "deleted, but an endpoint or a job still uses it", None)
             }
             ModelState::Ready(_) => (Phase::Succeeded, "ready", ended_ms),
             ModelState::Importing => (Phase::Running, "its data is being imported", None),
@@ -559,7 +570,9 @@ impl Kind for Model {
         let key = import_key(model);
         let mut plan = ReconcilePlan::default();
         if model.desired_state == DesiredState::Deleted {
-            plan.blocks_deletion = in_use_message(view, &id(model)).is_some();
+            let model_id = id(model);
+            plan.blocks_deletion =
+                in_use_message(view, &model_id).is_some() || is_base_of_active_job(view, &model_id);
             plan.folder_to_delete =
                 Some(model.spec.files.as_ref().map_or(key.clone(), |it| it.artifact.key.clone()));
             if !plan.blocks_deletion {

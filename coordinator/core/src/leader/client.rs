@@ -206,8 +206,13 @@ impl Leader {
         origin: &RecordOrigin,
         spec: &mut WorkloadSpec,
     ) -> Result<(Option<ModelArtifact>, Option<Workload>), Rejection> {
-        let model = validate_and_resolve_spec(&records.scoped_to_project(origin.project()), spec)?;
+        let project_records = records.scoped_to_project(origin.project());
+        let mut model = validate_and_resolve_spec(&project_records, spec)?;
         let spec = &*spec;
+        if let (WorkloadSpec::Replicas(replicas), Some(model)) = (spec, &mut model) {
+            let live_workload = self.find_live_workload(records, spec.kind(), spec.name());
+            self.select_serving_engine(&project_records, replicas, live_workload.as_ref(), model)?;
+        }
         self.scheduler.check_quota(origin.project(), spec, model.as_ref())?;
 
         let kind = spec.kind();
@@ -501,7 +506,11 @@ impl Leader {
             let trained_steps =
                 record.status.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.step.0);
             if let WorkloadSpec::Job(job) = &spec {
-                if let Some(steps) = job.stop.max_steps.filter(|steps| *steps <= trained_steps) {
+                // With another `[output]`, writing the model again is enough reason to resume.
+                let changes_output =
+                    matches!(&record.spec, WorkloadSpec::Job(old) if old.output != job.output);
+                let min_steps = trained_steps.saturating_add(u64::from(!changes_output));
+                if let Some(steps) = job.stop.max_steps.filter(|steps| *steps < min_steps) {
                     return reject(format!(
                         "`{name}` has trained {trained_steps} steps already: stop.max_steps = {steps} must be higher"
                     ));

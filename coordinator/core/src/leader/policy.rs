@@ -128,6 +128,11 @@ impl Workload {
         match &self.spec {
             WorkloadSpec::Command(spec) => spec.level().max(self.status.resume_level),
             WorkloadSpec::Replicas(_) => self.status.model.as_ref().map_or(0, ModelArtifact::level),
+            WorkloadSpec::Job(spec)
+                if spec.output.requests_shards() || spec.parallel.shard_group.is_some() =>
+            {
+                CommandSpec::LARGE_MODEL_LEVEL
+            }
             WorkloadSpec::Job(spec) => {
                 // The ranks may also have chosen to stream a channel.
                 let is_streamed = spec.streamed_channels().next().is_some()
@@ -378,10 +383,6 @@ pub(super) fn validate_and_resolve_spec(
                 if let Some(seconds) = replicas_spec.ping_seconds {
                     program.environment.entry(PING_VARIABLE.into()).or_insert(seconds.to_string());
                 }
-            } else if let Some(gpus @ 2..) = replicas_spec.gpus {
-                return Err(Rejection::Invalid(format!(
-                    "found {gpus} GPUs per replica, but a built-in model uses only one: use --gpus 1, and more replicas"
-                )));
             }
 
             image::pin_model(records, &mut model.fact);

@@ -330,7 +330,10 @@ impl Leader {
         let is_waiting = gang.progress_monitor.waits_for_store(now);
         let is_stopping = workload.phase() == Phase::Stopping;
         let suspends_limits = gang.progress_monitor.waits_to_save(now);
-        if is_stopping && suspends_limits {
+        // A built-in job cannot complete a save without rank 0, whatever the others report.
+        let has_lost_rank_zero = workload.as_job().is_some()
+            && gang.outcomes.iter().any(|it| it.rank == Rank(0) && it.exit.is_some());
+        if is_stopping && suspends_limits && !has_lost_rank_zero {
             // Restart the shutdown timeout, so that the task is not killed while it waits.
             gang.awaiting_exit_since = Some(now);
         }

@@ -547,6 +547,20 @@ async fn models_of_earlier_generations_are_deleted() {
 }
 
 #[tokio::test]
+async fn partial_shards_of_earlier_generations_are_deleted() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let models = [1, 2].map(|it| folder.path().join(keys::model(&job_name(), Generation(it))));
+    for model in &models {
+        std::fs::create_dir_all(model).expect("made");
+        std::fs::write(model.join("model-00001-of-00002.safetensors#1"), "half").expect("written");
+    }
+
+    let records = job_records(&job_name(), Phase::Running, 2, true, &[]);
+    collect_garbage(folder.path(), records, None).await;
+    assert_eq!(models.map(|model| model.exists()), [false, true]);
+}
+
+#[tokio::test]
 async fn keeps_imported_files_used_by_another_model() {
     let folder = tempfile::tempdir().expect("a folder");
     let artifact =

@@ -22,7 +22,7 @@ use crate::reader::RecordReader;
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("changes").required(true).multiple(true)))]
 pub struct AdaptArgs {
-    /// A registered language model, or a folder with model.safetensors and model.json.
+    /// A registered language model, or a folder with model.json and the weights.
     model: String,
     /// Add a LoRA adapter under this name. SOURCE is a folder saved by PEFT, or a model. From a
     /// model, the adapter with this name is taken, or else its default adapter.
@@ -106,12 +106,24 @@ pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
     };
 
     let staging_dir = create_staging_dir(global, &access)?;
+    let bytes = if args.merge.is_some() {
+        model.estimated_merged_bytes()?
+    } else {
+        model.estimated_bytes()
+    };
+    import::check_staging_space(staging_dir.path(), Some(&store_config), bytes)?;
+
     let weights_path = staging_dir.path().join("model.safetensors");
     let write_error = || format!("cannot write `{}`", weights_path.display());
-    let mut file = std::fs::File::create(&weights_path).or_internal(write_error())?;
+    let file = std::fs::File::create(&weights_path).or_internal(write_error())?;
     let write_weights =
         if args.merge.is_some() { AdapterEditor::write_merged } else { AdapterEditor::write };
-    let descriptor = write_weights(model, &mut file)?;
+    let bar = output::progress_bar("writing the model");
+    bar.set_length(bytes);
+    let write_result = write_weights(model, &mut bar.wrap_write(&file));
+    bar.finish_and_clear();
+
+    let descriptor = write_result?;
     let json = serde_json::to_vec_pretty(&descriptor).or_internal(write_error())?;
     std::fs::write(staging_dir.path().join(MODEL_DESCRIPTOR), json).or_internal(write_error())?;
 
@@ -129,6 +141,7 @@ pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
 
 async fn open_model(global: &GlobalArgs, model: &str) -> Result<AdapterEditor> {
     let files = models::load_built_in_files(global, model).await?;
+    files.verify_shards()?;
     AdapterEditor::new(&files.descriptor, &files.weights)
         .map_err(|error| model_error(model, &error))
 }

@@ -61,8 +61,8 @@ pub struct DeployArgs {
     /// unchanged].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     pub target_requests: Option<u32>,
-    /// GPUs per replica. A built-in model uses one [default: unchanged; for a new endpoint none, or
-    /// as many as the model's program had].
+    /// GPUs per replica. With several, vLLM serves a language model; other built-in models use one
+    /// [default: unchanged; for a new endpoint none, or as many as the model's program had].
     #[arg(long)]
     pub gpus: Option<u32>,
     /// Address on which each replica listens. 0.0.0.0 means worker.data_address of its host, and

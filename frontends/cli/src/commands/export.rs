@@ -1,11 +1,14 @@
 //! `cluster export` converts a trained model for other software. `cluster download` copies the
 //! files that a run has saved.
 
+mod staging;
+
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use algorithms::{AdapterEditor, ExportedFile};
+use algorithms::{AdapterEditor, AlgorithmError, ExportOptions, ExportedFile, FolderExport};
+use api::job::OutputDtype;
 use api::records::KIND_MODEL;
 use api::schema::Engine;
 use api::spec::command::KIND_COMMAND;
@@ -16,9 +19,10 @@ use serve::{ModelFiles, ServeError};
 use store::{FileTree, Store};
 use tokio_stream::StreamExt;
 
+use self::staging::{StagedOutput, parent_or_current, write_error_message};
 use super::models::{self, LocatedModel};
 use super::record_lookup;
-use crate::args::{DownloadArgs, ExportArgs, ExportFormat, GlobalArgs};
+use crate::args::{DownloadArgs, ExportArgs, ExportDtype, ExportFormat, GlobalArgs};
 use crate::context::ClusterAccess;
 use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
@@ -36,58 +40,157 @@ pub async fn export(global: &GlobalArgs, args: &ExportArgs) -> Result<()> {
         None => default_output(&args.model, args.format)?,
     };
     check_output(&destination)?;
+    let options = export_options(args)?;
 
     let located_model = models::locate_model(global, &args.model).await?;
     let wants_unconverted_files = args.format == ExportFormat::Files && args.adapter.is_none();
     if !located_model.is_built_in {
         return copy_files(global, &located_model, wants_unconverted_files, &destination).await;
     }
+
+    check_size_before_fetching(&located_model, args.format, options, &destination).await?;
     let files = located_model.read_built_in_files().await?;
     if wants_unconverted_files {
         return export_classical_model(global, &args.model, &files, &destination);
     }
 
-    let ModelFiles { mut descriptor, weights, .. } = files;
+    let mut descriptor = files.descriptor.clone();
+    let weights = &files.weights;
     if let Some(name) = &args.adapter {
-        let mut model = AdapterEditor::new(&descriptor, &weights)?;
+        let mut model = AdapterEditor::new(&descriptor, weights)?;
         model.set_default_adapter(name)?;
         descriptor = model.descriptor();
     }
 
     let export_model = || {
         let algorithm = algorithms::find_algorithm(&descriptor.algorithm);
-        algorithm.and_then(|it| it.export(&descriptor, &weights)).map_err(ServeError::from)
+        algorithm.and_then(|it| it.export(&descriptor, weights)).map_err(ServeError::from)
     };
-    let contents = match args.format {
-        ExportFormat::Onnx => ExportContents::File(export_model()?.into_onnx()?),
-        ExportFormat::Safetensors => ExportContents::Folder(export_model()?.into_weights()?),
-        ExportFormat::Pytorch => {
-            ExportContents::Folder(export_model()?.into_pytorch(python::script)?)
+    let staging = StagedOutput::next_to(&destination)?;
+    let mut dtype = OutputDtype::F32;
+    let bytes = match args.format {
+        ExportFormat::Onnx => {
+            let onnx = export_model()?.into_onnx()?;
+            staging.check_free_space(onnx.len() as u64)?;
+            files.verify_shards()?;
+            write_file(&staging.path, &onnx).or_internal(write_error_message(&destination))?;
+            onnx.len() as u64
+        }
+        ExportFormat::Safetensors | ExportFormat::Pytorch => {
+            let mut model = export_model()?;
+            if args.format == ExportFormat::Pytorch {
+                model = model.with_pytorch_script(python::script);
+            }
+            let folder = model.into_folder(options)?;
+            dtype = folder.dtype();
+            check_weight_space(&staging, folder.total_bytes(), dtype)?;
+            files.verify_shards()?;
+            stream_folder(&folder, &staging.path)?;
+            folder.total_bytes()
         }
         ExportFormat::Peft => {
-            ExportContents::Folder(AdapterEditor::new(&descriptor, &weights)?.to_peft()?)
+            files.verify_shards()?;
+            let peft_files = AdapterEditor::new(&descriptor, weights)?.to_peft()?;
+            let bytes: u64 = peft_files.iter().map(|file| file.bytes.len() as u64).sum();
+            staging.check_free_space(bytes)?;
+            write_folder(&staging.path, &peft_files)
+                .or_internal(write_error_message(&destination))?;
+            bytes
         }
         ExportFormat::Files => {
             return Err(CliError::usage("--adapter requires a different --format"));
         }
     };
 
-    let staging = StagedOutput::next_to(&destination)?;
-    contents.write(&staging.path).or_internal(write_error_message(&destination))?;
     if args.format != ExportFormat::Peft
-        && let Ok(model) = AdapterEditor::new(&descriptor, &weights)
+        && let Ok(model) = AdapterEditor::new(&descriptor, weights)
     {
-        report_adapters(&model, args.adapter.is_some());
+        report_adapters(&model, args.adapter.is_some(), dtype);
     }
-    staging.publish(global, contents.bytes())
+    staging.publish(global, bytes)
+}
+
+fn export_options(args: &ExportArgs) -> Result<ExportOptions> {
+    let dtype = args.dtype.map(|dtype| match dtype {
+        ExportDtype::F32 => OutputDtype::F32,
+        ExportDtype::Bf16 => OutputDtype::Bf16,
+    });
+    let max_shard_bytes = args.max_shard_size.map(|size| size.0);
+    if let Some(bytes) = max_shard_bytes {
+        requests::job::check_shard_size("--max-shard-size", bytes)?;
+    }
+
+    let options = ExportOptions { dtype, max_shard_bytes };
+    let takes_options = matches!(args.format, ExportFormat::Safetensors | ExportFormat::Pytorch);
+    if !takes_options && options != ExportOptions::default() {
+        let message = "--dtype and --max-shard-size require --format safetensors or pytorch";
+        return Err(CliError::usage(message));
+    }
+    Ok(options)
+}
+
+/// Refuses a stored language model that is too large for ONNX or for the disk, because fetching and
+/// verifying its weights can take many minutes.
+async fn check_size_before_fetching(
+    model: &LocatedModel,
+    format: ExportFormat,
+    options: ExportOptions,
+    destination: &Path,
+) -> Result<()> {
+    if matches!(format, ExportFormat::Peft | ExportFormat::Files) {
+        return Ok(());
+    }
+    let descriptor = model.fetch_descriptor().await?;
+    let Some(parameters) = descriptor.as_ref().and_then(algorithms::count_exported_parameters)
+    else {
+        return Ok(());
+    };
+
+    let f32_bytes = parameters * size_of::<f32>();
+    if format == ExportFormat::Onnx {
+        algorithms::check_onnx_size(f32_bytes).map_err(ServeError::from)?;
+    }
+
+    // Only its weights show a sharded model's dtype, so assume the smaller one.
+    let default_dtype = if model.info.sharded { OutputDtype::Bf16 } else { OutputDtype::F32 };
+    let dtype = options.dtype.unwrap_or(default_dtype);
+    let bytes = if dtype == OutputDtype::Bf16 { f32_bytes / 2 } else { f32_bytes };
+    check_weight_space(&StagedOutput::next_to(destination)?, bytes as u64, dtype)
+}
+
+fn check_weight_space(staging: &StagedOutput<'_>, bytes: u64, dtype: OutputDtype) -> Result<()> {
+    staging.check_free_space(bytes).map_err(|error| match dtype {
+        OutputDtype::F32 => error.with_hint("`--format safetensors --dtype bf16` halves the size"),
+        OutputDtype::Bf16 => error,
+    })
+}
+
+fn stream_folder(export: &FolderExport, folder: &Path) -> Result<()> {
+    let bar = output::progress_bar("exporting");
+    bar.set_length(export.total_bytes());
+    let result = export.write(folder, &|bytes| bar.inc(bytes));
+    bar.finish_and_clear();
+
+    result.map_err(|error| match &error {
+        // A failed write must not get the exit code of a damaged model.
+        AlgorithmError::Model { path, .. } if Path::new(path).starts_with(folder) => {
+            CliError::internal(error.to_string())
+        }
+        _ => ServeError::from(error).into(),
+    })
 }
 
 /// Reports which adapter was merged or left out, because the exported files do not show it.
-fn report_adapters(model: &AdapterEditor, has_adapter_flag: bool) {
+fn report_adapters(model: &AdapterEditor, has_adapter_flag: bool, dtype: OutputDtype) {
     let names = model.adapter_names();
     let selected_adapter = model.default_adapter();
     if names.iter().any(|name| name == selected_adapter) {
         eprintln!("note: the adapter `{selected_adapter}` is merged into the weights");
+        if dtype == OutputDtype::Bf16 {
+            eprintln!(
+                "note: bf16 rounds away an adapter's smallest updates; --dtype f32 keeps them"
+            );
+        }
     } else if !names.is_empty() && !has_adapter_flag {
         eprintln!(
             "warning: the model has no default adapter, so all adapters are omitted ({}): --adapter NAME merges one",
@@ -116,6 +219,7 @@ async fn copy_files(
     }
 
     let staging = StagedOutput::next_to(destination)?;
+    staging.check_free_space(artifact.bytes)?;
     model.download_files(artifact, &staging.path).await?;
     let bytes = FileTree::scan_folder(&staging.path)?.total_bytes();
     if bytes == 0 && artifact.bytes > 0 {
@@ -145,7 +249,7 @@ fn export_classical_model(
     let staging = StagedOutput::next_to(destination)?;
     fs::create_dir(&staging.path).or_internal(write_error_message(destination))?;
     if algorithms::write_exports(descriptor, weights, &staging.path)?.is_empty() {
-        algorithms::write_model(descriptor, weights, &staging.path)?;
+        algorithms::write_model(descriptor, weights.single_file()?, &staging.path)?;
     }
     let bytes = FileTree::scan_folder(&staging.path)?.total_bytes();
     staging.publish(global, bytes)
@@ -255,40 +359,6 @@ async fn write_files(
     )
 }
 
-/// A file or folder that is written in a temporary folder and then renamed. This leaves no partial export after an error.
-struct StagedOutput<'a> {
-    path: PathBuf,
-    destination: &'a Path,
-    _folder: tempfile::TempDir,
-}
-
-impl<'a> StagedOutput<'a> {
-    fn next_to(destination: &'a Path) -> Result<Self> {
-        let folder =
-            tempfile::Builder::new().prefix(".export-").tempdir_in(parent_or_current(destination));
-        let folder = folder.or_internal(write_error_message(destination))?;
-        Ok(Self { path: folder.path().join("export"), destination, _folder: folder })
-    }
-
-    /// Renames the output to its destination, and prints the result.
-    fn publish(self, global: &GlobalArgs, bytes: u64) -> Result<()> {
-        fs::rename(&self.path, self.destination)
-            .or_internal(write_error_message(self.destination))?;
-        let document = serde_json::json!({ "output": self.destination, "bytes": bytes });
-        let size = output::format_bytes(bytes);
-        output::print_result(
-            global,
-            &document,
-            &format!("wrote `{}` ({size})", self.destination.display()),
-        );
-        Ok(())
-    }
-}
-
-fn write_error_message(destination: &Path) -> String {
-    format!("cannot write `{}`", destination.display())
-}
-
 /// Returns a path in the current folder, named after the model.
 fn default_output(model: &str, format: ExportFormat) -> Result<PathBuf> {
     let name = models::model_name(Path::new(model)).ok_or_else(|| {
@@ -328,35 +398,9 @@ pub(super) fn check_output_folder(destination: &Path) -> Result<()> {
     Err(CliError::usage(message).with_hint("create the folder first, or correct the path"))
 }
 
-fn parent_or_current(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// An exported model in memory.
-enum ExportContents {
-    File(Vec<u8>),
-    Folder(Vec<ExportedFile>),
-}
-
-impl ExportContents {
-    fn bytes(&self) -> u64 {
-        match self {
-            Self::File(bytes) => bytes.len() as u64,
-            Self::Folder(files) => files.iter().map(|file| file.bytes.len() as u64).sum(),
-        }
-    }
-
-    fn write(&self, destination: &Path) -> io::Result<()> {
-        match self {
-            Self::File(bytes) => write_file(destination, bytes),
-            Self::Folder(files) => {
-                fs::create_dir(destination)?;
-                files
-                    .iter()
-                    .try_for_each(|file| write_file(&destination.join(&file.name), &file.bytes))
-            }
-        }
-    }
+fn write_folder(folder: &Path, files: &[ExportedFile]) -> io::Result<()> {
+    fs::create_dir(folder)?;
+    files.iter().try_for_each(|file| write_file(&folder.join(&file.name), &file.bytes))
 }
 
 fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {

@@ -16,7 +16,7 @@ use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{Model, ModelFiles};
 use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
-use store::{FileTree, Store, import_weights, keys};
+use store::{FileTree, Store, import_weights, keys, model_files};
 
 use crate::args::{GlobalArgs, ImportArgs, WeightFormatArg};
 use crate::context::{
@@ -28,6 +28,7 @@ use crate::hub::{HubUri, HuggingFaceHub, UNSUPPORTED_MODEL_HINT, model_name_from
 use crate::output;
 use crate::reader::RecordReader;
 use staging::StagingDir;
+pub(super) use staging::check_staging_space;
 
 /// The model version tag that records which hub commit was imported.
 const SOURCE_TAG: &str = "imported-from";
@@ -63,13 +64,18 @@ pub async fn import(global: &GlobalArgs, args: &ImportArgs) -> Result<()> {
     });
     let conversion =
         Conversion { format, ignores_generation_config: args.ignore_generation_config, source };
-    let folder = match &existing_cluster {
+    let staging_dir = match &existing_cluster {
         Some((access, _)) => create_staging_dir(global, access)?,
         None => {
             StagingDir::new(Path::new(".")).or_internal("cannot write to the current folder")?
         }
     };
-    let formats = conversion.run(&path, folder.path())?;
+    let (folder, formats) = if is_native_model(&path) {
+        (path.as_path(), check_native_model(&path, format)?)
+    } else {
+        let store_config = existing_cluster.as_ref().map(|(_, store_config)| store_config);
+        (staging_dir.path(), conversion.run(&path, staging_dir.path(), store_config)?)
+    };
 
     // Suppress the notice that the cluster is stopped, because `create_cluster` already explains
     // that.
@@ -82,16 +88,36 @@ pub async fn import(global: &GlobalArgs, args: &ImportArgs) -> Result<()> {
     let (access, store_config) =
         existing_cluster.map_or_else(|| ClusterAccess::find(global), Ok)?;
     let client = RecordReader::open(&quiet_global, &access).await?;
-    let files = upload_converted_model(&client, &store_config, &name, folder.path()).await?;
+    let files = upload_converted_model(&client, &store_config, &name, folder).await?;
     let size = output::format_bytes(files.artifact.bytes);
-    let record =
-        register_and_tag(&client, &store_config, name, files, folder.path(), &conversion).await?;
+    let record = register_and_tag(&client, &store_config, name, files, folder, &conversion).await?;
 
     let id = &record.id;
     let formats = join_format_names(&formats);
     let message = format!("imported `{id}` ({size}, {formats}); serve it with: cluster serve {id}");
     output::print_result(global, &super::versions::version_to_json(&record, None), &message);
     Ok(())
+}
+
+/// Returns whether `path` is a folder with a model in Cohort's own layout.
+fn is_native_model(path: &Path) -> bool {
+    path.join(MODEL_DESCRIPTOR).exists()
+        && model_files::has_weights(path)
+        && !path.join("config.json").exists()
+}
+
+/// Checks a model that needs no conversion, and returns the formats of its weight matrices.
+fn check_native_model(
+    folder: &Path,
+    requested_format: Option<WeightFormat>,
+) -> Result<Vec<WeightFormat>> {
+    let formats = serve::ModelFiles::read(folder)?.weights.formats();
+    if requested_format.is_some_and(|format| formats != [format]) {
+        let message = format!("--weights cannot convert `{}`, a Cohort model", folder.display());
+        return Err(CliError::usage(message)
+            .with_hint("run `cluster export --format safetensors` on it, and import the result"));
+    }
+    Ok(formats)
 }
 
 /// Returns the cluster folder that the command line refers to, if no cluster has ever run there.
@@ -130,8 +156,13 @@ struct Conversion {
 
 impl Conversion {
     /// Writes the converted weights and descriptor to `output_dir`. Returns the formats of the
-    /// weight matrices.
-    fn run(&self, path: &Path, output_dir: &Path) -> Result<Vec<WeightFormat>> {
+    /// weight matrices. The store that will receive the model, if known, must have room for it.
+    fn run(
+        &self,
+        path: &Path,
+        output_dir: &Path,
+        store_config: Option<&StoreSection>,
+    ) -> Result<Vec<WeightFormat>> {
         let mut model = import::open(path)?;
         import::check_config(&model.config)
             .map_err(|it| CliError::from(it).with_hint(UNSUPPORTED_MODEL_HINT))?;
@@ -141,9 +172,12 @@ impl Conversion {
         }
         model.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
 
+        let bytes = model.estimated_bytes();
+        check_staging_space(output_dir, store_config, bytes)?;
+
         let weights = output_dir.join(MODEL_WEIGHTS);
         let bar = output::progress_bar("converting");
-        bar.set_length(model.estimated_bytes());
+        bar.set_length(bytes);
         let write_error = format!("cannot write to `{}`", output_dir.display());
         let file = File::create(&weights).or_internal(&write_error)?;
         let conversion_result = algorithms::convert_model(model, &mut bar.wrap_write(&file));
@@ -189,17 +223,26 @@ pub(super) async fn upload_converted_model(
     name: &Name,
     folder: &Path,
 ) -> Result<ModelFiles> {
-    let weights = folder.join(MODEL_WEIGHTS);
+    let weights = model_files::weights_path(folder);
     let missing_error = "the converted model is missing";
     let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(missing_error)?;
     let algorithm = serve::read_descriptor(&json)?.algorithm;
 
-    let bar = output::progress_bar("copying to the store");
-    bar.set_length(weights.metadata().or_internal(missing_error)?.len());
+    let bytes = match model_files::read_index(folder)? {
+        Some(index) => index.file_bytes(),
+        None => weights.metadata().or_internal(missing_error)?.len(),
+    };
+
     let permissions = client.whoami().await?;
     let store = Store::open(store_config, &store_config.uri)?
         .for_project(&permissions.store_prefix)
         .for_cluster(&permissions.cluster_tag);
+    if let Some(store_dir) = store.folder() {
+        model_files::check_free_space(store_dir, bytes, "the model")?;
+    }
+
+    let bar = output::progress_bar("copying to the store");
+    bar.set_length(bytes);
     let model_info = import_weights(&store, name, None, json.into(), &weights, &|sent_bytes| {
         bar.inc(sent_bytes)
     })

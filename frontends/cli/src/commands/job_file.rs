@@ -6,7 +6,7 @@ use std::path::Path;
 use api::JobSpec;
 use requests::job;
 
-use super::{data, models};
+use super::{data, models, plan};
 use crate::args::{GlobalArgs, JobFileArgs};
 use crate::error::{CliError, Result};
 use crate::output;
@@ -44,7 +44,7 @@ pub async fn read_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec
         );
     }
 
-    let mut spec = finalize_job(resolve_job(global, file).await?)?;
+    let mut spec = finalize_job(global, resolve_job(global, file).await?).await?;
     spec.origin.git = store::git_state(&Path::new(".").join(folder_of(file))).await;
     Ok(spec)
 }
@@ -54,9 +54,13 @@ fn folder_of(file: &JobFileArgs) -> &Path {
 }
 
 /// Decides how the job is split across its ranks, and checks that its local data exists.
-pub(super) fn finalize_job(mut spec: JobSpec) -> Result<JobSpec> {
-    if let Some(assumption) = job::plan_and_validate(&mut spec)? {
-        eprintln!("note: {assumption}");
+pub(super) async fn finalize_job(global: &GlobalArgs, mut spec: JobSpec) -> Result<JobSpec> {
+    let hosts = match planner::plan_depends_on_hosts(&spec) {
+        true => Box::pin(plan::hosts::find_resources(global)).await,
+        false => Vec::new(),
+    };
+    for note in job::plan_and_validate(&mut spec, &hosts)? {
+        eprintln!("note: {}", output::sanitize(&note));
     }
 
     for (name, channel) in &spec.channels {

@@ -27,7 +27,7 @@ pub async fn submit(global: &GlobalArgs, args: &SubmitArgs, spec: &CommandSpec) 
     let launch_and_follow = async |access: ClusterAccess,
                                    client: ClusterClient,
                                    signals: &mut Signals| {
-        let launcher = Launcher { global, access: &access, client: &client };
+        let launcher = Launcher { global, access: &access, client: &client, has_auto_plan: false };
         let record = launcher.launch(spec.clone().into(), args.resume, Some(signals)).await?;
         let Some(record) = record else { return Ok(None) };
         let status = run::follow_output(
@@ -61,7 +61,7 @@ pub async fn submit(global: &GlobalArgs, args: &SubmitArgs, spec: &CommandSpec) 
         return print_result(global, name, &status, None).await;
     }
 
-    let launcher = Launcher { global, access: &access, client: &client };
+    let launcher = Launcher { global, access: &access, client: &client, has_auto_plan: false };
     if launcher.launch(spec.clone().into(), args.resume, Some(&mut signals)).await?.is_none() {
         return Ok(());
     }

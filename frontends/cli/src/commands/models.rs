@@ -3,6 +3,7 @@
 
 pub(super) mod async_inference;
 pub(super) mod chat;
+mod engine;
 mod explain;
 mod find;
 mod folder;

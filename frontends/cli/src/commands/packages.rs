@@ -81,9 +81,9 @@ fn select_package_lists(args: &PackagesArgs, temp_dir: &Path) -> Result<Vec<(Str
         return Err(CliError::usage(format!("unknown list `{name}`; expected one of {expected}")));
     }
 
-    // Leave out `serving/hub/gpu` by default: it contains vLLM, which is very large and needs a
+    // Leave out the GPU lists by default: they contain vLLM, which is very large and needs a
     // GPU.
-    let is_default = |name: &str| args.only.is_empty() && name != "serving/hub/gpu";
+    let is_default = |name: &str| args.only.is_empty() && !name.starts_with("serving/hub/gpu");
     let is_selected = |name: &str| is_default(name) || args.only.iter().any(|it| it == name);
     let mut lists = Vec::new();
     // Write unselected lists too, because some lists include others.

@@ -1,9 +1,12 @@
 //! `cluster plan`: recommends how to split a job across ranks, without starting anything.
 
-use api::job::{ParallelConfig, Precision};
+pub(super) mod hosts;
+
+use api::JobSpec;
+use api::job::{DeviceKind, ParallelConfig, Precision, RankCount};
 use planner::{
-    ClusterTopology, DeviceProfile, ParallelPlan, PassDurations, PipelineLayout, RankedPlans,
-    Workload, simulate, total_parameters,
+    ClusterTopology, DeviceProfile, GpuHost, ParallelPlan, PassDurations, PipelineLayout,
+    RankedPlans, Workload, simulate, total_parameters,
 };
 
 use super::job_file::resolve_job;
@@ -18,22 +21,27 @@ const MAX_DIAGRAM_COLUMNS: usize = 100;
 
 /// Compares the plans for a job and recommends one.
 pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
-    let spec = resolve_job(&global.for_local_run(), &args.job).await?;
+    let mut spec = resolve_job(&global.for_local_run(), &args.job).await?;
     if super::library::for_job(&spec).is_some() {
         let message = format!("`{}` needs no plan: each rank is one instance", spec.algorithm);
         return Err(CliError::usage(message));
     }
 
+    let device = DeviceProfile::for_job(&args.gpu, &spec)?;
+    spec.resources.device = if device.is_cpu { DeviceKind::Cpu } else { DeviceKind::Cuda };
+    spec.resources.ranks = RankCount::Fixed(args.hosts.saturating_mul(args.gpus));
+    planner::choose_lanes(&mut spec)?;
+
     let workload = Workload::from_spec(&spec)?;
     let cluster = ClusterTopology {
         hosts: args.hosts.get() as usize,
         ranks_per_host: args.gpus.get() as usize,
-        device: DeviceProfile::for_job(&args.gpu, &spec)?,
+        device,
     };
     let plans = RankedPlans::search(&workload, &cluster);
     let recommended = plans.recommended();
     let configured_plan = ParallelPlan::from_settings(&spec.parallel, &workload, &cluster);
-    let job_toml = match &recommended {
+    let mut job_toml = match &recommended {
         Ok(plan) => format_job_sections(
             &cluster,
             &plan.mesh.to_settings(&spec.parallel),
@@ -42,14 +50,28 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
         Err(_) => String::new(),
     };
 
+    if let Some(note) = spec.batch.chosen_lanes_note() {
+        eprintln!("note: {note}");
+        if recommended.is_ok() {
+            job_toml += &format!("\n[batch]\nlanes = {}\n", workload.lanes);
+        }
+    }
+
+    let gpu_host = GpuHost { gpus: cluster.ranks_per_host, gpu_bytes: device.memory.0 };
+    let planned_host = (!device.is_cpu).then_some(gpu_host);
+    let warnings = Box::pin(hosts::warn_about_capacity(global, &spec, planned_host)).await;
+
     if global.json {
+        let to_json = |plan: &ParallelPlan| plan_with_traffic(plan, &spec, &cluster);
         output::print_json(&serde_json::json!({
             "job": spec.name,
             "parameters": total_parameters(&workload.sizes),
             "adapter_parameters": workload.sizes.adapter_params_per_layer * workload.sizes.layers,
             "ranks": cluster.ranks(),
-            "recommended": recommended.as_ref().ok(),
-            "given": configured_plan,
+            "lanes": workload.lanes,
+            "warnings": warnings,
+            "recommended": recommended.as_ref().ok().copied().map(to_json),
+            "given": configured_plan.as_ref().map(to_json),
             "job_toml": job_toml,
             "possible": plans.feasible,
             "impossible": plans.infeasible,
@@ -112,10 +134,30 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
 
     let recommended = recommended?;
     output::print_line(&format!("for {}:\n\n{job_toml}", args.job.path.display()));
+    print_settings_to_remove(&spec.parallel, &recommended.mesh.to_settings(&spec.parallel))?;
     if recommended.mesh.pipeline > 1 {
         draw_schedule(recommended, workload.microbatches(&recommended.mesh));
     }
     Ok(())
+}
+
+/// Serializes a plan. A plan for GPUs also gets the bytes that all ranks send in one step.
+fn plan_with_traffic(
+    plan: &ParallelPlan,
+    spec: &JobSpec,
+    cluster: &ClusterTopology,
+) -> serde_json::Value {
+    let mut document = serde_json::json!(plan);
+    let planned_job = JobSpec { parallel: plan.mesh.to_settings(&spec.parallel), ..spec.clone() };
+    if !cluster.device.is_cpu
+        && let Some(traffic) = trainer::step_traffic(&planned_job, cluster.ranks_per_host as u32)
+    {
+        document["traffic"] = serde_json::json!({
+            "inside_hosts": traffic.inside_hosts,
+            "between_hosts": traffic.between_hosts,
+        });
+    }
+    document
 }
 
 fn print_plans(plans: &[ParallelPlan], title: &str) {
@@ -128,7 +170,10 @@ fn print_plans(plans: &[ParallelPlan], title: &str) {
             mesh.data.to_string(),
             mesh.pipeline.to_string(),
             mesh.tensor.to_string(),
-            mesh.zero.to_string(),
+            match mesh.shard_group {
+                Some(ranks) => format!("{} in groups of {ranks}", mesh.zero),
+                None => mesh.zero.to_string(),
+            },
             setting_name(&mesh.recompute),
             if mesh.pipeline > 1 { setting_name(&mesh.schedule) } else { String::new() },
             format!("{:.3} s", plan.seconds()),
@@ -171,19 +216,41 @@ fn setting_name(setting: &impl serde::Serialize) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-/// Formats the job file sections for a plan, omitting default values.
-fn format_job_sections(
-    cluster: &ClusterTopology,
-    settings: &ParallelConfig,
-    precision: Precision,
-) -> Result<String> {
+/// Returns the `[parallel]` settings that differ from their defaults.
+fn non_default_settings(settings: &ParallelConfig) -> Result<toml::Table> {
     let to_table = |parallel: &ParallelConfig| {
         toml::Table::try_from(parallel).or_internal("cannot write the settings")
     };
     let mut settings = to_table(settings)?;
     let defaults = to_table(&ParallelConfig::default())?;
     settings.retain(|key, value| defaults.get(key) != Some(value));
+    Ok(settings)
+}
 
+/// Names the job's settings that would stay in force if the printed ones were only added to them.
+fn print_settings_to_remove(current: &ParallelConfig, planned: &ParallelConfig) -> Result<()> {
+    let current = non_default_settings(current)?;
+    let planned = non_default_settings(planned)?;
+    let obsolete_keys: Vec<String> = current
+        .keys()
+        .filter(|key| !planned.contains_key(key.as_str()))
+        .map(|key| format!("`{key}`"))
+        .collect();
+
+    if !obsolete_keys.is_empty() {
+        let names = obsolete_keys.join(", ");
+        eprintln!("note: these settings replace the job's [parallel] section: remove {names}");
+    }
+    Ok(())
+}
+
+/// Formats the job file sections for a plan, omitting default values.
+fn format_job_sections(
+    cluster: &ClusterTopology,
+    settings: &ParallelConfig,
+    precision: Precision,
+) -> Result<String> {
+    let settings = non_default_settings(settings)?;
     let device = if cluster.device.is_cpu { "cpu" } else { "cuda" };
     let ranks = cluster.ranks();
     let parallel =

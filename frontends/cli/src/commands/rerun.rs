@@ -66,7 +66,7 @@ pub async fn rerun(global: &GlobalArgs, args: &RerunArgs) -> Result<()> {
             let mut updated_job = request.build_job(&client, job, status).await?;
             let folder = updated_job.base_model_changed.then_some(Path::new("."));
             job_file::apply_defaults(global, &mut updated_job.job, folder).await?;
-            job_file::finalize_job(updated_job.finish())?.into()
+            job_file::finalize_job(global, updated_job.finish()).await?.into()
         }
         Some((WorkloadSpec::Command(command), status)) => {
             let (command, restored_source) = request

@@ -52,7 +52,7 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
                         client: &ClusterClient,
                         spec: CommandSpec,
                         signals: &mut Signals| {
-        let launcher = Launcher { global, access, client };
+        let launcher = Launcher { global, access, client, has_auto_plan: false };
         match args.name {
             Some(_) => launcher.launch(spec.into(), resume, Some(signals)).await,
             // A randomly named run has no earlier run to resume.

@@ -4,12 +4,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::JobSpec;
+use api::job::PlanningMode;
 use api::records::{JobStatus, KIND_JOB, Phase};
 use client::ClusterClient;
 
 use crate::args::{GlobalArgs, ResumeArgs, SubmitArgs};
 use crate::commands::check::requirements;
 use crate::commands::job_file::{MAX_CHECKED_BYTES, read_job};
+use crate::commands::plan::hosts::warn_about_capacity;
 use crate::commands::stored::adopt::LaunchedRun;
 use crate::commands::stored::launch::Launcher;
 use crate::commands::stored::resume::resume_from_store;
@@ -100,6 +102,16 @@ async fn submit_job(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
     // checked here.
     let limit = if args.local { MAX_CHECKED_LOCAL_BYTES } else { MAX_CHECKED_BYTES };
     let data_reports = data::check_local_data(&spec, (args.local || args.follow).then_some(limit))?;
+
+    let warnings = Box::pin(warn_about_capacity(global, &spec, None)).await;
+    if global.json && (args.local || args.follow) && !warnings.is_empty() {
+        output::print_json(&serde_json::json!({ "event": "warnings", "warnings": warnings }));
+    }
+
+    // In `spec`, the planner has already replaced this setting.
+    let has_auto_plan = JobSpec::load(&args.job.path, &args.job.overrides)
+        .is_ok_and(|job| job.parallel.plan == PlanningMode::Auto);
+
     if args.local {
         requirements::check_gpu_requirements(&spec).await?;
         let dir = local_run_folder(global, spec.name.as_str(), args.resume);
@@ -109,14 +121,14 @@ async fn submit_job(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
             global,
             dir,
             slots,
-            LocalRunSource::Submit { spec: &spec, resume: args.resume },
+            LocalRunSource::Submit { spec: &spec, resume: args.resume, has_auto_plan },
         )
         .await;
     }
 
     let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
     let name = spec.name.as_str();
-    let launcher = Launcher { global, access: &access, client: &client };
+    let launcher = Launcher { global, access: &access, client: &client, has_auto_plan };
     let Some(launched_run) = launcher.launch(spec.clone().into(), args.resume, None).await? else {
         return Ok(());
     };
@@ -134,7 +146,12 @@ async fn submit_job(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
     let verb = if launched_run.is_resumed { "continuing" } else { "submitted" };
     let state =
         if launched_run.is_resumed { launched_run.record.status.phase } else { Phase::Queued };
-    let document = serde_json::json!({ "job": name, "state": state, "data": data_reports });
+    let document = serde_json::json!({
+        "job": name,
+        "state": state,
+        "data": data_reports,
+        "warnings": warnings,
+    });
     let text =
         format!("{report_text}{verb} job `{name}`; `cluster follow {name}` shows its progress");
     output::print_result(global, &document, &text);
@@ -262,6 +279,7 @@ enum LocalRunSource<'a> {
     Submit {
         spec: &'a JobSpec,
         resume: bool,
+        has_auto_plan: bool,
     },
     /// Resume an earlier job or command.
     Resume(&'a ResumeArgs),
@@ -282,8 +300,9 @@ async fn run_local(
         EmbeddedCluster::run(options, &mut signals, async |access, client, signals| {
             let mut is_new = false;
             let name = &match source {
-                LocalRunSource::Submit { spec, resume } => {
-                    let launcher = Launcher { global, access: &access, client: &client };
+                LocalRunSource::Submit { spec, resume, has_auto_plan } => {
+                    let launcher =
+                        Launcher { global, access: &access, client: &client, has_auto_plan };
                     let launched_run =
                         launcher.launch(spec.clone().into(), resume, Some(signals)).await?;
                     let Some(launched_run) = launched_run else { return Ok(None) };
@@ -427,10 +446,13 @@ async fn spec_with_overrides(
     name: &str,
     overrides: &[String],
 ) -> Result<Option<api::WorkloadSpec>> {
-    Ok(match overrides {
-        [] => None,
-        changes => Some(client.job(name).await?.1.spec.with_overrides(changes)?.into()),
-    })
+    if overrides.is_empty() {
+        return Ok(None);
+    }
+
+    let job = client.job(name).await?.1.spec;
+    let spec = requests::job::apply_resume_overrides(&job, overrides)?;
+    Ok(Some(spec.into()))
 }
 
 /// Prints where the model is and how to serve it. Returns an error if the job failed or was
@@ -450,6 +472,8 @@ pub(super) async fn report_job_outcome(
     // The store's root, as a local path or an S3 URI.
     let store_root = store_uri.strip_prefix("file://").unwrap_or(store_uri).trim_end_matches('/');
     let folder = model_info.map(|model_info| format!("{store_root}/{}", model_info.key));
+    let is_sharded = model_info.is_some_and(|model_info| model_info.sharded);
+    let weights_file = store::model_files::weights_name(is_sharded);
 
     if global.json {
         output::print_json(&serde_json::json!({
@@ -462,7 +486,7 @@ pub(super) async fn report_job_outcome(
             "goodput": status.goodput,
             "cost": cost::cost_json(status),
             "history": status.history,
-            "model": folder.map(|folder| format!("{folder}/model.safetensors")),
+            "model": folder.map(|folder| format!("{folder}/{weights_file}")),
             "sha256": model_info.map(|model_info| &model_info.sha256),
             "steps": model_info.map(|model_info| model_info.step),
             "metrics": model_info.map(|model_info| &model_info.metrics),
@@ -476,8 +500,7 @@ pub(super) async fn report_job_outcome(
 
         // A user who is logged in with a key cannot open the store's files.
         let version = format!("{name}:{}", status.model_version.unwrap_or(1));
-        let model =
-            if is_key_login { version.clone() } else { format!("{folder}/model.safetensors") };
+        let model = if is_key_login { version.clone() } else { format!("{folder}/{weights_file}") };
         let command = match is_key_login || (!global.is_local && status.model_version.is_some()) {
             true => format!("deploy {version}"),
             false => format!("serve {folder}"),

@@ -5,7 +5,9 @@ use std::path::Path;
 
 use api::protocol::events::ModelArtifact;
 use api::spec::model::ContainerChain;
+use api::weight_index::INDEX_FILE;
 use coordinator_core::kinds::model;
+use store::model_files::StoredWeights;
 use store::{FileTree, Store, StoreError, keys};
 
 /// Copies each container's model into the new model's folder. `staging` is an empty local folder.
@@ -45,7 +47,12 @@ async fn copy_model(
         FileTree::load_model(store, &model_info.key).await?.restore(store, staging, false).await?;
         store::import_model(store, staging, key.clone()).await?;
     } else {
-        for name in [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR] {
+        let weights = StoredWeights::open(store, &model_info.key).await?;
+        let mut names = Vec::from_iter(weights.files.iter().map(|(name, _)| name.as_str()));
+        names.extend(weights.index.is_some().then_some(INDEX_FILE));
+        names.push(keys::MODEL_DESCRIPTOR);
+
+        for name in names {
             let file = store.open_object(&format!("{}/{name}", model_info.key)).await?;
             store
                 .put_stream(&format!("{key}/{name}"), Some(file.bytes), file.read(0..file.bytes))

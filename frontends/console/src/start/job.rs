@@ -392,7 +392,7 @@ impl JobForm {
         let mut job = parsed_job.map_err(requests::job::explain_parse_error)?;
         // `true`: the base model still has to be looked up.
         resolve_defaults(context, &mut job, true).await?;
-        finalize_job(context, job)
+        finalize_job(context, job).await
     }
 
     /// Starts the job or search and returns its page's path, or returns the warnings that the user
@@ -455,7 +455,7 @@ async fn build_rerun_spec(
             let mut rerun_job = rerun_request.build_job(&context.client, job, status).await?;
             resolve_defaults(context, &mut rerun_job.job, rerun_job.base_model_changed).await?;
             remove_trial_tags(&mut rerun_job.job.tags);
-            finalize_job(context, rerun_job.finish())
+            finalize_job(context, rerun_job.finish()).await
         }
         Some((WorkloadSpec::Command(command), status)) => {
             // Reading the command's folder uses the coordinator's permissions, so only
@@ -537,12 +537,16 @@ async fn resolve_defaults(
     Ok(requests::job::resolve(job, base_model)?)
 }
 
-fn finalize_job(context: &RequestContext, mut job: JobSpec) -> Result<(WorkloadSpec, Vec<String>)> {
-    let assumptions = requests::job::plan_and_validate(&mut job)?;
+async fn finalize_job(
+    context: &RequestContext,
+    mut job: JobSpec,
+) -> Result<(WorkloadSpec, Vec<String>)> {
+    let hosts = requests::job::hosts_for_plan(&context.client, &job).await?;
+    let notes = requests::job::plan_and_validate(&mut job, &hosts)?;
     for (name, channel) in &job.channels {
         super::check_path_exists(context, &format!("channel `{name}`"), &channel.uri)?;
     }
-    Ok((job.into(), Vec::from_iter(assumptions)))
+    Ok((job.into(), notes))
 }
 
 /// Renders the first page, on which the user picks a starting point.

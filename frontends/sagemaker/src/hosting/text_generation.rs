@@ -11,6 +11,7 @@ use api::Secret;
 use api::ids::Name;
 use api::protocol::events::ModelArtifact;
 use api::spec::buckets::is_object_uri;
+use api::spec::engine::{ENGINE_VARIABLE, GPU_COUNT_VARIABLES, ServingEngine, WEIGHTS_VARIABLE};
 use coordinator_core::hub_tokens;
 use coordinator_core::kinds::model::ModelFiles;
 use serde_json::Value;
@@ -59,6 +60,18 @@ const RESTRICTED_VARIABLES: [&str; 6] = [
 ];
 /// Variables that replicas read.
 const FORWARDED_VARIABLES: [&str; 2] = ["OPTION_OUTPUT_FORMATTER", "OPTION_TGI_COMPAT"];
+/// Variables that apply if vLLM serves the model. `vllm_settings.py` reads them.
+const VLLM_VARIABLES: [&str; 9] = [
+    ENGINE_VARIABLE,
+    "OPTION_MAX_MODEL_LEN",
+    "MAX_TOTAL_TOKENS",
+    "OPTION_GPU_MEMORY_UTILIZATION",
+    "OPTION_MAX_NUM_SEQS",
+    "OPTION_MAX_ROLLING_BATCH_SIZE",
+    "OPTION_MAX_NUM_BATCHED_TOKENS",
+    "OPTION_ENFORCE_EAGER",
+    "OPTION_DISABLE_CUSTOM_ALL_REDUCE",
+];
 const UNSUPPORTED_TGI_VARIABLES: [&str; 5] =
     ["ROPE_SCALING", "ROPE_FACTOR", "LORA_ADAPTERS", "TOKENIZER_CONFIG_PATH", "PEFT"];
 /// DJL passes unknown options to vLLM, where they can mean anything. These options, listed without
@@ -115,6 +128,12 @@ impl TextGenerationSettings {
                 "{name:.80}{value} is not available in the engine that replaces this image: remove it, {CUSTOM_IMAGE_HINT}"
             ))
         };
+
+        if let Some(Err(error)) =
+            self.0.get(ENGINE_VARIABLE).map(|name| name.parse::<ServingEngine>())
+        {
+            return Err(ApiError::validation(format!("{ENGINE_VARIABLE}: {error}")));
+        }
 
         let handled_variables = [
             &MODEL_VARIABLES[..],
@@ -372,13 +391,23 @@ pub(super) async fn import_text_model(
     let store = store::Store::open(&options.store, &options.store.uri)?;
     let trust_remote_code = settings.first_value(&TRUST_REMOTE_CODE_VARIABLES);
     let mut environment = settings.0;
-    environment.retain(|name, _| name == FORMAT_VARIABLE || FORWARDED_VARIABLES.contains(&&**name));
+    let retained_variables =
+        [&[FORMAT_VARIABLE][..], &FORWARDED_VARIABLES, &VLLM_VARIABLES, &GPU_COUNT_VARIABLES]
+            .concat();
+    environment.retain(|name, _| retained_variables.contains(&name.as_str()));
+
+    // vLLM loads a converted model in bf16, unless another float type is requested.
+    environment.extend(
+        weight_type
+            .filter(|name| matches!(*name, "f32" | "f16"))
+            .map(|name| (WEIGHTS_VARIABLE.to_owned(), name.to_owned())),
+    );
 
     if !folder.join(keys::MODEL_DESCRIPTOR).exists() {
         // The built-in engine does not support this model, so serve it with Python. `true` marks it
         // as generative.
         let mut program = python::hub::serving_command(name.clone(), true);
-        environment.extend(weight_type.map(|it| ("COHORT_WEIGHTS".to_owned(), it.to_owned())));
+        environment.extend(weight_type.map(|it| (WEIGHTS_VARIABLE.to_owned(), it.to_owned())));
         environment.extend(trust_remote_code.map(|it| ("HF_TRUST_REMOTE_CODE".to_owned(), it)));
         program.environment.extend(environment);
         let stored_artifact = store::import_model(&store, &folder, key).await?;
@@ -451,6 +480,7 @@ mod tests {
                 Ok(Some("bf16")),
             ),
             (json!({ "QUANTIZE": "fp8" }), "", Err("QUANTIZE = `fp8`")),
+            (json!({ "COHORT_ENGINE": "vlm" }), "", Err("expected `auto` or `vllm`")),
             (json!({ "ROPE_FACTOR": "2" }), "", Err("ROPE_FACTOR")),
             (json!({ "OPTION_API_KEY": "secret" }), "", Err("OPTION_API_KEY is not")),
             (json!({ "HF_TASK": "text-embedding" }), "", Err("HF_TASK")),

@@ -12,7 +12,9 @@ import os
 import queue
 import sys
 import threading
+import traceback
 from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -20,6 +22,7 @@ import transformers
 from transformers import AutoModelForCausalLM, AutoModelForSeq2SeqLM, AutoTokenizer
 
 from ..pipelines import trusts_remote_code
+from . import vllm_settings
 
 if TYPE_CHECKING:
     from .engine import GeneratedSequence
@@ -51,21 +54,17 @@ class Backend:
             filter(None, (getattr(text_config, it, None) for it in CONTEXT_LENGTH_KEYS)),
             DEFAULT_CONTEXT_LENGTH,
         )
+        if context_limit := vllm_settings.read_count(vllm_settings.MAX_MODEL_LEN_VARIABLE):
+            self.window = min(self.window, context_limit)
         self.prompt_max = self.window
         self.vocabulary = text_config.vocab_size
 
 
 class VllmBackend(Backend):
-    def __init__(self, config: transformers.PretrainedConfig, weight_format: str) -> None:
+    def __init__(self, config: transformers.PretrainedConfig, options: dict[str, Any]) -> None:
         super().__init__(config)
         self.vllm = vllm = importlib.import_module("vllm")
-        arguments = vllm.EngineArgs(
-            model=os.getcwd(),
-            dtype=DTYPES.get(weight_format, "auto"),
-            tensor_parallel_size=torch.cuda.device_count(),
-            trust_remote_code=trusts_remote_code(),
-            generation_config="vllm",
-        )
+        arguments = vllm.EngineArgs(**options, trust_remote_code=trusts_remote_code())
         self.engine = vllm.LLMEngine.from_engine_args(arguments)
         self.window = self.engine.model_config.max_model_len
         self.texts: dict[str, GeneratedSequence] = {}
@@ -243,20 +242,53 @@ class TransformersBackend(Backend):
         return processors
 
 
+def reason_against_vllm(architecture: str, weight_format: str) -> str | None:
+    """Returns why vLLM cannot serve the model on this host, or `None` if it may."""
+    if not torch.cuda.is_available() or not importlib.util.find_spec("vllm"):
+        return "there is no GPU with vLLM"
+    if weight_format in QUANTIZATION_FLAGS:
+        return "vLLM does not quantise at load time"
+
+    vllm_settings.configure_environment()
+    try:
+        architectures = importlib.import_module("vllm").ModelRegistry.get_supported_archs()
+    except Exception as error:  # noqa: BLE001
+        return f"vLLM cannot be imported: {error}"
+
+    if architecture not in architectures:
+        return "vLLM does not support the architecture"
+    return vllm_settings.missing_build_tool()
+
+
 def load() -> Backend:
     config = transformers.AutoConfig.from_pretrained(".", trust_remote_code=trusts_remote_code())
     weight_format = os.environ.get("COHORT_WEIGHTS", "")
     architecture = (config.architectures or [config.model_type])[0]
 
-    if not torch.cuda.is_available() or not importlib.util.find_spec("vllm"):
-        reason = "there is no GPU with vLLM"
-    elif architecture not in importlib.import_module("vllm").ModelRegistry.get_supported_archs():
-        reason = "vLLM does not support the architecture"
-    elif weight_format in QUANTIZATION_FLAGS:
-        reason = "vLLM does not quantise at load time"
-    else:
-        print(f"cluster: the engine for {architecture} is vLLM", file=sys.stderr)
-        return VllmBackend(config, weight_format)
+    reason = reason_against_vllm(architecture, weight_format)
+    if reason is None:
+        gpus = map(torch.cuda.get_device_properties, range(torch.cuda.device_count()))
+        options = vllm_settings.engine_arguments(
+            Path.cwd(),
+            config.get_text_config(decoder=True),
+            DTYPES.get(weight_format, "auto"),
+            [gpu.total_memory for gpu in gpus],
+        )
+        try:
+            backend = VllmBackend(config, options)
+        except Exception as error:  # noqa: BLE001
+            traceback.print_exc()
+            reason = f"vLLM failed to start: {error}"
+        else:
+            print(
+                f"cluster: the engine for {architecture} is vLLM, with tensor parallelism "
+                f"{options['tensor_parallel_size']} and a context of {backend.window} tokens",
+                file=sys.stderr,
+            )
+            return backend
+
+    if vllm_settings.is_required():
+        raise RuntimeError(f"it needs vLLM, but {reason}")
     print(
         f"cluster: the engine for {architecture} is transformers, because {reason}", file=sys.stderr
     )

@@ -3,6 +3,7 @@
 //! Values and weights are referenced by name. The graph uses opset 17, the first with
 //! `LayerNormalization`. ONNX Runtime supports it from version 1.12.
 
+use api_job::job::OutputDtype;
 use prost::Message;
 
 use super::onnx::{self, Attribute, Dimension, FLOAT, Graph, INT64, Node, Tensor, ValueInfo};
@@ -105,13 +106,17 @@ impl Graph {
         weights: Vec<ExportedWeight>,
         metadata_files: Vec<ExportedFile>,
     ) -> Result<Vec<u8>, AlgorithmError> {
-        let weights = weights.into_iter().map(|weight| Tensor {
-            shape: weight.shape.iter().map(|&size| size as i64).collect(),
-            element_type: FLOAT,
-            name: weight.name,
-            bytes: weight.bytes,
-        });
-        self.constants.extend(weights);
+        // Refuse a large model before reading it.
+        check_onnx_size(weights.iter().map(|weight| weight.byte_len(OutputDtype::F32)).sum())?;
+
+        for weight in weights {
+            self.constants.push(Tensor {
+                shape: weight.shape.iter().map(|&size| size as i64).collect(),
+                element_type: FLOAT,
+                bytes: weight.to_f32_bytes()?,
+                name: weight.name,
+            });
+        }
         self.name = "model".into();
 
         let metadata = metadata_files.into_iter().map(|document| onnx::MetadataEntry {
@@ -130,15 +135,23 @@ impl Graph {
             metadata: metadata.collect(),
         };
 
-        let length = model.encoded_len();
-        if length > MAX_FILE_BYTES {
-            return Err(AlgorithmError::weights(format!(
-                "would produce an ONNX file of {length} bytes, expected at most {MAX_FILE_BYTES}: \
-                 export it as safetensors"
-            )));
-        }
+        check_onnx_size(model.encoded_len())?;
         Ok(model.encode_to_vec())
     }
+}
+
+/// Checks that an ONNX file can have `length` bytes.
+///
+/// # Errors
+/// If that exceeds the format's limit.
+pub fn check_onnx_size(length: usize) -> Result<(), AlgorithmError> {
+    if length > MAX_FILE_BYTES {
+        return Err(AlgorithmError::weights(format!(
+            "would produce an ONNX file of {length} bytes, expected at most {MAX_FILE_BYTES}: \
+             export it as safetensors"
+        )));
+    }
+    Ok(())
 }
 
 fn value_info(name: &str, element_type: i32, dims: &[Dimension]) -> ValueInfo {
@@ -167,7 +180,18 @@ mod tests {
 
     use std::collections::BTreeSet;
 
-    use crate::export::ExportedModel;
+    use crate::export::{ExportedModel, ExportedWeight, Graph};
+
+    #[test]
+    fn a_model_beyond_the_size_limit_is_refused_unread() {
+        let weight = ExportedWeight {
+            name: "head".into(),
+            shape: vec![128_256, 8192],
+            read_rows: Box::new(|_| panic!("must not be read")),
+        };
+        let error = Graph::default().encode(vec![weight], Vec::new()).expect_err("too large");
+        assert!(error.to_string().contains("export it as safetensors"), "{error}");
+    }
 
     impl ExportedModel {
         /// Returns undefined operator inputs and unused weights.

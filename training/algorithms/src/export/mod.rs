@@ -3,14 +3,22 @@
 //! An algorithm describes its model once, as an [`ExportedModel`]: the weights with PyTorch's names
 //! and layouts, and the forward pass over them. This code writes the formats.
 
+mod blocks;
+mod folder;
 mod graph;
 mod onnx;
+mod tensor_file;
 mod weights;
 
+pub(crate) use blocks::{row_blocks, transpose};
+pub use folder::{ExportOptions, FolderExport};
+pub use graph::check_onnx_size;
 pub(crate) use graph::{Operand, float_attribute, int_attribute, ints_attribute};
 pub(crate) use onnx::{Dimension, FLOAT, Graph, INT64};
-pub(crate) use weights::{ExportedWeight, convert_weights, to_safetensors};
+pub(crate) use tensor_file::to_safetensors;
+pub(crate) use weights::{ExportedWeight, StoredParams};
 
+use api_job::job::OutputDtype;
 use serde::Serialize;
 
 use crate::error::AlgorithmError;
@@ -29,6 +37,8 @@ pub struct ExportedFile {
 pub struct ExportedModel {
     /// The weights, with PyTorch's names and layouts.
     pub(crate) weights: Vec<ExportedWeight>,
+    /// The dtype of the stored model, if it is sharded.
+    pub(crate) sharded_dtype: Option<OutputDtype>,
     /// The forward pass, which refers to the weights by name.
     pub(crate) graph: Graph,
     /// The files that a reader needs besides the weights: `config.json`, and a tokenizer where
@@ -40,30 +50,13 @@ pub struct ExportedModel {
 }
 
 impl ExportedModel {
-    /// Returns the files from which PyTorch loads the weights: `model.safetensors`, `config.json`
-    /// and the tokenizer, if any.
-    ///
-    /// # Errors
-    /// If the weights cannot be written as safetensors.
-    pub fn into_weights(self) -> Result<Vec<ExportedFile>, AlgorithmError> {
-        let mut files = self.config_files;
-        files.push(to_safetensors(&self.weights)?);
-        Ok(files)
-    }
-
-    /// Returns the files from [`ExportedModel::into_weights`], plus a `model.py` unless
-    /// `transformers` can run the model. `load_script` returns a script's source given its name.
-    ///
-    /// # Errors
-    /// If the weights cannot be written as safetensors.
-    pub fn into_pytorch(
-        self,
-        load_script: fn(&str) -> &'static str,
-    ) -> Result<Vec<ExportedFile>, AlgorithmError> {
+    /// Adds a `model.py`, unless `transformers` can run the model. `load_script` returns a script's
+    /// source given its name.
+    #[must_use]
+    pub fn with_pytorch_script(mut self, load_script: fn(&str) -> &'static str) -> Self {
         let script_file = self.script_name.map(|name| ExportedFile::text(name, load_script(name)));
-        let mut files = self.into_weights()?;
-        files.extend(script_file);
-        Ok(files)
+        self.config_files.extend(script_file);
+        self
     }
 
     /// Serializes the model as one ONNX file. `config.json` and the tokenizer are embedded in its

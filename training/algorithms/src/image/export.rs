@@ -9,7 +9,7 @@ use super::settings::{ALGORITHM_NAME, ClassifierParameters};
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::{
-    Dimension, ExportedFile, ExportedModel, ExportedWeight, FLOAT, Graph, Operand, convert_weights,
+    Dimension, ExportedFile, ExportedModel, ExportedWeight, FLOAT, Graph, Operand, StoredParams,
     float_attribute, int_attribute, ints_attribute,
 };
 use crate::weights::WeightFile;
@@ -154,11 +154,18 @@ pub(super) fn export(
     let ClassifierParameters { network, geometry } =
         ClassifierParameters::from_descriptor(descriptor)?;
     let config = ExportConfig::new(&network, &geometry);
-    let weights = convert_weights(&network.build_model(&geometry), weights, |spec, values| {
-        vec![ExportedWeight::with_torch_layout(torch_name(&spec.name), spec, values)]
-    })?;
+    let params = StoredParams::new(&network.build_model(&geometry), weights)?;
+
+    let mut exported_weights = Vec::new();
+    for spec in &params.specs {
+        let name = torch_name(&spec.name);
+        let values = weights.read_values(spec)?;
+        exported_weights.push(ExportedWeight::with_torch_layout(name, spec, values));
+    }
+
     Ok(ExportedModel {
-        weights,
+        weights: exported_weights,
+        sharded_dtype: params.sharded_dtype,
         graph: config.build_graph(),
         config_files: vec![ExportedFile::json("config.json", &config)],
         script_name: Some("model.py"),
@@ -212,7 +219,9 @@ mod tests {
         let exported = export(&descriptor, &weights).expect("exports");
         assert_eq!(exported.dangling_names(), Vec::<String>::new());
 
-        let file = ::safetensors::SafeTensors::deserialize(&weights).expect("valid");
+        let file =
+            ::safetensors::SafeTensors::deserialize(weights.single_file().expect("one file"))
+                .expect("valid");
         let native_bytes = file.tensor("stages.1.0.first.weight").expect("there").data();
         let exported_weight =
             exported.weights.iter().find(|w| w.name == "stages.1.0.first.convolution.weight");
@@ -223,7 +232,7 @@ mod tests {
         let exported_index = ((7 * 12 + 5) * 3 + 2) * 3 + 1;
         assert_eq!(
             native_bytes[4 * native_index..][..4],
-            exported_weight.bytes[4 * exported_index..][..4]
+            exported_weight.to_f32_bytes().expect("read")[4 * exported_index..][..4]
         );
 
         let shape_of =

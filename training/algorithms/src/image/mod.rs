@@ -101,6 +101,7 @@ impl Algorithm for ImageClassification {
             train,
             validation,
             base: None,
+            on_load_progress: None,
             descriptor: ModelDescriptor {
                 // `requested` is set for jobs created through the SageMaker API.
                 responds_with_list: spec.requested.is_some(),

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::io::{ErrorKind, Read};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use inference::WeightFormat;
@@ -11,6 +13,7 @@ use safetensors::tensor::{Metadata, TensorInfo};
 use serde_json::Value;
 use table_reader::DecodedContent;
 
+use super::index::{ShardIndex, check_index_exists};
 use super::{ExternalModel, ExternalTensors};
 use crate::error::AlgorithmError;
 
@@ -50,6 +53,8 @@ pub fn open_folder(folder: &Path) -> Result<ExternalModel, AlgorithmError> {
         return Err(file_error(name, message.into()));
     }
 
+    check_index_exists(folder)?;
+
     let config = load_json("config.json")?;
     if !config.is_object() {
         let message = "is missing, expected a folder with a Hugging Face `transformers` model";
@@ -75,14 +80,10 @@ pub fn open_folder(folder: &Path) -> Result<ExternalModel, AlgorithmError> {
         }
     }
 
-    let files = match index["weight_map"].as_object() {
+    let index = (!index.is_null()).then(|| ShardIndex::new(folder, &index));
+    let files = match &index {
         None => vec!["model.safetensors"],
-        Some(map) => {
-            let mut files: Vec<&str> = map.values().filter_map(Value::as_str).collect();
-            files.sort_unstable();
-            files.dedup();
-            files
-        }
+        Some(index) => Vec::from_iter(index.shard_names()),
     };
     if !folder.join(files.first().unwrap_or(&"")).exists()
         && let Some(name) = PICKLE_FILES.into_iter().find(|name| folder.join(name).exists())
@@ -90,14 +91,16 @@ pub fn open_folder(folder: &Path) -> Result<ExternalModel, AlgorithmError> {
         return Err(file_error(name, PICKLE_ONLY_MESSAGE.into()));
     }
 
+    if let Some(index) = &index {
+        index.check_shards_exist()?;
+    }
+
     let mut tensors = FolderTensors::default();
     for name in files {
-        if Path::new(name).file_name() != Some(name.as_ref()) {
-            let message = format!("references the file `{name}`, expected one in the same folder");
-            return Err(file_error("model.safetensors.index.json", message));
-        }
         tensors.add_file(folder.join(name))?;
     }
+    tensors.index = index;
+    import_warnings.extend(tensors.misplacement_warning());
 
     let tokenizer_config = config_files.tokenizer_config()?;
     // Older models keep their generation settings in config.json.
@@ -208,6 +211,7 @@ pub(crate) struct FolderTensors {
     /// Maps a tensor name to its file index, the offset of that file's data section, and its header
     /// entry.
     locations: BTreeMap<String, (usize, u64, TensorInfo)>,
+    index: Option<ShardIndex>,
 }
 
 impl FolderTensors {
@@ -244,13 +248,38 @@ impl FolderTensors {
         }
 
         for (name, info) in header.tensors() {
-            if self.locations.contains_key(&name) {
-                return Err(file_error(format!("tensor `{name}` also appears in another file")));
+            if let Some((other_file, ..)) = self.locations.get(&name) {
+                return Err(file_error(format!(
+                    "tensor `{name}` also appears in another file, `{}`: copy all files from the \
+                     same revision of the model",
+                    self.files[*other_file].0.display()
+                )));
             }
             self.locations.insert(name, (self.files.len(), data_start, info.clone()));
         }
         self.files.push((path, file));
         Ok(())
+    }
+
+    /// Describes the first tensor that is not where the index says.
+    fn misplacement_warning(&self) -> Option<String> {
+        let index = self.index.as_ref()?;
+        self.locations
+            .iter()
+            .find_map(|(name, (file, ..))| index.misplacement_warning(name, &self.files[*file].0))
+    }
+
+    /// Reads a range of an existing tensor's bytes.
+    fn read_bytes(&self, name: &str, range: Range<usize>) -> Result<Vec<u8>, AlgorithmError> {
+        let (file, data_start, info) = &self.locations[name];
+        let (path, file) = &self.files[*file];
+        let offset = data_start + (info.data_offsets.0 + range.start) as u64;
+
+        let mut bytes = vec![0; range.len()];
+        file.read_exact_at(&mut bytes, offset).map_err(|error| {
+            AlgorithmError::model_file(path, format!("cannot be read: {error}"))
+        })?;
+        Ok(bytes)
     }
 }
 
@@ -279,16 +308,24 @@ impl ExternalTensors for FolderTensors {
 
     fn read_rows(&mut self, name: &str) -> Result<(WeightFormat, Vec<u8>), AlgorithmError> {
         let format = self.format(name)?;
-        let (file, data_start, TensorInfo { data_offsets: (start_offset, end_offset), .. }) =
-            &self.locations[name];
-        let (path, file) = &mut self.files[*file];
+        let (_, _, info) = &self.locations[name];
+        let (start, end) = info.data_offsets;
+        Ok((format, self.read_bytes(name, 0..end - start)?))
+    }
 
-        let mut bytes = vec![0; end_offset - start_offset];
-        file.seek(SeekFrom::Start(data_start + *start_offset as u64))
-            .and_then(|_| file.read_exact(&mut bytes))
-            .map_err(|error| {
-                AlgorithmError::model_file(&*path, format!("cannot be read: {error}"))
-            })?;
-        Ok((format, bytes))
+    fn read_row_range(
+        &mut self,
+        name: &str,
+        rows: Range<usize>,
+    ) -> Result<(WeightFormat, Vec<u8>), AlgorithmError> {
+        let format = self.format(name)?;
+        let (_, _, info) = &self.locations[name];
+        let (start, end) = info.data_offsets;
+        let row_bytes = (end - start) / info.shape[0];
+        Ok((format, self.read_bytes(name, rows.start * row_bytes..rows.end * row_bytes)?))
+    }
+
+    fn explain_missing(&self, name: &str) -> Option<AlgorithmError> {
+        Some(self.index.as_ref()?.missing_tensor_error(name))
     }
 }

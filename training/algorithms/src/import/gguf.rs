@@ -9,6 +9,7 @@ mod tokenizer;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::Path;
 
 use inference::WeightFormat;
@@ -226,6 +227,24 @@ impl GgufTensors {
     fn gguf_name<'a>(&'a self, name: &'a str) -> &'a str {
         self.names.get(name).map_or(name, String::as_str)
     }
+
+    /// Returns the rows per head, if the tensor's rows are interleaved for RoPE.
+    fn interleaved_head_dim(&self, gguf_name: &str) -> Result<Option<usize>, AlgorithmError> {
+        let heads = match (gguf_name.split('.').nth(2), self.interleaved_heads) {
+            (Some("attn_q"), Some([queries, _])) => queries,
+            (Some("attn_k"), Some([_, keys])) => keys,
+            _ => return Ok(None),
+        };
+
+        let rows = self.file.find_tensor(gguf_name)?.shape[0];
+        if !rows.is_multiple_of(heads) || !(rows / heads).is_multiple_of(2) {
+            let message = format!(
+                "tensor `{gguf_name}` has {rows} rows, which cannot be split across {heads} heads"
+            );
+            return Err(self.file.file_error(message));
+        }
+        Ok(Some(rows / heads))
+    }
 }
 
 impl ExternalTensors for GgufTensors {
@@ -244,20 +263,33 @@ impl ExternalTensors for GgufTensors {
     fn read_rows(&mut self, name: &str) -> Result<(WeightFormat, Vec<u8>), AlgorithmError> {
         let gguf_name = self.gguf_name(name);
         let (format, bytes) = self.file.read_rows(gguf_name)?;
-        let heads = match (gguf_name.split('.').nth(2), self.interleaved_heads) {
-            (Some("attn_q"), Some([queries, _])) => queries,
-            (Some("attn_k"), Some([_, keys])) => keys,
-            _ => return Ok((format, bytes)),
+        let Some(head_dim) = self.interleaved_head_dim(gguf_name)? else {
+            return Ok((format, bytes));
         };
 
         let rows = self.file.tensors[gguf_name].shape[0];
-        if !rows.is_multiple_of(heads) || !(rows / heads).is_multiple_of(2) {
-            let message = format!(
-                "tensor `{gguf_name}` has {rows} rows, which cannot be split across {heads} heads"
-            );
-            return Err(self.file.file_error(message));
-        }
-        Ok((format, deinterleave_rope_rows(&bytes, rows, heads)))
+        Ok((format, deinterleave_rope_rows(&bytes, rows, rows / head_dim)))
+    }
+
+    fn read_row_range(
+        &mut self,
+        name: &str,
+        rows: Range<usize>,
+    ) -> Result<(WeightFormat, Vec<u8>), AlgorithmError> {
+        let gguf_name = self.gguf_name(name);
+        let Some(head_dim) = self.interleaved_head_dim(gguf_name)? else {
+            return self.file.read_row_range(gguf_name, rows);
+        };
+
+        // Rows move within their head, so read whole heads.
+        let heads = rows.start / head_dim..rows.end.div_ceil(head_dim);
+        let head_rows = heads.start * head_dim..heads.end * head_dim;
+        let (format, bytes) = self.file.read_row_range(gguf_name, head_rows.clone())?;
+        let bytes = deinterleave_rope_rows(&bytes, head_rows.len(), heads.len());
+
+        let row_bytes = bytes.len() / head_rows.len();
+        let start = (rows.start - head_rows.start) * row_bytes;
+        Ok((format, bytes[start..start + rows.len() * row_bytes].to_vec()))
     }
 }
 

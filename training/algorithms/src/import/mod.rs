@@ -1,12 +1,15 @@
 //! Reads models from other frameworks.
 //!
 //! Every format is presented in the layout of Hugging Face's `transformers`: a `config.json`, a
-//! `tokenizer.json`, and tensors with that library's names and shapes. Tensors are read one at a
-//! time, so only one needs to fit in memory.
+//! `tokenizer.json`, and tensors with that library's names and shapes. Matrices are read in
+//! blocks of rows, so they need not fit in memory.
 
 mod folder;
 mod generation;
 mod gguf;
+mod index;
+#[cfg(test)]
+mod shard_tests;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +25,7 @@ pub(crate) use folder::{ConfigFiles, FolderTensors};
 pub use folder::{PICKLE_FILES, PICKLE_ONLY_MESSAGE, TOOL_TEMPLATE_FILE};
 pub(crate) use generation::unsupported_generation_settings;
 use gguf::open_gguf;
+pub use index::check_index_exists;
 
 /// A model from another framework, opened for import.
 pub struct ExternalModel {
@@ -86,6 +90,21 @@ pub trait ExternalTensors {
     /// # Errors
     /// If the tensor is missing, corrupt or of an unsupported type.
     fn read_rows(&mut self, name: &str) -> Result<(WeightFormat, Vec<u8>), AlgorithmError>;
+
+    /// Reads some of a matrix's raw rows, which must exist, and returns them with their format.
+    ///
+    /// # Errors
+    /// See [`read_rows`](Self::read_rows).
+    fn read_row_range(
+        &mut self,
+        name: &str,
+        rows: std::ops::Range<usize>,
+    ) -> Result<(WeightFormat, Vec<u8>), AlgorithmError>;
+
+    /// Returns an error that names the file to blame for a missing tensor, if there are several.
+    fn explain_missing(&self, _name: &str) -> Option<AlgorithmError> {
+        None
+    }
 
     /// Reads a tensor as `f32` values in row-major order.
     ///

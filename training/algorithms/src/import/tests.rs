@@ -1,5 +1,6 @@
 //! Tests importing `transformers` models, both round-tripped exports and published models.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
@@ -10,7 +11,7 @@ use super::{ExternalModel, WeightFormat, open_folder};
 use crate::algorithm::Algorithm;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
-use crate::export::ExportedFile;
+use crate::export::ExportOptions;
 use crate::generation::{Completion, GenerateInput};
 use crate::parameters::ParamTable;
 use crate::registry::convert_model;
@@ -21,17 +22,23 @@ use crate::transformer::tests::{TINY, TINY_LLAMA, compute_logits};
 use crate::weights::WeightFile;
 use data::{byte_level_json, json_with_start_token};
 
-fn import(folder: &Path) -> Result<(ModelDescriptor, WeightFile), AlgorithmError> {
+pub(super) fn import(folder: &Path) -> Result<(ModelDescriptor, WeightFile), AlgorithmError> {
     let mut weights = Vec::new();
     let descriptor = convert_model(open_folder(folder)?, &mut weights)?;
     Ok((descriptor, WeightFile::new(weights.into())?))
 }
 
-fn export(folder: &Path, descriptor: &ModelDescriptor, weights: &WeightFile) -> Vec<ExportedFile> {
-    let files = Transformer.export(descriptor, weights).and_then(|model| model.into_weights());
-    let files = files.expect("exports");
-    for file in &files {
-        std::fs::write(folder.join(&file.name), &file.bytes).expect("written");
+fn export(folder: &Path, descriptor: &ModelDescriptor, weights: &WeightFile) {
+    let model = Transformer.export(descriptor, weights).expect("exports");
+    let files = model.into_folder(ExportOptions::default()).expect("planned");
+    files.write(folder, &|_| ()).expect("written");
+}
+
+pub(super) fn read_files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in std::fs::read_dir(folder).expect("a folder").flatten() {
+        let name = entry.file_name().into_string().expect("UTF-8");
+        files.insert(name, std::fs::read(entry.path()).expect("a file"));
     }
     files
 }
@@ -49,12 +56,14 @@ fn an_exported_model_can_be_imported() {
 
         let folder = tempfile::tempdir().expect("a folder");
         let descriptor = ModelDescriptor::new("transformer", &parameters);
-        let files = export(folder.path(), &descriptor, &weights);
+        export(folder.path(), &descriptor, &weights);
+        let files = read_files(folder.path());
         let (imported_descriptor, imported_weights) = import(folder.path()).expect("imports");
         for key in ["chat_template", "tool_template", "start_token", "has_start", "end_tokens"] {
             assert_eq!(imported_descriptor.parameters[key], parameters[key]);
         }
-        assert_eq!(export(folder.path(), &imported_descriptor, &imported_weights), files);
+        export(folder.path(), &imported_descriptor, &imported_weights);
+        assert_eq!(read_files(folder.path()), files);
 
         let warnings = open_folder(folder.path()).expect("opens").warnings();
         assert!(warnings.iter().any(|it| it.contains("`tool_use` is not used")), "{warnings:?}");

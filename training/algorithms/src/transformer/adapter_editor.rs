@@ -5,15 +5,14 @@ use std::io::Write;
 use std::path::Path;
 
 use super::adapter::{AdapterMatrices, BASE_MODEL_NAME, LoraConfig};
+use super::adapter_merge::MergedWeights;
 use super::parameters::{ALGORITHM_NAME, TransformerConfig};
 use super::{adapter_warnings, peft};
 use crate::block::ParamSpec;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
-use crate::export::ExportedFile;
-use crate::parameters::ParamTable;
-use crate::weights::{ADAPTER_PREFIX, WeightFile, write_weights};
-use ops::Matrix;
+use crate::export::{ExportedFile, row_blocks};
+use crate::weights::{ADAPTER_PREFIX, TensorContent, WeightFile, write_blocks, write_weights};
 
 /// A language model whose adapters are being changed.
 pub struct AdapterEditor {
@@ -216,6 +215,27 @@ impl AdapterEditor {
         ModelDescriptor { parameters, ..self.descriptor.clone() }
     }
 
+    /// Estimates the size of the file that [`Self::write`] writes.
+    pub fn estimated_bytes(&self) -> u64 {
+        let new_values: usize = self.new_tensors.values().map(Vec::len).sum();
+        self.weights.byte_len() + (new_values * size_of::<f32>()) as u64
+    }
+
+    /// Estimates the size of the file that [`Self::write_merged`] writes.
+    ///
+    /// # Errors
+    /// If an adapted matrix is missing or has the wrong shape.
+    pub fn estimated_merged_bytes(&self) -> Result<u64, AlgorithmError> {
+        let merged = MergedWeights::new(&self.parameters, &self.weights, BTreeMap::new());
+        let mut bytes = self.weights.byte_len();
+        for spec in merged.adapted_params().into_values() {
+            let (block_values, block_bytes) = self.weights.stored_format(spec)?.block_layout();
+            let stored_bytes = spec.element_count() / block_values * block_bytes;
+            bytes += (spec.element_count() * size_of::<f32>() - stored_bytes) as u64;
+        }
+        Ok(bytes)
+    }
+
     /// Writes `model.safetensors` and returns the contents of `model.json`.
     ///
     /// # Errors
@@ -240,19 +260,18 @@ impl AdapterEditor {
         mut self,
         output: &mut dyn Write,
     ) -> Result<ModelDescriptor, AlgorithmError> {
-        let merger = AdapterMerger::new(&self.parameters, |spec| self.read_values(spec))?;
-        let table = ParamTable::from_model(&self.parameters.architecture.build_model(0.0));
-        let specs = table.entries.iter().map(|entry| &entry.spec);
-        let specs: Vec<&ParamSpec> = specs.filter(|spec| merger.affects(&spec.name)).collect();
-        let should_copy = |name: &str| !name.starts_with(ADAPTER_PREFIX) && !merger.affects(name);
-        write_weights(Some((&self.weights, &should_copy)), &specs, output, |spec| {
-            let values = merger.merge_into(spec, self.weights.read_values(spec)?);
-            match values.iter().find(|value| !value.is_finite()) {
-                Some(non_finite) => {
-                    Err(adapter_error(format!("the merged `{}` contains {non_finite}", spec.name)))
-                }
-                None => Ok(values),
+        let new_tensors = std::mem::take(&mut self.new_tensors);
+        let merged = MergedWeights::new(&self.parameters, &self.weights, new_tensors);
+        let specs = merged.adapted_params();
+
+        let should_copy = |name: &str| !name.starts_with(ADAPTER_PREFIX);
+        let new_params = specs.values().map(|spec| (*spec, None)).collect();
+        write_blocks(Some((&self.weights, &should_copy)), new_params, output, |spec, sink| {
+            let columns = spec.shape[1];
+            for rows in row_blocks(spec.shape[0], columns) {
+                sink(TensorContent::Values(merged.read_block(spec, rows, 0..columns)?))?;
             }
+            Ok(())
         })?;
 
         // Merged weights no longer match the imported Hub model, so drop the reference to it.
@@ -284,46 +303,5 @@ impl AdapterEditor {
     fn identity(&self) -> BaseIdentity {
         let name = self.descriptor.source.as_ref().map(|source| source.repository.clone());
         BaseIdentity { name, digest: Some(self.weights.base_digest()) }
-    }
-}
-
-/// Merges a model's default adapter into its base weights.
-pub(super) struct AdapterMerger {
-    scale: f32,
-    pairs: Vec<(AdapterMatrices, [Vec<f32>; 2])>,
-}
-
-impl AdapterMerger {
-    pub(super) fn new(
-        model: &TransformerConfig,
-        read: impl Fn(&ParamSpec) -> Result<Vec<f32>, AlgorithmError>,
-    ) -> Result<Self, AlgorithmError> {
-        let mut merger = Self { scale: 0.0, pairs: Vec::new() };
-        if let Some((name, adapter)) = model.default_adapter_entry() {
-            merger.scale = adapter.scale();
-            for pair in adapter.all_pairs(name, &model.architecture) {
-                let factors = [read(&pair.a)?, read(&pair.b)?];
-                merger.pairs.push((pair, factors));
-            }
-        }
-        Ok(merger)
-    }
-
-    fn affects(&self, name: &str) -> bool {
-        self.pairs.iter().any(|(pair, _)| pair.weight.name == name)
-    }
-
-    /// Adds the adapter's update, if any, to a parameter's values.
-    pub(super) fn merge_into(&self, spec: &ParamSpec, mut values: Vec<f32>) -> Vec<f32> {
-        for (pair, [a, b]) in self.pairs.iter().filter(|(pair, _)| pair.weight.name == spec.name) {
-            let rank = pair.b.shape[0];
-            let width = pair.columns.len();
-            let delta = ops::product(&Matrix::dense(a, rank), &Matrix::dense(b, width), None);
-            for (row, delta) in values.chunks_mut(spec.shape[1]).zip(delta.chunks(width)) {
-                let row = row[pair.columns.clone()].iter_mut();
-                row.zip(delta).for_each(|(value, delta)| *value += self.scale * delta);
-            }
-        }
-        values
     }
 }

@@ -191,7 +191,7 @@ mod tests {
             embedding_offset(b'$')..embedding_offset(b'$' + 1),
             embedding_offset(duplicate_byte),
         );
-        write("model.safetensors", &to_weight_file(&model, &values));
+        write("model.safetensors", to_weight_file(&model, &values).single_file().unwrap());
 
         let rows = write("a.jsonl", rows.as_bytes());
         let mut hyperparameters = BTreeMap::new();

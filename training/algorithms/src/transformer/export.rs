@@ -1,18 +1,23 @@
 //! Exports a language model as the GPT-2 or Llama files that `transformers` loads.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 
-use super::adapter_editor::AdapterMerger;
+use super::adapter_merge::MergedWeights;
 use super::architecture::Architecture;
 use super::family::{Llama, ModelFamily};
 use super::graph::build_graph;
 use super::layout::transformers_layout;
+use crate::block::ParamSpec;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
-use crate::export::{ExportedFile, ExportedModel, ExportedWeight, convert_weights};
-use crate::transformer::parameters::TransformerConfig;
+use crate::export::{ExportedFile, ExportedModel, ExportedWeight, StoredParams, transpose};
+use crate::parameters::ParamTable;
+use crate::transformer::parameters::{ALGORITHM_NAME, TransformerConfig};
 use crate::weights::WeightFile;
-use ops::{FlatBuffer, tensor_into_vec};
 
 /// Exports the model with its default adapter merged in. Tokens beyond the tokenizer's vocabulary
 /// are dropped, because they are only padding and never occur.
@@ -25,19 +30,10 @@ pub(super) fn export(
     let architecture =
         Architecture { vocabulary: tokenizer.vocabulary_size(), ..padded_architecture };
 
-    let merger = AdapterMerger::new(&parameters, |spec| weights.read_values(spec))?;
+    let params = StoredParams::new(&padded_architecture.build_model(0.0), weights)?;
+    let merged = Arc::new(MergedWeights::new(&parameters, weights, BTreeMap::new()));
     let weights =
-        convert_weights(&padded_architecture.build_model(0.0), weights, |spec, values| {
-            let values =
-                FlatBuffer::from(merger.merge_into(spec, tensor_into_vec(values))).into_tensor();
-            let hf_layout = transformers_layout(&architecture, spec);
-            let convert_layout = if hf_layout.transposed {
-                ExportedWeight::with_torch_layout
-            } else {
-                ExportedWeight::with_native_layout
-            };
-            convert_layout(spec.name.clone(), spec, values).split_rows(hf_layout.tensors)
-        })?;
+        params.specs.iter().flat_map(|spec| split_param(&architecture, spec, &merged)).collect();
 
     let mut tokenizer_config = json!({
         "tokenizer_class": "PreTrainedTokenizerFast",
@@ -86,10 +82,57 @@ pub(super) fn export(
 
     Ok(ExportedModel {
         weights,
+        sharded_dtype: params.sharded_dtype,
         graph: build_graph(&architecture),
         config_files,
         script_name: None,
     })
+}
+
+/// Returns the number of values in a language model's export, or `None` if the descriptor is not
+/// that of a valid language model.
+pub fn count_exported_parameters(descriptor: &ModelDescriptor) -> Option<usize> {
+    if descriptor.algorithm != ALGORITHM_NAME {
+        return None;
+    }
+
+    let (parameters, tokenizer) = TransformerConfig::from_descriptor(descriptor).ok()?;
+    let architecture =
+        Architecture { vocabulary: tokenizer.vocabulary_size(), ..parameters.architecture };
+    Some(ParamTable::from_model(&architecture.build_model(0.0)).len)
+}
+
+/// Returns the `transformers` tensors that a parameter consists of, without reading them.
+fn split_param(
+    architecture: &Architecture,
+    spec: &ParamSpec,
+    weights: &Arc<MergedWeights>,
+) -> Vec<ExportedWeight> {
+    let layout = transformers_layout(architecture, spec);
+    let is_transposed = layout.transposed;
+
+    let mut tensors = Vec::new();
+    let mut next_row = 0;
+    for (name, shape) in layout.tensors {
+        let first_row = next_row;
+        next_row += shape[0];
+
+        let spec = spec.clone();
+        let weights = Arc::clone(weights);
+        let read_rows = move |rows: Range<usize>| {
+            let range = first_row + rows.start..first_row + rows.end;
+            match spec.shape[..] {
+                [inputs, _] if is_transposed => weights
+                    .read_block(&spec, 0..inputs, range)
+                    .map(|block| transpose(&block, rows.len())),
+                [_, columns] => weights.read_block(&spec, range, 0..columns),
+                // A vector is stored as one row.
+                _ => weights.read_block(&spec, 0..1, range),
+            }
+        };
+        tensors.push(ExportedWeight { name, shape, read_rows: Box::new(read_rows) });
+    }
+    tensors
 }
 
 /// Builds the `transformers` `config.json`.
@@ -173,7 +216,6 @@ mod tests {
     use crate::testing::{
         compare_with_external_runtimes, forward_output, perturbed_params, to_weight_file,
     };
-    use crate::transformer::parameters::ALGORITHM_NAME;
     use data::BlockInput;
     use data::byte_level_json;
     use ops::Mode;
@@ -200,6 +242,9 @@ mod tests {
         let exported = export(&descriptor, &weights).expect("exports");
         assert_eq!(exported.dangling_names(), Vec::<String>::new());
 
+        let sizes = exported.weights.iter().map(|weight| weight.shape.iter().product::<usize>());
+        assert_eq!(count_exported_parameters(&descriptor), Some(sizes.sum::<usize>()));
+
         let find_weight =
             |name: &str| exported.weights.iter().find(|w| w.name == name).expect("there");
         assert_eq!(find_weight("transformer.wte.weight").shape, [257, 24]);
@@ -208,11 +253,14 @@ mod tests {
         assert_eq!(find_weight("transformer.ln_f.weight").shape, [24]);
 
         let head = find_weight("lm_head.weight");
-        let file = ::safetensors::SafeTensors::deserialize(&weights).expect("valid");
+        let head_bytes = head.to_f32_bytes().expect("read");
+        let file =
+            ::safetensors::SafeTensors::deserialize(weights.single_file().expect("one file"))
+                .expect("valid");
         let native_bytes = file.tensor("head.output.weight").expect("there").data();
-        assert_eq!((head.shape.as_slice(), head.bytes.len()), ([257, 24].as_slice(), 4 * 257 * 24));
+        assert_eq!((head.shape.as_slice(), head_bytes.len()), ([257, 24].as_slice(), 4 * 257 * 24));
         // Compare the weight for token 200 and feature 7. The exported matrix is transposed.
-        assert_eq!(head.bytes[4 * (200 * 24 + 7)..][..4], native_bytes[4 * (7 * 260 + 200)..][..4]);
+        assert_eq!(head_bytes[4 * (200 * 24 + 7)..][..4], native_bytes[4 * (7 * 260 + 200)..][..4]);
     }
 
     #[test]

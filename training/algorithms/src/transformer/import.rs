@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
+use std::ops::Range;
 
 use inference::{Matrix, WeightFormat};
 use serde_json::{Value, json};
@@ -14,9 +15,10 @@ use super::special_tokens::resolve_special_tokens;
 use crate::block::ParamSpec;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
+use crate::export::row_blocks;
 use crate::import::{ExternalModel, ExternalTensors};
 use crate::parameters::ParamTable;
-use crate::weights::{MatrixPacking, TensorContent, check_finite, write_packed};
+use crate::weights::{BlockSink, MatrixPacking, TensorContent, check_finite, write_blocks};
 
 /// The `model_type` values that [`convert`] supports.
 const MODEL_TYPES: [&str; 5] = ["gpt2", "llama", "mistral", "qwen2", "qwen3"];
@@ -46,7 +48,7 @@ pub(super) fn matches_architecture(config: &Value, architecture: Architecture) -
         .is_ok_and(|it| Architecture { tied: architecture.tied, ..it } == architecture)
 }
 
-/// Writes the weights to `output`, one tensor after another, and returns the descriptor.
+/// Writes the weights to `output`, one block after another, and returns the descriptor.
 pub(crate) fn convert(
     model: ExternalModel,
     output: &mut dyn Write,
@@ -86,7 +88,7 @@ pub(crate) fn convert(
     let specs = table.entries.iter().map(|entry| &entry.spec);
     let packings = specs.map(|spec| Ok((spec, tensors.packing(&architecture, spec)?)));
     let packings = packings.collect::<Result<_, AlgorithmError>>()?;
-    write_packed(None, packings, output, |spec| tensors.read(&architecture, spec))?;
+    write_blocks(None, packings, output, |spec, sink| tensors.convert(&architecture, spec, sink))?;
     Ok(ModelDescriptor::new(ALGORITHM_NAME, &parameters))
 }
 
@@ -119,10 +121,20 @@ impl SourceTensors {
 
         let embedding_names =
             self.source_names(architecture, &architecture.embedding_params()[0])?;
-        let embedding = self.model.read_rows(&embedding_names[0])?;
-        let head = self.model.read_rows(LM_HEAD_TENSOR)?;
-        // Each is `(format, bytes)`. Equal values may be stored in different formats.
-        Ok(embedding != head && embedding.0.decode(&embedding.1) != head.0.decode(&head.1))
+        let shape = &self.shapes[&embedding_names[0]];
+        if *shape != self.shapes[LM_HEAD_TENSOR] {
+            return Ok(true);
+        }
+
+        for rows in row_blocks(shape[0], shape[1]) {
+            let embedding = self.model.read_row_range(&embedding_names[0], rows.clone())?;
+            let head = self.model.read_row_range(LM_HEAD_TENSOR, rows)?;
+            // Each is `(format, bytes)`. Equal values may be stored in different formats.
+            if embedding != head && embedding.0.decode(&embedding.1) != head.0.decode(&head.1) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Rejects missing or unused tensors before anything is written.
@@ -173,7 +185,9 @@ impl SourceTensors {
                 Some((name, shape)) => Err(AlgorithmError::weights(format!(
                     "tensor `{name}` has the shape {shape:?}, expected {expected:?}"
                 ))),
-                None => Err(AlgorithmError::weights(format!("tensor `{name}` is missing"))),
+                None => Err(self.model.explain_missing(&name).unwrap_or_else(|| {
+                    AlgorithmError::weights(format!("tensor `{name}` is missing"))
+                })),
             }
         };
         transformers_layout(architecture, spec).tensors.into_iter().map(resolve_name).collect()
@@ -232,17 +246,32 @@ impl SourceTensors {
         }))
     }
 
-    fn read(
+    /// Passes a parameter to `sink`, in its stored layout.
+    fn convert(
         &mut self,
         architecture: &Architecture,
         spec: &ParamSpec,
-    ) -> Result<TensorContent, AlgorithmError> {
+        sink: &mut BlockSink<'_>,
+    ) -> Result<(), AlgorithmError> {
         let source_matrices = self.source_matrices(architecture, spec)?;
-        if !source_matrices.is_empty() {
-            let matrices = source_matrices.iter().map(|source| self.read_matrix(source));
-            return matrices.collect::<Result<_, _>>().map(TensorContent::Matrices);
+        if source_matrices.is_empty() {
+            return sink(TensorContent::Values(self.read_values(architecture, spec)?));
         }
 
+        for source in &source_matrices {
+            let [outputs, inputs] = source.shape;
+            for block in row_blocks(outputs, inputs) {
+                sink(TensorContent::Matrices(vec![self.read_matrix(source, block)?]))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_values(
+        &mut self,
+        architecture: &Architecture,
+        spec: &ParamSpec,
+    ) -> Result<Vec<f32>, AlgorithmError> {
         let mut values = Vec::with_capacity(spec.element_count());
         for name in self.source_names(architecture, spec)? {
             values.extend(self.model.read(&name)?);
@@ -252,20 +281,42 @@ impl SourceTensors {
                 )));
             }
         }
-        Ok(TensorContent::Values(values))
+        Ok(values)
     }
 
-    fn read_matrix(&mut self, source: &SourceMatrix) -> Result<Matrix, AlgorithmError> {
+    /// Reads some columns of an `[inputs, outputs]` tensor as little-endian f32. This scans the
+    /// whole tensor, but only GPT-2 has this layout, and its matrices have few blocks.
+    fn read_columns(
+        &mut self,
+        source: &SourceMatrix,
+        columns: Range<usize>,
+    ) -> Result<Vec<u8>, AlgorithmError> {
+        let [outputs, inputs] = source.shape;
+        let mut selected = Vec::with_capacity(inputs * columns.len() * size_of::<f32>());
+        for rows in row_blocks(inputs, outputs) {
+            let (format, bytes) = self.model.read_row_range(&source.name, rows)?;
+            for row in format.decode(&bytes).chunks(outputs) {
+                selected.extend(row[columns.clone()].iter().flat_map(|value| value.to_le_bytes()));
+            }
+        }
+        Ok(selected)
+    }
+
+    /// Packs a range of a matrix's outputs.
+    fn read_matrix(
+        &mut self,
+        source: &SourceMatrix,
+        outputs: Range<usize>,
+    ) -> Result<Matrix, AlgorithmError> {
         let tensor_error =
             |problem| AlgorithmError::weights(format!("tensor `{}` {problem}", source.name));
-        let (source_format, bytes) = self.model.read_rows(&source.name)?;
+        let shape = [outputs.len(), source.shape[1]];
         let matrix = if source.is_inputs_first {
-            let values = source_format.decode(&bytes).into_iter();
-            Matrix::from_columns(source.shape, &Vec::from_iter(values.flat_map(f32::to_le_bytes)))
+            Matrix::from_columns(shape, &self.read_columns(source, outputs)?)
         } else {
-            Matrix::from_rows(source_format, source.shape, &bytes)
+            let (source_format, bytes) = self.model.read_row_range(&source.name, outputs)?;
+            Matrix::from_rows(source_format, shape, &bytes)
         };
-        drop(bytes);
 
         let matrix = matrix.map_err(|error| tensor_error(format!("is damaged: {error}")))?;
         check_finite(&matrix).map_err(tensor_error)?;

@@ -176,10 +176,7 @@ impl LoraTraining {
 
         // Check that the existing adapters are readable, because they are copied to the output
         // model.
-        model
-            .adapter_params()
-            .iter()
-            .try_for_each(|spec| base.weights.read_values(spec).map(drop))?;
+        model.adapter_params().iter().try_for_each(|spec| base.scan_blocks(spec, |_, _, _| ()))?;
         model.adapters.insert(self.name.clone(), self.adapter.clone());
         model.default_adapter = Some(self.name.clone());
         model.check_adapters().map_err(AlgorithmError::Hyperparameters)

@@ -3,6 +3,7 @@
 
 mod adapter;
 mod adapter_editor;
+mod adapter_merge;
 mod adapter_warnings;
 mod architecture;
 mod blocks;
@@ -41,6 +42,7 @@ use ops::Device;
 
 use crate::algorithm::{Algorithm, NetworkProblem, Predictor, TrainingTask};
 use crate::base::{BASE_CHANNEL, BaseModel};
+use crate::block::Model;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
@@ -54,6 +56,7 @@ use data::{
     Channel, ChatRenderer, Conversation, DataError, Dataset, JobDatasets, LocalChannels,
     RenderScope, SpecialTokens, StreamedFiles, TextLayout, TextTokenizer, TokenDataset, open_text,
 };
+pub use export::count_exported_parameters;
 pub use import::check_config;
 pub(crate) use import::convert;
 use lora::LoraTraining;
@@ -63,6 +66,34 @@ use settings::TransformerSetup;
 pub use writer::{
     GenerateInputError, GenerationEvent, RequestPreprocessor, SequenceState, TextGenerator,
 };
+
+impl NetworkProblem {
+    /// Returns the dimensions of the opened model, if it is a transformer. The sequence length is
+    /// that of the longest sample that the job allows.
+    pub fn transformer_sizes(&self, spec: &JobSpec) -> Option<TransformerSizes> {
+        let config: parameters::TransformerConfig =
+            self.descriptor.parse_parameters(ALGORITHM_NAME).ok()?;
+        let sequence_length: usize = read_hyperparameter(spec, "sequence_length").ok()?;
+        let example_length: Option<usize> = read_hyperparameter(spec, "example_length").ok()?;
+        let example_length = example_length.filter(|_| self.train.is_packed()).unwrap_or(0);
+
+        let adapted_layer = self.model.blocks.get(1).filter(|layer| !layer.frozen.is_empty());
+        let adapter_params = adapted_layer.into_iter().flat_map(|layer| &layer.params);
+        Some(TransformerSizes {
+            sequence_length: sequence_length.max(example_length),
+            adapter_params_per_layer: adapter_params.map(|param| param.element_count()).sum(),
+            ..config.architecture.into()
+        })
+    }
+}
+
+impl ModelDescriptor {
+    /// Returns the model's dimensions, if it is a valid transformer.
+    pub fn transformer_sizes(&self) -> Option<TransformerSizes> {
+        let config: parameters::TransformerConfig = self.parse_parameters(ALGORITHM_NAME).ok()?;
+        config.architecture.validate().ok().map(Into::into)
+    }
+}
 
 /// The algorithm `transformer`.
 pub(crate) struct Transformer;
@@ -99,8 +130,9 @@ impl Algorithm for Transformer {
         spec: &JobSpec,
         channels: &LocalChannels,
     ) -> Result<TrainingTask, AlgorithmError> {
-        let base =
-            channels.paths.get(BASE_CHANNEL).map(|folder| BaseModel::open(folder)).transpose()?;
+        let base_folder = channels.paths.get(BASE_CHANNEL);
+        let base_stream = channels.streams.get(BASE_CHANNEL);
+        let base = base_folder.map(|folder| BaseModel::open(folder, base_stream)).transpose()?;
         let setup = match &base {
             Some(base) => TransformerSetup::from_base_model(spec, &base.descriptor)?,
             None => TransformerSetup::from_spec(spec)?,
@@ -184,12 +216,8 @@ impl Algorithm for Transformer {
                 .for_each(|warning| train.warn(warning));
         }
         if let Some(base) = base.as_ref().filter(|_| lora.is_some()) {
-            let warnings = untrained_tokens::untrained_token_warnings(
-                &parameters,
-                &base.weights,
-                &tokenizer,
-                train,
-            )?;
+            let warnings =
+                untrained_tokens::untrained_token_warnings(&parameters, base, &tokenizer, train)?;
             warnings.into_iter().for_each(|warning| train.warn(warning));
         }
 
@@ -211,6 +239,7 @@ impl Algorithm for Transformer {
                 ..ModelDescriptor::new(ALGORITHM_NAME, &parameters)
             },
             base,
+            on_load_progress: None,
         }))
     }
 
@@ -243,6 +272,18 @@ impl Algorithm for Transformer {
     ) -> Result<ExportedModel, AlgorithmError> {
         export::export(descriptor, weights)
     }
+}
+
+/// Builds the blocks of a resolved `transformer` job, without reading its data or any weights.
+///
+/// # Errors
+/// If the hyperparameters are inconsistent.
+pub fn build_transformer(spec: &JobSpec) -> Result<Model, AlgorithmError> {
+    let TransformerSetup { parameters, dropout, .. } = TransformerSetup::from_spec(spec)?;
+    Ok(match LoraTraining::from_hyperparameters(&spec.hyperparameters, &parameters)? {
+        Some(lora) => lora.build_model(parameters.architecture, dropout),
+        None => parameters.architecture.build_model(dropout),
+    })
 }
 
 /// Rejects a pre-tokenized dataset that was built with a different tokenizer, in which the same IDs

@@ -14,7 +14,6 @@ use super::lora::ALL_LINEAR;
 use crate::error::AlgorithmError;
 use crate::export::{ExportedFile, ExportedWeight, to_safetensors};
 use crate::import::{ExternalTensors, FolderTensors};
-use ops::FlatBuffer;
 
 const CONFIG_FILE: &str = "adapter_config.json";
 const WEIGHTS_FILE: &str = "adapter_model.safetensors";
@@ -65,9 +64,9 @@ pub(super) fn export_adapter(
     let pairs = adapter.all_pairs("", architecture);
     let specs =
         pairs.iter().flat_map(|pair| tensor_names(pair).into_iter().zip([&pair.a, &pair.b]));
-    let weights = specs.zip(values).map(|((name, spec), values)| {
-        ExportedWeight::with_torch_layout(name, spec, FlatBuffer::from(values).into_tensor())
-    });
+    let weights = specs
+        .zip(values)
+        .map(|((name, spec), values)| ExportedWeight::with_torch_layout(name, spec, values));
 
     let config = json!({
         "peft_type": "LORA",
@@ -89,7 +88,7 @@ pub(super) fn export_adapter(
 
     Ok(vec![
         ExportedFile::json(CONFIG_FILE, &config),
-        ExportedFile { name: WEIGHTS_FILE.into(), ..to_safetensors(&weights.collect::<Vec<_>>())? },
+        ExportedFile { name: WEIGHTS_FILE.into(), bytes: to_safetensors(weights.collect())? },
         ExportedFile::json(DIGEST_FILE, &json!({ "base_digest": base.digest })),
     ])
 }

@@ -535,7 +535,8 @@ fn invalid_model_files_get_descriptive_errors() {
     };
 
     let truncation_error =
-        crate::WeightFile::new(weights[..100].to_vec().into()).expect_err("damaged");
+        crate::WeightFile::new(weights.single_file().unwrap()[..100].to_vec().into())
+            .expect_err("damaged");
     assert!(truncation_error.to_string().contains("not a safetensors file"));
 
     let with_size = |key: &str, value: u64| {

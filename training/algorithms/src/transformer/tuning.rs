@@ -150,7 +150,7 @@ mod tests {
             std::fs::write(folder.path().join(name), bytes).expect("written");
         };
         write("model.json", &serde_json::to_vec(&descriptor).expect("JSON"));
-        write("model.safetensors", &to_weight_file(&model, &values));
+        write("model.safetensors", to_weight_file(&model, &values).single_file().unwrap());
         write("text.txt", "he said: the hen is here\n".repeat(9).as_bytes());
 
         let text_path = folder.path().join("text.txt");

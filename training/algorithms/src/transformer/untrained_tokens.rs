@@ -4,14 +4,14 @@
 //! identical weights for all of them. LoRA leaves that layer frozen, so making one of these tokens
 //! likely makes the others just as likely.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use data::{TextTokenizer, TokenDataset};
-use inference::Matrix;
 
 use super::parameters::TransformerConfig;
+use crate::base::BaseModel;
 use crate::error::AlgorithmError;
-use crate::weights::WeightFile;
 
 /// Two tokens are indistinguishable if the distance between their weights is below this fraction of
 /// the median weight norm.
@@ -22,10 +22,10 @@ const NORM_SAMPLE_SIZE: usize = 255;
 const MAX_CHECKED_TOKENS: usize = 64;
 
 /// Checks the end tokens and added tokens that occur as training targets in `data`. Returns a
-/// warning for each token that the frozen `weights` cannot distinguish from others.
+/// warning for each token that the frozen `base` cannot distinguish from others.
 pub(super) fn untrained_token_warnings(
     model: &TransformerConfig,
-    weights: &WeightFile,
+    base: &BaseModel,
     tokenizer: &TextTokenizer,
     data: &TokenDataset,
 ) -> Result<Vec<String>, AlgorithmError> {
@@ -41,43 +41,16 @@ pub(super) fn untrained_token_warnings(
     target_tokens.sort_by_key(|token| !is_end(*token));
     target_tokens.truncate(MAX_CHECKED_TOKENS);
 
-    let params = model.architecture.head_params();
-    let spec = params.last().expect("the head has a matrix");
-    let head = if model.architecture.tied {
-        vec![weights.read_embedding_table(spec)?]
-    } else {
-        weights.read_matrices(spec)?
-    };
-    let token_weights = |token: u32| output_weights(&head, token as usize);
+    let vocabulary_size = tokenizer.vocabulary_size();
+    let inputs = (&target_tokens, &model.end_tokens, vocabulary_size, model.architecture.tied);
+    let key = format!("similar tokens 1 {inputs:?}");
+    let encoded_counts = base.compute_once("checking special tokens", &key, || {
+        let counts = count_similar_tokens(model, base, vocabulary_size, &target_tokens)?;
+        Ok(counts.into_iter().flat_map(u32::to_le_bytes).collect())
+    })?;
+    let similar_counts = encoded_counts.as_chunks().0.iter().copied().map(u32::from_le_bytes);
 
-    let vocabulary_size = tokenizer.vocabulary_size() as u32;
-    let squared_norm = |token| token_weights(token).iter().map(|weight| weight * weight).sum();
-    let mut squared_norms: Vec<f32> = (0..vocabulary_size)
-        .step_by((vocabulary_size as usize).div_ceil(NORM_SAMPLE_SIZE))
-        .map(squared_norm)
-        .collect();
-    squared_norms.sort_by(f32::total_cmp);
-    let max_squared_distance =
-        SIMILARITY_THRESHOLD * SIMILARITY_THRESHOLD * squared_norms[squared_norms.len() / 2];
-
-    let mut candidates: Vec<_> =
-        target_tokens.into_iter().map(|token| (token, token_weights(token), 0)).collect();
-    for other_token in 0..vocabulary_size {
-        let weights = token_weights(other_token);
-        for (token, candidate_weights, similar_count) in &mut candidates {
-            let mut squared_distance = 0.0;
-            let is_similar = candidate_weights.iter().zip(&weights).all(|(a, b)| {
-                squared_distance += (a - b) * (a - b);
-                squared_distance <= max_squared_distance
-            });
-            // Confusing two end tokens is harmless.
-            *similar_count += usize::from(
-                is_similar && other_token != *token && !(is_end(*token) && is_end(other_token)),
-            );
-        }
-    }
-
-    let format_warning = |(token, _, similar_count): (u32, Vec<f32>, usize)| {
+    let format_warning = |(token, similar_count): (u32, u32)| {
         let name = tokenizer.id_to_token(token).unwrap_or_else(|| token.to_string());
         let consequence = if is_end(token) {
             "so its responses may never end"
@@ -91,22 +64,86 @@ pub(super) fn untrained_token_warnings(
              (lora_rank = 0), or start from the model's chat version"
         )
     };
-    Ok(candidates
+    Ok(target_tokens
         .into_iter()
-        .filter(|(_, _, similar_count)| *similar_count > 0)
+        .zip(similar_counts)
+        .filter(|(_, similar_count)| *similar_count > 0)
         .map(format_warning)
         .collect())
 }
 
-/// Returns the weights of one output, treating `parts` as concatenated along the output axis.
-fn output_weights(parts: &[Matrix], mut output: usize) -> Vec<f32> {
-    let mut weights = vec![0.0; parts[0].inputs()];
-    for part in parts {
-        if output < part.outputs() {
-            part.read_row(output, &mut weights);
-            break;
+/// Counts, for each of `targets`, the other tokens that have nearly the same output weights.
+fn count_similar_tokens(
+    model: &TransformerConfig,
+    base: &BaseModel,
+    vocabulary_size: usize,
+    targets: &[u32],
+) -> Result<Vec<u32>, AlgorithmError> {
+    let sample = (0..vocabulary_size as u32).step_by(vocabulary_size.div_ceil(NORM_SAMPLE_SIZE));
+    let kept_tokens = sample.clone().chain(targets.iter().copied());
+    let mut kept_weights: BTreeMap<u32, Vec<f32>> =
+        kept_tokens.map(|token| (token, Vec::new())).collect();
+    scan_output_layer(model, base, |token, _, weights| {
+        if let Some(kept) = kept_weights.get_mut(&(token as u32)) {
+            kept.extend_from_slice(weights);
         }
-        output -= part.outputs();
+    })?;
+
+    let squared_norm =
+        |token: u32| kept_weights[&token].iter().map(|weight| weight * weight).sum::<f32>();
+    let mut squared_norms = Vec::from_iter(sample.map(squared_norm));
+    squared_norms.sort_by(f32::total_cmp);
+    let max_squared_distance =
+        SIMILARITY_THRESHOLD * SIMILARITY_THRESHOLD * squared_norms[squared_norms.len() / 2];
+
+    let target_weights = Vec::from_iter(targets.iter().map(|token| &kept_weights[token]));
+    let mut squared_distances = vec![vec![0.0_f32; vocabulary_size]; targets.len()];
+    scan_output_layer(model, base, |token, inputs, weights| {
+        for (target, distances) in target_weights.iter().zip(&mut squared_distances) {
+            // The layer may be padded beyond the tokenizer's vocabulary.
+            let Some(distance) = distances.get_mut(token) else { return };
+            for (a, b) in target.iter().skip(inputs.start).zip(weights) {
+                if *distance > max_squared_distance {
+                    break;
+                }
+                *distance += (a - b) * (a - b);
+            }
+        }
+    })?;
+
+    let is_end = |token: u32| model.end_tokens.contains(&token);
+    let mut counts = Vec::new();
+    for (&target, distances) in targets.iter().zip(squared_distances) {
+        let similar_tokens = (0..vocabulary_size as u32)
+            .filter(|&token| token != target && distances[token as usize] <= max_squared_distance)
+            // Confusing two end tokens is harmless.
+            .filter(|&token| !(is_end(target) && is_end(token)));
+        counts.push(similar_tokens.count() as u32);
     }
-    weights
+    Ok(counts)
+}
+
+/// Calls `visit` with a token, a range of the layer's inputs, and the token's weights for them. Each
+/// token's ranges arrive in order.
+fn scan_output_layer(
+    model: &TransformerConfig,
+    base: &BaseModel,
+    mut visit: impl FnMut(usize, Range<usize>, &[f32]),
+) -> Result<(), AlgorithmError> {
+    let params = model.architecture.head_params();
+    let spec = params.last().expect("the head has a matrix");
+
+    base.scan_blocks(spec, |rows, columns, values| {
+        let width = columns.len();
+        if model.architecture.tied {
+            for (token, weights) in rows.zip(values.chunks(width)) {
+                visit(token, columns.clone(), weights);
+            }
+        } else {
+            for (offset, token) in columns.enumerate() {
+                let weights = Vec::from_iter(values[offset..].iter().step_by(width).copied());
+                visit(token, rows.clone(), &weights);
+            }
+        }
+    })
 }

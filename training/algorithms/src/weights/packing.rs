@@ -40,7 +40,7 @@ impl MatrixPacking {
     }
 
     /// Returns the format, shape and byte size of each part.
-    fn part_layouts(&self) -> Result<Vec<(WeightFormat, [usize; 2], usize)>, String> {
+    pub(super) fn part_layouts(&self) -> Result<Vec<(WeightFormat, [usize; 2], usize)>, String> {
         let part_layout = |(name, outputs): &(String, usize)| {
             let unknown_format =
                 || format!("has the type `{name}`, which this release does not know");
@@ -62,12 +62,18 @@ impl MatrixPacking {
             .ok_or_else(|| "is too large".into())
     }
 
+    /// Fails unless the parts take up exactly `found` bytes.
+    pub(super) fn check_length(&self, found: usize) -> Result<(), String> {
+        let expected = self.byte_length()?;
+        if found != expected {
+            return Err(format!("has {found} bytes, expected {expected}"));
+        }
+        Ok(())
+    }
+
     /// Returns the parts as matrices that share `bytes` without copying.
     pub(super) fn matrices(&self, bytes: &SharedBytes) -> Result<Vec<Matrix>, String> {
-        let expected = self.byte_length()?;
-        if bytes.len() != expected {
-            return Err(format!("has {} bytes, expected {expected}", bytes.len()));
-        }
+        self.check_length(bytes.len())?;
 
         let mut start = 0;
         let part = |(format, shape, size): (WeightFormat, [usize; 2], usize)| {
@@ -78,37 +84,12 @@ impl MatrixPacking {
         self.part_layouts()?.into_iter().map(part).collect()
     }
 
-    /// Decodes the parameter to row-major f32.
-    pub(super) fn decode_values(&self, bytes: &SharedBytes) -> Result<Vec<f32>, String> {
-        let parts = self.matrices(bytes)?;
-        let [height, width] = self.shape();
-        let rows =
-            parts.iter().flat_map(|part| (0..part.outputs()).map(move |index| (part, index)));
-        let rows = Vec::from_iter(rows);
-        let mut values = vec![0.0; height * width];
-
-        if self.is_table {
-            rows.iter()
-                .zip(values.chunks_mut(width))
-                .for_each(|((part, index), destination)| part.read_row(*index, destination));
-            return Ok(values);
-        }
-
-        // Transpose several rows at a time, so that the writes fill whole cache lines.
-        let mut panel_rows = vec![0.0; Matrix::PANEL_WIDTH * self.inputs];
-        for (first_row, rows) in
-            (0..).step_by(Matrix::PANEL_WIDTH).zip(rows.chunks(Matrix::PANEL_WIDTH))
-        {
-            rows.iter()
-                .zip(panel_rows.chunks_mut(self.inputs))
-                .for_each(|((part, index), destination)| part.read_row(*index, destination));
-            for (input, destination) in values.chunks_mut(width).enumerate() {
-                for row in 0..rows.len() {
-                    destination[first_row + row] = panel_rows[row * self.inputs + input];
-                }
-            }
-        }
-        Ok(values)
+    /// Returns the format that all parts have, or f32 if they differ.
+    pub(super) fn common_format(&self) -> Result<WeightFormat, String> {
+        let formats = self.part_layouts()?.into_iter().map(|(format, _, _)| format);
+        let common =
+            formats.reduce(|left, right| if left == right { left } else { WeightFormat::F32 });
+        Ok(common.unwrap_or(WeightFormat::F32))
     }
 }
 

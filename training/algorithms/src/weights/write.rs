@@ -1,4 +1,6 @@
-//! Writes `model.safetensors`. Only one parameter is in memory at a time.
+//! Writes `model.safetensors`. At most one parameter is in memory at a time.
+
+mod shards;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::Write;
@@ -7,17 +9,21 @@ use inference::{Matrix, SharedBytes};
 use safetensors::Dtype;
 use safetensors::tensor::{Metadata, TensorInfo};
 
+pub use self::shards::{ShardChunk, ShardFile, ShardPlan};
 use super::packing::ALIGNMENT;
 use super::{MatrixPacking, PACKINGS_KEY, TensorHeader, WeightFile, stream_chunks, tensor_error};
 use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
 
-/// The data to write for one parameter.
+/// The data to write for one parameter, or for a block of it.
 pub(crate) enum TensorContent {
     Values(Vec<f32>),
     /// The parts described by the parameter's [`MatrixPacking`].
     Matrices(Vec<Matrix>),
 }
+
+/// Receives the consecutive blocks of a parameter.
+pub(crate) type BlockSink<'a> = dyn FnMut(TensorContent) -> Result<(), AlgorithmError> + 'a;
 
 /// An existing file, and a predicate that selects by name the tensors to copy unchanged.
 type RetainedTensors<'a> = Option<(&'a WeightFile, &'a dyn Fn(&str) -> bool)>;
@@ -45,6 +51,17 @@ pub(crate) fn write_packed(
     new_params: Vec<(&ParamSpec, Option<MatrixPacking>)>,
     output: &mut dyn Write,
     mut read_param: impl FnMut(&ParamSpec) -> Result<TensorContent, AlgorithmError>,
+) -> Result<(), AlgorithmError> {
+    write_blocks(retained, new_params, output, |spec, sink| sink(read_param(spec)?))
+}
+
+/// Works like `write_packed`, but `stream_param` supplies a parameter in blocks. Within a part of a
+/// packed matrix, only the last block may need padding.
+pub(crate) fn write_blocks(
+    retained: RetainedTensors<'_>,
+    new_params: Vec<(&ParamSpec, Option<MatrixPacking>)>,
+    output: &mut dyn Write,
+    mut stream_param: impl FnMut(&ParamSpec, &mut BlockSink<'_>) -> Result<(), AlgorithmError>,
 ) -> Result<(), AlgorithmError> {
     // Sort by (is unpacked, name), so that packed matrices come first and stay aligned.
     let mut tensors = BTreeMap::new();
@@ -82,21 +99,27 @@ pub(crate) fn write_packed(
         };
 
         let mut bytes_written = 0;
-        match read_param(spec)? {
-            TensorContent::Values(values) => {
-                let bytes: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
-                write(&bytes)?;
-                bytes_written += bytes.len();
-            }
-            TensorContent::Matrices(parts) => {
-                for panels in parts.iter().map(Matrix::panels) {
-                    let padded_length = panels.len().next_multiple_of(ALIGNMENT);
-                    write(panels)?;
-                    write(&[0; ALIGNMENT][..padded_length - panels.len()])?;
-                    bytes_written += padded_length;
+        let mut write_block = |block: TensorContent| -> Result<(), AlgorithmError> {
+            match block {
+                TensorContent::Values(values) => {
+                    let bytes: Vec<u8> =
+                        values.iter().flat_map(|value| value.to_le_bytes()).collect();
+                    write(&bytes)?;
+                    bytes_written += bytes.len();
+                }
+                TensorContent::Matrices(parts) => {
+                    for panels in parts.iter().map(Matrix::panels) {
+                        let padded_length = panels.len().next_multiple_of(ALIGNMENT);
+                        write(panels)?;
+                        write(&[0; ALIGNMENT][..padded_length - panels.len()])?;
+                        bytes_written += padded_length;
+                    }
                 }
             }
-        }
+            Ok(())
+        };
+        stream_param(spec, &mut write_block)?;
+
         assert_eq!(
             bytes_written,
             tensor_bytes(header),

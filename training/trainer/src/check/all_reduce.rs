@@ -70,6 +70,8 @@ pub(super) fn measure(gpu: Gpu, config: &AllReduceConfig) -> CheckResult {
         world_size: config.ranks,
         secret: Secret::new(config.secret.clone()),
         connect_timeout: config.stall_timeout,
+        // The checked hosts may run different releases.
+        protocol: collective::Protocol::Flat,
         transport: Default::default(),
         host: None,
     };

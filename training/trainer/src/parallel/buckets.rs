@@ -15,7 +15,8 @@ use planner::BUCKET_BYTES;
 
 use super::data::{AssignedLane, LanePlan};
 use super::gradients::GradientReducer;
-use super::peers::{Exchange, PeerGroup, PendingExchange};
+use super::groups::DataGroups;
+use super::peers::{Exchange, PendingExchange};
 use super::pieces::FlatSegments;
 
 /// A gradient with at least this many elements is reduced on its own, because concatenating it
@@ -69,6 +70,11 @@ impl GradientBuckets {
         }
         Self { buckets, bucket_of_block }
     }
+
+    /// Returns the index of the bucket that holds a block's gradients.
+    pub fn bucket_of(&self, block: usize) -> usize {
+        self.bucket_of_block[block]
+    }
 }
 
 impl GradientReducer for GradientBuckets {
@@ -80,7 +86,7 @@ impl GradientReducer for GradientBuckets {
         gradient: FlatSegments,
         assigned_lane: AssignedLane,
         lanes: &LanePlan,
-        peers: &PeerGroup,
+        DataGroups { peers, .. }: DataGroups<'_>,
     ) -> Result<(), CollectiveError> {
         let bucket = &mut self.buckets[self.bucket_of_block[block]];
         bucket.lane_gradients.extend(gradient);
@@ -115,7 +121,10 @@ impl GradientReducer for GradientBuckets {
         Ok(())
     }
 
-    fn collect(&mut self) -> Result<(FlatSegments, Duration), CollectiveError> {
+    fn collect(
+        &mut self,
+        _groups: DataGroups<'_>,
+    ) -> Result<(FlatSegments, Duration), CollectiveError> {
         let mut gradients = FlatSegments::default();
         let mut total_time = Duration::ZERO;
         for bucket in &mut self.buckets {

@@ -4,11 +4,15 @@
 //! Microbatches are grouped into a fixed number of *lanes*. Within a lane, microbatches are added
 //! one after another. The lanes are then summed in one fixed binary tree. A rank computes whole
 //! lanes, so the order of additions, and thus the rounding, does not depend on the number of ranks.
+//!
+//! Each shard group computes a contiguous range of lanes, in *rounds*. The lanes of a round share
+//! one gradient exchange.
 
 use std::ops::Range;
 
 use api::job::BatchConfig;
-use collective::{CollectiveError, Communicator, LaneFold, LaneTree, ReduceOp};
+use collective::{CollectiveError, Communicator, LaneFold, LaneTree, ReduceOp, Subtree};
+use planner::LaneRounds;
 
 use super::mesh::Mesh;
 
@@ -17,6 +21,8 @@ use super::mesh::Mesh;
 pub struct LanePlan {
     tree: LaneTree,
     assigned_lanes: Vec<AssignedLane>,
+    /// For each round, the subtrees of lanes that each rank of the shard group computes.
+    round_subtrees: Vec<Vec<Vec<Subtree>>>,
     microbatches_per_lane: u32,
     microbatch_size: u32,
 }
@@ -26,34 +32,56 @@ pub struct LanePlan {
 pub struct AssignedLane {
     /// The lane's index.
     pub lane: u32,
-    /// The number of lanes that this rank computes before this one.
+    /// The round that the lane belongs to.
     pub round: u32,
+    /// Whether this is the rank's last lane in the round.
+    pub ends_round: bool,
     /// Whether the result is used. Ranks that gather weights from each other must all compute the
     /// same number of lanes, so a rank with none left repeats one and discards the result.
     pub contributes: bool,
 }
 
 impl LanePlan {
-    /// Assigns lanes to the rank at `data_rank` in its data-parallel group: a contiguous range, or
-    /// every n-th lane if gradients are sharded.
+    /// Assigns lanes to the rank at `data_rank` in its data-parallel group.
     pub fn new(batch: &BatchConfig, mesh: &Mesh, data_rank: u32) -> Self {
         let tree = LaneTree::new(batch.lanes.get());
-        let assigned_lanes = if mesh.zero_stage < 2 {
-            let local_lanes = tree.lanes_of(data_rank, mesh.data_size);
-            let assign = |(round, lane)| AssignedLane { lane, round, contributes: true };
-            (0..).zip(local_lanes).map(assign).collect()
+        let max_lanes = tree.lanes().div_ceil(mesh.data_size) as usize;
+        let keeps_whole_gradients = mesh.zero_stage < 2 || mesh.shards() == 1;
+        let rounds = if keeps_whole_gradients {
+            LaneRounds { lanes_per_round: max_lanes, is_blockwise: false }
         } else {
-            let assign = |round: u32| {
-                let lane = round * mesh.data_size + data_rank;
-                let contributes = lane < tree.lanes();
-                AssignedLane { lane: lane.min(tree.lanes() - 1), round, contributes }
-            };
-            (0..tree.lanes().div_ceil(mesh.data_size)).map(assign).collect()
+            mesh.rounds
         };
 
+        let shards = mesh.shards();
+        let replica_lanes = tree.lanes_of(data_rank / shards, mesh.data_size / shards);
+        let mut own_lanes: Vec<u32> = Vec::new();
+        let mut round_subtrees: Vec<Vec<Vec<Subtree>>> = Vec::new();
+        for round in 0..max_lanes.div_ceil(rounds.lanes_per_round) as u32 {
+            let lanes_by_shard = rounds.lanes_by_shard(replica_lanes.clone(), shards, round);
+            own_lanes.extend(lanes_by_shard[(data_rank % shards) as usize].clone());
+            let subtrees = lanes_by_shard.into_iter().map(|lanes| tree.owned_subtrees(lanes));
+            round_subtrees.push(subtrees.collect());
+        }
+
+        // Lanes are spread evenly, so a rank lacks at most one, in the last round.
+        let contributing_lanes = own_lanes.len();
+        if !keeps_whole_gradients && contributing_lanes < max_lanes {
+            let repeated_lane = (0..tree.lanes()).rfind(|lane| !own_lanes.contains(lane));
+            own_lanes.extend(repeated_lane);
+        }
+
+        let assign = |(index, &lane): (usize, &u32)| AssignedLane {
+            lane,
+            round: (index / rounds.lanes_per_round) as u32,
+            ends_round: (index + 1).is_multiple_of(rounds.lanes_per_round)
+                || index + 1 == own_lanes.len(),
+            contributes: index < contributing_lanes,
+        };
         Self {
             tree,
-            assigned_lanes,
+            assigned_lanes: own_lanes.iter().enumerate().map(assign).collect(),
+            round_subtrees,
             microbatches_per_lane: batch.microbatches_per_lane(),
             microbatch_size: batch.microbatch_size(),
         }
@@ -67,6 +95,11 @@ impl LanePlan {
     /// Returns the lanes that this rank computes, in order.
     pub fn assigned_lanes(&self) -> &[AssignedLane] {
         &self.assigned_lanes
+    }
+
+    /// Returns the subtrees of lanes that each rank of the shard group computes in a round.
+    pub fn round_subtrees(&self, round: u32) -> &[Vec<Subtree>] {
+        &self.round_subtrees[round as usize]
     }
 
     /// Returns a lane's microbatches, numbered across the whole step.
@@ -119,6 +152,17 @@ mod tests {
     use std::num::NonZeroU32;
 
     use super::*;
+
+    #[test]
+    fn single_lane_rounds_deal_lanes_as_earlier_releases_do() {
+        let lanes = NonZeroU32::new(8).expect("not 0");
+        let batch = BatchConfig { global: lanes, lanes, ..Default::default() };
+        let lanes_of = |data_rank| {
+            let plan = LanePlan::new(&batch, &Mesh::data_parallel(3, 2), data_rank);
+            Vec::from_iter(plan.assigned_lanes.iter().map(|assigned| assigned.lane))
+        };
+        assert_eq!([0, 1, 2].map(lanes_of), [[0, 3, 6], [1, 4, 7], [2, 5, 7]]);
+    }
 
     #[test]
     fn every_lane_counts_once() {

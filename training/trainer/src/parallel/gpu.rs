@@ -14,7 +14,7 @@ use api::lock;
 use collective::nccl::{self, Exchanges, NcclGroup, PendingExchange};
 use collective::{CollectiveError, Communicator};
 use cuda::{Event, Gpu};
-use ops::FlatBuffer;
+use ops::{Device, FlatBuffer};
 
 use super::peers::Exchange;
 
@@ -46,6 +46,8 @@ pub struct EnqueuedExchange {
     gpu: Gpu,
     /// The lengths of the results, which are contiguous in one buffer.
     lengths: Vec<usize>,
+    /// The elements at the end of the results that the exchange does not produce.
+    trailing_zeros: usize,
     /// Set if the exchange is timed.
     end_event: Option<Arc<Event>>,
 }
@@ -93,8 +95,18 @@ impl NcclConnection {
         lengths: Vec<usize>,
     ) -> Result<EnqueuedExchange, CollectiveError> {
         let Self { group, gpu, is_ordered, .. } = self;
-        match exchange {
-            Exchange::SumLanes(..) if !is_ordered => {
+        let rank = group.rank().0 as usize;
+
+        match &exchange {
+            Exchange::ScatterLanes(_, subtrees_by_rank) if subtrees_by_rank[rank].is_empty() => {
+                // NCCL's reduce-scatter needs a term from every rank.
+                let len = inputs[0].len();
+                inputs.clear();
+                if !is_ordered {
+                    inputs.push(FlatBuffer::zeros(len, &Device::Gpu(*gpu)));
+                }
+            }
+            Exchange::SumLanes(..) | Exchange::ScatterLanes(..) if !is_ordered => {
                 inputs.split_off(1).into_iter().for_each(|other| inputs[0].accumulate(other));
             }
             // Send a single message, so that NCCL does not split the exchange across kernels.
@@ -104,18 +116,30 @@ impl NcclConnection {
         let mut inputs: Vec<_> =
             inputs.into_iter().map(|input| input.into_gpu_buffer(*gpu)).collect();
 
-        let start_event =
-            matches!(exchange, Exchange::SumLanes(..) | Exchange::AllToAll).then(|| {
-                gpu.communication_stream().wait_for_event(&gpu.compute_stream().record_event());
-                gpu.communication_stream().record_timed_event()
-            });
+        let carries_gradients = matches!(
+            exchange,
+            Exchange::SumLanes(..) | Exchange::ScatterLanes(..) | Exchange::AllToAll
+        );
+        let start_event = carries_gradients.then(|| {
+            gpu.communication_stream().wait_for_event(&gpu.compute_stream().record_event());
+            gpu.communication_stream().record_timed_event()
+        });
 
+        let mut trailing_zeros: usize = 0;
         let pending = match exchange {
             Exchange::Sum | Exchange::SumLanes(..) if !is_ordered => {
                 group.all_reduce(inputs.remove(0))
             }
             Exchange::Sum => group.sum(inputs.remove(0)),
             Exchange::SumLanes(tree, _) => group.reduce_lanes(&tree, inputs),
+            Exchange::ScatterLanes(..) if !is_ordered => {
+                trailing_zeros = lengths.iter().skip(1).sum();
+                group.reduce_scatter(inputs.remove(0))
+            }
+            Exchange::ScatterLanes(tree, subtrees_by_rank) => {
+                let shard_len = lengths.first().copied().unwrap_or(0);
+                group.scatter_lanes(&tree, &subtrees_by_rank, inputs, shard_len)
+            }
             Exchange::Gather => group.all_gather(inputs.remove(0)),
             Exchange::AllToAll => group.all_to_all(inputs.remove(0)),
             Exchange::Swap { to, from, .. } => {
@@ -131,7 +155,7 @@ impl NcclConnection {
             timing_events.push((start_event, Arc::clone(&end_event)));
             end_event
         });
-        Ok(EnqueuedExchange { pending, gpu: *gpu, lengths, end_event })
+        Ok(EnqueuedExchange { pending, gpu: *gpu, lengths, trailing_zeros, end_event })
     }
 
     /// Returns the time spent on gradient exchanges since the last call. The host must have waited
@@ -150,7 +174,10 @@ impl EnqueuedExchange {
     /// exchange.
     pub fn results(self) -> Vec<FlatBuffer> {
         self.end_event.inspect(|end_event| self.gpu.compute_stream().wait_for_event(end_event));
-        let combined = FlatBuffer::concat(self.pending.take().into_iter().map(FlatBuffer::from));
+        let received = self.pending.take().into_iter().map(FlatBuffer::from);
+        let zeros = FlatBuffer::zeros(self.trailing_zeros, &Device::Gpu(self.gpu));
+        let combined = FlatBuffer::concat(received.chain([zeros]));
+
         let mut offset = 0;
         let view = |length: usize| {
             offset += length;

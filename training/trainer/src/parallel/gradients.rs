@@ -7,8 +7,8 @@ use collective::CollectiveError;
 
 use super::buckets::GradientBuckets;
 use super::data::{AssignedLane, LanePlan};
+use super::groups::DataGroups;
 use super::mesh::Mesh;
-use super::peers::PeerGroup;
 use super::pieces::FlatSegments;
 use super::scatter::ShardedGradients;
 
@@ -25,28 +25,30 @@ pub trait GradientReducer {
         gradient: FlatSegments,
         assigned_lane: AssignedLane,
         lanes: &LanePlan,
-        peers: &PeerGroup,
+        groups: DataGroups<'_>,
     ) -> Result<(), CollectiveError>;
 
     /// Waits for the sums. Returns them with the total exchange time.
     ///
     /// # Errors
     /// If communication with a peer fails.
-    fn collect(&mut self) -> Result<(FlatSegments, Duration), CollectiveError>;
+    fn collect(
+        &mut self,
+        groups: DataGroups<'_>,
+    ) -> Result<(FlatSegments, Duration), CollectiveError>;
 }
 
-/// Creates the reducer for a rank's blocks. Below ZeRO stage 2 every rank gets all sums; otherwise
-/// it gets only its shard.
+/// Creates the reducer for a rank's blocks.
 pub fn create_gradient_reducer(
     table: &ParamTable,
     lanes: &LanePlan,
     mesh: &Mesh,
     rank: u32,
 ) -> Box<dyn GradientReducer> {
-    let (data_rank, stage) = mesh.data_rank_and_stage(rank);
-    if mesh.zero_stage < 2 {
-        Box::new(GradientBuckets::new(table, &mesh.chunks_of(stage), lanes))
-    } else {
-        Box::new(ShardedGradients::new(table, *lanes.tree(), data_rank, mesh.shards()))
+    if mesh.scatters_gradients() {
+        return Box::new(ShardedGradients::new(table, *lanes.tree(), mesh, rank));
     }
+
+    let (_, stage) = mesh.data_rank_and_stage(rank);
+    Box::new(GradientBuckets::new(table, &mesh.chunks_of(stage), lanes))
 }

@@ -13,12 +13,23 @@ use super::peers::PeerGroup;
 use super::stages::StageLinks;
 use super::tensor::TensorParallelGroup;
 
+/// The groups along the data axis.
+#[derive(Clone, Copy)]
+pub struct DataGroups<'a> {
+    /// The rank's shard group, or all data-parallel ranks if the state is not sharded.
+    pub peers: &'a PeerGroup,
+    /// The ranks that hold the same shard, if the state is both sharded and replicated.
+    pub replicas: Option<&'a PeerGroup>,
+}
+
 /// The groups that a rank belongs to.
 pub struct ProcessGroups {
     /// All ranks of the job.
     pub world: PeerGroup,
-    /// The data-parallel group. `None` if it equals `world`.
+    /// See [`DataGroups::peers`]. `None` if it equals `world`.
     data: Option<PeerGroup>,
+    /// See [`DataGroups::replicas`].
+    replicas: Option<PeerGroup>,
     /// The links to the other pipeline stages. `None` if there is only one stage.
     stages: Option<StageLinks>,
     tensor_group: TensorParallelGroup,
@@ -68,7 +79,14 @@ impl ProcessGroups {
         let mut data = None;
         let mut stages = None;
         let mut tensor = None;
-        if mesh.ranks() > mesh.data_size {
+        let mut replicas = None;
+        let shards = mesh.shards();
+        if 1 < shards && shards < mesh.data_size {
+            let has_same_replica = |data_rank: u32| data_rank / shards == coordinates[0] / shards;
+            let has_same_shard = |data_rank: u32| data_rank % shards == coordinates[0] % shards;
+            data = Some(create_axis_group("shards", 0, &has_same_replica)?);
+            replicas = Some(create_axis_group("replicas", 0, &has_same_shard)?);
+        } else if mesh.ranks() > mesh.data_size {
             data = Some(create_axis_group("data", 0, &|_| true)?);
         }
         if mesh.tensor_size > 1 {
@@ -96,7 +114,7 @@ impl ProcessGroups {
         let tensor_group =
             TensorParallelGroup::new(tensor, coordinates[2] as usize, mesh.tensor_size as usize);
         let world = PeerGroup::new(Box::new(world), device, nccl.as_ref())?;
-        Ok(Self { world, data, stages, tensor_group, nccl })
+        Ok(Self { world, data, replicas, stages, tensor_group, nccl })
     }
 
     /// Returns an error if a GPU exchange failed on this rank. Call this after synchronizing the
@@ -109,12 +127,15 @@ impl ProcessGroups {
     /// Returns the GPU time spent on gradient exchanges since the last call. Call this after
     /// [`ProcessGroups::check`].
     pub fn gradient_time(&self) -> Duration {
-        self.data.as_ref().unwrap_or(&self.world).gradient_time()
+        let replica_time = self.replicas.as_ref().map_or(Duration::ZERO, PeerGroup::gradient_time);
+        self.data.as_ref().unwrap_or(&self.world).gradient_time() + replica_time
     }
 
-    /// Borrows the data-parallel group, the pipeline links and the tensor group at once.
-    pub fn split_mut(&mut self) -> (&PeerGroup, Option<&mut StageLinks>, &TensorParallelGroup) {
-        (self.data.as_ref().unwrap_or(&self.world), self.stages.as_mut(), &self.tensor_group)
+    /// Borrows the data-parallel groups, the pipeline links and the tensor group at once.
+    pub fn split_mut(&mut self) -> (DataGroups<'_>, Option<&mut StageLinks>, &TensorParallelGroup) {
+        let peers = self.data.as_ref().unwrap_or(&self.world);
+        let data_groups = DataGroups { peers, replicas: self.replicas.as_ref() };
+        (data_groups, self.stages.as_mut(), &self.tensor_group)
     }
 }
 

@@ -3,13 +3,18 @@
 //! Ranks are numbered host by host, so mesh neighbours are physically close. The tensor axis varies
 //! fastest because it communicates most, followed by the data axis and then the pipeline stage. A
 //! *chunk* is a range of consecutive model blocks.
+//!
+//! The data axis consists of *shard groups* of consecutive ranks. Each group holds one replica of
+//! the state, which ZeRO shards across the group's ranks.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 
-use algorithms::ParamTable;
-use api::job::ParallelConfig;
-use planner::PipelineLayout;
+use algorithms::{ParamTable, TransformerSizes};
+use api::JobSpec;
+use api::job::{ParallelConfig, Precision};
+use collective::Protocol;
+use planner::{LaneRounds, PipelineLayout, ShardedStep};
 
 use super::layout::StateLayout;
 use crate::error::TrainError;
@@ -30,6 +35,14 @@ pub struct Mesh {
     pub zero_stage: u8,
     /// Whether ranks back up each other's state; see [`ParallelConfig::copies`].
     pub keeps_backups: bool,
+    /// The version of the exchanges that all ranks understand.
+    pub protocol: Protocol,
+    /// Which lanes share an exchange at ZeRO stages 2 and 3.
+    pub rounds: LaneRounds,
+    /// Whether the weights of matrix products are gathered in bf16.
+    pub gathers_bf16: bool,
+    /// The number of ranks in a shard group.
+    shard_count: u32,
     /// The distance from a rank to the rank that holds its backup.
     backup_offset: u32,
     /// Whether some state exists on only one host, although the job spans several.
@@ -90,16 +103,55 @@ impl Mesh {
             .unwrap_or(1);
 
         let ParallelConfig { zero: zero_stage, copies: keeps_backups, .. } = *parallel;
+        let data_size = groups / stages;
+        let shard_count =
+            if sufficient_stages.is_some() { parallel.shard_count(data_size) } else { data_size };
         Ok(Self {
-            data_size: groups / stages,
+            data_size,
             stages,
             tensor_size,
             chunks: split_into_chunks(table, chunk_count(stages) as usize),
             zero_stage: if sufficient_stages.is_some() { zero_stage } else { 3 },
             keeps_backups,
+            protocol: Protocol::Hierarchical,
+            rounds: LaneRounds::SINGLE_LANES,
+            gathers_bf16: false,
+            shard_count,
             backup_offset: (ranks / 2).max(1),
             has_single_host_state: false,
         })
+    }
+
+    /// Chooses the exchanges that `protocol` allows. `sizes` is set if the model is a transformer.
+    pub fn with_protocol(
+        mut self,
+        protocol: Protocol,
+        spec: &JobSpec,
+        sizes: Option<TransformerSizes>,
+    ) -> Self {
+        self.protocol = protocol;
+        if protocol == Protocol::Flat {
+            // This protocol has no shard groups.
+            self.shard_count = if self.zero_stage == 0 { 1 } else { self.data_size };
+            return self;
+        }
+        let Some(sizes) = sizes else { return self };
+
+        let step = ShardedStep {
+            sizes,
+            zero: self.zero_stage,
+            shards: self.shard_count as usize,
+            tensor: self.tensor_size as usize,
+            pipeline: self.stages as usize,
+            recompute: spec.parallel.recompute,
+            lanes_per_rank: spec.batch.lanes.get().div_ceil(self.data_size) as usize,
+            microbatches_per_lane: spec.batch.microbatches_per_lane() as usize,
+            microbatch_size: spec.batch.microbatch_size() as usize,
+            has_memory_limit: spec.resources.memory.is_some(),
+        };
+        self.rounds = step.rounds();
+        self.gathers_bf16 = self.shard_count > 1 && spec.resources.precision == Precision::Bf16;
+        self
     }
 
     /// Places backups so that the whole state survives the loss of one host. `hosts` holds each
@@ -144,7 +196,22 @@ impl Mesh {
 
     /// Returns the number of ranks across which a stage's state is sharded.
     pub fn shards(&self) -> u32 {
-        if self.zero_stage == 0 { 1 } else { self.data_size }
+        self.shard_count
+    }
+
+    /// Returns a rank's index in its shard group.
+    pub fn shard(&self, rank: u32) -> u32 {
+        self.data_rank_and_stage(rank).0 % self.shard_count
+    }
+
+    /// Returns whether a rank receives only its shard of the summed gradients.
+    pub fn scatters_gradients(&self) -> bool {
+        self.shard_count > 1 && (self.zero_stage >= 2 || self.protocol != Protocol::Flat)
+    }
+
+    /// Returns whether the weights that are not trained are sharded, too.
+    pub fn shards_frozen_weights(&self) -> bool {
+        self.shard_count > 1 && self.zero_stage == 3 && self.protocol != Protocol::Flat
     }
 
     /// Returns a rank's index among the ranks that hold the same state, and their count.
@@ -235,15 +302,26 @@ pub fn shard_edges(table: &ParamTable, block: usize, shards: u32) -> Vec<usize> 
         return vec![range.start, range.end];
     }
 
-    let block_entries = table.entries.iter().filter(|entry| entry.block == block);
-    let mut norm_block_starts: Vec<usize> =
-        block_entries.flat_map(|entry| entry.range.clone().step_by(NORM_BLOCK)).collect();
-    let blocks_per_shard = norm_block_starts.len().div_ceil(shards as usize).max(1);
-    norm_block_starts.push(range.end);
-    let last = norm_block_starts.len() - 1;
-    (0..=shards as usize)
-        .map(|shard| norm_block_starts[(shard * blocks_per_shard).min(last)])
-        .collect()
+    let entries = &table.entries[table.block_entries(block)];
+    let piece_start = |mut piece: usize| {
+        for entry in entries {
+            let pieces = entry.range.len().div_ceil(NORM_BLOCK);
+            if piece < pieces {
+                return entry.range.start + piece * NORM_BLOCK;
+            }
+            piece -= pieces;
+        }
+        range.end
+    };
+    shard_norm_edges(table, block, shards).into_iter().map(piece_start).collect()
+}
+
+/// Returns the boundaries of [`shard_edges`], counted in pieces from the start of the model block.
+pub fn shard_norm_edges(table: &ParamTable, block: usize, shards: u32) -> Vec<usize> {
+    let entries = &table.entries[table.block_entries(block)];
+    let pieces: usize = entries.iter().map(|entry| entry.range.len().div_ceil(NORM_BLOCK)).sum();
+    let pieces_per_shard = pieces.div_ceil(shards as usize);
+    (0..=shards as usize).map(|shard| pieces.min(shard * pieces_per_shard)).collect()
 }
 
 /// Splits a model into chunks with roughly equal parameter counts and at least one block each.
@@ -289,6 +367,10 @@ mod tests {
                 chunks: Vec::new(),
                 zero_stage,
                 keeps_backups: true,
+                protocol: Protocol::Hierarchical,
+                rounds: LaneRounds::SINGLE_LANES,
+                gathers_bf16: false,
+                shard_count: if zero_stage == 0 { 1 } else { data_size },
                 backup_offset: 1,
                 has_single_host_state: false,
             }
@@ -356,6 +438,21 @@ mod tests {
             Mesh::new(&parallel, &table, 5).expect_err("odd").to_string(),
             "5 ranks cannot form groups of parallel.tensor = 2"
         );
+    }
+
+    #[test]
+    fn shard_groups_on_different_hosts_need_no_backups() {
+        let table = table(&[100_000, 100_000]);
+        let parallel =
+            ParallelConfig { zero: 3, shard_group: NonZeroU32::new(2), ..Default::default() };
+        let on_hosts = |hosts: [&str; 4]| {
+            Mesh::new(&parallel, &table, 4).expect("fits").with_hosts(&hosts.map(String::from))
+        };
+
+        let mesh = on_hosts(["a", "a", "b", "b"]);
+        assert_eq!(mesh.layout(&table, 1), mesh.layout(&table, 3));
+        assert_eq!((mesh.replica(3), mesh.backup_rank(3)), ((1, 2), None));
+        assert!(on_hosts(["a", "a", "a", "b"]).backup_rank(0).is_some());
     }
 
     #[test]

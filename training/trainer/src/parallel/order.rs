@@ -12,6 +12,9 @@
 //! they synchronize with the others only during their first and last microbatch. Every schedule
 //! runs those passes in block order.
 //!
+//! A sum across shard groups directly follows a gradient exchange, or the stage's last task. It
+//! therefore has the same place in this order on all of its ranks.
+//!
 //! A *chunk* is a range of consecutive model blocks.
 
 use super::mesh::TiedParams;

@@ -29,7 +29,16 @@ pub enum Exchange {
     /// Sums all lanes (fixed groups of microbatches; see `data.rs`). Takes one partial sum for each
     /// subtree of lanes that this rank computed.
     SumLanes(LaneTree, Vec<Subtree>),
-    /// Concatenates the equal-length buffers of all ranks.
+    /// Sums lanes, and gives each rank only its shard. Lists the subtrees of every rank in the
+    /// group, which need not cover the tree.
+    ///
+    /// Takes one partial sum for each of this rank's subtrees, with an equally long shard for every
+    /// rank. A rank without subtrees passes one buffer of that length, whose values are ignored.
+    /// Returns one shard for each subtree that [`LaneTree::merge_subtrees`] makes of all of them.
+    /// With relaxed determinism on GPUs, the first shard holds the whole sum and the others zeros.
+    ScatterLanes(LaneTree, Vec<Vec<Subtree>>),
+    /// Concatenates the equal-length buffers of all ranks. Bits are copied unchanged, so an element
+    /// may also hold two bf16 values.
     Gather,
     /// Sends the i-th part to rank i, and receives the i-th part from it.
     AllToAll,
@@ -136,6 +145,10 @@ impl PeerGroup {
         match exchange {
             Exchange::Swap { lengths, .. } => lengths.clone(),
             Exchange::Gather => vec![inputs[0].len() * self.ranks],
+            Exchange::ScatterLanes(tree, subtrees_by_rank) => {
+                let sum_count = tree.merge_subtrees(subtrees_by_rank.iter().flatten()).len();
+                vec![inputs[0].len() / self.ranks; sum_count]
+            }
             _ => vec![inputs[0].len()],
         }
     }
@@ -159,8 +172,10 @@ impl Exchange {
         }
 
         let zeroed_outputs = || lengths.iter().map(|len| vec![0f32; *len]).collect::<Vec<_>>();
-        let mut outputs =
-            if let Self::Sum | Self::SumLanes(..) = self { Vec::new() } else { zeroed_outputs() };
+        let mut outputs = match self {
+            Self::Sum | Self::SumLanes(..) | Self::ScatterLanes(..) => Vec::new(),
+            _ => zeroed_outputs(),
+        };
 
         match self {
             Self::Sum => {
@@ -190,6 +205,22 @@ impl Exchange {
                 }
                 inputs.truncate(1);
                 return Ok(inputs);
+            }
+            Self::ScatterLanes(tree, subtrees_by_rank) => {
+                let shard_len = inputs[0].len() / group.world_size() as usize;
+                if subtrees_by_rank[group.rank().0 as usize].is_empty() {
+                    inputs.clear();
+                }
+
+                let values: Vec<_> = inputs.iter().map(FlatBuffer::read).collect();
+                let partials: Vec<&[f32]> = values.iter().map(|partial| &**partial).collect();
+                outputs = collective::scatter_lanes(
+                    group,
+                    &tree,
+                    &subtrees_by_rank,
+                    &partials,
+                    shard_len,
+                )?;
             }
             Self::Gather => {
                 group.all_gather((&*inputs[0].read()).into(), (&mut outputs[0]).into())?

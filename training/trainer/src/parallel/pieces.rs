@@ -111,11 +111,17 @@ pub fn padded_shard_len(edges: &[usize]) -> usize {
 
 /// Removes the zeros that [`FlatSegments::pad_shards`] added.
 pub fn strip_padding(padded: FlatBuffer, edges: &[usize]) -> FlatBuffer {
-    if padded.len() == edges[edges.len() - 1] - edges[0] {
-        return padded;
+    let shard_len = padded_shard_len(edges);
+    let total_len = edges[edges.len() - 1] - edges[0];
+    let is_padded_only_at_end = edges
+        .iter()
+        .enumerate()
+        .all(|(shard, edge)| edge - edges[0] == total_len.min(shard * shard_len));
+    if is_padded_only_at_end {
+        return padded.view(0..total_len);
     }
 
-    let starts = (0..).step_by(padded_shard_len(edges));
+    let starts = (0..).step_by(shard_len);
     FlatBuffer::concat(
         edges
             .windows(2)

@@ -13,9 +13,11 @@ use api::Rank;
 use api::protocol::control::{ControlError, ControlSocket, OrderReceiver};
 use api::protocol::data_plane::DataPlane;
 use api::protocol::session::{FINAL_FLIGHT_LOG_REQUEST, RankOrder, RankReport};
+use api::spec::command::CommandSpec;
 use checkpoint::ManifestInfo;
 use collective::{
-    CollectiveError, FlightRecorder, GroupOptions, Listener, ProcessGroup, TcpOptions,
+    CollectiveError, Communicator, FlightRecorder, GroupOptions, Listener, ProcessGroup, Protocol,
+    TcpOptions,
 };
 use store::Store;
 
@@ -28,10 +30,13 @@ use crate::recovery::agreement::{Disagreement, check_agreement};
 use crate::recovery::membership::Membership;
 use crate::recovery::rank_state::RankState;
 use crate::recovery::sync_state::{SyncedState, synchronize_state};
+use crate::train::progress_reporter::ProgressReporter;
 use crate::train::{TrainOutcome, Trainer};
 
 /// Every peer is already listening once the addresses are known, so connecting is quick.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Large groups take longer to form, so they get one [`CONNECT_TIMEOUT`] per this many ranks.
+const RANKS_PER_CONNECT_TIMEOUT: u32 = 64;
 /// This timeout is long because other ranks may still be reading large datasets, the control plane
 /// may be down, and this process may hold the job's only state. The leader and the worker kill
 /// processes when necessary.
@@ -184,9 +189,13 @@ impl GangMember {
         let mut communicator = self.join_group(rank_state, membership)?;
         let connect_time = started_at.elapsed();
 
-        let mut mesh =
-            Mesh::new(&rank_state.spec.parallel, &rank_state.table, membership.world_size)?;
+        let spec = &rank_state.spec;
+        let sizes =
+            rank_state.training.network().and_then(|problem| problem.transformer_sizes(spec));
+        let mut mesh = Mesh::new(&spec.parallel, &rank_state.table, membership.world_size)?
+            .with_protocol(communicator.protocol(), spec, sizes);
         self.recorder.set_tag("agreeing on the state");
+        let progress_reporter = ProgressReporter::for_loading(&self.control);
         let SyncedState { state_source, base } = synchronize_state(
             rank_state,
             &mut mesh,
@@ -194,6 +203,8 @@ impl GangMember {
             membership,
             (&self.store, &self.info),
         )?;
+        drop(progress_reporter);
+
         rank_state.load_frozen(&mesh, membership.rank.0)?;
         let step = rank_state.step();
         if matches!(state_source, StateSource::Members { .. }) && membership.rank == Rank(0) {
@@ -294,12 +305,12 @@ impl GangMember {
         let listen_address = listener.address();
         let fingerprint = self.fingerprint.clone();
         self.control.report(&RankReport::Listening { address: listen_address, fingerprint })?;
-        let addresses = loop {
+        let (addresses, level) = loop {
             match self.orders.next(ORDER_TIMEOUT)? {
-                RankOrder::Peers { generation, addresses }
+                RankOrder::Peers { generation, addresses, level }
                     if generation == membership.generation =>
                 {
-                    break addresses;
+                    break (addresses, level);
                 }
                 RankOrder::Regroup(order) if order.generation > membership.generation => {
                     return Err(Interruption::Superseded(Box::new((*order).into())));
@@ -309,6 +320,12 @@ impl GangMember {
             }
         };
 
+        // During a rolling upgrade, some ranks may know only the older protocol.
+        let protocol = if level >= CommandSpec::LARGE_MODEL_LEVEL {
+            Protocol::Hierarchical
+        } else {
+            Protocol::Flat
+        };
         let options = GroupOptions {
             job: rank_state.spec.name.clone(),
             group: "data".into(),
@@ -316,9 +333,11 @@ impl GangMember {
             rank: membership.rank,
             world_size: membership.world_size,
             secret: membership.secret.clone(),
-            connect_timeout: CONNECT_TIMEOUT,
+            connect_timeout: CONNECT_TIMEOUT
+                * membership.world_size.div_ceil(RANKS_PER_CONNECT_TIMEOUT),
             transport: transport(&self.data_plane),
             host: None,
+            protocol,
         };
         self.recorder.set_tag("forming the group");
         let is_encrypted = self.tcp.tls.is_some();

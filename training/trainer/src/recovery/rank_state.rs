@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use algorithms::{FrozenWeights, NetworkProblem, ParamTable, TrainingTask, last_step};
+use algorithms::{NetworkProblem, ParamTable, TrainingTask, last_step};
 use api::samples::SampleTally;
 use api::{JobSpec, Step};
 use learners::Learner;
@@ -12,7 +12,7 @@ use ops::FlatBuffer;
 use serde::{Deserialize, Serialize};
 
 use crate::error::TrainError;
-use crate::parallel::Mesh;
+use crate::parallel::{FrozenState, Mesh};
 use crate::state::TrainState;
 use crate::train::optimizer::Optimizer;
 
@@ -25,7 +25,7 @@ pub struct RankState {
     /// Where the parameters are in flat buffers.
     pub table: ParamTable,
     /// The weights of this rank's blocks that are not trained.
-    pub frozen_weights: FrozenWeights,
+    pub frozen_weights: FrozenState,
     /// Update rule.
     pub optimizer: Optimizer,
     /// Where tensors live.
@@ -118,9 +118,7 @@ impl RankState {
     /// Fails if the base model is damaged.
     pub fn load_frozen(&mut self, mesh: &Mesh, rank: u32) -> Result<(), TrainError> {
         let Some(problem) = self.training.network() else { return Ok(()) };
-        let blocks = mesh.chunks_of(mesh.data_rank_and_stage(rank).1).into_iter().flatten();
-        let tensor_rank = mesh.tensor_rank(rank) as usize;
-        Ok(self.frozen_weights.load(problem, &self.table, blocks, tensor_rank, &self.device)?)
+        Ok(self.frozen_weights.load(problem, &self.table, mesh, rank, &self.device)?)
     }
 
     /// Returns the learner, if the job has one.

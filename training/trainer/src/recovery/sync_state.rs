@@ -176,8 +176,7 @@ pub fn synchronize_state(
     for state in rank_state.state.iter_mut().chain(&mut rank_state.backup) {
         state.buffers_mut().into_iter().for_each(|buffer| buffer.move_to(&rank_state.device));
     }
-    // Keep a bf16 copy only of unsharded weights. Sharded weights are gathered in f32, so their
-    // copy would never be read.
+    // Keep a bf16 copy only of unsharded weights. Shards are rounded when they are gathered.
     if let Some(state) = rank_state.state.as_mut().filter(|_| mesh.shards() == 1) {
         state.values.attach_bf16_copy();
     }
@@ -283,6 +282,7 @@ fn transfer_state(
             let Some((buffers, local_range)) = source else { continue };
             for buffer in buffers.into_iter().filter(|buffer| !buffer.is_empty()) {
                 communicator.send((&*buffer.view(local_range.clone()).read()).into(), *to)?;
+                api::progress::record_chunk();
             }
             continue;
         };

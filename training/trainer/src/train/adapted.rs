@@ -1,42 +1,51 @@
-//! Writes the model of a job with frozen weights: the base model's file, combined with the trained
-//! tensors.
+//! Writes the model of a job with frozen weights as one file. The base model's tensors are streamed
+//! to the store together with the trained ones.
 
-use std::fs::{self, File};
-use std::io::{BufWriter, Write};
+use std::time::Duration;
 
-use api::Generation;
-use api::protocol::events::ModelArtifact;
-use checkpoint::{CheckpointSaver, SaveError};
-use store::keys::{self, MODEL_WEIGHTS};
-use store::{StoreError, import_weights};
+use algorithms::{ShardChunk, ShardPlan};
+use api::job::OutputConfig;
+use api::units::ByteSize;
+use checkpoint::{CheckpointSaver, UploadEvent};
+use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
 
 use crate::error::TrainError;
 use crate::recovery::rank_state::RankState;
 
-/// Writes the combined model to the store. Returns its key, hash and size, as
-/// [`CheckpointSaver::put_model`] does.
+/// Writes the combined model to the store. `values` holds each trained parameter. Returns the
+/// model's key, hash and size, as [`CheckpointSaver::put_model`] does.
 pub(super) fn write(
     rank_state: &RankState,
-    generation: Generation,
     saver: &CheckpointSaver,
-    values: Vec<Vec<f32>>,
+    values: &[Vec<f32>],
     descriptor_json: &[u8],
 ) -> Result<(String, String, u64), TrainError> {
-    let (store, runtime) = saver.store_and_runtime();
-    let scratch = store::scratch_dir();
-    let io_error = |error| SaveError::from(StoreError::from_local_io(&scratch, &error));
-    let folder = fs::create_dir_all(&scratch).and_then(|()| tempfile::tempdir_in(&scratch));
-    let folder = folder.map_err(io_error)?;
+    let table = &rank_state.table;
+    let one_file = OutputConfig { shard_size: Some(ByteSize(u64::MAX)), ..OutputConfig::default() };
+    let plan = ShardPlan::new(table, rank_state.problem().base.as_ref(), &one_file)?;
+    let file = &plan.files[0];
 
-    let path = folder.path().join(MODEL_WEIGHTS);
-    let mut file = BufWriter::new(File::create(&path).map_err(io_error)?);
-    rank_state.problem().write_over_base(&rank_state.table, values, &mut file)?;
-    file.flush().map_err(io_error)?;
+    let read_chunk = |index: usize| match &file.chunks[index] {
+        ShardChunk::Header(header) => Ok(header.clone()),
+        ShardChunk::Frozen { tensor, bytes } => plan.read_frozen(tensor, bytes.clone()),
+        ShardChunk::Trained { entry, rows } => {
+            let row_length: usize = table.entries[*entry].spec.shape[1..].iter().product();
+            Ok(plan.encode(&values[*entry][rows.start * row_length..rows.end * row_length]))
+        }
+    };
 
-    let name = &rank_state.spec.name;
-    let key = Some(keys::model(name, generation));
-    let upload = import_weights(store, name, key, descriptor_json.to_vec().into(), &path, &|_| ());
-    let ModelArtifact { key, sha256, bytes, .. } =
-        runtime.block_on(upload).map_err(SaveError::from)?;
-    Ok((key, sha256, bytes))
+    let upload = saver.upload_model_shard(MODEL_WEIGHTS, file.bytes, file.chunks.len());
+    let stored_file = loop {
+        match upload.next_event(Duration::MAX)? {
+            Some(UploadEvent::NeedsChunk(request)) => {
+                let chunk = read_chunk(request.index)?;
+                request.respond(chunk);
+            }
+            Some(UploadEvent::Stored(stored_file)) => break stored_file,
+            None => {}
+        }
+    };
+
+    saver.put_model_file(MODEL_DESCRIPTOR, descriptor_json)?;
+    Ok((saver.model_folder(), stored_file.sha256, stored_file.bytes))
 }

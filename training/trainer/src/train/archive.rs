@@ -3,39 +3,56 @@
 
 use std::fs;
 
+use algorithms::{ModelDescriptor, WeightFile};
 use checkpoint::{CheckpointSaver, SaveError};
-use store::keys::{MODEL_ARCHIVE, MODEL_DESCRIPTOR, MODEL_WEIGHTS};
-use store::{StoreError, copy_file_to_store, retry_for};
+use store::keys::{MODEL_ARCHIVE, MODEL_DESCRIPTOR};
+use store::model_files::download_model;
+use store::upload::pack_objects;
+use store::{StoreError, retry_for};
+use tempfile::TempDir;
 
 use crate::error::TrainError;
 
-/// Packs the model stored under `key`, and uploads the archive next to it.
+/// Packs the stored model, and uploads the archive next to it. With a learner's descriptor, the
+/// archive also holds the model in other frameworks' formats.
 pub(super) fn write(
     saver: &CheckpointSaver,
-    key: &str,
-    descriptor_json: &[u8],
+    weight_files: &[String],
+    learner_descriptor: Option<&ModelDescriptor>,
 ) -> Result<(), TrainError> {
     let (store, runtime) = saver.store_and_runtime();
+    let exports = learner_descriptor.map(|it| export_learner(saver, it)).transpose()?;
+    let exports_folder = exports.as_ref().map(TempDir::path);
+
+    let folder = saver.model_folder();
+    let file_names = [MODEL_DESCRIPTOR].into_iter().chain(weight_files.iter().map(String::as_str));
+    let source_keys: Vec<String> = file_names.map(|name| format!("{folder}/{name}")).collect();
+    let archive_key = format!("{folder}/{MODEL_ARCHIVE}");
+
+    let upload = pack_objects(store, &source_keys, exports_folder, &archive_key);
+    Ok(runtime.block_on(upload).map_err(SaveError::from)?)
+}
+
+/// Returns a folder with the stored model in other frameworks' formats.
+fn export_learner(
+    saver: &CheckpointSaver,
+    descriptor: &ModelDescriptor,
+) -> Result<TempDir, TrainError> {
+    let (store, runtime) = saver.store_and_runtime();
+    let key = saver.model_folder();
+    let model = create_scratch_folder()?;
+    let on_progress = |_: u64| api::progress::record_chunk();
+    let download = || download_model(store, &key, None, model.path(), &on_progress);
+    runtime.block_on(retry_for(store.retry_window, download)).map_err(SaveError::from)?;
+
+    let exports = create_scratch_folder()?;
+    let weights = WeightFile::open_folder(model.path())?;
+    algorithms::write_exports(descriptor, &weights, exports.path())?;
+    Ok(exports)
+}
+
+fn create_scratch_folder() -> Result<TempDir, SaveError> {
     let scratch = store::scratch_dir();
-    let io_error = |error| SaveError::from(StoreError::from_local_io(&scratch, &error));
     let folder = fs::create_dir_all(&scratch).and_then(|()| tempfile::tempdir_in(&scratch));
-    let folder = folder.map_err(io_error)?;
-    let files = folder.path().join("files");
-    let archive = folder.path().join(MODEL_ARCHIVE);
-
-    let weights_key = format!("{key}/{MODEL_WEIGHTS}");
-    let weights = runtime
-        .block_on(retry_for(store.retry_window, || store.get(&weights_key)))
-        .map_err(SaveError::from)?;
-    fs::create_dir(&files).map_err(io_error)?;
-    fs::write(files.join(MODEL_WEIGHTS), &weights).map_err(io_error)?;
-    fs::write(files.join(MODEL_DESCRIPTOR), descriptor_json).map_err(io_error)?;
-    let descriptor =
-        serde_json::from_slice(descriptor_json).map_err(|error| io_error(error.into()))?;
-    algorithms::write_exports(&descriptor, &weights, &files)?;
-
-    store::archive::pack(&files, &archive).map_err(io_error)?;
-    let key = format!("{key}/{MODEL_ARCHIVE}");
-    let upload_result = runtime.block_on(copy_file_to_store(store, &key, &archive, &|_| ()));
-    Ok(upload_result.map_err(SaveError::from)?)
+    folder.map_err(|error| StoreError::from_local_io(&scratch, &error).into())
 }

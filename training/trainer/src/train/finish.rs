@@ -2,15 +2,38 @@
 
 use std::cell::OnceCell;
 
+use algorithms::ShardPlan;
 use api::Rank;
+use api::job::{OutputConfig, OutputDtype};
 use api::protocol::events::ModelArtifact;
 use api::protocol::session::{RankReport, StopCause};
 use api::samples::SampleTally;
+use api::weight_index::INDEX_FILE;
+use checkpoint::CheckpointSaver;
+use collective::Protocol;
+use store::keys::MODEL_WEIGHTS;
 
+use super::progress_reporter::ProgressReporter;
+use super::sharded_model::ShardedSave;
 use super::{TrainOutcome, Trainer, adapted, archive, missing_state_error};
 use crate::error::TrainError;
 use crate::parallel::StateLayout;
 use crate::recovery::rank_state::RankState;
+
+/// A model whose files are all in the store.
+struct StoredModel {
+    /// The location, digest and size. The other fields are not set yet.
+    artifact: ModelArtifact,
+    /// The names of the files other than `model.json`.
+    weight_files: Vec<String>,
+}
+
+impl StoredModel {
+    fn single_file((key, sha256, bytes): (String, String, u64)) -> Self {
+        let artifact = ModelArtifact { key, sha256, bytes, ..ModelArtifact::default() };
+        Self { artifact, weight_files: vec![MODEL_WEIGHTS.to_owned()] }
+    }
+}
 
 impl Trainer {
     pub(super) fn save_and_stop(
@@ -47,82 +70,35 @@ impl Trainer {
         let holders: Vec<_> =
             holders.map(|rank| (Rank(rank), self.mesh.layout(&rank_state.table, rank))).collect();
         let mut saver = self.checkpoints.take_saver()?;
-        if self.is_rank_zero() {
-            let Some(state) = &rank_state.state else { return Err(missing_state_error()) };
-            let (descriptor, tensors): (_, Vec<_>) = match &learner_model {
-                Some((tensors, descriptor)) => {
-                    let tensors = tensors.iter().map(|it| (it.name.as_str(), &it.shape[..]));
-                    (serde_json::to_vec(descriptor), tensors.collect())
-                }
-                None => {
-                    let specs = rank_state.table.entries.iter().map(|entry| &entry.spec);
-                    let tensors = specs.map(|spec| (spec.name.as_str(), &spec.shape[..]));
-                    let mut descriptor = rank_state.problem().descriptor.clone();
-                    descriptor.visualizations = rank_state.problem().visualizations(|entry| {
-                        self.gather_param(rank_state, &holders, Some(entry))?
-                            .ok_or_else(missing_state_error)
-                    })?;
-                    (serde_json::to_vec_pretty(&descriptor), tensors.collect())
-                }
-            };
-            let descriptor = descriptor
-                .map_err(|e| TrainError::Job(format!("model.json cannot be written: {e}")))?;
+        let progress_reporter = ProgressReporter::for_saving(&self.control, self.is_rank_zero());
+
+        let stored_model = if let Some(plan) = self.plan_shards(rank_state)? {
+            self.write_sharded_model(rank_state, &holders, &plan, &saver)?
+        } else if !self.is_rank_zero() {
+            None
+        } else if let Some((tensors, descriptor)) = &learner_model {
+            let shapes: Vec<_> =
+                tensors.iter().map(|it| (it.name.as_str(), &it.shape[..])).collect();
+            let descriptor = serde_json::to_vec(descriptor).map_err(descriptor_error)?;
+            let read_tensor = |index: usize| Some(tensors[index].values.clone());
             saver.check_model_absent()?;
+            Some(StoredModel::single_file(saver.put_model(&shapes, read_tensor, &descriptor)?))
+        } else {
+            Some(self.write_single_file(rank_state, &holders, &mut saver)?)
+        };
 
-            let gather_error = OnceCell::new();
-            let read_param = |entry: usize| {
-                if let Some((tensors, _)) = &learner_model {
-                    return Some(tensors[entry].values.clone());
-                }
-                self.gather_param(rank_state, &holders, Some(entry)).unwrap_or_else(|error| {
-                    gather_error.get_or_init(|| error);
-                    None
-                })
-            };
-            let write_result = if rank_state.table.frozen.is_some() {
-                self.report_busy("writing the model")?;
-                let values: Option<_> = (0..tensors.len()).map(read_param).collect();
-                values.ok_or_else(missing_state_error).and_then(|values| {
-                    adapted::write(
-                        rank_state,
-                        self.membership.generation,
-                        &saver,
-                        values,
-                        &descriptor,
-                    )
-                })
-            } else {
-                saver.put_model(&tensors, read_param, &descriptor).map_err(TrainError::from)
-            };
-            let (key, sha256, bytes) =
-                write_result.map_err(|error| gather_error.into_inner().unwrap_or(error))?;
+        if let Some(model) = &stored_model
+            && !rank_state.spec.outputs().is_empty()
+        {
+            self.report_busy("packing the model")?;
+            let learner_descriptor = learner_model.as_ref().map(|(_, descriptor)| descriptor);
+            archive::write(&saver, &model.weight_files, learner_descriptor)?;
+        }
 
-            if !rank_state.spec.outputs().is_empty() {
-                self.report_busy("packing the model")?;
-                archive::write(&saver, &key, &descriptor)?;
-            }
-
-            let step = state.step;
-            let metrics = rank_state.progress.metrics.clone();
-            let samples = learner_model.is_none().then_some(rank_state.progress.samples);
-            let artifact = ModelArtifact {
-                key,
-                sha256,
-                bytes,
-                step,
-                metrics,
-                samples,
-                ..ModelArtifact::default()
-            };
-            if let Some(SampleTally { epochs_verified, count, .. }) = samples {
-                println!(
-                    "samples: {epochs_verified} whole epochs with every sample exactly once, and {count} \
-                 of the next"
-                );
-            }
-            self.warn_if_loss_rose(rank_state)?;
-            println!("model written: sha256 {} ({} bytes)", artifact.sha256, artifact.bytes);
-            self.control.report(&RankReport::Finished(artifact))?;
+        if let Some(model) = stored_model {
+            // Only rank 0 is done. The others need their reporters while they wait below.
+            drop(progress_reporter);
+            self.report_model(rank_state, model.artifact)?;
         }
 
         // The other ranks serve rank 0's parameter requests here, until rank 0 arrives and requests
@@ -131,6 +107,141 @@ impl Trainer {
         self.groups.world.lock().barrier()?;
         saver.finish()?;
         Ok(TrainOutcome::Finished)
+    }
+
+    /// Returns the model's files if it is to be sharded. All ranks decide alike.
+    fn plan_shards<'a>(
+        &self,
+        rank_state: &'a RankState,
+    ) -> Result<Option<ShardPlan<'a>>, TrainError> {
+        let Some(problem) = rank_state.training.network() else { return Ok(None) };
+        let output = &rank_state.spec.output;
+        let plan = ShardPlan::new(&rank_state.table, problem.base.as_ref(), output)?;
+
+        let is_packed = !rank_state.spec.outputs().is_empty();
+        let protocol = self.groups.world.lock().protocol();
+        let (should_shard, note) = decide_sharding(output, plan.tensor_bytes, is_packed, protocol);
+        if let Some(note) = note.filter(|_| self.is_rank_zero()) {
+            println!("{note}");
+        }
+        Ok(should_shard.then_some(plan))
+    }
+
+    /// Writes a network together with all other ranks. Only rank 0 returns the model.
+    fn write_sharded_model(
+        &self,
+        rank_state: &RankState,
+        holders: &[(Rank, StateLayout)],
+        plan: &ShardPlan<'_>,
+        saver: &CheckpointSaver,
+    ) -> Result<Option<StoredModel>, TrainError> {
+        let RankState { table, state: Some(state), .. } = rank_state else {
+            return Err(missing_state_error());
+        };
+
+        let mut descriptor = None;
+        if self.is_rank_zero() {
+            descriptor = Some(self.network_descriptor(rank_state, holders)?);
+            saver.check_model_absent()?;
+            println!("writing a sharded model (shards: {})", plan.files.len());
+            if table.frozen.is_some() && rank_state.spec.output.dtype == OutputDtype::Bf16 {
+                println!("output.dtype applies to the adapter: frozen weights keep their format");
+            }
+        }
+
+        // Supply the parameters for the descriptor, and write nothing before rank 0's check.
+        while self.gather_param(rank_state, holders, None)?.is_some() {}
+        self.groups.world.lock().barrier()?;
+
+        let save = ShardedSave { plan, mesh: &self.mesh, table, state, saver };
+        let index = save.run(&mut *self.groups.world.lock())?;
+        let Some(descriptor) = descriptor else { return Ok(None) };
+
+        let artifact = ModelArtifact {
+            key: saver.model_folder(),
+            sha256: saver.commit_sharded_model(&index, &descriptor)?,
+            bytes: index.file_bytes(),
+            sharded: true,
+            ..ModelArtifact::default()
+        };
+        let mut weight_files = vec![INDEX_FILE.to_owned()];
+        weight_files.extend(index.metadata.shards.into_keys());
+        Ok(Some(StoredModel { artifact, weight_files }))
+    }
+
+    /// Writes a network as one file. Only rank 0 calls this, while the others supply parameters.
+    fn write_single_file(
+        &self,
+        rank_state: &RankState,
+        holders: &[(Rank, StateLayout)],
+        saver: &mut CheckpointSaver,
+    ) -> Result<StoredModel, TrainError> {
+        let descriptor = self.network_descriptor(rank_state, holders)?;
+        saver.check_model_absent()?;
+
+        let gather_error = OnceCell::new();
+        let read_param = |entry: usize| {
+            self.gather_param(rank_state, holders, Some(entry)).unwrap_or_else(|error| {
+                gather_error.get_or_init(|| error);
+                None
+            })
+        };
+
+        let specs = rank_state.table.entries.iter().map(|entry| &entry.spec);
+        let shapes: Vec<_> = specs.map(|spec| (spec.name.as_str(), &spec.shape[..])).collect();
+        let write_result = if rank_state.table.frozen.is_some() {
+            self.report_busy("writing the model")?;
+            let values: Option<Vec<_>> = (0..shapes.len()).map(read_param).collect();
+            values
+                .ok_or_else(missing_state_error)
+                .and_then(|values| adapted::write(rank_state, saver, &values, &descriptor))
+        } else {
+            saver.put_model(&shapes, read_param, &descriptor).map_err(TrainError::from)
+        };
+        write_result
+            .map(StoredModel::single_file)
+            .map_err(|error| gather_error.into_inner().unwrap_or(error))
+    }
+
+    /// Builds `model.json` on rank 0, which may request parameters from the other ranks.
+    fn network_descriptor(
+        &self,
+        rank_state: &RankState,
+        holders: &[(Rank, StateLayout)],
+    ) -> Result<Vec<u8>, TrainError> {
+        let mut descriptor = rank_state.problem().descriptor.clone();
+        descriptor.visualizations = rank_state.problem().visualizations(|entry| {
+            self.gather_param(rank_state, holders, Some(entry))?.ok_or_else(missing_state_error)
+        })?;
+        serde_json::to_vec_pretty(&descriptor).map_err(descriptor_error)
+    }
+
+    /// Adds the results of training to a stored model, and reports it to the leader.
+    fn report_model(
+        &self,
+        rank_state: &RankState,
+        mut artifact: ModelArtifact,
+    ) -> Result<(), TrainError> {
+        artifact.step = rank_state.step();
+        // A job that was restored at its last step has computed no training metrics since.
+        if let Some(checkpoint_info) = &self.membership.restore
+            && checkpoint_info.step == artifact.step
+        {
+            artifact.metrics.clone_from(&checkpoint_info.metrics);
+        }
+        artifact.metrics.extend(rank_state.progress.metrics.clone());
+
+        artifact.samples = rank_state.learner().is_none().then_some(rank_state.progress.samples);
+        if let Some(SampleTally { epochs_verified, count, .. }) = artifact.samples {
+            println!(
+                "samples: {epochs_verified} whole epochs with every sample exactly once, and \
+                 {count} of the next"
+            );
+        }
+
+        self.warn_if_loss_rose(rank_state)?;
+        println!("model written: sha256 {} ({} bytes)", artifact.sha256, artifact.bytes);
+        Ok(self.control.report(&RankReport::Finished(artifact))?)
     }
 
     /// Warns if the loss rose sharply. The warning is attached to the data reports, because those
@@ -204,10 +315,55 @@ impl Trainer {
     fn save_and_report(&mut self, rank_state: &RankState) -> Result<(), TrainError> {
         self.report_busy("the last save")?;
         self.checkpoints.raise_priority()?;
+
+        // An earlier checkpoint may still be pending.
+        self.checkpoints.wait_for_all_shards(&mut *self.groups.world.lock())?;
         self.stage_checkpoint(rank_state)?;
+        self.checkpoints.wait_for_all_shards(&mut *self.groups.world.lock())?;
+
         for checkpoint_info in self.checkpoints.flush(&mut *self.groups.world.lock())? {
             self.control.report(&RankReport::Checkpoint(checkpoint_info))?;
         }
         Ok(())
+    }
+}
+
+/// Returns whether to shard a model, with a line for the log if its size was the reason to try.
+fn decide_sharding(
+    output: &OutputConfig,
+    bytes: u64,
+    is_packed: bool,
+    protocol: Protocol,
+) -> (bool, Option<String>) {
+    let max_bytes = OutputConfig::max_single_file_bytes(is_packed);
+    if output.requests_shards() || bytes <= max_bytes {
+        return (output.requests_shards(), None);
+    }
+
+    let can_shard = protocol != Protocol::Flat;
+    let decision = match can_shard {
+        true => "so it is sharded",
+        false => "but it stays one file, because some hosts run an earlier release",
+    };
+    (can_shard, Some(format!("the model has {bytes} bytes, more than {max_bytes}, {decision}")))
+}
+
+fn descriptor_error(error: serde_json::Error) -> TrainError {
+    TrainError::Job(format!("model.json cannot be written: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_above_the_threshold_is_sharded_unless_a_rank_is_too_old() {
+        let output = OutputConfig::default();
+        for (is_packed, threshold) in [(false, 225_000_000_000), (true, 16 << 30)] {
+            let decide = |bytes, protocol| decide_sharding(&output, bytes, is_packed, protocol);
+            assert_eq!(decide(threshold, Protocol::Hierarchical), (false, None));
+            assert!(matches!(decide(threshold + 1, Protocol::Hierarchical), (true, Some(_))));
+            assert!(matches!(decide(threshold + 1, Protocol::Flat), (false, Some(_))));
+        }
     }
 }

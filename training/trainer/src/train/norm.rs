@@ -6,10 +6,11 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use algorithms::ParamTable;
+use collective::{LaneFold, LaneTree, Subtree};
 use ops::FlatBuffer;
 use rayon::prelude::*;
 
-use crate::parallel::StateLayout;
+use crate::parallel::{Mesh, StateLayout, shard_norm_edges};
 
 /// Elements of one block.
 pub const NORM_BLOCK: usize = 4096;
@@ -80,6 +81,59 @@ impl BlockSums {
     }
 }
 
+/// Cuts the tree over all [`BlockSums`] into subtrees that each lie within one shard. Ranks then
+/// exchange one sum per subtree instead of one per block, of which a 70B model has 17 million.
+pub struct NormSubtrees {
+    /// Has the shape of [`tree_sum`], with the blocks as its leaves.
+    tree: LaneTree,
+    /// All subtrees in order, each with whether this rank holds it.
+    subtrees: Vec<(Subtree, bool)>,
+}
+
+impl NormSubtrees {
+    pub fn new(table: &ParamTable, mesh: &Mesh, rank: u32) -> Self {
+        let own_chunks = mesh.chunks_of(mesh.data_rank_and_stage(rank).1);
+        let mut shards: Vec<(Range<u32>, bool)> = Vec::new();
+        let mut end: u32 = 0;
+        for tensor_rank in 0..mesh.tensor_size {
+            for model_block in 0..table.blocks.len() {
+                let computes_block = tensor_rank == mesh.tensor_rank(rank)
+                    && own_chunks.iter().any(|chunk| chunk.contains(&model_block));
+                let edges = shard_norm_edges(table, model_block, mesh.shards());
+                for (shard, edge) in (0u32..).zip(edges.windows(2)) {
+                    let start = end;
+                    end += (edge[1] - edge[0]) as u32;
+                    shards.push((start..end, computes_block && shard == mesh.shard(rank)));
+                }
+            }
+        }
+
+        let tree = LaneTree::new(end.max(1));
+        let subtrees = shards.into_iter().flat_map(|(blocks, is_held)| {
+            tree.owned_subtrees(blocks).into_iter().map(move |subtree| (subtree, is_held))
+        });
+        Self { tree, subtrees: subtrees.collect() }
+    }
+
+    /// Returns the sum of each subtree, with 0 for those that this rank does not hold.
+    pub fn own_sums(&self, block_sums: &[f64]) -> Vec<f64> {
+        let sum = |&(subtree, is_held): &(Subtree, bool)| {
+            let blocks = subtree.start as usize..subtree.end() as usize;
+            if is_held { tree_sum(&block_sums[blocks]) } else { 0.0 }
+        };
+        self.subtrees.iter().map(sum).collect()
+    }
+
+    /// Returns the gradient's L2 norm from the sums of all subtrees.
+    pub fn norm(&self, subtree_sums: &[f64]) -> f64 {
+        let mut fold = LaneFold::new(self.tree, |total: &mut f64, sum| *total += sum);
+        for (&(subtree, _), &sum) in self.subtrees.iter().zip(subtree_sums) {
+            fold.push_subtree(subtree, sum);
+        }
+        fold.finish().pop().map_or(0.0, |(_, total)| total.sqrt())
+    }
+}
+
 /// Returns a gradient's L2 norm from its [`BlockSums`].
 pub fn norm(block_sums: &[f64]) -> f64 {
     tree_sum(block_sums).sqrt()
@@ -115,7 +169,33 @@ fn tree_sum(sums: &[f64]) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU32;
+
+    use algorithms::{Init, ParamSpec};
+    use api::job::ParallelConfig;
+
     use super::*;
+
+    #[test]
+    fn subtrees_give_the_same_norm_as_blocks() {
+        let block = |len: usize| vec![ParamSpec::vector(len.to_string(), len, Init::Zeros)];
+        let table = ParamTable::new([block(37 * NORM_BLOCK), Vec::new(), block(5), block(9000)]);
+        let two = NonZeroU32::new(2).expect("not 0");
+        let parallel = ParallelConfig { zero: 3, tensor: two, pipeline: two, ..Default::default() };
+        let block_sums: Vec<f64> = (0..2 * (37 + 1 + 3)).map(|i| 1.7f64.powi(i % 23)).collect();
+
+        for ranks in [4, 12, 20] {
+            let mesh = Mesh::new(&parallel, &table, ranks).expect("fits");
+            let subtrees_of = |rank| NormSubtrees::new(&table, &mesh, rank);
+            let mut totals = subtrees_of(0).own_sums(&block_sums);
+            for rank in 1..ranks {
+                let sums = subtrees_of(rank).own_sums(&block_sums);
+                totals.iter_mut().zip(sums).for_each(|(total, sum)| *total += sum);
+            }
+            assert!(totals.len() < block_sums.len());
+            assert_eq!(subtrees_of(0).norm(&totals), norm(&block_sums));
+        }
+    }
 
     #[test]
     fn the_tree_adds_everything_once() {

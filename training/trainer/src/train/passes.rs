@@ -1,15 +1,19 @@
 //! Runs a rank's forward and backward passes over its blocks, for the microbatches in its *lanes*
 //! (fixed groups of microbatches), in pipeline schedule order. With a single stage, microbatches
-//! run one after another.
+//! run one after another, or block by block together (see `stage/blockwise.rs`).
 
 use std::time::{Duration, Instant};
 
 use algorithms::{LOSS_SUMS_LEN, LossSums, PendingLossSums};
 use api::job::PipelineSchedule;
+use api::protocol::control::ControlSocket;
 use api::protocol::session::RankReport;
+use data::{Dataset, Microbatch};
 use ops::{Device, FlatBuffer, Mode, StepKey};
+use planner::StageAction;
 
-use super::sampler::{prepare_validation, wait_for_samples};
+use super::sampler::{Sampler, prepare_validation, wait_for_samples};
+use super::stage::blockwise::BlockwisePass;
 use super::stage::{StageHost, StagePasses};
 use super::{Trainer, missing_state_error};
 use crate::error::TrainError;
@@ -41,6 +45,53 @@ pub(super) struct PendingLosses(Vec<MicrobatchWork>, Vec<Option<PendingLossSums>
 
 /// The contributing microbatches whose loss this rank computed, with their sums.
 pub(super) type MicrobatchSums = Vec<(MicrobatchWork, LossSums)>;
+
+impl MicrobatchWork {
+    /// Returns the lane whose gradient this microbatch completes, if any.
+    fn completed_lane(&self) -> Option<AssignedLane> {
+        self.ends_lane.then_some(self.assigned_lane)
+    }
+}
+
+/// Reads the microbatches of a training step or of a validation.
+struct BatchLoader<'a> {
+    rank_state: &'a RankState,
+    samples: &'a dyn Dataset,
+    sampler: &'a mut Sampler,
+    control: &'a ControlSocket,
+    /// `None` in validation.
+    step: Option<u64>,
+    /// The time that the device has waited for samples.
+    wait_seconds: &'a mut f64,
+}
+
+impl BatchLoader<'_> {
+    fn step_key(&self, work: &MicrobatchWork) -> Option<StepKey> {
+        let seed = self.rank_state.spec.seed;
+        self.step.map(|step| StepKey { seed, step, microbatch: work.microbatch })
+    }
+
+    fn mode(&self, work: &MicrobatchWork) -> Mode {
+        self.step_key(work).map_or(Mode::Evaluate, Mode::Train)
+    }
+
+    fn load(&mut self, work: &MicrobatchWork) -> Result<Microbatch, TrainError> {
+        let started_at = Instant::now();
+        let device_idle_at = DeviceInstant::now(self.rank_state.device);
+        match self.step {
+            Some(step) => self.sampler.prepare_step(self.samples, step),
+            None => prepare_validation(self.samples, &work.indices),
+        }
+        wait_for_samples(self.samples, &work.indices, || self.control.is_interrupted())?;
+        let batch = self.samples.microbatch(&work.indices, self.step_key(work))?;
+
+        // The fetch cost no time if the GPU is still busy with earlier passes.
+        if device_idle_at.is_reached() {
+            *self.wait_seconds += started_at.elapsed().as_secs_f64();
+        }
+        Ok(batch)
+    }
+}
 
 impl Trainer {
     /// Runs the forward and backward passes for this rank's lanes. Reductions start as soon as
@@ -193,12 +244,17 @@ impl Trainer {
         };
 
         let stage = self.mesh.data_rank_and_stage(rank).1 as usize;
-        let (peers, stages, tensor_group) = self.groups.split_mut();
+        let (data_groups, stages, tensor_group) = self.groups.split_mut();
         let host = StageHost {
             weights: &mut self.weights,
-            frozen: &rank_state.frozen_weights,
+            data_groups,
             gradients: &mut *self.gradients,
-            source: WeightSource { table, state, peers },
+            source: WeightSource {
+                table,
+                state,
+                frozen: &rank_state.frozen_weights,
+                peers: data_groups.peers,
+            },
             lanes: &self.lanes,
             tensor_group,
             control: &self.control,
@@ -209,73 +265,43 @@ impl Trainer {
         let mut passes =
             StagePasses::new(rank_state, &self.mesh, stage, host, stages, step.is_some())?;
 
-        let mut reported_at = Instant::now();
-        for task in stage_tasks(&pipeline, &self.mesh.tied_params(table), step.is_some(), stage) {
-            if step.is_none() && rank == 0 && reported_at.elapsed() >= VALIDATION_REPORT_INTERVAL {
-                reported_at = Instant::now();
-                self.control.report(&RankReport::Busy { activity: "validation".into() })?;
-            }
+        let samples = match &problem.validation {
+            Some(validation) if step.is_none() => validation,
+            _ => &problem.train,
+        };
+        let mut loader = BatchLoader {
+            rank_state,
+            samples: &**samples,
+            sampler: &mut self.sampler,
+            control: &self.control,
+            step,
+            wait_seconds: data_wait_seconds,
+        };
 
-            let action = match task {
-                PipelineTask::Compute(action) => action,
-                PipelineTask::Send(message_id) => {
-                    passes.send(message_id)?;
-                    continue;
+        if step.is_some() && self.mesh.rounds.is_blockwise {
+            run_rounds(&mut passes, &mut loader, work_items)?;
+        } else {
+            let mut reported_at = Instant::now();
+            for task in stage_tasks(&pipeline, &self.mesh.tied_params(table), step.is_some(), stage)
+            {
+                if step.is_none()
+                    && rank == 0
+                    && reported_at.elapsed() >= VALIDATION_REPORT_INTERVAL
+                {
+                    reported_at = Instant::now();
+                    self.control.report(&RankReport::Busy { activity: "validation".into() })?;
                 }
-                PipelineTask::Receive(message_id, from) => {
-                    passes.start_receive(message_id, from)?;
-                    continue;
-                }
-            };
 
-            let microbatch = action.microbatch;
-            let work = &work_items[action.microbatch];
-            let chunk = pipeline.position(stage, action.run);
-            match action.pass {
-                PassKind::Forward => {
-                    let key = step.map(|step| StepKey {
-                        seed: spec.seed,
-                        step,
-                        microbatch: work.microbatch,
-                    });
-                    let mut batch = None;
-                    let samples = match &problem.validation {
-                        Some(validation) if step.is_none() => validation,
-                        _ => &problem.train,
-                    };
-                    if passes.needs_data(chunk) || samples.is_packed() {
-                        let fetch_started_at = Instant::now();
-                        let device_idle_at = DeviceInstant::now(rank_state.device);
-                        match step {
-                            Some(step) => self.sampler.prepare_step(&**samples, step),
-                            None => prepare_validation(&**samples, &work.indices),
-                        }
-                        wait_for_samples(&**samples, &work.indices, || {
-                            self.control.is_interrupted()
-                        })?;
-                        batch = Some(samples.microbatch(&work.indices, key)?);
-                        // The fetch cost no time if the GPU is still busy with earlier passes.
-                        if device_idle_at.is_reached() {
-                            *data_wait_seconds += fetch_started_at.elapsed().as_secs_f64();
-                        }
+                match task {
+                    PipelineTask::Send(message_id) => passes.send(message_id)?,
+                    PipelineTask::Receive(message_id, from) => {
+                        passes.start_receive(message_id, from)?
                     }
-                    passes.forward(
-                        chunk,
-                        microbatch,
-                        key.map_or(Mode::Evaluate, Mode::Train),
-                        batch,
-                    )?;
+                    PipelineTask::Compute(action) => {
+                        let chunk = pipeline.position(stage, action.run);
+                        run_action(&mut passes, &mut loader, work_items, action, chunk)?;
+                    }
                 }
-                pass @ (PassKind::Backward | PassKind::BackwardInput) => {
-                    let assigned_lane = work.ends_lane.then_some(work.assigned_lane);
-                    passes.backward(
-                        chunk,
-                        microbatch,
-                        assigned_lane,
-                        pass == PassKind::BackwardInput,
-                    )?;
-                }
-                PassKind::BackwardWeights => passes.add_deferred_gradients((chunk, microbatch))?,
             }
         }
 
@@ -284,6 +310,46 @@ impl Trainer {
         microbatch_sums.retain(|_, _| self.mesh.tensor_rank(rank) == 0);
         Ok((0..work_items.len()).map(|work| microbatch_sums.remove(&work)).collect())
     }
+}
+
+/// Runs one microbatch's pass through a chunk of blocks.
+fn run_action(
+    passes: &mut StagePasses<'_>,
+    loader: &mut BatchLoader<'_>,
+    work_items: &[MicrobatchWork],
+    StageAction { pass, microbatch, .. }: StageAction,
+    chunk: usize,
+) -> Result<(), TrainError> {
+    let work = &work_items[microbatch];
+    match pass {
+        PassKind::Forward => {
+            let needs_batch = passes.needs_data(chunk) || loader.samples.is_packed();
+            let batch = if needs_batch { Some(loader.load(work)?) } else { None };
+            passes.forward(chunk, microbatch, loader.mode(work), batch)
+        }
+        PassKind::Backward | PassKind::BackwardInput => {
+            let defers_weight_gradients = pass == PassKind::BackwardInput;
+            passes.backward(chunk, microbatch, work.completed_lane(), defers_weight_gradients)
+        }
+        PassKind::BackwardWeights => passes.add_deferred_gradients((chunk, microbatch)),
+    }
+}
+
+/// Runs the microbatches of each round through the model together.
+fn run_rounds(
+    passes: &mut StagePasses<'_>,
+    loader: &mut BatchLoader<'_>,
+    work_items: &[MicrobatchWork],
+) -> Result<(), TrainError> {
+    let mut round = Vec::new();
+    for (microbatch, work) in work_items.iter().enumerate() {
+        let batch = loader.load(work)?;
+        round.push(BlockwisePass::new(microbatch, batch, loader.mode(work), work.completed_lane()));
+        if work.ends_lane && work.assigned_lane.ends_round {
+            passes.run_blockwise(std::mem::take(&mut round))?;
+        }
+    }
+    Ok(())
 }
 
 /// Adds up the microbatch sums within each lane, in order. `add_extra` is called for each

@@ -1,11 +1,13 @@
 //! Runs one pipeline stage's passes, and exchanges activations and gradients with the other stages.
 //! A *chunk* is a range of consecutive model blocks, and a *lane* is a fixed group of microbatches.
 
+pub(super) mod blockwise;
+
 use std::collections::HashMap;
 
 use algorithms::{
-    Activations, BackwardSeed, BlockHost, DeferredGradients, ForwardContext, FrozenWeights,
-    PassAbandoned, PendingLossSums, RetentionPolicy,
+    Activations, BackwardSeed, BlockHost, DeferredGradients, ForwardContext, PassAbandoned,
+    PendingLossSums, RetentionPolicy,
 };
 use api::protocol::control::ControlSocket;
 use burn::tensor::Tensor;
@@ -16,8 +18,9 @@ use ops::{FlatBuffer, Mode};
 use super::{interrupted_error, missing_state_error};
 use crate::error::TrainError;
 use crate::parallel::{
-    AssignedLane, BlockWeights, FlatSegments, GradientReducer, LanePlan, Mesh, StageLinks,
-    StageMessageId, StageMessageKind, StagePayload, TensorParallelGroup, TiedParams, WeightSource,
+    AssignedLane, BlockWeights, DataGroups, FlatSegments, GradientReducer, LanePlan, Mesh,
+    StageLinks, StageMessageId, StageMessageKind, StagePayload, TensorParallelGroup, TiedParams,
+    WeightSource,
 };
 use crate::recovery::rank_state::RankState;
 
@@ -52,7 +55,10 @@ impl<'a> StagePasses<'a> {
         stages: Option<&'a mut StageLinks>,
         is_training: bool,
     ) -> Result<Self, TrainError> {
-        let keeps_matrices = mesh.zero_stage < 3;
+        let keeps_matrices = match rank_state.table.frozen {
+            Some(_) => !mesh.shards_frozen_weights(),
+            None => mesh.zero_stage < 3,
+        };
         let recompute = rank_state.spec.parallel.recompute;
         let retention =
             is_training.then_some(RetentionPolicy { recompute, retain_matrices: keeps_matrices });
@@ -257,7 +263,7 @@ fn to_payload(tensor: Tensor<2>) -> StagePayload {
 /// Supplies weights to the passes and collects their gradients.
 pub(super) struct StageHost<'a> {
     pub(super) weights: &'a mut BlockWeights,
-    pub(super) frozen: &'a FrozenWeights,
+    pub(super) data_groups: DataGroups<'a>,
     pub(super) gradients: &'a mut dyn GradientReducer,
     pub(super) source: WeightSource<'a>,
     pub(super) lanes: &'a LanePlan,
@@ -303,9 +309,7 @@ impl StageHost<'_> {
 impl BlockHost for StageHost<'_> {
     fn weights(&mut self, block: usize) -> Result<Vec<Tensor<1>>, PassAbandoned> {
         self.check()?;
-        let trained =
-            self.weights.block_tensors(block, &self.source).map_err(|error| self.abandon(error))?;
-        Ok(self.frozen.prepend_to(self.source.table, block, trained))
+        self.weights.block_tensors(block, &self.source).map_err(|error| self.abandon(error))
     }
 
     fn add_gradient(&mut self, entry: usize, gradient: FlatBuffer) {
@@ -318,7 +322,7 @@ impl BlockHost for StageHost<'_> {
         let Some(completed_lane) = self.completed_lane else { return Ok(()) };
         let gradient = self.take_gradients(block);
         let result =
-            self.gradients.push(block, gradient, completed_lane, self.lanes, self.source.peers);
+            self.gradients.push(block, gradient, completed_lane, self.lanes, self.data_groups);
         result.map_err(|error| self.abandon(error))
     }
 }

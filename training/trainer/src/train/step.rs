@@ -11,7 +11,7 @@ use api::job::DivergencePolicy;
 use api::protocol::events::{Evaluation, StepMetrics, StepTime};
 use api::protocol::session::RankReport;
 use api::{Rank, Step};
-use collective::ReduceOp;
+use collective::{Protocol, ReduceOp};
 
 use super::{Trainer, loss_and_accuracy, missing_state_error};
 use crate::error::TrainError;
@@ -152,7 +152,8 @@ impl Trainer {
         let (Some(state), update) = (&rank_state.state, &mut rank_state.update) else {
             return Err(missing_state_error());
         };
-        let (sums, exchange_time) = self.gradients.collect()?;
+        let (data_groups, ..) = self.groups.split_mut();
+        let (sums, exchange_time) = self.gradients.collect(data_groups)?;
         update.gradient = state
             .layout
             .param_slices(&rank_state.table)
@@ -182,15 +183,22 @@ impl Trainer {
         rank_state: &mut RankState,
         mut sums: Vec<f64>,
     ) -> Result<f64, TrainError> {
-        if self.mesh.is_sharded() {
-            // Several ranks may hold the same shard. Count it only on the first.
-            if self.mesh.replica(self.membership.rank.0).0 > 0 {
-                sums.fill(0.0);
-            }
-            rank_state.update.is_ready = true;
-            self.groups.world.lock().all_reduce(sums.as_mut_slice().into(), ReduceOp::Sum)?;
+        if !self.mesh.is_sharded() {
+            return Ok(norm(&sums));
         }
-        Ok(norm(&sums))
+
+        let sends_subtrees = self.mesh.protocol != Protocol::Flat;
+        if sends_subtrees {
+            sums = self.norm_subtrees.own_sums(&sums);
+        }
+        // Several ranks may hold the same shard. Count it only on the first.
+        if self.mesh.replica(self.membership.rank.0).0 > 0 {
+            sums.fill(0.0);
+        }
+
+        rank_state.update.is_ready = true;
+        self.groups.world.lock().all_reduce(sums.as_mut_slice().into(), ReduceOp::Sum)?;
+        Ok(if sends_subtrees { self.norm_subtrees.norm(&sums) } else { norm(&sums) })
     }
 
     /// Returns the microbatches that made the step's loss NaN or infinite.

@@ -86,3 +86,19 @@ fn downloads_survive_unless_another_boot_left_them_unflushed() {
     drop(downloads.lease().expect("leased"));
     assert!(!package.exists());
 }
+
+#[test]
+fn a_failed_space_check_evicts_unused_entries_and_retries() {
+    let root = tempfile::tempdir().expect("a folder");
+    add_entry(root.path(), "models", "old", 1).unlock().expect("unlocked");
+    let old_file = root.path().join("models/old/file");
+
+    let build = |folder: &Path| {
+        if old_file.exists() {
+            store::model_files::check_free_space(folder, 1 << 60, "the model")?;
+        }
+        write_entry(folder, b"new")
+    };
+    HostCache(root.path().join("models")).ensure("new", &EntryRecipe::new(&build)).expect("made");
+    assert!(!old_file.exists());
+}

@@ -125,8 +125,9 @@ impl PackageDownloader<'_> {
         let Self { environment, scratch_dir, python, .. } = *self;
         let path_context =
             PathContext { working_dir: std::env::current_dir()?, mounts: Vec::new() };
-        let requirements =
+        let mut requirements =
             EnvironmentRequirements::read(&std::path::absolute(file)?, &path_context)?;
+        requirements.adapt_to_cuda_version();
         let uv = requirements.configure_uv(self.uv);
         let constraints = requirements.interpreter_constraints(&uv, scratch_dir)?;
         if !constraints.allowed_pythons.contains(python) {

@@ -94,6 +94,22 @@ impl EnvironmentRequirements {
         })
     }
 
+    /// Lets one of Cohort's own lists use PyTorch's last release for CUDA 12, if this host needs
+    /// it. Returns whether the list has changed.
+    pub(super) fn adapt_to_cuda_version(&mut self) -> bool {
+        let has_default_pin = self.is_pinned_by_cohort && self.mentions_any(&[torch::DEFAULT_PIN]);
+        if !has_default_pin || self.image.is_some() || !torch::needs_cuda_12() {
+            return false;
+        }
+
+        for line in &mut self.list.requirements {
+            if let RequirementLine::Text(text) = line {
+                *text = text.replace(torch::DEFAULT_PIN, torch::CUDA_12_PIN);
+            }
+        }
+        true
+    }
+
     fn lists(&self) -> impl Iterator<Item = &RequirementsList> {
         [&self.list].into_iter().chain(self.image.iter().map(|image| &image.user_packages))
     }
@@ -347,7 +363,12 @@ impl EnvironmentRequirements {
         default_packages: &[ResolvedPackage],
     ) -> io::Result<Uv<'a>> {
         if self.can_choose_torch_build() {
-            let backend = torch::detect_backend();
+            // With `auto`, uv could prefer the newer release's CPU build.
+            let backend = if self.mentions_any(&[torch::CUDA_12_PIN]) {
+                torch::CUDA_12_BACKEND
+            } else {
+                torch::detect_backend()
+            };
             let mut uv_with_backend = uv.clone();
             eprintln!("cluster: trying download.pytorch.org for the `{backend}` build of PyTorch");
             uv_with_backend.variables.insert(torch::BACKEND_VARIABLE, backend.into());
@@ -366,7 +387,8 @@ impl EnvironmentRequirements {
         {
             eprintln!(
                 "cluster: warning: this PyTorch needs CUDA 13, but the driver supports CUDA 12, \
-                 so it cannot use the GPUs: install driver 580, or provide the `cu126` build"
+                 so it cannot use the GPUs: install driver 580, or provide the `cu126` build of \
+                 PyTorch 2.14.1 or older"
             );
         }
         Ok(uv)

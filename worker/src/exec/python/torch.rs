@@ -16,6 +16,14 @@ pub(super) const BACKEND_VARIABLE: &str = "UV_TORCH_BACKEND";
 /// the V100.
 const MIN_COMPUTE_CAPABILITY: f32 = 7.5;
 
+/// The last PyTorch build for CUDA 12.
+pub(super) const CUDA_12_BACKEND: &str = "cu126";
+/// The PyTorch release in Cohort's package lists, which has no build for CUDA 12.
+pub(super) const DEFAULT_PIN: &str = "torch==2.15.0";
+/// Also allows the last release for CUDA 12. It is a range, because a mirror or an offline host's
+/// package folder may have only one of the two releases.
+pub(super) const CUDA_12_PIN: &str = "torch>=2.14.1,<=2.15.0";
+
 /// The file in an environment that records the [`host_kind`] its build was chosen for.
 const HOST_KIND_FILE: &str = "cohort-torch.txt";
 
@@ -24,6 +32,13 @@ const HOST_KIND_FILE: &str = "cohort-torch.txt";
 pub(super) fn cuda_major_version() -> Option<u32> {
     // Assume CUDA 13 if the driver's version is unknown.
     has_driver().then(|| driver_cuda_version().unwrap_or(13))
+}
+
+/// Returns whether the driver, an old GPU or the user's choice of a build rules out CUDA 13.
+pub(in crate::exec) fn needs_cuda_12() -> bool {
+    std::env::var(BACKEND_VARIABLE).is_ok_and(|backend| backend.starts_with("cu12"))
+        || cuda_major_version() == Some(12)
+        || detect_backend() == CUDA_12_BACKEND
 }
 
 /// Returns `cpu`, or the supported CUDA version in the form `cuda12`.
@@ -70,7 +85,7 @@ fn choose_backend(has_accelerator: bool, capabilities: &str) -> &'static str {
         |line: &str| line.trim().parse::<f32>().is_ok_and(|it| it < MIN_COMPUTE_CAPABILITY);
     match has_accelerator {
         false => "cpu",
-        true if capabilities.lines().any(is_old) => "cu126",
+        true if capabilities.lines().any(is_old) => CUDA_12_BACKEND,
         true => "auto",
     }
 }
@@ -78,6 +93,18 @@ fn choose_backend(has_accelerator: bool, capabilities: &str) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_pinned_pytorch_release_has_an_alternative_for_cuda_12() {
+        let lists = python::requirement_files().filter_map(|(_, path)| python::file(path));
+        let pins: Vec<&str> =
+            lists.flat_map(str::lines).filter(|line| line.starts_with("torch==")).collect();
+
+        assert!(!pins.is_empty());
+        for pin in pins {
+            assert!(pin.starts_with(DEFAULT_PIN) || pin.starts_with("torch==2.14.1"), "{pin}");
+        }
+    }
 
     #[test]
     fn backend_matches_oldest_gpu_or_cpu() {

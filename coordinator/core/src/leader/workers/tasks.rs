@@ -149,6 +149,9 @@ impl WorkerRegistry {
         placements: &[Placement],
         addresses: &[SocketAddr],
     ) {
+        let workers = placements.iter().filter_map(|placement| self.workers.get(&placement.worker));
+        let level = workers.map(|worker| worker.feature_level).min().unwrap_or(0);
+
         for placement in placements {
             let task = job.task_id(placement);
             if let Some(worker) = self.workers.get_mut(&placement.worker)
@@ -159,7 +162,7 @@ impl WorkerRegistry {
                 state.has_peers = true;
                 let generation = job.generation();
                 let addresses = addresses.to_vec();
-                draft.deliver(session, &task, RankOrder::Peers { generation, addresses });
+                draft.deliver(session, &task, RankOrder::Peers { generation, addresses, level });
             }
         }
     }

@@ -426,9 +426,10 @@ impl ScriptRunner {
                 RankReport::Checkpoint(checkpoint)
             }
             "finished" => RankReport::Finished(ModelArtifact {
+                sharded: false,
                 key: format!("models/{}/{}", task.workload, task.generation),
                 sha256: "ab".into(),
-                bytes: 10,
+                bytes: args.numeric_option("bytes").unwrap_or(10),
                 step: step(),
                 metrics: BTreeMap::from([("train:loss".into(), 0.5), ("bad".into(), f64::NAN)]),
                 samples: None,

@@ -145,6 +145,7 @@ fn measure_cases(args: &BenchCollectiveArgs, world_size: u32) -> Result<Vec<Case
                 world_size,
                 secret: Secret::new(secret.clone()),
                 connect_timeout: Duration::from_secs(20),
+                protocol: Default::default(),
                 transport: args.transport.into(),
                 host: flags.hosts.map(|hosts| format!("h{}", rank * hosts / world_size)),
             };

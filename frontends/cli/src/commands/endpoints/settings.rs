@@ -1,6 +1,7 @@
 //! The options of `cluster deploy` that configure how replicas serve. Omitted options keep their
 //! current values.
 
+use api::spec::engine::ServingEngine;
 use clap::Args;
 use client::ClusterClient;
 use serde_json::{Map, Value, json};
@@ -23,6 +24,12 @@ pub(super) struct ServingFlags {
     /// Maximum number of requests per batch; 0 uses `serve.batch_max` [default: unchanged].
     #[arg(long, value_name = "NUMBER")]
     batch_max: Option<u32>,
+    /// Engine for a language model: `auto` or `vllm` [default: unchanged; at first `auto`].
+    #[arg(long)]
+    engine: Option<ServingEngine>,
+    /// Context length in vLLM; 0 uses the longest that fits the GPUs [default: unchanged].
+    #[arg(long, value_name = "TOKENS")]
+    max_model_len: Option<u32>,
     /// Add a feature group's newest values to each row of a request, looked up by id. FIELD names
     /// the id field if it differs from the group's. May be repeated [default: unchanged].
     #[arg(long, value_name = "GROUP[=FIELD]")]
@@ -78,6 +85,8 @@ impl ServingFlags {
                 "features",
                 (self.no_features || !self.features.is_empty()).then(|| json!(self.features)),
             ),
+            ("engine", self.engine.map(|engine| json!(engine))),
+            ("max_model_len", self.max_model_len.map(null_if_zero)),
             ("threads", self.threads.map(null_if_zero)),
             ("batch_max", self.batch_max.map(null_if_zero)),
         ];

@@ -65,8 +65,11 @@ pub(in crate::commands) async fn import_to_local_cache(
     let staging_dir =
         std::fs::create_dir_all(&cache_dir).and_then(|()| StagingDir::new(&cache_dir));
     let staging_dir = staging_dir.or_usage(&write_error)?;
-    Conversion { source: Some(pinned_model.source), ..Conversion::default() }
-        .run(&path, staging_dir.path())?;
+    Conversion { source: Some(pinned_model.source), ..Conversion::default() }.run(
+        &path,
+        staging_dir.path(),
+        None,
+    )?;
 
     match std::fs::rename(staging_dir.path(), &folder) {
         // Another process finished the same conversion first.
@@ -138,7 +141,7 @@ pub(in crate::commands) async fn import_to_cluster(
             artifact: ModelArtifact { program: Some(program.into()), ..model_info },
         }
     } else {
-        conversion.run(&path, folder.path())?;
+        conversion.run(&path, folder.path(), Some(&store_config))?;
         super::upload_converted_model(client, &store_config, &name, folder.path()).await?
     };
 
@@ -187,6 +190,6 @@ pub async fn convert_for_sagemaker(model: LanguageModelConversion) -> Result<()>
     let format = model.weights.and_then(WeightFormat::from_name);
     // These images have their own request defaults, so ignore generation_config.json.
     Conversion { format, ignores_generation_config: true, source }
-        .run(&path, &model.output_dir)
+        .run(&path, &model.output_dir, None)
         .map(drop)
 }

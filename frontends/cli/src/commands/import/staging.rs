@@ -2,9 +2,13 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use api::config::StoreSection;
 use store::keys::MODEL_WEIGHTS;
+use store::model_files::check_free_space;
+use store::{Store, StoreError};
 
 const PREFIX: &str = ".importing-";
 
@@ -39,6 +43,26 @@ impl StagingDir {
     pub(in crate::commands) fn path(&self) -> &Path {
         self.folder.path()
     }
+}
+
+/// Checks that a model of `bytes` fits in `staging_dir`, and that its copy fits in the store.
+pub(in crate::commands) fn check_staging_space(
+    staging_dir: &Path,
+    store_config: Option<&StoreSection>,
+    bytes: u64,
+) -> Result<(), StoreError> {
+    let store = store_config.map(|config| Store::open(config, &config.uri)).transpose()?;
+    if let Some(store_dir) = store.as_ref().and_then(Store::folder) {
+        let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+        if device(store_dir) == device(staging_dir) {
+            let purpose = "the model with its temporary copy";
+            return check_free_space(store_dir, bytes.saturating_mul(2), purpose);
+        }
+        check_free_space(store_dir, bytes, "the model")?;
+    }
+
+    let parent_dir = staging_dir.parent().unwrap_or(staging_dir);
+    check_free_space(parent_dir, bytes, "the converted model")
 }
 
 #[cfg(test)]

@@ -319,6 +319,17 @@ impl LocatedModel {
         }
     }
 
+    /// Fetches a built-in model's descriptor without its weights. Returns `None` for a local folder.
+    pub(in crate::commands) async fn fetch_descriptor(&self) -> Result<Option<ModelDescriptor>> {
+        if matches!(self.location, ModelLocation::Folder(_)) {
+            return Ok(None);
+        }
+
+        let key = format!("{}/{DESCRIPTOR_FILE}", self.info.key);
+        let json = self.open_store()?.get(&key).await?;
+        Ok(Some(serve::read_descriptor(&json)?))
+    }
+
     /// Downloads the files of a program-served model to a new folder. `info` describes the model,
     /// or one of its containers.
     pub(in crate::commands) async fn download_files(

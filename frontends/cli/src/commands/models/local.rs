@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use api::ExitClass;
+use api::exec::ModelPlans;
 use api::protocol::events::ModelArtifact;
 use cuda::Gpu;
 use serde_json::json;
@@ -11,6 +12,7 @@ use serve::{LoadedModel, ModelServer, ProgramServer, ServerOptions};
 use tokio_util::sync::CancellationToken;
 use worker::StandaloneWorkspace;
 
+use super::engine::select_engine;
 use super::find::{LocatedModel, ModelLocation, locate_model};
 use crate::args::{GlobalArgs, ServeArgs};
 use crate::context::load_config;
@@ -33,7 +35,9 @@ pub async fn serve(global: &GlobalArgs, args: &ServeArgs) -> Result<()> {
     let mut signals = Signals::new()?;
     let shutdown = CancellationToken::new();
     let options = ServerOptions { listen, config: config.serve };
-    let model = locate_model(global, &args.model).await?;
+    let mut model = locate_model(global, &args.model).await?;
+    select_engine(&mut model, args)?;
+    let on_gpu = args.gpu || args.gpus.is_some();
 
     let print_serving_message = |address: SocketAddr, gpu: Option<Gpu>| {
         let device_note = gpu.map(|gpu| format!(" on the GPU ({})", gpu.properties().name));
@@ -47,14 +51,14 @@ pub async fn serve(global: &GlobalArgs, args: &ServeArgs) -> Result<()> {
 
     let serving = async {
         if !model.is_built_in {
-            let startup = start_program_server(&model, options, args.gpu, args.trust_code);
+            let startup = start_program_server(&model, options, on_gpu, args.trust_code);
             let Some(startup) = shutdown.run_until_cancelled(startup).await else { return Ok(()) };
             let (server, _files) = startup?;
             print_serving_message(server.address(), None);
             return Ok(server.run(shutdown.clone()).await?);
         }
 
-        let mut model = load_built_in_model(&model, args.gpu).await?;
+        let mut model = load_built_in_model(&model, on_gpu).await?;
         if args.network_on_stdin {
             let socket = std::os::fd::AsFd::as_fd(&std::io::stdin()).try_clone_to_owned();
             model
@@ -149,6 +153,7 @@ pub(super) async fn start_program_server(
         let mut folder = workspace.files_dir().join(index.to_string());
         match &model.location {
             ModelLocation::Folder(path) => folder.clone_from(path),
+            _ if model_info.needs_conversion() => continue,
             _ => model.download_files(container, &folder).await?,
         }
         folders.insert(container.key.clone(), folder.canonicalize().or_usage(format!("`{id}`"))?);
@@ -156,8 +161,17 @@ pub(super) async fn start_program_server(
 
     let mut name_and_info = (main_program.name.clone(), model_info.clone());
     coordinator_core::hub_tokens::remove_sealed_tokens(&mut name_and_info.1);
-    let exec_plan =
+    let mut exec_plan =
         workspace.build_plans(current_binary()?, name_and_info, &folders, on_gpu).await?;
+    if let ModelPlans::Single(plan) = &mut exec_plan
+        && folders.is_empty()
+    {
+        // A model for vLLM may not fit the temporary folder, so `cluster exec` downloads it into
+        // the host cache.
+        plan.fetched_inputs = None;
+        plan.store = model.store.clone();
+    }
+
     // This process needs the GPU only for built-in containers, which have no program.
     let gpu = open_requested_gpu(on_gpu && programs().count() < containers.len()).await?;
     Ok((

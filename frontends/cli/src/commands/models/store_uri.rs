@@ -3,20 +3,20 @@
 //!
 //! The imported version is a copy, so it survives the deletion of the other cluster or its objects.
 
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::path::Path;
 
 use api::protocol::events::ModelArtifact;
 use api::protocol::stored::{RunFilter, StoredRun};
 use api::spec::buckets::is_object_uri;
+use api::weight_index::INDEX_FILE;
 use api::{ExitClass, Generation, Name};
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{Model, ModelFiles};
-use futures::TryStreamExt;
 use store::keys::{self, MODEL_DESCRIPTOR, MODEL_WEIGHTS};
-use store::{FileTree, Store};
+use store::model_files::{StoredWeights, download_model};
+use store::{FileTree, Store, StoreError};
 
 use super::folder;
 use crate::args::GlobalArgs;
@@ -38,7 +38,9 @@ impl StoredModelUri {
     /// Parses a store URI. Returns `None` for any other string, and for a folder that can be
     /// imported directly.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let uri = text.strip_suffix(MODEL_WEIGHTS).unwrap_or(text).trim_end_matches('/');
+        let folder_uri =
+            [MODEL_WEIGHTS, INDEX_FILE].iter().find_map(|name| text.strip_suffix(name));
+        let uri = folder_uri.unwrap_or(text).trim_end_matches('/');
         let (store, rest) = uri.rsplit_once("/jobs/")?;
         let (run_id, generation) = rest.split_once("/model/g")?;
         let run_id: Name = run_id.parse().ok()?;
@@ -126,45 +128,27 @@ impl StoredModelUri {
         destination: &Path,
         recorded_model: Option<&ModelArtifact>,
     ) -> Result<()> {
-        for name in [MODEL_DESCRIPTOR, MODEL_WEIGHTS] {
-            self.download(store, name, &destination.join(name)).await?;
+        let progress_bar = output::progress_bar("downloading");
+        // The download reports any error.
+        if let Ok(weights) = StoredWeights::open(store, &self.key).await {
+            progress_bar.set_length(weights.bytes());
         }
 
-        let Some(expected) = recorded_model.map(|model| &model.sha256) else { return Ok(()) };
-        let hash_result =
-            File::open(destination.join(MODEL_WEIGHTS)).and_then(|file| store::sha256_of(&file));
-        let (actual, _) = hash_result.or_internal("cannot read the downloaded weights")?;
-        if actual != *expected {
-            let message = format!(
-                "`{}/{MODEL_WEIGHTS}` is damaged: its SHA-256 is {actual}, expected {expected}",
-                self.key
-            );
-            return Err(CliError::new(ExitClass::Corrupt, message));
-        }
-        Ok(())
-    }
+        let sha256 = recorded_model.map(|model| model.sha256.as_str());
+        let on_progress = |bytes| progress_bar.inc(bytes);
+        let result = download_model(store, &self.key, sha256, destination, &on_progress).await;
+        progress_bar.finish_and_clear();
 
-    async fn download(&self, store: &Store, name: &str, destination: &Path) -> Result<()> {
-        let object = match store.open_object(&format!("{}/{name}", self.key)).await {
-            Err(error) if error.is_not_found() => {
+        result.map_err(|error| match error {
+            StoreError::NotFound { key, .. } => {
+                let name = key.rsplit('/').next().unwrap_or_default();
                 let message =
                     format!("no model at `{}/{}`: it is missing {name}", self.store_uri, self.key);
-                return Err(CliError::new(ExitClass::NotFound, message)
-                    .with_hint("`cluster store runs` shows the URIs of finished models"));
+                CliError::new(ExitClass::NotFound, message)
+                    .with_hint("`cluster store runs` shows the URIs of finished models")
             }
-            result => result?,
-        };
-
-        let write_error_message = format!("cannot write `{}`", destination.display());
-        let mut file = File::create(destination).or_internal(&write_error_message)?;
-        let progress_bar = output::progress_bar("downloading");
-        progress_bar.set_length(object.bytes);
-        let mut chunks = object.read(0..object.bytes);
-        while let Some(chunk) = chunks.try_next().await? {
-            file.write_all(&chunk).or_internal(&write_error_message)?;
-            progress_bar.inc(chunk.len() as u64);
-        }
-        progress_bar.finish_and_clear();
-        Ok(())
+            StoreError::Corrupt { .. } => CliError::new(ExitClass::Corrupt, error.to_string()),
+            error => error.into(),
+        })
     }
 }

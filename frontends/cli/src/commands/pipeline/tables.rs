@@ -96,6 +96,13 @@ pub(super) async fn build_action(
     let mut template = json!(child);
     markers.expand_markers(&mut template).map_err(CliError::usage)?;
 
+    // Keep the job's lanes, which could otherwise change with the numbers that are tried below.
+    if kind == "job"
+        && let ChildSpec::Workload(api::WorkloadSpec::Job(job)) = &child
+    {
+        api::job::apply_overrides(&mut keys, &[format!("batch.lanes={}", job.batch.lanes)])?;
+    }
+
     // To find where a number ends up in the child, rebuild it with another number and compare.
     for (path, example, expression) in &numeric_placeholders {
         let mut is_placed = false;
@@ -413,7 +420,7 @@ async fn build_job_spec(global: &GlobalArgs, mut keys: toml::Table) -> Result<Jo
         JobSpec::parse(&toml::to_string(&merged_keys).or_usage("job")?, "job", &folder, &[])?;
 
     job_file::apply_defaults(global, &mut job, Some(&folder)).await?;
-    let job = job_file::finalize_job(job)?;
+    let job = job_file::finalize_job(global, job).await?;
     data::check_local_data(&job, Some(MAX_CHECKED_BYTES))?;
     Ok(job)
 }

@@ -12,11 +12,12 @@ use api::{ExitClass, Generation, JobSpec, Name, WorkloadSpec};
 use client::{ClientError, ClusterClient};
 use coordinator_core::stored_run;
 use serde_json::json;
-use store::keys::MODEL_WEIGHTS;
+use store::model_files::weights_name;
 
 use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
 use crate::args::GlobalArgs;
+use crate::commands::plan::hosts::find_resources;
 use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
 use crate::output;
@@ -31,6 +32,8 @@ pub struct Launcher<'a> {
     pub global: &'a GlobalArgs,
     pub access: &'a ClusterAccess,
     pub client: &'a ClusterClient,
+    /// Whether the planner chose the job's `[parallel]` settings.
+    pub has_auto_plan: bool,
 }
 
 impl Launcher<'_> {
@@ -165,8 +168,13 @@ impl Launcher<'_> {
             );
         }
 
-        let has_same_settings =
-            |run: &StoredRun| stored_run::changed_settings(&run.spec, spec).is_empty();
+        let has_same_settings = |run: &StoredRun| {
+            let mut spec = spec.clone();
+            if let (WorkloadSpec::Job(job), WorkloadSpec::Job(old_job)) = (&mut spec, &run.spec) {
+                restore_lanes(job, old_job);
+            }
+            stored_run::changed_settings(&run.spec, &spec).is_empty()
+        };
         if runs.iter().any(has_same_settings) {
             runs.retain(has_same_settings);
         }
@@ -181,6 +189,7 @@ impl Launcher<'_> {
         run: &StoredRun,
         spec: WorkloadSpec,
     ) -> Result<Option<LaunchedRun>> {
+        let spec = self.keep_recorded_choices(spec, &run.spec).await?;
         self.check_unchanged(&run.spec, &run.datasets, &spec).await?;
         if run.state == Phase::Succeeded {
             self.print_earlier_result(&spec, &run.id, run.model.as_ref()).await?;
@@ -194,6 +203,7 @@ impl Launcher<'_> {
         mut record: Workload<WorkloadSpec>,
         spec: WorkloadSpec,
     ) -> Result<Option<LaunchedRun>> {
+        let spec = self.keep_recorded_choices(spec, &record.spec).await?;
         self.check_unchanged(&record.spec, &record.status.tracking.datasets, &spec).await?;
         let id = format!("@{}", record.id);
         let phase = record.status.phase;
@@ -229,6 +239,44 @@ impl Launcher<'_> {
             _ => Generation(generation.0.saturating_sub(1)),
         };
         Ok(Some(LaunchedRun { record, last_old_generation, is_resumed: true }))
+    }
+
+    /// Gives a job the lanes and the `tensor` size of the run that it continues, if its file leaves
+    /// them to Cohort. Both affect the result.
+    async fn keep_recorded_choices(
+        &self,
+        mut spec: WorkloadSpec,
+        old_spec: &WorkloadSpec,
+    ) -> Result<WorkloadSpec> {
+        let (WorkloadSpec::Job(job), WorkloadSpec::Job(old_job)) = (&mut spec, old_spec) else {
+            return Ok(spec);
+        };
+
+        let has_restored_lanes = restore_lanes(job, old_job);
+        if has_restored_lanes {
+            eprintln!("note: a resumed job keeps its batch.lanes = {}", job.batch.lanes);
+        }
+
+        let old_tensor = old_job.parallel.tensor;
+        let new_tensor = job.parallel.tensor;
+        if self.has_auto_plan && (has_restored_lanes || new_tensor != old_tensor) {
+            let hosts = Box::pin(find_resources(self.global)).await;
+            if let Ok(plan_note) = planner::replan_with_tensor(job, &hosts, old_tensor) {
+                eprintln!("note: a resumed job keeps its parallel.tensor = {old_tensor}");
+                if let Some(note) = plan_note {
+                    eprintln!("note: {}", output::sanitize(&note));
+                }
+            } else if new_tensor != old_tensor {
+                eprintln!(
+                    "warning: `{}` ran with parallel.tensor = {old_tensor}, which does not fit these \
+                     ranks; it continues with {new_tensor}, which rounds differently",
+                    job.name
+                );
+            }
+        }
+
+        job.validate()?;
+        Ok(spec)
     }
 
     async fn check_unchanged(
@@ -275,7 +323,9 @@ impl Launcher<'_> {
         let store_root =
             store_uri.strip_prefix("file://").unwrap_or(&store_uri).trim_end_matches('/');
         let model_uri = model.map(|model| match spec {
-            WorkloadSpec::Job(_) => format!("{store_root}/{}/{MODEL_WEIGHTS}", model.key),
+            WorkloadSpec::Job(_) => {
+                format!("{store_root}/{}/{}", model.key, weights_name(model.sharded))
+            }
             _ => format!("{store_root}/{}", model.key),
         });
 
@@ -300,6 +350,20 @@ impl Launcher<'_> {
         }
         Ok(())
     }
+}
+
+/// Gives a job that sets no lanes those of the run that it continues, whatever its ranks are now.
+/// Returns whether they changed.
+fn restore_lanes(job: &mut JobSpec, old_job: &JobSpec) -> bool {
+    let must_restore = job.batch.has_automatic_lanes
+        && job.batch.global == old_job.batch.global
+        && job.batch.microbatch == old_job.batch.microbatch
+        && job.batch.lanes != old_job.batch.lanes;
+    if must_restore {
+        job.batch.lanes = old_job.batch.lanes;
+        job.batch.has_automatic_lanes = false;
+    }
+    must_restore
 }
 
 fn has_same_resources(old_spec: &WorkloadSpec, new_spec: &WorkloadSpec) -> bool {

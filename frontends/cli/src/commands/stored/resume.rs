@@ -53,7 +53,7 @@ pub async fn resume_from_store(
     let client = &access.connect().await?;
     let spec = match &run.spec {
         WorkloadSpec::Job(job) if !args.overrides.is_empty() => {
-            job.with_overrides(&args.overrides)?.into()
+            requests::job::apply_resume_overrides(job, &args.overrides)?.into()
         }
         WorkloadSpec::Command(command) => {
             let mut command = command.clone();

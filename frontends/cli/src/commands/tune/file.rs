@@ -91,7 +91,7 @@ pub(super) async fn read_search_file(
     let mut job = JobSpec::parse(&text, &name, folder, &[])?;
 
     job_file::apply_defaults(global, &mut job, Some(folder)).await?;
-    let mut job = job_file::finalize_job(job)?;
+    let mut job = job_file::finalize_job(global, job).await?;
     crate::commands::data::check_local_data(&job, Some(MAX_CHECKED_BYTES))?;
     job.origin.git = store::git_state(folder).await;
     Ok((tune, Some(job)))

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, Read};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -70,9 +71,29 @@ impl GgufFile {
     /// Reads a tensor and returns its format and raw rows.
     pub(super) fn read_rows(&self, name: &str) -> Result<(WeightFormat, Vec<u8>), AlgorithmError> {
         let location = self.find_tensor(name)?;
-        let mut bytes = vec![0; location.bytes];
+        self.read_range(name, 0..location.bytes)
+    }
+
+    /// Reads some rows of a matrix.
+    pub(super) fn read_row_range(
+        &self,
+        name: &str,
+        rows: Range<usize>,
+    ) -> Result<(WeightFormat, Vec<u8>), AlgorithmError> {
+        let location = self.find_tensor(name)?;
+        let row_bytes = location.bytes / location.shape[0];
+        self.read_range(name, rows.start * row_bytes..rows.end * row_bytes)
+    }
+
+    fn read_range(
+        &self,
+        name: &str,
+        byte_range: Range<usize>,
+    ) -> Result<(WeightFormat, Vec<u8>), AlgorithmError> {
+        let location = self.find_tensor(name)?;
+        let mut bytes = vec![0; byte_range.len()];
         self.file
-            .read_exact_at(&mut bytes, location.offset)
+            .read_exact_at(&mut bytes, location.offset + byte_range.start as u64)
             .map_err(|error| self.file_error(format!("tensor `{name}` cannot be read: {error}")))?;
         Ok(location.encoding.into_native(bytes))
     }

@@ -75,7 +75,12 @@ impl MeshCase {
         Self {
             mesh: Mesh::new(&parallel, &table, ranks).expect("it fits"),
             table,
-            batch: BatchConfig { global, lanes, microbatch: Some(NonZeroU32::MIN) },
+            batch: BatchConfig {
+                global,
+                lanes,
+                microbatch: Some(NonZeroU32::MIN),
+                ..Default::default()
+            },
             schedule,
             validation: (random_below(4) == 0).then(|| 1 + u64::from(random_below(20))),
             prefetches_weights: random_below(2) == 0,

@@ -74,7 +74,8 @@ impl CommandContext<'_> {
     pub(super) fn module(&self, name: &str) -> BuiltinModule {
         let package_cache = self.cache("modules");
         let environment_cache = self.cache("environments");
-        BuiltinModule { name: name.to_owned(), package_cache, environment_cache }
+        let interpreter = BuiltinModule::configured_interpreter(name);
+        BuiltinModule { name: name.to_owned(), package_cache, environment_cache, interpreter }
     }
 
     pub(super) fn extra_packages(&self) -> ExtraPackages {
@@ -271,7 +272,8 @@ impl CommandContext<'_> {
             cache: self.jail().map_or_else(host_cache, |jail| HostCache(jail.models_dir())),
             key: model.key.clone(),
             sha256: model.sha256.clone(),
-            is_built_in: model.program.is_none(),
+            is_built_in: model.program.is_none() || model.needs_conversion(),
+            conversion_cache: model.needs_conversion().then(|| self.cache("models")),
         }
     }
 

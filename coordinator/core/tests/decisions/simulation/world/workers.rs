@@ -356,7 +356,7 @@ impl World {
                 let is_departing = worker.is_departing();
                 let Some(process) = worker.tasks.get_mut(&task) else { return };
                 match order {
-                    RankOrder::Peers { generation, addresses } => {
+                    RankOrder::Peers { generation, addresses, .. } => {
                         assert!(process.is_rank() && process.rank.is_some(), "peers for `{task}`");
                         assert_eq!(generation, process.generation, "`{task}`");
                         assert_eq!(addresses.len(), process.world_size as usize);

@@ -1,0 +1,88 @@
+//! The choices that Cohort makes for a job before it trains, and its warnings about large models.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::common::{CommandOutput, build_cli_command, new_scratch_dir, run, with_overrides};
+
+const JOB: &str = "name = 'a'\nalgorithm = 'transformer'\nchannels.train.uri = 'text.txt'\n\
+    hyperparameters = { layers = 1, width = 16, heads = 2, sequence_length = 8 }\n\
+    batch.global = 24\nstop.max_steps = 2\n";
+const LLAMA_70B: &str = "hyperparameters={ family = 'llama', layers = 80, width = 8192, heads = 64, \
+    key_value_heads = 8, mlp_width = 28672, vocabulary = 128256, sequence_length = 4096 }";
+
+fn run_with_job(folder: &Path, args: &[&str], overrides: &[&str]) -> CommandOutput {
+    let job = folder.join("job.toml");
+    std::fs::write(&job, JOB).expect("written");
+    std::fs::write(folder.join("text.txt"), "let x = 1;\n".repeat(200)).expect("written");
+
+    let args = [args, &[job.to_str().expect("UTF-8"), "--json"]].concat();
+    let command = build_cli_command(&folder.join("cluster"), &args);
+    run(&mut with_overrides(command, overrides)).expect_code(0)
+}
+
+#[test]
+fn chosen_lanes_are_printed_and_kept() {
+    let folder = &*new_scratch_dir();
+    let chosen = run_with_job(folder, &["submit", "--local"], &["resources.ranks=9"]);
+    assert!(chosen.stderr.contains("chose batch.lanes = 24"), "{}", chosen.stderr);
+    let digest = chosen.last_json()["sha256"].clone();
+    assert!(digest.is_string());
+
+    // On one rank, a new job would get the default lanes.
+    let resumed = run_with_job(folder, &["submit", "--local", "--resume"], &[]);
+    assert_eq!(resumed.last_json()["sha256"], digest);
+
+    let explicit = run_with_job(&new_scratch_dir(), &["submit", "--local"], &["batch.lanes=24"]);
+    assert_eq!(explicit.last_json()["sha256"], digest);
+}
+
+#[test]
+fn a_resumed_auto_plan_keeps_its_tensor_size_or_warns() {
+    let folder = &*new_scratch_dir();
+    run_with_job(folder, &["submit", "--local"], &["resources.ranks=2", "parallel.tensor=2"]);
+    let resume_on = |ranks: &str| {
+        let args = ["submit", "--local", "--resume"];
+        run_with_job(folder, &args, &["parallel.plan=auto", ranks]).stderr
+    };
+
+    // A new job would get `tensor = 1`.
+    let stderr = resume_on("resources.ranks=4");
+    assert!(stderr.contains("keeps its parallel.tensor = 2"), "{stderr}");
+
+    let stderr = resume_on("resources.ranks=1");
+    assert!(stderr.contains("warning: `a` ran with parallel.tensor = 2"), "{stderr}");
+}
+
+#[test]
+fn plan_counts_the_traffic_of_405b_on_1024_gpus() {
+    let overrides = [
+        LLAMA_70B,
+        "hyperparameters.layers=126",
+        "hyperparameters.width=16384",
+        "hyperparameters.heads=128",
+        "hyperparameters.mlp_width=53248",
+        "batch.global=1024",
+        "parallel.zero=3",
+    ];
+    let output = run_with_job(&new_scratch_dir(), &["plan", "--hosts", "128"], &overrides);
+    let plan: Value = serde_json::from_str(&output.stdout).expect("JSON");
+
+    // Two gathers and one scatter each send the f32 weights over 128 links.
+    let expected_bytes = 3.0 * 128.0 * 4.0 * plan["parameters"].as_f64().expect("a number");
+    let bytes = plan["given"]["traffic"]["between_hosts"].as_f64().expect("a number");
+    assert!((bytes / expected_bytes - 1.0).abs() < 0.02, "{bytes}, expected {expected_bytes}");
+}
+
+#[test]
+fn plan_warns_if_no_host_can_serve_the_model() {
+    let args = ["plan", "--hosts", "128", "--gpus", "1"];
+    let output = run_with_job(&new_scratch_dir(), &args, &[LLAMA_70B, "batch.global=128"]);
+    let plan: Value = serde_json::from_str(&output.stdout).expect("JSON");
+
+    assert_eq!(plan["lanes"], 128);
+    assert_eq!(plan["warnings"][0]["kind"], "gpu-memory");
+    assert_eq!(plan["recommended"]["traffic"]["inside_hosts"], 0);
+    assert!(output.stderr.contains("warning: serving `a` in bf16 needs"), "{}", output.stderr);
+}

@@ -1,0 +1,163 @@
+//! Tests that a base model keeps its digest, is read in slices, and cannot change unnoticed.
+
+use std::fs;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use data::{InMemoryFiles, PendingRead, StreamedFile};
+use safetensors::Dtype;
+use safetensors::tensor::TensorView;
+use tempfile::TempDir;
+
+use super::checksums::MIN_TASK_BYTES;
+use super::*;
+use crate::block::Sharding;
+use crate::parameters::ParamTable;
+use crate::weights::tests::{
+    assert_damaged_shards_are_named, mixed_format_file, param_spec, write_sharded_model,
+};
+
+const URI: &str = "s3://models/base";
+
+/// Counts the bytes that are requested from a stream.
+#[derive(Debug)]
+struct CountingFiles {
+    files: Arc<dyn StreamedFiles>,
+    bytes_read: Arc<AtomicU64>,
+}
+
+impl StreamedFiles for CountingFiles {
+    fn file_count(&self) -> usize {
+        self.files.file_count()
+    }
+
+    fn file(&self, file: usize) -> StreamedFile {
+        self.files.file(file)
+    }
+
+    fn start_read(&self, file: usize, range: Range<u64>) -> PendingRead {
+        self.bytes_read.fetch_add(range.end - range.start, Ordering::Relaxed);
+        self.files.start_read(file, range)
+    }
+}
+
+fn folder_with_descriptor() -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    let descriptor = ModelDescriptor::new("transformer", &serde_json::json!({}));
+    fs::write(folder.path().join("model.json"), serde_json::to_vec(&descriptor).unwrap()).unwrap();
+    folder
+}
+
+fn stream_folder(folder: &Path) -> Arc<dyn StreamedFiles> {
+    let entries = fs::read_dir(folder).unwrap().map(Result::unwrap);
+    InMemoryFiles::shared(entries.map(|entry| (entry.file_name(), fs::read(entry.path()).unwrap())))
+}
+
+/// Writes a model with one f32 tensor, `w`, whose value at each position is `position % 251`.
+fn write_plain_model(folder: &Path, shape: &[usize]) -> ParamEntry {
+    let spec = param_spec("w", shape);
+    let period = Vec::from_iter((0..251_u8).map(f32::from).flat_map(f32::to_le_bytes));
+    let mut bytes = period.repeat(spec.element_count().div_ceil(251));
+    bytes.truncate(4 * spec.element_count());
+
+    let tensor = TensorView::new(Dtype::F32, shape.to_vec(), &bytes).unwrap();
+    let file = safetensors::serialize([("w", tensor)], None).unwrap();
+    fs::write(folder.join(SINGLE_FILE), file).unwrap();
+    ParamTable::new([vec![spec]]).entries.remove(0)
+}
+
+#[test]
+fn the_digest_is_the_hash_of_the_whole_file() {
+    // Checkpoints record this digest.
+    for length in [0, 1, MIN_TASK_BYTES, MIN_TASK_BYTES + 1, 4 * MIN_TASK_BYTES + 1025] {
+        let bytes = vec![7; length];
+        let expected = blake3::hash(&bytes).to_hex().to_string();
+        let stream = InMemoryFiles::shared([(SINGLE_FILE, bytes)]);
+        let folder = ModelFolder::new(Path::new(URI), Some(stream));
+        assert_eq!(hash_single_file(&folder).unwrap().0, expected, "{length}");
+    }
+}
+
+#[test]
+fn a_range_equals_that_part_of_the_shard() {
+    let ([fused, table, _], weights) = mixed_format_file();
+    let folder = folder_with_descriptor();
+    fs::write(folder.path().join(SINGLE_FILE), weights.single_file().unwrap()).unwrap();
+    let base = BaseModel::open(folder.path(), None).unwrap();
+
+    for spec in [fused, table] {
+        let full_tensor = weights.read_values(&spec).unwrap();
+        for sharding in [Sharding::Replicated, Sharding::Rows, Sharding::Columns(vec![20, 6, 6])] {
+            let params = ParamTable::new([vec![ParamSpec { sharding, ..spec.clone() }]]).sharded(2);
+            let entry = &params.entries[0];
+            let shard = entry.extract_shard(&full_tensor, 1);
+
+            for end in (0..=shard.len()).rev().step_by(97) {
+                for start in (0..=end).step_by(83) {
+                    let values = base.read_shard_range(entry, 1, start..end).unwrap();
+                    assert_eq!(values, shard[start..end]);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_slice_fetches_only_the_windows_that_it_touches() {
+    let folder = folder_with_descriptor();
+    let entry = write_plain_model(folder.path(), &[2048, 1000]);
+    let bytes_read = Arc::new(AtomicU64::new(0));
+    let files = stream_folder(folder.path());
+    let stream: Arc<dyn StreamedFiles> =
+        Arc::new(CountingFiles { files, bytes_read: Arc::clone(&bytes_read) });
+    let base = BaseModel::open(Path::new(URI), Some(&stream)).unwrap();
+    bytes_read.store(0, Ordering::Relaxed);
+
+    // These 0.8 of 8.2 MB lie in two windows.
+    let range = 530_001..730_001;
+    let expected = Vec::from_iter(range.clone().map(|position: usize| (position % 251) as f32));
+    assert_eq!(base.read_shard_range(&entry, 0, range).unwrap(), expected);
+    assert_eq!(bytes_read.load(Ordering::Relaxed), 1 << 20);
+}
+
+#[test]
+fn a_local_model_may_be_deleted_but_not_changed() {
+    let folder = folder_with_descriptor();
+    let entry = write_plain_model(folder.path(), &[100, 1000]);
+    let base = BaseModel::open(folder.path(), Some(&stream_folder(folder.path()))).unwrap();
+
+    let path = folder.path().join(SINGLE_FILE);
+    let original = fs::read(&path).unwrap();
+    let mut changed = original.clone();
+    changed[200_000] ^= 1;
+    for content in [&changed[..], &original[..200_000]] {
+        fs::write(&path, content).unwrap();
+        let slice_error = base.read_shard_range(&entry, 0, 49_000..51_000).unwrap_err();
+        let copy_error = base.read_stored("w", 0..400_000).unwrap_err();
+        for error in [slice_error, copy_error] {
+            assert!(error.to_string().contains("have changed during the job"), "{error}");
+        }
+    }
+
+    fs::write(&path, &original).unwrap();
+    drop(folder);
+    assert_eq!(base.read_stored("w", 0..400_000).unwrap(), original[original.len() - 400_000..]);
+}
+
+#[test]
+fn a_sharded_model_is_verified_in_a_folder_and_in_a_stream() {
+    let folder = folder_with_descriptor();
+    let table = ParamTable::new([vec![param_spec("b", &[5, 20])]]);
+
+    for is_streamed in [false, true] {
+        let open = || match is_streamed {
+            true => BaseModel::open(Path::new(URI), Some(&stream_folder(folder.path()))),
+            false => BaseModel::open(folder.path(), None),
+        };
+        let index = write_sharded_model(folder.path());
+        let base = open().unwrap();
+        assert_eq!(base.digest, shards::index_digest(&index));
+        assert_eq!(base.read_shard_range(&table.entries[0], 0, 39..41).unwrap(), [39.0, 40.0]);
+
+        assert_damaged_shards_are_named(folder.path(), || open().map(drop).unwrap_err());
+    }
+}

@@ -1,0 +1,236 @@
+//! Resolves `parallel.plan = "auto"` for the GPUs that the cluster's workers report.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
+
+use api::JobSpec;
+use api::display::format_bytes;
+use api::job::{DEFAULT_LANES, DeviceKind, PlanningMode, RankCount};
+use api::resources::{Gpu, HostResources};
+
+use crate::device::{ASSUMED_GPU, ClusterTopology, DeviceProfile};
+use crate::formulas::Workload;
+use crate::search::{ParallelPlan, PlanError, RankedPlans, check_memory_limit, divisors, to_gib};
+
+/// The GPU count of a typical host.
+const ASSUMED_GPUS_PER_HOST: usize = 8;
+
+/// Returns whether [`resolve_auto_plan`] uses the hosts for this job.
+pub fn plan_depends_on_hosts(spec: &JobSpec) -> bool {
+    spec.parallel.plan == PlanningMode::Auto && spec.resources.device == DeviceKind::Cuda
+}
+
+/// Replaces `parallel.plan = "auto"` in a resolved job with the recommended settings. Returns a
+/// note for the user that names the GPUs for which the plan was made.
+///
+/// # Errors
+/// Fails if no plan is feasible, or if manual settings need much more memory than the job's limit.
+pub fn resolve_auto_plan(
+    spec: &mut JobSpec,
+    hosts: &[HostResources],
+) -> Result<Option<String>, PlanError> {
+    if spec.parallel.plan == PlanningMode::Manual {
+        return check_memory_limit(spec).map(|()| None);
+    }
+
+    if matches!(spec.resources.ranks, RankCount::Elastic(_)) {
+        return Err(PlanError::ElasticRanks(spec.resources.ranks));
+    }
+    if let Err(PlanError::UnsupportedAlgorithm(_)) = Workload::from_spec(spec) {
+        spec.parallel.plan = PlanningMode::Manual;
+        spec.choose_lanes();
+        return Ok(None);
+    }
+
+    choose_lanes(spec)?;
+    apply_best_plan(spec, hosts, None)
+}
+
+/// Plans a job again, for the `tensor` size of the run that it continues. Returns a note like
+/// [`resolve_auto_plan`].
+///
+/// # Errors
+/// Fails if no such plan is feasible, and leaves the job unchanged.
+pub fn replan_with_tensor(
+    spec: &mut JobSpec,
+    hosts: &[HostResources],
+    tensor: NonZeroU32,
+) -> Result<Option<String>, PlanError> {
+    apply_best_plan(spec, hosts, Some(tensor.get() as usize))
+}
+
+fn apply_best_plan(
+    spec: &mut JobSpec,
+    hosts: &[HostResources],
+    tensor: Option<usize>,
+) -> Result<Option<String>, PlanError> {
+    let ranks = spec.resources.ranks.max() as usize;
+    let workload = Workload::from_spec(spec)?;
+    let assumed = assumed_topology(spec)?;
+    let plan_for = |cluster: &ClusterTopology| find_plan(workload, cluster, tensor);
+    if assumed.device.is_cpu {
+        spec.parallel = plan_for(&assumed)?.mesh.to_settings(&spec.parallel);
+        return Ok(None);
+    }
+
+    let assumed_hardware = format!("{ASSUMED_GPU} with {}", assumed.device.memory);
+    let (plan, hardware) = match EligibleGpus::find(spec, hosts) {
+        Some(gpus) => {
+            // Tensor parallelism across hosts is slow, but better than running out of memory.
+            let fitting_plan = plan_for(&even_topology(ranks, gpus.per_host, gpus.profile))
+                .or_else(|_| plan_for(&ClusterTopology { device: gpus.profile, ..assumed }));
+            let real_hardware = gpus.describe();
+            match fitting_plan {
+                Ok(plan) => (plan, real_hardware),
+                // Keeping `tensor` is not worth running out of memory.
+                Err(error) if tensor.is_some() => return Err(error),
+                // The job may still get larger GPUs, such as those of workers that join later.
+                Err(error) => (
+                    plan_for(&assumed).map_err(|_| error)?,
+                    format!(
+                        "{assumed_hardware}. The job may run out of memory, because no plan fits \
+                         the {real_hardware}"
+                    ),
+                ),
+            }
+        }
+        None => (
+            plan_for(&assumed)?,
+            format!(
+                "{assumed_hardware}, which is assumed because no worker reports a matching GPU"
+            ),
+        ),
+    };
+    spec.parallel = plan.mesh.to_settings(&spec.parallel);
+
+    let mut note = format!(
+        "parallel.plan = \"auto\" chose {} for {hardware}. It needs about {:.2} GiB per GPU",
+        plan.mesh,
+        to_gib(plan.memory.total())
+    );
+    if workload.lanes < ranks {
+        note += &format!(". More than batch.lanes = {} may allow a faster plan", workload.lanes);
+    }
+    Ok(Some(note))
+}
+
+/// Returns the best plan, with the given `tensor` size if there is one. Finds a plan whenever
+/// earlier releases did.
+fn find_plan(
+    workload: Workload,
+    cluster: &ClusterTopology,
+    tensor: Option<usize>,
+) -> Result<ParallelPlan, PlanError> {
+    let search = |workload: Workload| {
+        // Older coordinators reject shard groups, and older workers cannot run them.
+        let plans = RankedPlans::search_among(&workload, cluster, |mesh| {
+            mesh.shard_group.is_none() && tensor.is_none_or(|size| mesh.tensor == size)
+        });
+        plans.recommended().cloned()
+    };
+
+    if cluster.device.is_cpu {
+        // Prefer the plan of earlier releases, because another `tensor` size changes the bits.
+        search(workload.with_flat_protocol()).or_else(|_| search(workload))
+    } else {
+        search(workload).or_else(|error| search(workload.with_flat_protocol()).map_err(|_| error))
+    }
+}
+
+/// Like [`JobSpec::choose_lanes`], but also decides for a job with an automatic plan. That job
+/// keeps the default lanes if they allow any plan.
+///
+/// # Errors
+/// Fails if the model's sizes are unknown.
+pub fn choose_lanes(spec: &mut JobSpec) -> Result<(), PlanError> {
+    spec.choose_lanes();
+    let is_undecided = spec.parallel.plan == PlanningMode::Auto
+        && spec.batch.has_automatic_lanes
+        && spec.resources.ranks.max() > DEFAULT_LANES;
+    if !is_undecided {
+        return Ok(());
+    }
+
+    // The lanes affect the result, so they must not depend on the real hosts.
+    if find_plan(Workload::from_spec(spec)?, &assumed_topology(spec)?, None).is_err() {
+        spec.batch.maximize_automatic_lanes();
+    }
+    Ok(())
+}
+
+fn assumed_topology(spec: &JobSpec) -> Result<ClusterTopology, PlanError> {
+    let ranks = spec.resources.ranks.max() as usize;
+    let (device_name, max_ranks_per_host) = match spec.resources.device {
+        DeviceKind::Cpu => ("cpu", ranks),
+        DeviceKind::Cuda => (ASSUMED_GPU, ASSUMED_GPUS_PER_HOST),
+    };
+    Ok(even_topology(ranks, max_ranks_per_host, DeviceProfile::for_job(device_name, spec)?))
+}
+
+/// Spreads the ranks evenly over as few hosts as possible.
+fn even_topology(
+    ranks: usize,
+    max_ranks_per_host: usize,
+    device: DeviceProfile,
+) -> ClusterTopology {
+    let ranks_per_host = divisors(ranks).filter(|&n| n <= max_ranks_per_host).last().unwrap_or(1);
+    ClusterTopology { hosts: ranks / ranks_per_host, ranks_per_host, device }
+}
+
+/// The GPUs on which a job may be placed. A plan must fit the smallest of them.
+struct EligibleGpus<'a> {
+    smallest: &'a Gpu,
+    profile: DeviceProfile,
+    /// The lowest GPU count among the largest hosts that together hold the job.
+    per_host: usize,
+    has_several_kinds: bool,
+}
+
+impl<'a> EligibleGpus<'a> {
+    fn find(spec: &JobSpec, hosts: &'a [HostResources]) -> Option<Self> {
+        if spec.resources.device != DeviceKind::Cuda {
+            return None;
+        }
+
+        let selector = spec.queue.host_selector();
+        let mut gpus_by_host: Vec<Vec<&Gpu>> = Vec::new();
+        for host in hosts.iter().filter(|host| selector.allows(host)) {
+            gpus_by_host.push(host.gpus.iter().filter(|gpu| selector.allows_gpu(gpu)).collect());
+        }
+        gpus_by_host.retain(|gpus| !gpus.is_empty());
+        gpus_by_host.sort_by_key(Vec::len);
+
+        let mut per_host = 0;
+        let mut gpu_count = 0;
+        for gpus in gpus_by_host.iter().rev() {
+            per_host = gpus.len();
+            gpu_count += per_host;
+            if gpu_count >= spec.resources.ranks.max() as usize {
+                break;
+            }
+        }
+
+        let gpus: Vec<&Gpu> = gpus_by_host.concat();
+        let kinds = BTreeSet::from_iter(gpus.iter().map(|gpu| gpu.kind.as_str()));
+        let profiles = gpus.iter().map(|gpu| (*gpu, DeviceProfile::for_gpu(gpu)));
+        let (smallest, profile) = profiles.min_by_key(|(_, profile)| profile.memory.0)?;
+        Some(Self { smallest, profile, per_host, has_several_kinds: kinds.len() > 1 })
+    }
+
+    fn describe(&self) -> String {
+        let kind = if self.smallest.kind.is_empty() { "GPU" } else { self.smallest.kind.as_str() };
+        let memory = format_bytes(self.profile.memory.0);
+        let mut text = format!("hosts with {} × {kind} ({memory})", self.per_host);
+
+        if self.smallest.memory.0 == 0 {
+            text += ", whose memory is assumed because the workers do not report it";
+        }
+        if DeviceProfile::name_for_gpu(self.smallest).is_none() {
+            text += &format!(", at the assumed speed of an {ASSUMED_GPU}");
+        }
+        if self.has_several_kinds {
+            text += "; queue.gpu_kind selects another of the workers' GPUs";
+        }
+        text
+    }
+}

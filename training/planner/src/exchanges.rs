@@ -1,0 +1,77 @@
+//! Estimates how long GPUs take to sum a buffer, from the bytes that `collective` says they send.
+
+use api::job::{Determinism, MAX_LANES};
+use collective::{LaneTree, traffic};
+
+use crate::device::ClusterTopology;
+use crate::formulas::{F32_BYTES, amount_if};
+use crate::kernels::BANDWIDTH_EFFICIENCY;
+use crate::time::{LINK_EFFICIENCY, ring_time};
+
+/// The fixed cost of an NCCL call.
+pub(super) const NCCL_LATENCY_SECONDS: f64 = 15e-6;
+/// An ordered sum across hosts reads and writes the buffer to pack it, and reads it to add.
+const RELAY_MEMORY_PASSES: f64 = 3.0;
+
+/// A process group whose `ranks` members are spaced `stride` ranks apart.
+pub(super) struct GpuGroup<'a> {
+    pub ranks: usize,
+    pub stride: usize,
+    pub cluster: &'a ClusterTopology,
+    pub determinism: Determinism,
+}
+
+impl GpuGroup<'_> {
+    /// Returns the seconds until every rank has the sum of `lanes` buffers of `bytes`.
+    pub(super) fn all_reduce_time(&self, bytes: f64, lanes: usize) -> f64 {
+        if self.ranks == 1 {
+            return 0.0;
+        }
+
+        let device = &self.cluster.device;
+        let seconds = self.scatter_time(bytes, lanes) + self.ring_phase_time(bytes);
+        let adds_in_switch = self.determinism == Determinism::Relaxed
+            && device.has_in_switch_reduction
+            && self.ranks * self.stride <= self.cluster.ranks_per_host;
+        let switch_seconds =
+            bytes / (LINK_EFFICIENCY * device.host_bandwidth) + NCCL_LATENCY_SECONDS;
+        if adds_in_switch { seconds.min(switch_seconds) } else { seconds }
+    }
+
+    /// Returns the seconds until every rank has its shard of that sum.
+    pub(super) fn scatter_time(&self, bytes: f64, lanes: usize) -> f64 {
+        match self.determinism {
+            _ if self.ranks == 1 => 0.0,
+            Determinism::Relaxed => self.ring_phase_time(bytes),
+            Determinism::Strict => self.ordered_scatter_time(bytes, lanes),
+        }
+    }
+
+    fn ring_phase_time(&self, bytes: f64) -> f64 {
+        ring_time(bytes, self.ranks, self.stride, self.cluster) + NCCL_LATENCY_SECONDS
+    }
+
+    /// Unlike in a ring, the exchanges inside and between hosts run one after the other.
+    fn ordered_scatter_time(&self, bytes: f64, lanes: usize) -> f64 {
+        // Infeasible plans are estimated too, as if they had enough lanes.
+        let ranks = self.ranks.min(MAX_LANES as usize);
+        let tree = LaneTree::new(lanes.clamp(ranks, MAX_LANES as usize) as u32);
+
+        let host_of = |rank: usize| (rank * self.stride / self.cluster.ranks_per_host) as u32;
+        let host_ids: Vec<u32> = (0..ranks).map(host_of).collect();
+        let shard_len = (bytes / F32_BYTES / ranks as f64).ceil() as usize;
+        let subtrees = tree.subtrees_by_rank(ranks as u32);
+        let sent = traffic::scatter_lanes(&tree, &subtrees, &host_ids, shard_len);
+        let host_bytes = sent.iter().map(|rank| rank.inside_hosts).max().unwrap_or(0);
+        let network_bytes = sent.iter().map(|rank| rank.between_hosts).max().unwrap_or(0);
+
+        let device = &self.cluster.device;
+        let transfer_time = |bytes: u64, bandwidth: f64| {
+            bytes as f64 / (LINK_EFFICIENCY * bandwidth) + NCCL_LATENCY_SECONDS
+        };
+        let kernel_time =
+            RELAY_MEMORY_PASSES * bytes / (BANDWIDTH_EFFICIENCY * device.memory_bandwidth);
+        let relay_time = kernel_time + transfer_time(network_bytes, device.network_bandwidth);
+        transfer_time(host_bytes, device.host_bandwidth) + amount_if(network_bytes > 0, relay_time)
+    }
+}

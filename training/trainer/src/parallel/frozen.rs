@@ -1,0 +1,116 @@
+//! Holds a rank's part of the weights that a job does not train, such as LoRA's base model.
+//!
+//! They are not in checkpoints or backups: after the mesh changes, each rank reads its new part
+//! from the base model.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use algorithms::{AlgorithmError, FrozenWeights, NetworkProblem, ParamEntry, ParamTable};
+use burn::tensor::Tensor;
+use collective::CollectiveError;
+use ops::{Device, FlatBuffer};
+
+use super::gather::{BlockGatherer, GatherLayout, is_matmul_weight, owner_blocks};
+use super::mesh::Mesh;
+use super::peers::PeerGroup;
+
+/// A rank's frozen weights, either as whole blocks or as shards.
+#[derive(Default)]
+pub struct FrozenState {
+    /// Empty if the weights are sharded.
+    whole_blocks: FrozenWeights,
+    shards: Option<FrozenShards>,
+}
+
+struct FrozenShards {
+    layout: GatherLayout,
+    tensor_rank: usize,
+    /// The shard of each block, ready to be sent.
+    packed: BTreeMap<usize, FlatBuffer>,
+}
+
+impl FrozenState {
+    /// Loads the weights that a rank needs, reusing those already loaded, and frees all others.
+    ///
+    /// # Errors
+    /// If the base model is damaged.
+    pub fn load(
+        &mut self,
+        problem: &NetworkProblem,
+        table: &ParamTable,
+        mesh: &Mesh,
+        rank: u32,
+        device: &Device,
+    ) -> Result<(), AlgorithmError> {
+        let blocks = mesh.chunks_of(mesh.data_rank_and_stage(rank).1).into_iter().flatten();
+        let tensor_rank = mesh.tensor_rank(rank) as usize;
+        let Some(frozen_table) = table.frozen.as_deref().filter(|_| mesh.shards_frozen_weights())
+        else {
+            self.shards = None;
+            return self.whole_blocks.load(problem, table, blocks, tensor_rank, device);
+        };
+
+        let layout = GatherLayout::new(frozen_table, mesh, rank, |entry| {
+            is_stored_rounded(entry, device) || (mesh.gathers_bf16 && is_matmul_weight(entry))
+        });
+        let mut missing_blocks: BTreeSet<usize> =
+            blocks.flat_map(|block| owner_blocks(frozen_table, block)).collect();
+
+        // Free the old weights first, because both may not fit in memory.
+        self.whole_blocks = FrozenWeights::default();
+        let reusable =
+            self.shards.take().filter(|old| old.layout == layout && old.tensor_rank == tensor_rank);
+        let mut packed = reusable.map(|old| old.packed).unwrap_or_default();
+        packed.retain(|block, _| missing_blocks.remove(block));
+
+        for block in missing_blocks {
+            let mut slices = Vec::new();
+            for (index, range) in layout.own_slices(frozen_table, block) {
+                let entry = &frozen_table.entries[index];
+                let param_range = range.start - entry.range.start..range.end - entry.range.start;
+                // The seed of 0 is unused, because frozen weights are read from the base model.
+                let mut values =
+                    FlatBuffer::from(problem.initial_range(entry, 0, tensor_rank, param_range)?);
+                if is_stored_rounded(entry, device) {
+                    values = values.round_to_bf16(&Device::Cpu);
+                }
+                slices.push((index, values));
+            }
+
+            let mut shard = layout.pack_shard(block, slices, &Device::Cpu);
+            shard.move_to(device);
+            packed.insert(block, shard);
+        }
+
+        self.shards = Some(FrozenShards { layout, tensor_rank, packed });
+        Ok(())
+    }
+
+    /// Returns a block's frozen tensors followed by `trainable_tensors`.
+    ///
+    /// # Errors
+    /// If communication with a peer fails.
+    pub(super) fn prepend_to(
+        &self,
+        table: &ParamTable,
+        block: usize,
+        trainable_tensors: Vec<Tensor<1>>,
+        gatherer: &mut BlockGatherer,
+        peers: &PeerGroup,
+    ) -> Result<Vec<Tensor<1>>, CollectiveError> {
+        let (Some(shards), Some(frozen_table)) = (&self.shards, &table.frozen) else {
+            return Ok(self.whole_blocks.prepend_to(table, block, trainable_tensors));
+        };
+
+        let mut tensors = shards.layout.block_tensors(frozen_table, block, |owner| {
+            gatherer.gather(owner, &shards.layout, peers, |block| shards.packed[&block].clone())
+        })?;
+        tensors.extend(trainable_tensors);
+        Ok(tensors)
+    }
+}
+
+/// Returns whether [`FrozenWeights`] rounds a parameter to bf16. Shards must have the same values.
+fn is_stored_rounded(entry: &ParamEntry, device: &Device) -> bool {
+    device.uses_bf16() && entry.spec.shape.len() > 1
+}
