@@ -30,6 +30,7 @@ from streaming import (
     status,
     submit,
     wait_for_end,
+    wait_for_step,
     wait_until,
     weights,
     worker_children,
@@ -144,7 +145,7 @@ def stopped_checkpoint():
     store.before_put = lambda path: time.sleep(15 if "/rank-00001-" in path else 0)
 
     job = submit("slow", "resources.ranks=3", "stop.max_steps=1000000", "checkpoint.every_steps=0")
-    wait_until("the first step", lambda: "step 1/" in cluster.run("logs", "slow", check=False))
+    wait_for_step(job, 1)
     cluster.run("stop", "slow")
     job.communicate()
     assert status("slow")["checkpoint"], logs("slow")
