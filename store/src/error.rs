@@ -240,7 +240,7 @@ pub enum StoreError {
     DiskTooSmall {
         /// The local path.
         path: String,
-        /// What would be written, such as "the export".
+        /// The data that need the space, such as "the export".
         purpose: String,
         /// The size of the write.
         needed_bytes: u64,

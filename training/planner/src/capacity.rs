@@ -23,7 +23,7 @@ const MAX_OBJECT_BYTES: u64 = 5 << 40;
 pub struct CapacityWarning {
     /// The resource that falls short.
     pub kind: WarningKind,
-    /// What is needed, what is available, and what to do.
+    /// The warning, with the required and available capacity and a remedy.
     pub message: String,
 }
 

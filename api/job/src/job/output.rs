@@ -18,7 +18,7 @@ pub enum OutputDtype {
     /// The values that the optimiser holds.
     #[default]
     F32,
-    /// Those values rounded to the nearest bfloat16, in half the space.
+    /// The weights rounded to the nearest bfloat16, in half the space.
     Bf16,
 }
 

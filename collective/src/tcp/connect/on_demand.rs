@@ -23,7 +23,7 @@ use crate::tcp::socket_options::configure_connections;
 use crate::tcp::tls::TlsMaterial;
 use crate::tcp::wire::PeerConnections;
 
-/// What the thread reports to its rank.
+/// An event that the connector thread reports to its rank.
 #[derive(Debug)]
 pub(crate) enum ConnectorEvent {
     /// A peer has connected, at its own request or at this rank's.

@@ -25,7 +25,7 @@ const MAX_WRITERS: usize = 16;
 /// How long a writer delays a round to wait for its upload's next request.
 const REQUEST_WAIT: Duration = Duration::from_millis(10);
 
-/// What a writer announces in a round.
+/// A writing rank's announcement in one round.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WriterStatus {
     Done,
