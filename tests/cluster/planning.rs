@@ -86,3 +86,16 @@ fn plan_warns_if_no_host_can_serve_the_model() {
     assert_eq!(plan["recommended"]["traffic"]["inside_hosts"], 0);
     assert!(output.stderr.contains("warning: serving `a` in bf16 needs"), "{}", output.stderr);
 }
+
+#[test]
+fn an_ignored_sharded_setting_is_accepted_with_a_warning() {
+    let warns = |overrides: &[&str]| {
+        let output = run_with_job(&new_scratch_dir(), &["plan"], overrides);
+        output.stderr.contains("output.sharded = false has no effect on `a`")
+    };
+
+    assert!(warns(&["output.sharded=false", "output.dtype=bf16"]));
+    assert!(warns(&["output.sharded=false", "output.shard_size=1GB"]));
+    assert!(!warns(&["output.sharded=false", "output.dtype=f32"]));
+    assert!(!warns(&["output.dtype=bf16"]));
+}

@@ -16,12 +16,18 @@ pub fn warn(name: &str, reason: &str) {
     }
 }
 
-/// Warns about retired settings in a file and in the `--set` values. Errors are ignored here, and
-/// reported by the code that loads the settings.
-pub fn warn_about_settings(file: Option<&Path>, overrides: &[String]) {
+/// Returns the settings in a file and in the `--set` values, without defaults. Errors are ignored
+/// here, and reported by the code that loads the settings.
+pub fn explicit_settings(file: Option<&Path>, overrides: &[String]) -> toml::Table {
     let text = file.and_then(|path| document::read_text(path).ok()).unwrap_or_default();
     let mut table: toml::Table = text.parse().unwrap_or_default();
     let _ = api::job::apply_overrides(&mut table, overrides);
+    table
+}
+
+/// Warns about retired settings in a file and in the `--set` values.
+pub fn warn_about_settings(file: Option<&Path>, overrides: &[String]) {
+    let table = explicit_settings(file, overrides);
     for RetiredSetting { section, key, explanation: reason } in SETTINGS {
         if table.get(section).is_some_and(|section| section.get(key).is_some()) {
             warn(&format!("{section}.{key}"), reason);

@@ -1,4 +1,7 @@
 //! Resolves `parallel.plan = "auto"` for the GPUs that the cluster's workers report.
+//!
+//! Of the chosen settings, only `tensor` affects the result. It comes from the *reference plan*,
+//! which depends on neither the hosts nor the release, unless that size does not fit the GPUs.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -10,7 +13,10 @@ use api::resources::{Gpu, HostResources};
 
 use crate::device::{ASSUMED_GPU, ClusterTopology, DeviceProfile};
 use crate::formulas::Workload;
-use crate::search::{ParallelPlan, PlanError, RankedPlans, check_memory_limit, divisors, to_gib};
+use crate::search::{
+    ParallelPlan, PlanError, RankedPlans, SLOWDOWN_TOLERANCE, check_memory_limit, divisors, to_gib,
+};
+use crate::time::step_time;
 
 /// The GPU count of a typical host.
 const ASSUMED_GPUS_PER_HOST: usize = 8;
@@ -67,21 +73,23 @@ fn apply_best_plan(
     let ranks = spec.resources.ranks.max() as usize;
     let workload = Workload::from_spec(spec)?;
     let assumed = assumed_topology(spec)?;
-    let plan_for = |cluster: &ClusterTopology| find_plan(workload, cluster, tensor);
+    let reference_plan = find_reference_plan(workload, &assumed, tensor);
     if assumed.device.is_cpu {
-        spec.parallel = plan_for(&assumed)?.mesh.to_settings(&spec.parallel);
+        spec.parallel = reference_plan?.mesh.to_settings(&spec.parallel);
         return Ok(None);
     }
 
+    let plan_for = |cluster: &ClusterTopology| match &reference_plan {
+        Ok(reference) if tensor.is_none() => adapt_reference_plan(workload, cluster, reference),
+        _ => find_gpu_plan(workload, cluster, tensor).map(|plan| GpuChoice { plan, advice: None }),
+    };
+
     let assumed_hardware = format!("{ASSUMED_GPU} with {}", assumed.device.memory);
-    let (plan, hardware) = match EligibleGpus::find(spec, hosts) {
+    let (GpuChoice { plan, advice }, hardware) = match EligibleGpus::find(spec, hosts) {
         Some(gpus) => {
-            // Tensor parallelism across hosts is slow, but better than running out of memory.
-            let fitting_plan = plan_for(&even_topology(ranks, gpus.per_host, gpus.profile))
-                .or_else(|_| plan_for(&ClusterTopology { device: gpus.profile, ..assumed }));
             let real_hardware = gpus.describe();
-            match fitting_plan {
-                Ok(plan) => (plan, real_hardware),
+            match plan_for(&even_topology(ranks, gpus.per_host, gpus.profile)) {
+                Ok(choice) => (choice, real_hardware),
                 // Keeping `tensor` is not worth running out of memory.
                 Err(error) if tensor.is_some() => return Err(error),
                 // The job may still get larger GPUs, such as those of workers that join later.
@@ -108,33 +116,105 @@ fn apply_best_plan(
         plan.mesh,
         to_gib(plan.memory.total())
     );
+    if let Some(advice) = advice {
+        note += &format!(". {advice}");
+    }
     if workload.lanes < ranks {
         note += &format!(". More than batch.lanes = {} may allow a faster plan", workload.lanes);
     }
     Ok(Some(note))
 }
 
-/// Returns the best plan, with the given `tensor` size if there is one. Finds a plan whenever
-/// earlier releases did.
+/// A plan for GPUs, with what the user should know about its `tensor` size.
+struct GpuChoice {
+    plan: ParallelPlan,
+    advice: Option<String>,
+}
+
+/// Plans for the cluster's GPUs, and keeps the reference plan's `tensor` size if it fits them.
+fn adapt_reference_plan(
+    workload: Workload,
+    cluster: &ClusterTopology,
+    reference: &ParallelPlan,
+) -> Result<GpuChoice, PlanError> {
+    let tensor = reference.mesh.tensor;
+    if let Ok(plan) = find_gpu_plan(workload, cluster, Some(tensor)) {
+        let advice = suggest_faster_tensor(workload, cluster, &plan);
+        return Ok(GpuChoice { plan, advice });
+    }
+
+    // Earlier releases ran this plan even on GPUs where it leaves less than the usual margin.
+    if reference.memory.total() <= cluster.device.memory.0 as f64 {
+        let advice = "Little memory is left: if it runs out, choose settings with `cluster plan`";
+        return Ok(GpuChoice { plan: reference.clone(), advice: Some(advice.to_owned()) });
+    }
+
+    let plan = find_gpu_plan(workload, cluster, None)?;
+    let advice = format!("On larger GPUs the job gets tensor = {tensor}, which rounds differently");
+    Ok(GpuChoice { plan, advice: Some(advice) })
+}
+
+/// Returns advice if another `tensor` size is faster by more than the estimates' error.
+fn suggest_faster_tensor(
+    workload: Workload,
+    cluster: &ClusterTopology,
+    chosen: &ParallelPlan,
+) -> Option<String> {
+    let best = find_gpu_plan(workload, cluster, None).ok()?;
+    let tensor = best.mesh.tensor;
+
+    // A plan's own time may be for larger hosts, or for the flat protocol.
+    let seconds = |plan: &ParallelPlan| step_time(&workload, &plan.mesh, cluster).total();
+    let gain = seconds(chosen) / seconds(&best) - 1.0;
+
+    (tensor != chosen.mesh.tensor && gain > SLOWDOWN_TOLERANCE).then(|| {
+        format!(
+            "With tensor = {tensor} it would be about {:.0} % faster, but round differently: \
+             `cluster plan` prints the settings",
+            100.0 * gain
+        )
+    })
+}
+
+/// Returns the plan for the assumed hosts. It is that of earlier releases, if they found one.
+fn find_reference_plan(
+    workload: Workload,
+    assumed: &ClusterTopology,
+    tensor: Option<usize>,
+) -> Result<ParallelPlan, PlanError> {
+    find_plan(workload.with_flat_protocol(), assumed, tensor)
+        .or_else(|_| find_plan(workload, assumed, tensor))
+}
+
+/// Returns the best plan for the cluster's GPUs. Accepts every plan that fits them by the estimates
+/// of earlier releases.
+fn find_gpu_plan(
+    workload: Workload,
+    cluster: &ClusterTopology,
+    tensor: Option<usize>,
+) -> Result<ParallelPlan, PlanError> {
+    let search = |cluster: &ClusterTopology| {
+        find_plan(workload, cluster, tensor).or_else(|error| {
+            find_plan(workload.with_flat_protocol(), cluster, tensor).map_err(|_| error)
+        })
+    };
+
+    // Tensor parallelism across hosts is slow, so it is the last resort.
+    let typical_hosts = even_topology(cluster.ranks(), ASSUMED_GPUS_PER_HOST, cluster.device);
+    search(cluster).or_else(|_| search(&typical_hosts))
+}
+
+/// Returns the best plan, with the given `tensor` size if there is one.
 fn find_plan(
     workload: Workload,
     cluster: &ClusterTopology,
     tensor: Option<usize>,
 ) -> Result<ParallelPlan, PlanError> {
-    let search = |workload: Workload| {
-        // Older coordinators reject shard groups, and older workers cannot run them.
-        let plans = RankedPlans::search_among(&workload, cluster, |mesh| {
-            mesh.shard_group.is_none() && tensor.is_none_or(|size| mesh.tensor == size)
-        });
-        plans.recommended().cloned()
-    };
-
-    if cluster.device.is_cpu {
-        // Prefer the plan of earlier releases, because another `tensor` size changes the bits.
-        search(workload.with_flat_protocol()).or_else(|_| search(workload))
-    } else {
-        search(workload).or_else(|error| search(workload.with_flat_protocol()).map_err(|_| error))
-    }
+    // Older coordinators reject shard groups, and older workers cannot run them.
+    let plans = RankedPlans::search_among(&workload, cluster, |mesh| {
+        mesh.shard_group.is_none() && tensor.is_none_or(|size| mesh.tensor == size)
+    });
+    plans.recommended().cloned()
 }
 
 /// Like [`JobSpec::choose_lanes`], but also decides for a job with an automatic plan. That job
@@ -152,7 +232,7 @@ pub fn choose_lanes(spec: &mut JobSpec) -> Result<(), PlanError> {
     }
 
     // The lanes affect the result, so they must not depend on the real hosts.
-    if find_plan(Workload::from_spec(spec)?, &assumed_topology(spec)?, None).is_err() {
+    if find_reference_plan(Workload::from_spec(spec)?, &assumed_topology(spec)?, None).is_err() {
         spec.batch.maximize_automatic_lanes();
     }
     Ok(())

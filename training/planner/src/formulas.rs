@@ -128,7 +128,7 @@ pub struct Workload {
     pub determinism: Determinism,
     /// Whether the job sets `resources.memory`.
     pub has_memory_limit: bool,
-    /// The exchanges to estimate. `Flat` gives the memory and the CPU times that earlier releases
+    /// The exchanges to estimate. `Flat` gives the memory and the times that earlier releases
     /// estimated. These must not change, because they decide the bits of jobs with automatic plans.
     pub protocol: Protocol,
 }

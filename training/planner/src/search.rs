@@ -22,7 +22,7 @@ use super::time::{StepTime, step_time};
 pub(super) const USABLE_MEMORY_FRACTION: f64 = 0.9;
 /// A simpler plan is preferred if it is slower by less than this fraction, which is within the
 /// estimates' error.
-const SLOWDOWN_TOLERANCE: f64 = 0.1;
+pub(super) const SLOWDOWN_TOLERANCE: f64 = 0.1;
 /// A job is rejected if its memory limit is below this fraction of the estimate. The margin allows
 /// for overestimates.
 const MIN_LIMIT_FRACTION: f64 = 0.9;

@@ -311,6 +311,76 @@ fn auto_plans_on_cpus_are_those_of_earlier_releases() {
     }
 }
 
+/// Returns a GPU job for Llama 3 8B with overrides.
+fn llama_8b_job(overrides: &str) -> JobSpec {
+    resolved_job(&format!(
+        "resources.device=cuda resources.precision=bf16 batch.microbatch=1 \
+         hyperparameters={{family='llama',layers=32,width=4096,heads=32,key_value_heads=8,\
+         mlp_width=14336,vocabulary=128256,sequence_length=4096}} {overrides}"
+    ))
+}
+
+/// The expected values are from `cluster plan` of the last release with the flat protocol.
+#[test]
+fn flat_estimates_on_gpus_are_those_of_earlier_releases() {
+    for (hosts, settings, tensor, seconds) in [
+        (1, "batch.global=16", 2, 1.317_559),
+        (1, "batch.global=24 batch.lanes=24", 1, 1.833_219),
+        (1, "batch.global=64 parallel.determinism=relaxed", 2, 5.053_627),
+        (2, "batch.global=8", 2, 0.377_192),
+        (2, "batch.global=32 batch.lanes=16", 2, 1.397_973),
+        (4, "batch.global=32 batch.lanes=32", 1, 0.781_595),
+    ] {
+        let workload = Workload::from_spec(&llama_8b_job(settings)).expect("a transformer");
+        let plans = RankedPlans::search_among(
+            &workload.with_flat_protocol(),
+            &cluster(hosts, 8, "h100"),
+            |mesh| mesh.shard_group.is_none(),
+        );
+
+        let plan = plans.recommended().expect("it fits");
+        assert_eq!(plan.mesh.tensor, tensor, "{settings}");
+        assert!((plan.seconds() - seconds).abs() < 1e-6, "{settings}: {plan:?}");
+    }
+}
+
+#[test]
+fn auto_plan_keeps_its_tensor_size_on_other_gpus() {
+    let plan_on = |hosts: &[HostResources]| {
+        let mut spec = llama_8b_job("resources.ranks=8 batch.global=16");
+        let note = resolve_auto_plan(&mut spec, hosts).expect("it fits").expect("a note");
+        assert_eq!(spec.parallel.tensor.get(), 2, "{note}");
+        (spec.parallel.zero, note)
+    };
+
+    plan_on(&[]);
+    plan_on(&vec![gpu_host(1, "NVIDIA H100", 80); 8]);
+
+    let (zero, note) = plan_on(&[gpu_host(8, "NVIDIA H100", 80)]);
+    assert!(zero > 0 && !note.contains("faster"), "{note}");
+
+    let (zero, note) = plan_on(&[gpu_host(8, "NVIDIA H200", 131)]);
+    assert!(zero == 0 && note.contains("tensor = 1 it would be about 11 % faster"), "{note}");
+}
+
+#[test]
+fn auto_plan_reports_a_tensor_size_that_does_not_fit() {
+    let hosts = vec![gpu_host(8, "NVIDIA A100-SXM4-40GB", 40); 2];
+    let mut spec = llama_8b_job("resources.ranks=16 batch.global=256 batch.lanes=16");
+
+    let note = resolve_auto_plan(&mut spec, &hosts).expect("it fits").expect("a note");
+    assert!(spec.parallel.tensor.get() > 1 && note.contains("gets tensor = 1"), "{note}");
+}
+
+#[test]
+fn auto_plan_keeps_a_plan_that_fits_only_without_the_margin() {
+    let hosts = [gpu_host(1, "NVIDIA L40S", 44)];
+    let mut spec = resolved_job(&format!("{GPT_2_XL_SETTINGS} resources.ranks=1 batch.global=8"));
+
+    let note = resolve_auto_plan(&mut spec, &hosts).expect("it fits").expect("a note");
+    assert!(note.contains("Little memory is left"), "{note}");
+}
+
 #[test]
 fn a_worker_with_a_tiny_gpu_does_not_reject_an_auto_plan() {
     let hosts = [gpu_host(8, "NVIDIA H100", 80), gpu_host(1, "NVIDIA T400", 2)];

@@ -8,7 +8,7 @@ use collective::Protocol;
 use serde::Serialize;
 
 use super::device::ClusterTopology;
-use super::exchanges::{GpuGroup, NCCL_LATENCY_SECONDS};
+use super::exchanges::{ExchangeTimes, NCCL_LATENCY_SECONDS};
 use super::formulas::{
     F32_BYTES, ParallelLayout, Workload, amount_if, layers_per_stage, query_width,
 };
@@ -171,26 +171,16 @@ impl StepComponents {
         let sizes = &workload.sizes;
         let cost_model = GpuCostModel { workload, mesh, device: &cluster.device };
         let layer = cost_model.layer_cost();
-        let determinism = workload.determinism;
-        let group = |ranks, stride| GpuGroup { ranks, stride, cluster, determinism };
+        let ExchangeTimes { tensor_all_reduce, gradient_sync, weight_sync } =
+            match workload.protocol {
+                Protocol::Hierarchical => ExchangeTimes::hierarchical(workload, mesh, cluster),
+                Protocol::Flat => ExchangeTimes::flat(workload, mesh, cluster),
+            };
 
-        let activation_bytes = F32_BYTES * sizes.width as f64 * workload.microbatch_tokens();
-        let tensor_all_reduce =
-            group(mesh.tensor, 1).all_reduce_time(activation_bytes, mesh.tensor);
         let tensor_sync =
             tensor_all_reduce + amount_if(mesh.attention_ranks(sizes) > 1.0, tensor_all_reduce);
         let forward = layer.forward.seconds() + tensor_sync;
         let backward = (layer.backward + layer.weight_gradients).seconds() + tensor_sync;
-
-        // Without ZeRO there is one shard, and without a shard group there is one replica.
-        let shards = mesh.shards();
-        let gradient_bytes = F32_BYTES * mesh.parameters_per_rank(sizes);
-        let round_lanes = shards * workload.rounds(mesh).lanes_per_round;
-        let round_lanes = round_lanes.min(workload.lanes.div_ceil(mesh.replicas()));
-        let scatter_time = group(shards, mesh.tensor).scatter_time(gradient_bytes, round_lanes);
-        let gather_time = ring_time(workload.gathered_bytes(mesh), shards, mesh.tensor, cluster);
-        let replica_time = group(mesh.replicas(), mesh.tensor * shards)
-            .all_reduce_time(gradient_bytes / shards as f64, workload.lanes);
 
         Self {
             forward,
@@ -202,8 +192,8 @@ impl StepComponents {
             stage_transfer: stage_transfer_time(F32_BYTES, workload, mesh, cluster)
                 + NCCL_LATENCY_SECONDS,
             gradient_accumulation: cost_model.gradient_accumulation_cost().seconds(),
-            gradient_sync: scatter_time * workload.round_count(mesh) as f64 + replica_time,
-            weight_sync: gather_time * workload.gather_count(mesh) as f64,
+            gradient_sync,
+            weight_sync,
             // All collectives share one stream, so the next tensor-parallel all-reduce waits for
             // the data-parallel ones.
             overlap: if mesh.tensor > 1 { 0.5 } else { 1.0 },

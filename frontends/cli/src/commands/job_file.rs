@@ -88,7 +88,32 @@ pub async fn resolve_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobS
     let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(job::explain_parse_error)?;
     crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
     apply_defaults(global, &mut spec, Some(folder_of(file))).await?;
+    warn_if_sharded_is_ignored(&spec, Some(&file.path), &file.overrides);
     Ok(spec)
+}
+
+/// Applies `--set` to a job that is being resumed, and warns about a value that has no effect.
+pub(super) fn apply_resume_overrides(old_spec: &JobSpec, overrides: &[String]) -> Result<JobSpec> {
+    let spec = job::apply_resume_overrides(old_spec, overrides)?;
+    warn_if_sharded_is_ignored(&spec, None, overrides);
+    Ok(spec)
+}
+
+/// Warns if the user wrote `output.sharded = false`, but another setting selects shards.
+fn warn_if_sharded_is_ignored(spec: &JobSpec, file: Option<&Path>, overrides: &[String]) {
+    if spec.output.sharded || !spec.output.requests_shards() {
+        return;
+    }
+
+    // In `spec`, an explicit `false` looks like the default.
+    let settings = crate::retired::explicit_settings(file, overrides);
+    if settings.get("output").is_some_and(|section| section.get("sharded").is_some()) {
+        eprintln!(
+            "warning: output.sharded = false has no effect on `{}`: a single file needs \
+             output.dtype = \"f32\" and no output.shard_size",
+            spec.name
+        );
+    }
 }
 
 /// Fills in a job's defaults. The base model's path is relative to `folder`; pass `None` if that

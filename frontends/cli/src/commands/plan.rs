@@ -206,7 +206,9 @@ fn print_plans(plans: &[ParallelPlan], title: &str) {
 fn format_large_count(number: f64) -> String {
     match number {
         1e9.. => format!("{:.1} billion", number / 1e9),
-        _ => format!("{:.1} million", number / 1e6),
+        1e6..1e9 => format!("{:.1} million", number / 1e6),
+        1e3..1e6 => format!("{:.1} thousand", number / 1e3),
+        _ => format!("{number:.0}"),
     }
 }
 
@@ -279,5 +281,16 @@ fn draw_schedule(plan: &ParallelPlan, microbatches: usize) {
         let visible_part: String = line.chars().take(MAX_DIAGRAM_COLUMNS).collect();
         let ellipsis = if visible_part.len() < line.len() { " …" } else { "" };
         output::print_line(&format!("{visible_part}{ellipsis}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::format_large_count;
+
+    #[test]
+    fn parameter_counts_use_a_fitting_unit() {
+        let texts = [640.0, 11_600.0, 124e6, 7.5e9].map(format_large_count);
+        assert_eq!(texts, ["640", "11.6 thousand", "124.0 million", "7.5 billion"]);
     }
 }

@@ -10,7 +10,7 @@ use client::ClusterClient;
 
 use crate::args::{GlobalArgs, ResumeArgs, SubmitArgs};
 use crate::commands::check::requirements;
-use crate::commands::job_file::{MAX_CHECKED_BYTES, read_job};
+use crate::commands::job_file::{MAX_CHECKED_BYTES, apply_resume_overrides, read_job};
 use crate::commands::plan::hosts::warn_about_capacity;
 use crate::commands::stored::adopt::LaunchedRun;
 use crate::commands::stored::launch::Launcher;
@@ -451,7 +451,7 @@ async fn spec_with_overrides(
     }
 
     let job = client.job(name).await?.1.spec;
-    let spec = requests::job::apply_resume_overrides(&job, overrides)?;
+    let spec = apply_resume_overrides(&job, overrides)?;
     Ok(Some(spec.into()))
 }
 

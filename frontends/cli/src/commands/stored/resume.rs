@@ -12,6 +12,7 @@ use coordinator_core::kinds::team::Project;
 use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
 use crate::args::{GlobalArgs, ResumeArgs};
+use crate::commands::job_file::apply_resume_overrides;
 use crate::commands::{run, source};
 use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
@@ -53,7 +54,7 @@ pub async fn resume_from_store(
     let client = &access.connect().await?;
     let spec = match &run.spec {
         WorkloadSpec::Job(job) if !args.overrides.is_empty() => {
-            requests::job::apply_resume_overrides(job, &args.overrides)?.into()
+            apply_resume_overrides(job, &args.overrides)?.into()
         }
         WorkloadSpec::Command(command) => {
             let mut command = command.clone();
