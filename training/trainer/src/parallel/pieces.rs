@@ -110,7 +110,7 @@ pub fn padded_shard_len(edges: &[usize]) -> usize {
 }
 
 /// Removes the zeros that [`FlatSegments::pad_shards`] added.
-pub fn strip_padding(padded: FlatBuffer, edges: &[usize]) -> FlatBuffer {
+pub fn strip_padding(mut padded: FlatBuffer, edges: &[usize]) -> FlatBuffer {
     let shard_len = padded_shard_len(edges);
     let total_len = edges[edges.len() - 1] - edges[0];
     let is_padded_only_at_end = edges
@@ -122,17 +122,35 @@ pub fn strip_padding(padded: FlatBuffer, edges: &[usize]) -> FlatBuffer {
     }
 
     let starts = (0..).step_by(shard_len);
-    FlatBuffer::concat(
-        edges
-            .windows(2)
-            .zip(starts)
-            .map(|(edge, start)| padded.view(start..start + edge[1] - edge[0])),
-    )
+    let shards = edges.windows(2).zip(starts).map(|(edge, start)| start..start + edge[1] - edge[0]);
+    if padded.is_on_device() {
+        return FlatBuffer::concat(shards.map(|shard| padded.view(shard)));
+    }
+
+    // Moving the shards in place saves a second copy of the block.
+    let values = padded.host_slice_mut();
+    for (shard, edge) in shards.zip(edges) {
+        values.copy_within(shard, edge - edges[0]);
+    }
+    padded.view(0..total_len)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn padding_is_stripped_in_place() {
+        let values = Vec::from_iter((1..=20).map(|value| value as f32));
+        let edges = [10, 13, 13, 24, 30];
+        let segments = FlatSegments::new(10, [values.clone().into()]);
+        let padded = segments.pad_shards(&edges, NORM_BLOCK, &Device::Cpu);
+        let address = padded.read().as_ptr();
+
+        let stripped = strip_padding(padded, &edges);
+        assert_eq!(stripped.read(), values);
+        assert_eq!(stripped.read().as_ptr(), address);
+    }
 
     #[test]
     fn large_segments_are_not_concatenated() {
