@@ -1,4 +1,4 @@
-"""The scenario of base_models.rs. Usage: base_models.py CLUSTER FOLDER SCENARIO"""
+"""The scenarios of base_models.rs. Usage: base_models.py CLUSTER FOLDER SCENARIO"""
 
 import sys
 
@@ -12,6 +12,7 @@ from streaming import (
     start_cluster,
     status,
     submit,
+    wait_for_step,
     weights,
 )
 
@@ -34,17 +35,22 @@ def train(name, *settings):
     return weights(name, submit(name, *SETTINGS, *settings))
 
 
-def slices():
-    start_cluster(workers=2, settings="[worker]\nstream_cache_size = '0B'")
+def start_with_base_in_bucket(workers):
+    """Trains the model `base`, copies it to the bucket, and returns its size."""
+    start_cluster(workers=workers, settings="[worker]\nstream_cache_size = '0B'")
     server.objects["corpus/a.txt"] = GeneratedObject.from_bytes(b"the hen is here\n" * 50)
     train("base", "resources.ranks=1")
-    expected = train("folder", "resources.ranks=1", "model.from=base")
 
     base_folder = folder / "c/store" / status("base")["model"]["key"]
     for name in ("model.json", "model.safetensors"):
         content = (base_folder / name).read_bytes()
         server.objects[f"base/{name}"] = GeneratedObject.from_bytes(content)
-    model_bytes = server.objects["base/model.safetensors"].size
+    return server.objects["base/model.safetensors"].size
+
+
+def slices():
+    model_bytes = start_with_base_in_bucket(workers=2)
+    expected = train("folder", "resources.ranks=1", "model.from=base")
 
     # Together, the ranks read the model once for their slices. The first job also hashes it.
     for name, passes in (("first", 2), ("second", 1)):
@@ -52,6 +58,20 @@ def slices():
         assert train(name, *FOUR_SHARDS, "channels.model.uri=s3://generated/base") == expected
         assert "channel model: verifying: done" in logs(name)
         assert passes <= server.sent_bytes / model_bytes < passes + 0.5, server.sent_bytes
+
+
+def deleted_base():
+    model_bytes = start_with_base_in_bucket(workers=1)
+    lora = ["hyperparameters.lora_rank=2", "stop.max_steps=5", "resources.ranks=2"]
+    expected = train("folder", *lora, "model.from=base")
+
+    server.sent_bytes = 0
+    job = submit("bucket", *SETTINGS, *lora, "channels.model.uri=s3://generated/base")
+    wait_for_step(job, 1)
+    del server.objects["base/model.safetensors"]
+    assert weights("bucket", job) == expected
+    # One download serves the hashing, both ranks and the final save.
+    assert 1 <= server.sent_bytes / model_bytes < 1.1, server.sent_bytes
 
 
 with cluster:

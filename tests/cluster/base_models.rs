@@ -1,8 +1,13 @@
-//! Tests how ranks read a large base model. `base_models.py` has the scenario and its assertions.
+//! Tests how ranks read a large base model. `base_models.py` has the scenarios and assertions.
 
 use crate::streaming::run_script_scenario;
 
 #[test]
 fn ranks_share_the_hashing_and_fetch_only_their_slices() {
     run_script_scenario("base_models.py", "slices");
+}
+
+#[test]
+fn a_lora_job_survives_the_deletion_of_its_base_model() {
+    run_script_scenario("base_models.py", "deleted_base");
 }

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use api_job::weight_index::INDEX_FILE;
+use api_job::weight_index::{INDEX_FILE, WeightIndex};
 use data::StreamedFiles;
 
 use self::checksums::{VerifiedFile, hash_shards, hash_single_file};
@@ -62,10 +62,7 @@ impl BaseModel {
                 AlgorithmError::model_file(&descriptor_file.path, error.to_string())
             })?;
 
-        let mut index = None;
-        if folder.file_size(SINGLE_FILE).is_none() && folder.file_size(INDEX_FILE).is_some() {
-            index = Some(shards::parse_index(path, &folder.open(INDEX_FILE)?.read_metadata()?)?);
-        }
+        let index = read_index(path, &folder)?;
         let (digest, files) = match &index {
             Some(index) => {
                 shards::check_sizes(path, index, |name| folder.file_size(name))?;
@@ -122,7 +119,7 @@ impl BaseModel {
         let tensor = self.find_tensor(&spec.name)?;
         let [height, width] = matrix_shape(spec);
 
-        let mut values = Vec::new();
+        let mut values: Vec<f32> = Vec::new();
         let mut offset = 0;
         for (dimension, slice) in entry.slices(tensor_rank) {
             let slices_columns = dimension + 1 == spec.shape.len();
@@ -144,6 +141,7 @@ impl BaseModel {
             if overlap.len() == range.len() {
                 return Ok(block);
             }
+            values.reserve_exact(range.len() - values.len());
             values.append(&mut block);
         }
         Ok(values)
@@ -187,6 +185,23 @@ impl BaseModel {
         let missing = || AlgorithmError::weights(format!("tensor `{name}` is missing"));
         self.tensors.get(name).ok_or_else(missing)
     }
+}
+
+/// Reads the index of the model at `path`. Returns `None` if the model is not sharded.
+fn read_index(path: &Path, folder: &ModelFolder) -> Result<Option<WeightIndex>, AlgorithmError> {
+    if folder.file_size(SINGLE_FILE).is_some() {
+        return Ok(None);
+    }
+    if folder.file_size(INDEX_FILE).is_some() {
+        return shards::parse_index(path, &folder.open(INDEX_FILE)?.read_metadata()?).map(Some);
+    }
+
+    let Some(shard) = folder.first_shard() else { return Ok(None) };
+    let message = format!(
+        "found the shard {shard}, but not {INDEX_FILE}, which lists the shards: copy the whole \
+         model again"
+    );
+    Err(AlgorithmError::model_file(path, message))
 }
 
 impl BaseTensor {

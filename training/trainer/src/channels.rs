@@ -1,6 +1,7 @@
 //! Makes a job's data channels available to this process, as local paths or as streams, and opens
 //! the job's task on them.
 
+mod base_copy;
 mod preparation;
 mod store_files;
 mod task_queue;
@@ -85,7 +86,7 @@ enum Streaming {
 enum ChannelAccess {
     Path(PathBuf),
     Stream(Arc<dyn StreamedFiles>),
-    /// A large base model. The path is its folder if that is readable in place, and else its URI.
+    /// A large base model. The path is its folder or copy on this host, and else its URI.
     BaseModel(PathBuf, Arc<dyn StreamedFiles>),
 }
 
@@ -233,7 +234,7 @@ impl<'a> ChannelOpener<'a> {
         }
     }
 
-    /// Streams a large base model, so that no rank fetches or hashes all of it.
+    /// Streams a large base model, so that the ranks share the hashing and read only their slices.
     fn open_base_model(&self, request: &ChannelRequest<'_>) -> Result<ChannelAccess, TrainError> {
         let is_in_place = request.is_readable_in_place()?;
         let listing = match request.list() {
@@ -245,7 +246,12 @@ impl<'a> ChannelOpener<'a> {
             return Ok(ChannelAccess::Path(request.localize()?));
         }
 
-        let path = if is_in_place { request.localize()? } else { request.uri.into() };
+        let path = if is_in_place {
+            request.localize()?
+        } else {
+            let copy = base_copy::download_if_needed(self.spec, request, &listing);
+            copy.unwrap_or_else(|| request.uri.into())
+        };
         Ok(ChannelAccess::BaseModel(path, self.open_stream(request, listing, Streaming::Always)?))
     }
 

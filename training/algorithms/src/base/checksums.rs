@@ -45,18 +45,19 @@ impl VerifiedFile {
 pub(super) fn hash_single_file(
     folder: &ModelFolder,
 ) -> Result<(String, VerifiedFile), AlgorithmError> {
-    let file = folder.open_versioned(SINGLE_FILE)?;
+    let file = folder.open(SINGLE_FILE)?;
+    let file_key = folder.cache_key(SINGLE_FILE);
     let task_bytes = file.bytes.div_ceil(MAX_TASKS).next_power_of_two().max(MIN_TASK_BYTES);
     let task_count = file.bytes.div_ceil(task_bytes).max(1);
     let task_range = |task: usize| task * task_bytes..file.bytes.min((task + 1) * task_bytes);
-    let task_key = |task| format!("{KEY_PREFIX} {:?} {}", task_range(task), file.cache_key());
+    let task_key = |task| format!("{KEY_PREFIX} {:?} {file_key}", task_range(task));
 
     let keys = Vec::from_iter((0..task_count).map(task_key));
     let results = folder.run_tasks(ACTIVITY, &keys, |task| {
         let range = task_range(task);
         let mut hasher = blake3::Hasher::new();
         hasher.set_input_offset(range.start as u64);
-        let mut result = checksum_pages(&file, range, |bytes| {
+        let mut result = checksum_pages(folder, &file, range, |bytes| {
             hasher.update(bytes);
         })?;
 
@@ -76,7 +77,7 @@ pub(super) fn hash_single_file(
     }
 
     let digest = root_hash(subtrees).to_hex().to_string();
-    Ok((digest, VerifiedFile { source: folder.open(SINGLE_FILE)?, checksums }))
+    Ok((digest, VerifiedFile { source: file, checksums }))
 }
 
 /// Opens all shards, and checks their SHA-256 against the index.
@@ -87,15 +88,15 @@ pub(super) fn hash_shards(
     let listed_shards = Vec::from_iter(&index.metadata.shards);
     let mut keys = Vec::new();
     for (name, shard) in &listed_shards {
-        let file_key = folder.open_versioned(name)?.cache_key();
+        let file_key = folder.cache_key(name);
         keys.push(format!("{KEY_PREFIX} {} {file_key}", shard.sha256));
     }
 
     let results = folder.run_tasks(ACTIVITY, &keys, |task| {
         let (name, shard) = listed_shards[task];
-        let file = folder.open_versioned(name)?;
+        let file = folder.open(name)?;
         let mut hasher = Sha256::new();
-        let checksums = checksum_pages(&file, 0..file.bytes, |bytes| hasher.update(bytes))?;
+        let checksums = checksum_pages(folder, &file, 0..file.bytes, |bytes| hasher.update(bytes))?;
         shards::check_sha256(&file.path, &shards::hex_digest(hasher), &shard.sha256)?;
         Ok(checksums)
     })?;
@@ -110,6 +111,7 @@ pub(super) fn hash_shards(
 /// Returns the checksums of the pages in `range`, and passes their bytes to `visit`. The range must
 /// consist of whole windows.
 fn checksum_pages(
+    folder: &ModelFolder,
     file: &ModelFile,
     range: Range<usize>,
     mut visit: impl FnMut(&[u8]),
@@ -121,6 +123,9 @@ fn checksum_pages(
         visit(&window);
         checksums.extend(window.chunks(PAGE_BYTES).flat_map(page_checksum));
     }
+
+    // Other ranks and later jobs take these for the checksums of the listed version.
+    folder.check_version(file)?;
     Ok(checksums)
 }
 

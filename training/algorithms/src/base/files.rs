@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use api_job::weight_index::is_shard_name;
 use data::{DataError, PendingRead, StreamedFiles, finish_read};
 
 use super::BASE_CHANNEL;
@@ -68,15 +69,39 @@ impl ModelFolder {
         Some(bytes as usize)
     }
 
+    /// Returns the name of the first file that is named like a shard.
+    pub(super) fn first_shard(&self) -> Option<String> {
+        let mut names = Vec::from_iter(self.file_numbers.keys().cloned());
+        if self.stream.is_none() {
+            let entries = self.path.read_dir().ok()?.flatten();
+            names.extend(entries.map(|entry| PathBuf::from(entry.file_name())));
+        }
+        names.iter().map(|name| name.display().to_string()).filter(|name| is_shard_name(name)).min()
+    }
+
     /// Opens a file, directly if it is on this host.
     pub(super) fn open(&self, name: &str) -> Result<ModelFile, AlgorithmError> {
         self.open_with(name, self.stream.as_ref().filter(|_| !self.path.is_dir()))
     }
 
-    /// Opens a file through the stream, if there is one. Reads then fail unless the file still has
-    /// the version in its [`ModelFile::cache_key`].
-    pub(super) fn open_versioned(&self, name: &str) -> Result<ModelFile, AlgorithmError> {
-        self.open_with(name, self.stream.as_ref())
+    /// Identifies a file's listed version in the keys of the tasks that read it.
+    pub(super) fn cache_key(&self, name: &str) -> String {
+        match self.stream.as_ref().zip(self.file_numbers.get(Path::new(name))) {
+            Some((stream, number)) => stream.cache_key(*number),
+            None => name.to_owned(),
+        }
+    }
+
+    /// Fails if a directly opened file no longer has the version in its [`Self::cache_key`]. The
+    /// stream checks that with every read, so one byte is enough.
+    pub(super) fn check_version(&self, file: &ModelFile) -> Result<(), AlgorithmError> {
+        if self.stream.is_none() || matches!(file.access, FileAccess::Streamed { .. }) {
+            return Ok(());
+        }
+
+        let streamed_file = self.open_with(&file.name, self.stream.as_ref())?;
+        let first_byte = streamed_file.start_read(0..file.bytes.min(1));
+        finish_read(&first_byte).map(drop).map_err(|error| read_error(&file.path, error))
     }
 
     fn open_with(
@@ -134,14 +159,6 @@ impl ModelFolder {
 }
 
 impl ModelFile {
-    /// Identifies the file in the keys of the tasks that read it.
-    pub(super) fn cache_key(&self) -> String {
-        match &self.access {
-            FileAccess::Local(_) => self.name.clone(),
-            FileAccess::Streamed { stream, number } => stream.cache_key(*number),
-        }
-    }
-
     /// Returns the size of the aligned windows in which to read the file: a power of two. All ranks
     /// request the same windows, so those on one host share them through its cache.
     pub(super) fn window_bytes(&self) -> usize {

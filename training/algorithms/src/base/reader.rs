@@ -21,6 +21,8 @@ pub(super) struct VerifiedReader<'a> {
 
 impl<'a> VerifiedReader<'a> {
     pub(super) fn new(file: &'a VerifiedFile, ranges: &[Range<usize>]) -> Self {
+        // Scattered ranges also use whole windows. Fetching each panel's piece of a ZeRO slice would
+        // take a hundred times the requests for a 70B model on 256 ranks.
         let span = ranges.last().map_or(0, |last| last.end - ranges[0].start);
         let window_bytes =
             if span <= MAX_SMALL_READ_BYTES { PAGE_BYTES } else { file.source.window_bytes() };

@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use data::{InMemoryFiles, PendingRead, StreamedFile};
+use inference::{Matrix, WeightFormat};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 use tempfile::TempDir;
@@ -15,6 +16,7 @@ use crate::parameters::ParamTable;
 use crate::weights::tests::{
     assert_damaged_shards_are_named, mixed_format_file, param_spec, write_sharded_model,
 };
+use crate::weights::{MatrixPacking, TensorContent, write_packed};
 
 const URI: &str = "s3://models/base";
 
@@ -50,6 +52,13 @@ fn folder_with_descriptor() -> TempDir {
 fn stream_folder(folder: &Path) -> Arc<dyn StreamedFiles> {
     let entries = fs::read_dir(folder).unwrap().map(Result::unwrap);
     InMemoryFiles::shared(entries.map(|entry| (entry.file_name(), fs::read(entry.path()).unwrap())))
+}
+
+fn counting_stream(folder: &Path) -> (Arc<dyn StreamedFiles>, Arc<AtomicU64>) {
+    let bytes_read = Arc::new(AtomicU64::new(0));
+    let stream =
+        CountingFiles { files: stream_folder(folder), bytes_read: Arc::clone(&bytes_read) };
+    (Arc::new(stream), bytes_read)
 }
 
 /// Writes a model with one f32 tensor, `w`, whose value at each position is `position % 251`.
@@ -105,10 +114,7 @@ fn a_range_equals_that_part_of_the_shard() {
 fn a_slice_fetches_only_the_windows_that_it_touches() {
     let folder = folder_with_descriptor();
     let entry = write_plain_model(folder.path(), &[2048, 1000]);
-    let bytes_read = Arc::new(AtomicU64::new(0));
-    let files = stream_folder(folder.path());
-    let stream: Arc<dyn StreamedFiles> =
-        Arc::new(CountingFiles { files, bytes_read: Arc::clone(&bytes_read) });
+    let (stream, bytes_read) = counting_stream(folder.path());
     let base = BaseModel::open(Path::new(URI), Some(&stream)).unwrap();
     bytes_read.store(0, Ordering::Relaxed);
 
@@ -117,6 +123,41 @@ fn a_slice_fetches_only_the_windows_that_it_touches() {
     let expected = Vec::from_iter(range.clone().map(|position: usize| (position % 251) as f32));
     assert_eq!(base.read_shard_range(&entry, 0, range).unwrap(), expected);
     assert_eq!(bytes_read.load(Ordering::Relaxed), 1 << 20);
+}
+
+#[test]
+fn rows_of_a_packed_matrix_fetch_the_panels_of_their_columns_once() {
+    let spec = param_spec("w", &[512, 2048]);
+    let packing = MatrixPacking::new(512, &[(WeightFormat::Bf16, 2048)], false);
+    let zeros = vec![0_u8; 2 << 20];
+    let folder = folder_with_descriptor();
+    let mut file = fs::File::create(folder.path().join(SINGLE_FILE)).unwrap();
+    let write_result = write_packed(None, vec![(&spec, Some(packing))], &mut file, |_| {
+        let matrix = Matrix::from_rows(WeightFormat::Bf16, [2048, 512], &zeros).unwrap();
+        Ok(TensorContent::Matrices(vec![matrix]))
+    });
+    write_result.unwrap();
+
+    let (stream, bytes_read) = counting_stream(folder.path());
+    let base = BaseModel::open(Path::new(URI), Some(&stream)).unwrap();
+    let cases = [(Sharding::Replicated, 2 << 20), (Sharding::Columns(vec![2048]), 1 << 20)];
+    for (sharding, expected_bytes) in cases {
+        let params = ParamTable::new([vec![ParamSpec { sharding, ..spec.clone() }]]).sharded(2);
+        bytes_read.store(0, Ordering::Relaxed);
+        base.read_shard_range(&params.entries[0], 0, 0..8192).unwrap();
+        assert_eq!(bytes_read.load(Ordering::Relaxed), expected_bytes);
+    }
+}
+
+#[test]
+fn a_local_model_uses_its_stream_only_to_check_the_version() {
+    let folder = folder_with_descriptor();
+    write_plain_model(folder.path(), &[100, 1000]);
+    let (stream, bytes_read) = counting_stream(folder.path());
+
+    let local = BaseModel::open(folder.path(), Some(&stream)).unwrap();
+    assert_eq!(bytes_read.load(Ordering::Relaxed), 1);
+    assert_eq!(local.digest, BaseModel::open(Path::new(URI), Some(&stream)).unwrap().digest);
 }
 
 #[test]
@@ -159,5 +200,9 @@ fn a_sharded_model_is_verified_in_a_folder_and_in_a_stream() {
         assert_eq!(base.read_shard_range(&table.entries[0], 0, 39..41).unwrap(), [39.0, 40.0]);
 
         assert_damaged_shards_are_named(folder.path(), || open().map(drop).unwrap_err());
+
+        fs::remove_file(folder.path().join(INDEX_FILE)).unwrap();
+        let message = open().map(drop).unwrap_err().to_string();
+        assert!(message.contains(&format!("00002.safetensors, but not {INDEX_FILE}")), "{message}");
     }
 }
