@@ -1,51 +1,60 @@
 //! Checks a model in Cohort's format that vLLM serves from a converted copy.
 
-use std::collections::BTreeSet;
-
 use algorithms::TransformerSizes;
 use api::exec::ExecPlan;
 use api::protocol::events::ModelArtifact;
 use api::spec::command::CommandSpec;
 use api::spec::engine::{GPU_COUNT_VARIABLES, TENSOR_PARALLEL_VARIABLE};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use store::Store;
 
 use crate::container::ReplicaContext;
 use crate::error::ServeError;
 use crate::model::{DESCRIPTOR_FILE, read_descriptor};
-use crate::openai::models::BASE_MODEL_ID;
+use crate::openai::models::{BASE_MODEL_ID, DEFAULT_MODEL_ID};
+use crate::request_fields::RequestFields;
 
 /// A model's adapters. The conversion merges the default adapter, and drops the others.
 #[derive(Debug, Default)]
 pub(crate) struct ConvertedAdapters {
     merged: Option<String>,
-    /// Names that select other weights in the built-in engine, and so must not get an answer here.
-    unavailable: BTreeSet<String>,
+    dropped: Vec<String>,
+    /// The adapters that only earlier versions of the model had.
+    removed: Vec<String>,
 }
 
 impl ConvertedAdapters {
     fn from_parameters(parameters: &Value) -> Self {
-        let current = parameters["adapters"].as_object().into_iter().flatten();
-        let removed = parameters["removed_adapters"].as_array().into_iter().flatten();
-        let unavailable = current
-            .map(|(name, _)| name.as_str())
-            .chain(removed.filter_map(Value::as_str))
-            .chain([BASE_MODEL_ID]);
-
         let merged = parameters["default_adapter"].as_str();
-        let served_name = merged.unwrap_or(BASE_MODEL_ID);
+        let names = parameters["adapters"].as_object().into_iter().flat_map(Map::keys);
+        let removed = parameters["removed_adapters"].as_array().into_iter().flatten();
+
         Self {
             merged: merged.map(str::to_owned),
-            unavailable: unavailable
-                .filter(|name| *name != served_name)
-                .map(str::to_owned)
-                .collect(),
+            dropped: names.filter(|name| Some(name.as_str()) != merged).cloned().collect(),
+            removed: removed.filter_map(Value::as_str).map(str::to_owned).collect(),
         }
+    }
+
+    fn served_name(&self) -> &str {
+        self.merged.as_deref().unwrap_or(BASE_MODEL_ID)
+    }
+
+    /// Returns a warning if the conversion drops adapters.
+    pub(crate) fn warning(&self) -> Option<String> {
+        if self.dropped.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "vLLM serves only `{}`, and rejects requests for `{}`: to serve another adapter, deploy the result of `cluster adapt MODEL --default ADAPTER` as its own endpoint",
+            self.served_name(),
+            self.dropped.join("`, `")
+        ))
     }
 
     /// Checks the adapter that a request selects.
     pub(crate) fn check_adapter(&self, name: &str) -> Result<(), String> {
-        let served_name = self.merged.as_deref().unwrap_or(BASE_MODEL_ID);
+        let served_name = self.served_name();
         if name == served_name {
             return Ok(());
         }
@@ -54,9 +63,24 @@ impl ConvertedAdapters {
         ))
     }
 
-    /// Checks the `model` of an OpenAI request, in which unknown names select the default.
-    pub(crate) fn check_model_name(&self, name: &str) -> Result<(), String> {
-        if self.unavailable.contains(name) { self.check_adapter(name) } else { Ok(()) }
+    /// Checks the `model` of an OpenAI request. As in the built-in engine, an unknown name becomes
+    /// `default`, so that the response never names an adapter that was not used.
+    pub(crate) fn resolve_model_field(&self, fields: &mut RequestFields) -> Result<(), String> {
+        // `adapter` overrides `model`, and is checked before generating.
+        if fields.contains("adapter") {
+            return Ok(());
+        }
+        let Some(name) = fields.peek_string("model") else { return Ok(()) };
+
+        let mut adapter_names = self.merged.iter().chain(&self.dropped).chain(&self.removed);
+        if name == BASE_MODEL_ID || adapter_names.any(|adapter| *adapter == name) {
+            return self.check_adapter(&name);
+        }
+
+        if self.merged.is_some() || !self.dropped.is_empty() {
+            fields.set_string("model", DEFAULT_MODEL_ID);
+        }
+        Ok(())
     }
 }
 
@@ -162,6 +186,13 @@ mod tests {
         }
     }
 
+    /// Returns the request's resolved `model`, or `None` if it is rejected.
+    fn resolve(adapters: &ConvertedAdapters, request: &Value) -> Option<String> {
+        let mut fields = RequestFields::parse("the body", &request.to_string()).expect("an object");
+        adapters.resolve_model_field(&mut fields).ok()?;
+        fields.peek_string("model")
+    }
+
     #[test]
     fn only_the_merged_adapter_answers() {
         let adapters = ConvertedAdapters::from_parameters(&json!({
@@ -170,13 +201,29 @@ mod tests {
             "removed_adapters": ["old"],
         }));
 
-        for name in ["base", "medical", "old"] {
-            assert!(adapters.check_model_name(name).is_err(), "{name}");
+        for (name, expected) in [
+            ("base", None),
+            ("medical", None),
+            ("old", None),
+            ("legal", Some("legal")),
+            ("medicla", Some("default")),
+        ] {
+            let resolved = resolve(&adapters, &json!({ "model": name }));
+            assert_eq!(resolved.as_deref(), expected, "{name}");
         }
-        for name in ["legal", "default", "gpt-4"] {
-            assert_eq!(adapters.check_model_name(name), Ok(()));
-        }
+        assert!(resolve(&adapters, &json!({ "model": "base", "adapter": "legal" })).is_some());
         assert!(adapters.check_adapter("gpt-4").is_err());
-        assert_eq!(ConvertedAdapters::default().check_adapter("base"), Ok(()));
+
+        let warning = adapters.warning().expect("an adapter is dropped");
+        assert!(warning.contains("only `legal`, and rejects requests for `medical`:"), "{warning}");
+    }
+
+    #[test]
+    fn a_model_without_adapters_accepts_any_name() {
+        let adapters = ConvertedAdapters::default();
+        for name in ["base", "gpt-4"] {
+            assert_eq!(resolve(&adapters, &json!({ "model": name })).as_deref(), Some(name));
+        }
+        assert_eq!(adapters.warning(), None);
     }
 }

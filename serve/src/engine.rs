@@ -183,6 +183,9 @@ impl PythonEngine {
             .map_err(|message| ServeError::Malformed { file: "Environment".into(), message })?;
 
         let adapters = converted_model::inspect(artifact, exec, context).await?;
+        if let Some(warning) = adapters.warning() {
+            eprintln!("cluster: warning: {warning}");
+        }
 
         // There is only one process, so its index is 0.
         let socket = spawn_handler(exec, 0, Vec::new(), &context.failure_sender)
@@ -341,9 +344,7 @@ impl PythonEngine {
         parse: impl FnOnce(RequestFields) -> Result<GenerationRequest, String> + Send + 'static,
     ) -> Result<Response, GenerationError> {
         let mut fields = RequestFields::parse("the body", &decode_text("", bytes)?)?;
-        if let Some(name) = fields.peek_string("model") {
-            self.adapters.check_model_name(&name)?;
-        }
+        self.adapters.resolve_model_field(&mut fields)?;
 
         let engine_options = fields.extract(&self.model.extra_options)?;
         // Parse on a blocking thread, because compiling the request's JSON schema can take a

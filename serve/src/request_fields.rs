@@ -41,6 +41,12 @@ impl RequestFields {
         serde_json::from_str(self.fields.get(key)?.get()).ok()
     }
 
+    /// Adds or replaces a string field.
+    pub(crate) fn set_string(&mut self, key: &str, text: &str) {
+        let value = serde_json::value::to_raw_value(text).expect("any string is valid JSON");
+        self.fields.insert(key.to_owned(), value);
+    }
+
     /// Returns an unconsumed key that is neither null nor in `ignored_keys`.
     pub(crate) fn first_unread(&self, ignored_keys: &[&str]) -> Option<&str> {
         self.fields

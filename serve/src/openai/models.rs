@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::envelope::unix_seconds;
 
 /// The model as deployed. Any name that has never belonged to an adapter also selects it.
-pub(super) const DEFAULT_MODEL_ID: &str = "default";
+pub(crate) const DEFAULT_MODEL_ID: &str = "default";
 /// The model without an adapter.
 pub(crate) const BASE_MODEL_ID: &str = "base";
 

@@ -1,16 +1,18 @@
 //! Tests that trained models which exceed one mock GPU are converted and served by a mock of vLLM.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
 
 use super::{TinyModel, assert_near, with_mock_libraries};
+use crate::common::moto::{MockS3Server, write_s3_config};
+use crate::common::network::enter_network_namespace;
 use crate::common::{
-    RunningProcess, build_cli_command, invoke_cli, invoke_cli_json, new_scratch_dir, repo_path,
-    send_http_request, submit,
+    RunningProcess, build_cli_command, invoke_cli, invoke_cli_json, invoke_cli_ok, new_scratch_dir,
+    repo_path, run, send_http_request, submit,
 };
 use crate::sagemaker::find_python;
 
@@ -24,17 +26,18 @@ fn command_on_small_gpus(folder: &Path, args: &[&str]) -> Command {
     let mut command = build_cli_command(&folder.join("cluster"), args);
     with_mock_libraries(&mut command, folder)
         .envs([("STANDIN_GPUS", "4"), ("STANDIN_MEMORY_MIB", "1")])
-        .env("COHORT_VLLM_PYTHON", folder.join("python"))
+        .env("COHORT_VLLM_PYTHON", folder.join("mock/python"))
         .env("XDG_CACHE_HOME", folder.join("cache"));
     command
 }
 
-fn install_mock_vllm(folder: &Path, python: &Path) {
+/// The mock writes its arguments to `record`.
+fn install_mock_vllm(folder: &Path, python: &Path, record: &Path) {
     let mock = repo_path("tests/cluster/gpu/mock_vllm.py");
-    let record = folder.join("arguments.json");
     let script = format!("#!/bin/sh\nexec {python:?} {mock:?} {record:?}\n");
 
-    let path = folder.join("python");
+    let path = folder.join("mock/python");
+    fs::create_dir(folder.join("mock")).expect("created");
     fs::write(&path, script).expect("written");
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("executable");
 }
@@ -45,17 +48,23 @@ fn recorded_arguments(folder: &Path) -> Value {
 }
 
 fn count_conversions(folder: &Path) -> usize {
-    let entries = fs::read_dir(folder.join("cache/cohort/models")).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.path().join("files/config.json").exists()).count()
+    find_conversions(&folder.join("cache")).len()
+}
+
+/// Returns the `config.json` of each converted model in a cache.
+fn find_conversions(cache: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(cache.join("cohort/models")).into_iter().flatten().flatten();
+    let configs = entries.map(|entry| entry.path().join("files/config.json"));
+    configs.filter(|config| config.exists()).collect()
 }
 
 /// Returns the log-probability of the likeliest next token for several prompts.
-fn top_logprobs(address: &str, prefix: &str) -> Vec<f64> {
+fn top_logprobs(address: &str, prefix: &str, headers: &str) -> Vec<f64> {
     let prompts = ["let", "x1 =", "4;"];
     let request = json!({ "prompt": prompts, "max_tokens": 1, "temperature": 0, "logprobs": 1 });
     let request_line = format!("POST {prefix}/v1/completions");
     let (status, body) =
-        send_http_request(address, &request_line, "", request.to_string().as_bytes());
+        send_http_request(address, &request_line, headers, request.to_string().as_bytes());
     assert_eq!(status, 200, "{body}");
 
     let response: Value = serde_json::from_str(&body).expect("JSON");
@@ -72,14 +81,18 @@ fn top_logprobs_of_local_server(folder: &Path, model: &str, options: &[&str]) ->
 
     let mut server = RunningProcess::start(&mut command);
     let event = server.wait_for("serving", |event| event["event"] == "serving");
-    top_logprobs(event["address"].as_str().expect("an address"), "")
+    top_logprobs(event["address"].as_str().expect("an address"), "", "")
 }
 
 fn start_cluster(folder: &Path, python: &Path) -> RunningProcess {
-    install_mock_vllm(folder, python);
+    install_mock_vllm(folder, python, &folder.join("arguments.json"));
+    start_cluster_with_settings(folder, "")
+}
 
+fn start_cluster_with_settings(folder: &Path, settings: &str) -> RunningProcess {
     let config = folder.join("gpus.toml");
-    fs::write(&config, format!("[worker]\ngpus = {:?}\n", ["Mock:1MiB"; 4])).expect("written");
+    fs::write(&config, format!("{settings}[worker]\ngpus = {:?}\n", ["Mock:1MiB"; 4]))
+        .expect("written");
     let mut up = command_on_small_gpus(folder, &["--json", "up", "--port", "0", "--slots", "4"]);
     // The worker's self-test needs more memory than it offers.
     up.env("COHORT_CONFIG", config).env_remove("STANDIN_MEMORY_MIB");
@@ -111,7 +124,12 @@ fn a_trained_model_that_exceeds_one_gpu_is_served_by_vllm() {
     let args = ["deploy", "tiny:1", "--gpus", "2", "--max-model-len", "7"];
     let endpoint = invoke_cli_json(&dir, &args).expect_code(0).last_json();
     let address = endpoint["url"].as_str().and_then(|url| url.split('/').nth(2)).expect("a URL");
-    assert_near(&top_logprobs(address, "/endpoints/tiny"), &expected, TOLERANCE, "the endpoint");
+    assert_near(
+        &top_logprobs(address, "/endpoints/tiny", ""),
+        &expected,
+        TOLERANCE,
+        "the endpoint",
+    );
 
     let deployed = recorded_arguments(folder);
     assert_eq!(deployed["gpus"].as_array().map(Vec::len), Some(2), "{deployed}");
@@ -155,7 +173,7 @@ fn sharded_and_lora_models_are_served_by_vllm() {
         let address =
             endpoint["url"].as_str().and_then(|url| url.split('/').nth(2)).expect("a URL");
         let prefix = format!("/endpoints/{name}");
-        assert_near(&top_logprobs(address, &prefix), &expected, TOLERANCE, name);
+        assert_near(&top_logprobs(address, &prefix, ""), &expected, TOLERANCE, name);
 
         let request_line = format!("POST {prefix}/v1/completions");
         let (status, body) =
@@ -164,4 +182,57 @@ fn sharded_and_lora_models_are_served_by_vllm() {
         assert!(serves_base || body.contains("expected `lora`"), "{body}");
     }
     assert_eq!(count_conversions(folder), 2);
+}
+
+/// Enables strict roles, and lets the default project read the mock and its Python.
+fn enable_strict_roles(folder: &Path, python: &Path) {
+    let dir = folder.join("cluster");
+    invoke_cli_ok(&dir, "user add ada --administrator");
+
+    let script = "import sys; print(sys.prefix); print(sys.base_prefix)";
+    let python_folders = run(Command::new(python).args(["-c", script])).expect_code(0).stdout;
+    let mock_folders = [folder.join("mock"), repo_path("tests/cluster/gpu")];
+    let mut grant_folders = build_cli_command(&dir, &["project", "set", "default"]);
+    for path in python_folders.lines().map(PathBuf::from).chain(mock_folders) {
+        grant_folders.arg("--folder").arg(path);
+    }
+    run(&mut grant_folders).expect_code(0);
+
+    invoke_cli_ok(&dir, "roles on --strict");
+}
+
+#[test]
+fn with_strict_roles_the_project_user_converts_a_model_from_s3() {
+    let Some(python) = find_python("COHORT_TEST_PYTHON") else { return };
+    let Some(_network) = enter_network_namespace() else { return };
+    let Some(server) = MockS3Server::start() else { return };
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("cluster");
+
+    server.create_bucket("store");
+    let s3_config = write_s3_config(folder, &server.address, "store");
+    let s3_settings = fs::read_to_string(s3_config).expect("read");
+    // The project's user cannot write to the test's folder.
+    install_mock_vllm(folder, &python, Path::new("/dev/null"));
+    let cluster = start_cluster_with_settings(folder, &s3_settings);
+
+    let settings = [&MODEL_SIZES[..], &["output.shard_size=256KiB"][..]].concat();
+    submit(&TinyModel::Llama.write_job(folder), &dir, &settings).finish().expect_code(0);
+    let expected = top_logprobs_of_local_server(folder, "tiny:1", &[]);
+
+    enable_strict_roles(folder, &python);
+    let key = invoke_cli_ok(&dir, "key create --user ada").stdout;
+    let authorization = format!("authorization: Bearer {}\r\n", key.trim());
+
+    let output = invoke_cli_json(&dir, &["deploy", "tiny:1", "--gpus", "2"]);
+    let endpoint = output.expect_code(0).last_json();
+    let address = endpoint["url"].as_str().and_then(|url| url.split('/').nth(2)).expect("a URL");
+    let actual = top_logprobs(address, "/endpoints/tiny", &authorization);
+    assert_near(&actual, &expected, TOLERANCE, "the endpoint");
+
+    let conversions = find_conversions(&dir.join("worker-w1/projects/default/home/.cache"));
+    assert_eq!(conversions.len(), 1);
+    assert_ne!(conversions[0].metadata().expect("it exists").uid(), 0);
+    assert_eq!(count_conversions(folder), 0, "the host's shared cache has no copy");
+    cluster.stop();
 }
