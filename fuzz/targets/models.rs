@@ -64,12 +64,13 @@ fn fuzz_input(bytes: &[u8]) {
             }
         }
     }
-    let compressed = zstd::bulk::compress(bytes, 1).unwrap();
-    let _ = Manifest::parse_needed_shards("manifest.json", &compressed, |_| true);
+    parse_compressed("manifest.json", bytes);
 
-    let Ok(key) = serde_json::from_slice(bytes).map(|parsed: Manifest| parsed.key()) else {
-        return;
-    };
+    let Ok(unchecked) = serde_json::from_slice::<Manifest>(bytes) else { return };
+    let key = unchecked.key();
+    // The shards are validated only if the key matches.
+    parse_compressed(&key, to_json_lines(unchecked).as_bytes());
+
     if let Ok(manifest) = Manifest::parse(&key, bytes) {
         let _ = (manifest.stored_bytes(), manifest.tensors().count());
         assert!(
@@ -77,4 +78,17 @@ fn fuzz_input(bytes: &[u8]) {
                 .is_ok_and(|parsed| parsed == manifest)
         );
     }
+}
+
+fn parse_compressed(key: &str, json_lines: &[u8]) {
+    let compressed = zstd::bulk::compress(json_lines, 1).unwrap();
+    let _ = Manifest::parse_needed_shards(key, &compressed, |_| true);
+}
+
+/// Returns the manifest without its shards, and then one line per shard.
+fn to_json_lines(mut manifest: Manifest) -> String {
+    let shards = std::mem::take(&mut manifest.shards);
+    let mut lines = vec![serde_json::to_string(&manifest).unwrap()];
+    lines.extend(shards.iter().map(|shard| serde_json::to_string(shard).unwrap()));
+    lines.join("\n")
 }
