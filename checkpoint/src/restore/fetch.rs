@@ -1,9 +1,9 @@
 //! Plans the range requests that a reader sends for each shard. Performs no I/O.
 //!
 //! A *tile* is a box of a tensor with its own checksum. Readers fetch whole tiles so that they can
-//! verify every byte. To save requests, gaps between needed ranges are fetched too, smallest first,
-//! up to a tenth (by default) of the needed bytes. Reading a few columns of long rows still takes
-//! one request per row, so `max_requests` caps the total.
+//! verify every byte. Small gaps between needed ranges are always fetched too, because reading some
+//! columns of a matrix would otherwise take one request per row. Larger gaps are fetched smallest
+//! first, while the extra bytes stay within a tenth (by default) of the needed bytes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,10 +16,13 @@ use crate::format::tiles;
 use crate::restore::read::ReadOptions;
 use crate::restore::reshard::PieceSource;
 
-/// The number of bytes fetched, verified and copied as one batch, excluding gaps.
+/// The number of bytes fetched, verified and copied as one batch, including gaps. A batch can
+/// reach twice this size, to keep the regions of the same rows together.
 const BATCH_BYTES: u64 = 8 << 20;
-/// Largest gap between checksums that are fetched with one request.
-const MAX_CHECKSUM_GAP_BYTES: u64 = 4 << 10;
+/// Checksums this close together share a request, whatever the options say.
+const SMALL_CHECKSUM_GAP_BYTES: u64 = 4 << 10;
+/// A request for checksums is not extended once it has this size.
+const CHECKSUM_GROUP_BYTES: u64 = 2 << 20;
 /// Largest gap that is fetched to save a request. Fetching a larger gap takes longer than sending
 /// another request.
 const MAX_GAP_BYTES: u64 = 1 << 20;
@@ -66,6 +69,13 @@ pub(crate) struct FetchBatch {
     pub ranges: Vec<Range<u64>>,
 }
 
+impl FetchBatch {
+    /// Returns the total size of the requests.
+    pub fn bytes(&self) -> u64 {
+        self.ranges.iter().map(|range| range.end - range.start).sum()
+    }
+}
+
 /// Whole tiles of a stored piece, and what is needed from them.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct TileRegion {
@@ -94,6 +104,7 @@ pub(crate) fn plan_fetches(
 
     let with_overhead =
         |bytes: u64| bytes.saturating_add(bytes.saturating_mul(options.extra_percent) / 100);
+    let small_gap_bytes = options.small_gap_bytes.min(MAX_GAP_BYTES);
     let mut partial_needed_bytes = 0;
     let mut partial_fetched_bytes = 0;
     for (shard, sources) in by_shard {
@@ -112,18 +123,18 @@ pub(crate) fn plan_fetches(
         }
 
         let parts = tile_regions(entry, sources);
-        let checksum_groups = group_checksums(shard, entry, &parts);
+        let checksum_groups = group_checksums(shard, entry, &parts, small_gap_bytes);
+        let batches = group_into_batches(shard, entry, parts, small_gap_bytes);
         partial_needed_bytes += requested_bytes;
-        partial_fetched_bytes += parts.iter().map(|part| cover_bytes(entry, part)).sum::<u64>();
+        partial_fetched_bytes += batches.iter().map(FetchBatch::bytes).sum::<u64>();
         partial_fetched_bytes += checksum_groups.iter().map(ChecksumGroup::bytes).sum::<u64>();
         plan.checksum_groups.extend(checksum_groups);
-        plan.batches.extend(group_into_batches(shard, entry, parts));
+        plan.batches.extend(batches);
     }
 
     close_gaps(
         &mut plan.batches,
         with_overhead(partial_needed_bytes).saturating_sub(partial_fetched_bytes),
-        options.max_requests,
     );
     plan
 }
@@ -132,17 +143,19 @@ fn source_bytes(entry: &ShardEntry, source: &PieceSource) -> u64 {
     source.slice.elements() * entry.tensors[source.tensor].dtype.bytes()
 }
 
-fn cover_bytes(entry: &ShardEntry, part: &TileRegion) -> u64 {
-    part.cover.elements() * entry.tensors[part.tensor].dtype.bytes()
-}
-
 fn tiling_checksum_bytes(entry: &ShardEntry, tensor: usize, tiling: usize) -> u64 {
     let piece = &entry.tensors[tensor];
     piece.tilings[tiling].bytes(&piece.stored_slice().length)
 }
 
 /// Finds the checksums for parts of one shard, and groups those that are near each other.
-fn group_checksums(shard: usize, entry: &ShardEntry, parts: &[TileRegion]) -> Vec<ChecksumGroup> {
+fn group_checksums(
+    shard: usize,
+    entry: &ShardEntry,
+    parts: &[TileRegion],
+    small_gap_bytes: u64,
+) -> Vec<ChecksumGroup> {
+    let max_gap = small_gap_bytes.max(SMALL_CHECKSUM_GAP_BYTES);
     let used_tilings: BTreeSet<_> = parts.iter().map(|part| (part.tensor, part.tiling)).collect();
     let mut position = entry.tensors.last().map_or(0, |last| last.offset + last.bytes);
     let mut groups: Vec<ChecksumGroup> = Vec::new();
@@ -157,7 +170,8 @@ fn group_checksums(shard: usize, entry: &ShardEntry, parts: &[TileRegion]) -> Ve
 
             let group = groups.last_mut().filter(|group| {
                 let last = group.locations.last();
-                last.is_some_and(|(_, last)| location.1.start - last.end <= MAX_CHECKSUM_GAP_BYTES)
+                last.is_some_and(|(_, last)| location.1.start - last.end <= max_gap)
+                    && group.bytes() < CHECKSUM_GROUP_BYTES
             });
             match group {
                 Some(group) => group.locations.push(location),
@@ -168,8 +182,8 @@ fn group_checksums(shard: usize, entry: &ShardEntry, parts: &[TileRegion]) -> Ve
     groups
 }
 
-/// Returns disjoint, tile-aligned boxes that contain the sources, each no larger than a batch where
-/// possible.
+/// Returns disjoint, tile-aligned boxes that contain the sources. Each lies within one *band*:
+/// consecutive rows of the stored piece that fit into a batch.
 fn tile_regions(entry: &ShardEntry, sources: Vec<PieceSource>) -> Vec<TileRegion> {
     let mut by_tensor: BTreeMap<usize, Vec<PieceSource>> = BTreeMap::new();
     for source in sources {
@@ -179,26 +193,40 @@ fn tile_regions(entry: &ShardEntry, sources: Vec<PieceSource>) -> Vec<TileRegion
     let mut parts = Vec::new();
     for (tensor, mut sources) in by_tensor {
         let piece = &entry.tensors[tensor];
+        let stored_slice = piece.stored_slice();
+        let max_elements = BATCH_BYTES / piece.dtype.bytes();
+
         // Cover the largest sources first, so that the others add little.
         sources.sort_by_key(|source| Reverse(source.slice.elements()));
         let candidates = (0..piece.tilings.len())
             .map(|tiling| (tiling, covering_boxes(piece, tiling, &sources)));
         let cost = |(tiling, covers): &(usize, Vec<Slice>)| {
             let elements: u64 = covers.iter().map(Slice::elements).sum();
-            elements * piece.dtype.bytes() + tiling_checksum_bytes(entry, tensor, *tiling)
+            let bytes =
+                elements * piece.dtype.bytes() + tiling_checksum_bytes(entry, tensor, *tiling);
+            let tile = &piece.tilings[*tiling].tile;
+            let exceeds_batch = min_band_elements(&stored_slice.length, tile) > max_elements;
+            (exceeds_batch, bytes)
         };
         let Some((tiling, covers)) = candidates.min_by_key(cost) else { continue };
 
-        let tile = &piece.tilings[tiling].tile;
-        let max_elements = BATCH_BYTES / piece.dtype.bytes();
-        let covers = covers.into_iter().flat_map(|cover| split_box(cover, tile, max_elements));
-        parts.extend(covers.map(|cover| {
+        let bands = split_box(stored_slice, &piece.tilings[tiling].tile, max_elements);
+        let regions = bands
+            .iter()
+            .flat_map(|band| covers.iter().filter_map(move |cover| cover.intersection(band)));
+        parts.extend(regions.map(|cover| {
             let copy = |s: &PieceSource| Some((s.target_index, s.slice.intersection(&cover)?));
             let copies = sources.iter().filter_map(copy).collect();
             TileRegion { tensor, tiling, cover, copies }
         }));
     }
     parts
+}
+
+/// Returns the size of the shortest contiguous run of a piece that consists of whole tiles.
+fn min_band_elements(length: &[u64], tile: &[u64]) -> u64 {
+    let Some(dim) = tile.iter().position(|extent| *extent > 1) else { return 1 };
+    tile[dim].saturating_mul(length.iter().skip(dim + 1).product())
 }
 
 /// Returns disjoint boxes, aligned to `tiling`, that contain all sources of one piece.
@@ -260,23 +288,37 @@ pub(crate) fn byte_ranges<'a>(
     })
 }
 
-/// Groups parts that are near each other into batches.
-fn group_into_batches(shard: usize, entry: &ShardEntry, parts: Vec<TileRegion>) -> Vec<FetchBatch> {
-    let start_offset =
-        |part: &TileRegion| byte_ranges(entry, part).next().map_or(0, |range| range.start);
-    let mut parts: Vec<(u64, TileRegion)> =
-        parts.into_iter().map(|part| (start_offset(&part), part)).collect();
-    parts.sort_by_key(|(start, _)| *start);
+/// Returns the range from a region's first byte in the shard to its last.
+fn byte_span(entry: &ShardEntry, part: &TileRegion) -> Range<u64> {
+    byte_ranges(entry, part).reduce(|span, range| span.start..range.end).unwrap_or_default()
+}
+
+/// Groups parts that are near each other into batches, and merges requests across small gaps.
+fn group_into_batches(
+    shard: usize,
+    entry: &ShardEntry,
+    parts: Vec<TileRegion>,
+    small_gap_bytes: u64,
+) -> Vec<FetchBatch> {
+    let mut parts: Vec<(Range<u64>, TileRegion)> =
+        parts.into_iter().map(|part| (byte_span(entry, &part), part)).collect();
+    parts.sort_by_key(|(span, _)| span.start);
 
     let mut batches: Vec<FetchBatch> = Vec::new();
     let mut batch_bytes = 0;
-    for (_, part) in parts {
-        let bytes = cover_bytes(entry, &part);
-        batch_bytes += bytes;
+    let mut batch_end: u64 = 0;
+    for (span, part) in parts {
+        // In separate batches, parts of the same rows would each fetch those rows.
+        let is_interleaved = span.start < batch_end;
+        let may_fetch_gap = span.start <= batch_end + MAX_GAP_BYTES;
+        let fetch_start = if may_fetch_gap { batch_end } else { span.start };
+        batch_end = batch_end.max(span.end);
+        batch_bytes += batch_end - fetch_start;
+
         match batches.last_mut() {
-            Some(batch) if batch_bytes <= BATCH_BYTES => batch.parts.push(part),
+            Some(batch) if is_interleaved || batch_bytes <= BATCH_BYTES => batch.parts.push(part),
             _ => {
-                batch_bytes = bytes;
+                batch_bytes = span.end - span.start;
                 batches.push(FetchBatch { shard, parts: vec![part], ranges: Vec::new() });
             }
         }
@@ -286,7 +328,7 @@ fn group_into_batches(shard: usize, entry: &ShardEntry, parts: Vec<TileRegion>) 
         let part_ranges = batch.parts.iter().flat_map(|part| byte_ranges(entry, part));
         batch.ranges = part_ranges.filter(|range| !range.is_empty()).collect();
         batch.ranges.sort_by_key(|range| range.start);
-        merge_ranges(&mut batch.ranges, |gap, _| gap == 0);
+        merge_ranges(&mut batch.ranges, |gap, _| gap <= small_gap_bytes);
     }
     batches
 }
@@ -297,7 +339,7 @@ fn merge_ranges(
     ranges: &mut Vec<Range<u64>>,
     mut should_fetch_gap: impl FnMut(u64, usize) -> bool,
 ) {
-    let mut merged: Vec<Range<u64>> = Vec::with_capacity(ranges.len());
+    let mut merged: Vec<Range<u64>> = Vec::new();
     for (index, range) in ranges.drain(..).enumerate() {
         match merged.last_mut() {
             Some(last) if should_fetch_gap(range.start - last.end, index) => last.end = range.end,
@@ -307,24 +349,19 @@ fn merge_ranges(
     *ranges = merged;
 }
 
-/// Merges requests across gaps, smallest first, until `byte_budget` is spent. Exceeds the budget
-/// while there are more than `max_requests` requests.
-fn close_gaps(batches: &mut [FetchBatch], mut byte_budget: u64, max_requests: usize) {
+/// Merges requests across gaps, smallest first, until `byte_budget` is spent.
+fn close_gaps(batches: &mut [FetchBatch], mut byte_budget: u64) {
     // Each gap is (size in bytes, batch index, index of the range after the gap).
     let mut gaps: Vec<(u64, usize, usize)> = Vec::new();
-    let mut requests = 0;
     for (batch, FetchBatch { ranges, .. }) in batches.iter().enumerate() {
         let pairs = ranges.windows(2).enumerate();
         gaps.extend(pairs.map(|(index, pair)| (pair[1].start - pair[0].end, batch, index + 1)));
-        requests += ranges.len();
     }
     gaps.sort_unstable();
 
     let gaps_to_close = gaps.iter().take_while(|(gap, ..)| {
-        let should_close =
-            requests > max_requests || (*gap <= byte_budget && *gap <= MAX_GAP_BYTES);
+        let should_close = *gap <= byte_budget && *gap <= MAX_GAP_BYTES;
         byte_budget = byte_budget.saturating_sub(*gap);
-        requests -= usize::from(should_close);
         should_close
     });
 
@@ -340,7 +377,12 @@ fn close_gaps(batches: &mut [FetchBatch], mut byte_budget: u64, max_requests: us
 
 #[cfg(test)]
 mod tests {
+    use api::Rank;
+    use api::job::Compression;
+
     use super::*;
+    use crate::format::compute_layout;
+    use crate::{Dtype, TileChecksums};
 
     fn batch(starts: &[u64]) -> FetchBatch {
         let ranges = starts.iter().map(|start| *start..start + 10).collect();
@@ -348,23 +390,56 @@ mod tests {
     }
 
     #[test]
-    fn small_gaps_are_fetched_up_to_the_limit_or_if_there_are_too_many_requests() {
+    fn small_gaps_are_fetched_up_to_the_limit() {
         // The first batch has gaps of 5, 40 and 20 bytes, the second of 5 and 7, and the third has
         // none.
         let initial_batches = [batch(&[0, 15, 65, 95]), batch(&[200, 215, 232]), batch(&[900])];
-        let request_counts = |byte_budget, max_requests| {
+        let request_counts = |byte_budget| {
             let mut batches = initial_batches.clone();
-            close_gaps(&mut batches, byte_budget, max_requests);
+            close_gaps(&mut batches, byte_budget);
             batches.map(|batch| batch.ranges.len())
         };
 
-        assert_eq!(request_counts(0, 100), [4, 3, 1]);
-        assert_eq!(request_counts(9, 100), [3, 3, 1]);
-        assert_eq!(request_counts(17, 100), [3, 1, 1]);
-        assert_eq!(request_counts(37, 100), [2, 1, 1]);
-        assert_eq!(request_counts(1000, 100), [1, 1, 1]);
-        assert_eq!(request_counts(0, 4), [2, 1, 1]);
-        assert_eq!(request_counts(0, 1), [1, 1, 1], "batches are not joined");
+        assert_eq!(request_counts(0), [4, 3, 1]);
+        assert_eq!(request_counts(9), [3, 3, 1]);
+        assert_eq!(request_counts(17), [3, 1, 1]);
+        assert_eq!(request_counts(37), [2, 1, 1]);
+        assert_eq!(request_counts(1000), [1, 1, 1], "batches are not joined");
+    }
+
+    #[test]
+    fn columns_of_a_large_matrix_are_fetched_once_in_bounded_batches() {
+        // The fused gate and up projection of Llama 3 70B, for one of eight tensor-parallel ranks.
+        let shape = [8_192, 57_344];
+        let sources = [0..3_584, 28_672..32_256].map(|columns| {
+            let slice = Slice::along_dimension(&shape, 1, columns);
+            PieceSource { target_index: 0, shard: 0, tensor: 0, slice }
+        });
+
+        let tilings = tiles::choose_tilings(&shape, 4);
+        let tilings = tilings.into_iter().map(|tile| TileChecksums { tile, crc32c: 0 }).collect();
+        let piece = TensorEntry { tilings, ..TensorEntry::new("w", Dtype::F32, &shape, None) };
+        let bytes = shape[0] * shape[1] * 4;
+        let shard = ShardEntry {
+            rank: Rank(0),
+            key: String::new(),
+            bytes,
+            stored_bytes: bytes,
+            blake3: String::new(),
+            compression: Compression::None,
+            used_indices: None,
+            reused_shards: Vec::new(),
+            tensors: compute_layout(vec![piece]).expect("a layout").1,
+        };
+
+        let plan = plan_fetches(&[shard], sources.into(), &ReadOptions::for_rank(Rank(0)), false);
+        let fetched_bytes: u64 = plan.batches.iter().map(FetchBatch::bytes).sum();
+        assert!((plan.needed_bytes..=bytes).contains(&fetched_bytes), "{fetched_bytes}");
+        assert!(plan.batches.len() as u64 <= 2 * bytes / BATCH_BYTES);
+        for batch in &plan.batches {
+            assert_eq!(batch.ranges.len(), 1);
+            assert!(batch.bytes() <= 2 * BATCH_BYTES);
+        }
     }
 
     #[test]

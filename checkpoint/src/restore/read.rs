@@ -66,15 +66,14 @@ pub struct ReadOptions {
     /// The allowed over-read, as a percentage of the needed bytes. Covers gaps fetched to save
     /// requests, and rounding up to whole tiles.
     pub extra_percent: u64,
-    /// The request limit. To meet it, the smallest gaps are fetched even beyond `extra_percent`.
-    pub max_requests: usize,
+    /// Gaps up to this size are fetched even beyond `extra_percent`.
+    pub small_gap_bytes: u64,
 }
 
 impl ReadOptions {
-    /// Returns the defaults: at most 1.1 times the needed bytes, and 65,536 requests (about 30
-    /// seconds on S3).
+    /// Returns the defaults. Reading 256 KiB more is cheaper than another request.
     pub fn for_rank(reader: Rank) -> Self {
-        Self { reader, extra_percent: 10, max_requests: 1 << 16 }
+        Self { reader, extra_percent: 10, small_gap_bytes: 256 << 10 }
     }
 }
 
@@ -141,8 +140,7 @@ pub(crate) async fn read_targets(
     let checksums: Arc<Checksums> = Arc::new(checksums.into_iter().flatten().collect());
 
     for batch in &batches {
-        stats.fetched_bytes +=
-            batch.ranges.iter().map(|range| range.end - range.start).sum::<u64>();
+        stats.fetched_bytes += batch.bytes();
         stats.requests += batch.ranges.len() as u64;
     }
     let fetches = batches.into_iter().map(|batch| {
@@ -190,7 +188,8 @@ async fn fetch_checksums(
     for ((tensor, tiling), byte_range) in locations {
         let start = byte_range.start - range.start;
         let end = byte_range.end - range.start;
-        let tiling_bytes = bytes.slice(start as usize..end as usize);
+        // Copy the checksums, so that the gaps between them do not stay in memory.
+        let tiling_bytes = Bytes::copy_from_slice(&bytes[start as usize..end as usize]);
         let piece = &entry.tensors[tensor];
         if piece.tilings[tiling].crc32c != crc32c::crc32c(&tiling_bytes) {
             return Err(corruption_error(entry, piece, "the checksums"));
