@@ -151,6 +151,25 @@ def stopped_checkpoint():
     assert status("slow")["checkpoint"], logs("slow")
 
 
+def stopped_manifest():
+    store = BucketStore("[worker]\nstop_timeout = '5s'")
+    held, released = store.hold_writes("/manifest.json")
+
+    job = submit("slow", "resources.ranks=3", "stop.max_steps=1000000", "checkpoint.every_steps=0")
+    wait_for_step(job, 1)
+    ranks = set(worker_children())
+    stop = cluster.spawn("stop", [*cluster.base_command, "stop", "slow"], "stop.log")
+    wait_until("the manifest", held.is_set)
+    time.sleep(8)
+    killed_ranks = ranks - set(worker_children())
+    released.set()
+
+    job.communicate()
+    stop.wait()
+    assert status("slow")["checkpoint"], logs("slow")
+    assert not killed_ranks
+
+
 def deleted_base():
     store = BucketStore()
     weights("base", submit("base", *SHORT_JOB, SMALL_SHARDS))

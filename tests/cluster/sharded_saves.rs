@@ -24,6 +24,11 @@ fn a_stop_waits_for_the_slowest_shard_of_its_checkpoint() {
 }
 
 #[test]
+fn a_stop_waits_for_the_manifest_of_its_checkpoint() {
+    run_script_scenario(SCRIPT, "stopped_manifest");
+}
+
+#[test]
 fn a_deleted_base_model_stays_until_its_lora_job_ends() {
     run_script_scenario(SCRIPT, "deleted_base");
 }

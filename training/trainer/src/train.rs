@@ -46,6 +46,7 @@ use crate::recovery::rank_state::RankState;
 use crate::train::divergence::MicrobatchLosses;
 use crate::train::norm::NormSubtrees;
 use crate::train::order::SampleOrder;
+use crate::train::progress_reporter::ProgressReporter;
 use crate::train::sampler::Sampler;
 use crate::train::samples::StepSamples;
 use crate::train::slowest::find_slowest_rank;
@@ -194,7 +195,14 @@ impl Trainer {
         if rank_state.progress.last_evaluated_step != Some(rank_state.step()) {
             self.evaluate(rank_state)?;
         }
+
+        let _progress_reporter = self.report_waits_for_rank_zero();
         self.finish(rank_state)
+    }
+
+    /// Keeps a stop from killing the other ranks while rank 0 completes the last checkpoint.
+    fn report_waits_for_rank_zero(&self) -> Option<ProgressReporter> {
+        (!self.is_rank_zero()).then(|| ProgressReporter::for_awaiting_rank_zero(&self.control))
     }
 
     /// Stops or pauses between two steps, if requested.
@@ -204,7 +212,10 @@ impl Trainer {
     ) -> Result<Option<TrainOutcome>, TrainError> {
         match self.agree_on_boundary(rank_state)? {
             None => Ok(None),
-            Some(BoundaryDecision::Stop(cause)) => self.save_and_stop(rank_state, cause).map(Some),
+            Some(BoundaryDecision::Stop(cause)) => {
+                let _progress_reporter = self.report_waits_for_rank_zero();
+                self.save_and_stop(rank_state, cause).map(Some)
+            }
             Some(BoundaryDecision::Finish) => {
                 rank_state.last_step = rank_state.step().0;
                 Ok(None)
@@ -393,9 +404,12 @@ impl Trainer {
         self.recorder.set_tag(format_args!("validation at step {}", step.0));
         self.report_busy("validation")?;
         self.update_enqueued_at = None;
+
+        let progress_reporter = ProgressReporter::for_validation(&self.control);
         let sums = self
             .validate(rank_state)
             .inspect_err(|_| rank_state.progress.last_evaluated_step = None)?;
+        drop(progress_reporter);
 
         let names = ["validation:loss", "validation:accuracy"].map(str::to_owned);
         rank_state.progress.metrics.extend(names.into_iter().zip(loss_and_accuracy(&sums)));

@@ -300,6 +300,7 @@ impl Trainer {
                     PipelineTask::Compute(action) => {
                         let chunk = pipeline.position(stage, action.run);
                         run_action(&mut passes, &mut loader, work_items, action, chunk)?;
+                        api::progress::record_chunk();
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! Extends a rank's deadlines while it loads or saves a model, as long as that work advances.
+//! Extends a rank's deadlines while it loads, validates or saves a model, as long as that advances.
 
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
@@ -13,7 +13,7 @@ const LOADING_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// A worker's grace period for stopping can be a few seconds.
 const SAVING_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sends a report after each interval in which [`api::progress`] has advanced, until it is dropped.
+/// Watches [`api::progress`] and sends reports at intervals, until it is dropped.
 pub struct ProgressReporter {
     stop: Sender<()>,
     /// Present until dropped.
@@ -24,7 +24,9 @@ impl ProgressReporter {
     /// Reports progress in restoring or receiving the state.
     pub fn for_loading(control: &ControlSocket) -> Self {
         let report = RankReport::Busy { activity: "the state to load".into() };
-        Self::start(control.clone(), report, LOADING_REPORT_INTERVAL, false)
+        Self::start(control.clone(), report, LOADING_REPORT_INTERVAL, |_, has_advanced| {
+            has_advanced
+        })
     }
 
     /// Reports progress in writing or packing the model. This counts as a wait for the store,
@@ -34,22 +36,63 @@ impl ProgressReporter {
     /// even while they only wait. Rank 0 does not, so a stalled save still ends.
     pub fn for_saving(control: &ControlSocket, is_rank_zero: bool) -> Self {
         let report = RankReport::waiting_for_store();
-        Self::start(control.clone(), report, SAVING_REPORT_INTERVAL, !is_rank_zero)
+        Self::start(
+            control.clone(),
+            report,
+            SAVING_REPORT_INTERVAL,
+            move |control, has_advanced| {
+                has_advanced || (!is_rank_zero && control.stop_requested())
+            },
+        )
     }
 
+    /// Postpones the kill that follows a stop order while a rank waits for rank 0, which writes
+    /// the manifest. If rank 0 stalls, it is killed, and that ends the wait.
+    pub fn for_awaiting_rank_zero(control: &ControlSocket) -> Self {
+        let report = RankReport::waiting_for_store();
+        Self::start(control.clone(), report, SAVING_REPORT_INTERVAL, |control, _| {
+            control.stop_requested()
+        })
+    }
+
+    /// Postpones the kill that follows a stop order while a validation advances, because the ranks
+    /// can save only afterwards. Workers do that for no other report than a wait for the store.
+    ///
+    /// Another rank may have twice as many lanes, so a rank may idle for as long as it has worked.
+    pub fn for_validation(control: &ControlSocket) -> Self {
+        let mut elapsed_intervals: u64 = 0;
+        let mut last_active_interval = 0;
+        let report = RankReport::waiting_for_store();
+        Self::start(
+            control.clone(),
+            report,
+            SAVING_REPORT_INTERVAL,
+            move |control, has_advanced| {
+                elapsed_intervals += 1;
+                if has_advanced {
+                    last_active_interval = elapsed_intervals;
+                }
+                control.stop_requested() && elapsed_intervals <= 2 * last_active_interval
+            },
+        )
+    }
+
+    /// Calls `should_report` after each interval, with whether the work has advanced in it.
     fn start(
         control: ControlSocket,
         report: RankReport,
         interval: Duration,
-        waits_for_rank_zero: bool,
+        mut should_report: impl FnMut(&ControlSocket, bool) -> bool + Send + 'static,
     ) -> Self {
         let (stop, stop_receiver) = mpsc::channel();
-        let mut reported_chunks = completed_chunks();
+        let mut previous_chunks = completed_chunks();
         let thread = thread::spawn(move || {
             while stop_receiver.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 let chunks = completed_chunks();
-                if chunks != reported_chunks || (waits_for_rank_zero && control.stop_requested()) {
-                    reported_chunks = chunks;
+                let has_advanced = chunks != previous_chunks;
+                previous_chunks = chunks;
+
+                if should_report(&control, has_advanced) {
                     // A report fails only if the worker is gone, and then this process exits too.
                     let _ = control.report(&report);
                 }
