@@ -152,6 +152,59 @@ fn a_new_cluster_extends_and_serves_a_finished_job_without_modifying_it() {
     assert_unchanged(folder, &snapshot);
 }
 
+fn read_json(path: &Path) -> Value {
+    serde_json::from_slice(&fs::read(path).expect("read")).expect("JSON")
+}
+
+/// Rewrites a manifest in the encoding that a job with a thousand ranks gets.
+fn compress_manifest(path: &Path) {
+    let mut manifest = read_json(path);
+    let shards = std::mem::take(manifest["shards"].as_array_mut().expect("a list"));
+
+    let mut lines = vec![manifest.to_string()];
+    lines.extend(shards.iter().map(Value::to_string));
+    let text = lines.join("\n") + "\n";
+    fs::write(path, zstd::encode_all(text.as_bytes(), 0).expect("compressed")).expect("written");
+}
+
+#[test]
+fn a_new_cluster_adopts_a_sharded_model_and_a_compressed_manifest() {
+    let folder = &*new_scratch_dir();
+    let job = write_small_job(folder, "[parallel]\nzero = 3\n[output]\nshard_size = '32KiB'\n");
+    // All steps are in the warm-up, so the learning rate does not depend on the step limit.
+    let expected = train_reference_digest(&job, folder, &["stop.max_steps=4"]);
+    let submit_line = format!("--json submit {} --follow --set stop.max_steps=2", job.display());
+
+    let (first_cluster, dir) = start_cluster(folder, "first", "");
+    let digest =
+        weights_digest(&invoke_cli_ok(&dir, &format!("{submit_line} --set resources.ranks=2")));
+    first_cluster.stop();
+
+    // Compression changes the manifest's digest. Unlist the checkpoint, so that the new cluster
+    // has to find it in the store.
+    compress_manifest(&folder.join("store/jobs/small/checkpoints/000000000002-g1/manifest.json"));
+    let description_path = folder.join("store/runs/small/small/run.json");
+    let mut description = read_json(&description_path);
+    description["checkpoints"] = Value::Array(Vec::new());
+    description["oldest_open_generation"] = Value::from(1);
+    fs::write(&description_path, description.to_string()).expect("written");
+    let snapshot = snapshot_store(folder);
+
+    let (second_cluster, dir) = start_cluster(folder, "second", "");
+    assert_eq!(weights_digest(&invoke_cli_ok(&dir, &format!("{submit_line} --resume"))), digest);
+    let runs = stored_runs(&dir);
+    let model_uri = runs[0]["model"].as_str().expect("a URI");
+    invoke_cli_ok(&dir, &format!("deploy {model_uri} --name copy"));
+
+    let resume_line = "--json resume small --follow --set stop.max_steps=4 --set resources.ranks=1";
+    let resumed_run = invoke_cli_ok(&dir, resume_line);
+    assert_eq!(first_step(&resumed_run), 3);
+    assert_eq!(weights_digest(&resumed_run), expected);
+
+    second_cluster.stop();
+    assert_unchanged(folder, &snapshot);
+}
+
 #[test]
 fn a_live_owner_keeps_its_job_and_takeover_after_a_crash_is_bit_identical() {
     let folder = &*new_scratch_dir();
