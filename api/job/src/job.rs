@@ -397,6 +397,22 @@ pub enum JobError {
     /// A value is not allowed, or conflicts with another one.
     #[error("{0}")]
     InvalidValue(String),
+    /// The job has more data-parallel ranks than lanes.
+    #[error(
+        "resources.ranks = {ranks} is too high for batch.lanes = {lanes}: ranks that compute \
+         different samples need at least one lane each. Use at most {max_ranks} ranks, or \
+         {alternative}"
+    )]
+    TooFewLanes {
+        /// The requested number of ranks.
+        ranks: u32,
+        /// The job's number of lanes.
+        lanes: u32,
+        /// The most ranks that these lanes allow.
+        max_ranks: u32,
+        /// What the user can do instead of lowering the ranks.
+        alternative: String,
+    },
     /// The algorithm does not allow a value.
     #[error(transparent)]
     Schema(#[from] SchemaError),

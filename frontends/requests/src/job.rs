@@ -94,13 +94,12 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
 
 /// Applies `--set` to a job that is being resumed, and validates the result.
 pub fn apply_resume_overrides(job: &JobSpec, overrides: &[String]) -> Result<JobSpec> {
-    let spec = job.with_overrides(overrides).map_err(|error| {
-        // A resumed job cannot change `[batch]`, so that advice applies only to a new job.
-        let message = error
-            .to_string()
-            .replace("ranks, or more lanes", "ranks, or submit a new job with more lanes")
-            .replace("ranks, or a batch", "ranks, or submit a new job that has a batch");
-        RequestError::usage(message)
+    let spec = job.with_overrides(overrides).map_err(|mut error| {
+        // A resumed job cannot change `[batch]`.
+        if let JobError::TooFewLanes { alternative, .. } = &mut error {
+            *alternative = format!("submit a new job with {alternative}");
+        }
+        RequestError::from(error)
     })?;
 
     if spec.output.requests_shards() {

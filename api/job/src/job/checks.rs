@@ -48,11 +48,7 @@ impl JobSpec {
                 }
                 false => "more lanes".to_owned(),
             };
-            return fail(format!(
-                "resources.ranks = {ranks} is too high for batch.lanes = {lanes}: ranks that \
-                 compute different samples need at least one lane each. Use at most {max_ranks} \
-                 ranks, or {alternative}"
-            ));
+            return Err(JobError::TooFewLanes { ranks, lanes, max_ranks, alternative });
         }
 
         if !global_batch.is_multiple_of(lanes) {

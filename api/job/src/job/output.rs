@@ -6,8 +6,8 @@ use crate::units::ByteSize;
 
 /// Hugging Face's customary shard size.
 const DEFAULT_SHARD_BYTES: u64 = 5_000_000_000;
-/// A larger file takes one rank more than half an hour to upload at 1 Gbit/s.
-const MAX_SINGLE_FILE_BYTES: u64 = 225_000_000_000;
+/// S3's limit for one object. Programs may rely on a single file wherever one can be stored.
+const MAX_SINGLE_FILE_BYTES: u64 = 5 << 40;
 /// Earlier releases could not pack a larger file into `model.tar.gz`, so no job relies on one.
 const MAX_PACKED_FILE_BYTES: u64 = 16 << 30;
 

@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn a_model_above_the_threshold_is_sharded_unless_a_rank_is_too_old() {
         let output = OutputConfig::default();
-        for (is_packed, threshold) in [(false, 225_000_000_000), (true, 16 << 30)] {
+        for (is_packed, threshold) in [(false, 5 << 40), (true, 16 << 30)] {
             let decide = |bytes, protocol| decide_sharding(&output, bytes, is_packed, protocol);
             assert_eq!(decide(threshold, Protocol::Hierarchical), (false, None));
             assert!(matches!(decide(threshold + 1, Protocol::Hierarchical), (true, Some(_))));
