@@ -226,6 +226,9 @@ pub struct JobStatus {
     /// The compatibility level that a worker needs to resume from what the workload has saved.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub resume_level: u32,
+    /// Whether the ranks avoid hierarchical collectives, because a GPU ran out of memory with them.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub flat_collectives: bool,
     /// The newest checkpoint.
     pub checkpoint: Option<CheckpointInfo>,
     /// The last metrics that the processes reported.

@@ -84,8 +84,13 @@ pub fn run_replica() -> ExitCode {
     };
 
     let message = error.to_string();
-    let report =
-        RankReport::Failed { message, retryable, culprit_rank: None, damaged_checkpoint: None };
+    let report = RankReport::Failed {
+        message,
+        retryable,
+        culprit_rank: None,
+        damaged_checkpoint: None,
+        out_of_gpu_memory: false,
+    };
     // If the worker is gone, the exit code still has the class of the error.
     let _ = control.report(&report);
     ExitCode::from(error.exit_class().code())

@@ -42,6 +42,7 @@ mod free_resources;
 mod gang;
 mod gang_tracker;
 mod goodput;
+mod gpu_memory;
 mod idle;
 mod index;
 mod leadership;

@@ -26,8 +26,9 @@ const LOOK_BACK_MS: u64 = 10_000;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The prefix of the lines that Cohort itself writes into a task's log.
 const NOTE_PREFIX: &str = "cluster: ";
-/// A regular expression for the words that announce a slow step in those lines.
-const SLOW_STEPS: &str = "installing|adding|building|getting|unpacking|download|waiting";
+/// A regular expression for the words that announce a slow step or a restriction in those lines.
+const SLOW_STEPS: &str =
+    "installing|adding|building|getting|unpacking|download|waiting|vLLM serves only";
 /// The kinds that own workloads, and can themselves belong to a pipeline run or a monitor.
 const NESTED_KINDS: [&str; 3] = [Analysis::NAME, Transform::NAME, Tuning::NAME];
 

@@ -17,6 +17,8 @@ const MIN_LARGE_MODEL_BYTES: u64 = 1 << 30;
 const MAX_CHECKPOINT_FILE_BYTES: u64 = 4 << 40;
 /// The largest object that all supported object stores accept.
 const MAX_OBJECT_BYTES: u64 = 5 << 40;
+/// A larger file takes one rank more than half an hour to upload at 1 Gbit/s.
+const SLOW_SINGLE_FILE_BYTES: u64 = 225_000_000_000;
 
 /// A reason why a model may not be saved or served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -35,6 +37,8 @@ pub enum WarningKind {
     StoreDisk,
     /// The size of one object in the store.
     StoreLimit,
+    /// The bandwidth of the one rank that writes an unsharded model.
+    SingleFile,
     /// The disk to which a worker downloads models.
     WorkerDisk,
     /// The memory of all GPUs of one host.
@@ -123,6 +127,7 @@ impl<'a> ModelFootprint<'a> {
         let warnings = [
             self.check_store_disk(free_space),
             self.check_store_limits(),
+            self.check_single_file(),
             self.check_worker_disk(free_space),
             self.check_serving(hosts),
         ];
@@ -180,6 +185,19 @@ impl<'a> ModelFootprint<'a> {
             format_bytes(limit)
         );
         Some(CapacityWarning { kind: WarningKind::StoreLimit, message })
+    }
+
+    fn check_single_file(&self) -> Option<CapacityWarning> {
+        let is_slow = (SLOW_SINGLE_FILE_BYTES..=MAX_OBJECT_BYTES).contains(&self.model_bytes);
+        (is_slow && !self.spec.output.requests_shards()).then(|| CapacityWarning {
+            kind: WarningKind::SingleFile,
+            message: format!(
+                "one rank of `{}` would write a file of {} while the others wait: set \
+                 output.sharded = true to write the model in parallel",
+                self.spec.name,
+                format_bytes(self.model_bytes)
+            ),
+        })
     }
 
     fn check_worker_disk(&self, free_space: &FreeSpace) -> Option<CapacityWarning> {

@@ -41,6 +41,9 @@ pub enum TrainError {
     /// The GPU is missing, has failed, or has no memory left.
     #[error(transparent)]
     Gpu(#[from] cuda::Error),
+    /// The GPU has no memory left. The message includes the remedies.
+    #[error("{0}")]
+    GpuMemory(String),
     /// A peer died, left, or disagreed.
     #[error(transparent)]
     Collective(#[from] collective::CollectiveError),
@@ -83,7 +86,7 @@ impl TrainError {
         let remedies: String =
             remedies.iter().filter(|remedy| remedy.0).map(|remedy| remedy.1).collect();
 
-        Self::Job(format!(
+        Self::GpuMemory(format!(
             "{error}; {remedies}shard the model across more GPUs with parallel.zero, parallel.pipeline or parallel.tensor"
         ))
     }
@@ -99,6 +102,7 @@ impl TrainError {
             Self::Job(_) | Self::DataPlane(_) | Self::Diverged { .. } | Self::SampleLedger(_) => {
                 false
             }
+            Self::GpuMemory(_) => false,
             Self::Save(checkpoint::SaveError::Store(error)) => !error.is_encryption_key_error(),
             Self::Fetch(_) | Self::Collective(_) | Self::Save(_) => true,
             Self::Control(_) | Self::Ranks(_) => true,

@@ -70,6 +70,7 @@ pub fn run_rank() -> ExitCode {
                 retryable: error.is_retryable(),
                 culprit_rank: error.blamed_rank(),
                 damaged_checkpoint: error.damaged_step(),
+                out_of_gpu_memory: matches!(error, TrainError::GpuMemory(_)),
             };
             // If the worker is gone, the exit code still conveys the error class.
             let _ = control.report(&report);

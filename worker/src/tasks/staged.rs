@@ -330,6 +330,7 @@ impl StagingContext {
                 retryable: false,
                 culprit_rank: None,
                 damaged_checkpoint: damaged_step,
+                out_of_gpu_memory: false,
             });
         }
         RequestError { message, is_retryable: true }

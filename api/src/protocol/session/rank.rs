@@ -238,6 +238,9 @@ pub enum RankReport {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[serde(rename = "damaged")]
         damaged_checkpoint: Option<Step>,
+        /// Whether the rank's GPU ran out of memory.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        out_of_gpu_memory: bool,
     },
     /// The rank's last collective operations. The worker forwards or saves them, and they never
     /// become part of a record.

@@ -565,6 +565,7 @@ impl Leader {
         status.phase = Phase::Queued;
         status.reason = "resumed".into();
         status.failures = 0;
+        status.flat_collectives = false;
         status.retries_used = 0;
         status.stop_requested = false;
         status.pending_failure = None;

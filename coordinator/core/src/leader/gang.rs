@@ -32,6 +32,7 @@ pub(super) struct FailureReport {
     pub(super) is_alive: bool,
     /// The step of the corrupt checkpoint that the rank could not restore.
     pub(super) damaged_step: Option<Step>,
+    pub(super) out_of_gpu_memory: bool,
     /// Whether the leader inferred this report because the worker lists the rank as waiting. The
     /// rank itself has not reported yet.
     pub(super) is_inferred: bool,

@@ -329,6 +329,7 @@ impl Leader {
                 retryable,
                 culprit_rank: blamed_rank,
                 damaged_checkpoint: damaged_step,
+                out_of_gpu_memory,
             } => {
                 if let Some(gang) = self.gangs.get_mut(&task.workload) {
                     // Rank numbers differ between generations.
@@ -338,6 +339,7 @@ impl Leader {
                         retryable,
                         blamed_rank,
                         damaged_step,
+                        out_of_gpu_memory,
                         ..FailureReport::default()
                     };
                     gang.record_failure(rank, worker, report, now);

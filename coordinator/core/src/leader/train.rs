@@ -163,6 +163,7 @@ impl Leader {
             FailureDiagnosis::RootCause(failure) => {
                 if let Some(failure) =
                     self.fall_back_to_older_checkpoint(draft, records, &job, failure)
+                    && !self.fall_back_to_flat_collectives(draft, job, &failure)
                 {
                     self.fail_job(draft, job, failure);
                 }

@@ -9,6 +9,7 @@ use api::ids::{Name, Step, TaskId};
 use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder, Regroup};
 use api::records::Placement;
 use api::resources::GrantedResources;
+use api::spec::command::CommandSpec;
 
 use super::{TaskStage, TaskState, WorkerRegistry};
 use crate::decision::{Millis, SessionId};
@@ -150,7 +151,10 @@ impl WorkerRegistry {
         addresses: &[SocketAddr],
     ) {
         let workers = placements.iter().filter_map(|placement| self.workers.get(&placement.worker));
-        let level = workers.map(|worker| worker.feature_level).min().unwrap_or(0);
+        let mut level = workers.map(|worker| worker.feature_level).min().unwrap_or(0);
+        if job.status.flat_collectives {
+            level = level.min(CommandSpec::LARGE_MODEL_LEVEL - 1);
+        }
 
         for placement in placements {
             let task = job.task_id(placement);

@@ -447,6 +447,7 @@ impl ScriptRunner {
                 retryable: !args.has_flag("fatal"),
                 culprit_rank: args.numeric_option("blames").map(|rank| api::Rank(rank as u32)),
                 damaged_checkpoint: args.numeric_option("damaged").map(TrainStep),
+                out_of_gpu_memory: args.options.contains_key("gpu_memory"),
             },
             "exit" => {
                 return self.task_message(

@@ -121,8 +121,9 @@ fn check_resumable(run: &StoredRun, args: &ResumeArgs) -> Result<()> {
         return Err(CliError::usage(message).with_hint("--ranks changes the number of processes"));
     }
 
-    let trains_further = args.overrides.iter().any(|text| text.trim().starts_with("stop."));
-    if run.state == Phase::Succeeded && !trains_further {
+    let changes_model =
+        |text: &String| ["stop.", "output."].iter().any(|table| text.trim().starts_with(table));
+    if run.state == Phase::Succeeded && !args.overrides.iter().any(changes_model) {
         let mut message = format!("`{name}` has already succeeded on another cluster");
         if let Some(model_uri) = lookup::model_uri(run) {
             message.push_str(&format!(

@@ -257,7 +257,13 @@ impl World {
             let message = message.clone();
             worker.report(
                 &task,
-                RankReport::Failed { message, retryable, culprit_rank: None, damaged_checkpoint },
+                RankReport::Failed {
+                    message,
+                    retryable,
+                    culprit_rank: None,
+                    damaged_checkpoint,
+                    out_of_gpu_memory: false,
+                },
             );
         }
 

@@ -271,6 +271,7 @@ impl World {
             retryable,
             culprit_rank: culprit.filter(|_| retryable),
             damaged_checkpoint: damaged_step.filter(|_| !retryable),
+            out_of_gpu_memory: false,
         };
         let exit_cause = |retryable: bool| {
             let damaged_step = damaged_step.filter(|_| !retryable);
