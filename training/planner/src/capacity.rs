@@ -271,7 +271,7 @@ mod tests {
         gpu_gib: u64,
         free_space: &FreeSpace,
     ) -> Vec<WarningKind> {
-        let spec = resolved_job(&format!("{LLAMA_70B_SETTINGS} {settings}"));
+        let spec = resolved_job(&format!("{LLAMA_70B_SETTINGS} output.sharded=true {settings}"));
         let footprint = ModelFootprint::of_large_model(&spec).expect("large");
         let warnings =
             footprint.warnings(&[GpuHost { gpus, gpu_bytes: gpu_gib << 30 }], free_space);
@@ -297,6 +297,12 @@ mod tests {
         assert_eq!(kinds("stop.max_steps=1000"), [WarningKind::StoreDisk, WarningKind::WorkerDisk]);
         assert_eq!(kinds("stop.max_steps=200"), [WarningKind::WorkerDisk]);
         assert!(kinds("stop.max_steps=1000 checkpoint.keep=1 output.dtype=bf16").is_empty());
+    }
+
+    #[test]
+    fn a_slow_single_file_is_reported() {
+        let kinds = warning_kinds("output.sharded=false", 8, 80, &FreeSpace::default());
+        assert_eq!(kinds, [WarningKind::SingleFile]);
     }
 
     #[test]
