@@ -6,6 +6,7 @@ It needs no GPU and no weights: vLLM builds its configuration for the CPU, and s
 
 import importlib
 import inspect
+import json
 import os
 import sys
 import tempfile
@@ -82,6 +83,7 @@ def check_engine_arguments(vllm: Any, folder: Path) -> None:
         engine_config = vllm.EngineArgs(**options, trust_remote_code=False).create_engine_config()
         assert engine_config.parallel_config.tensor_parallel_size == gpus
         assert engine_config.model_config.max_model_len == context
+        assert bool(engine_config.lora_config) == bool(vllm_settings.find_adapters(folder))
         print("accepted:", *flags[1:])
 
     for gpus in range(1, 9):
@@ -94,9 +96,16 @@ def check_engine_arguments(vllm: Any, folder: Path) -> None:
     print("Cohort and vLLM accept the same numbers of GPUs, from 1 to 8")
 
 
-def check_request(vllm: Any) -> None:
+def add_adapter(folder: Path, rank: int) -> None:
+    adapter_folder = folder / vllm_settings.ADAPTERS_FOLDER / f"rank-{rank}"
+    adapter_folder.mkdir(parents=True)
+    (adapter_folder / "adapter_config.json").write_text(json.dumps({"r": rank}))
+
+
+def check_request(vllm: Any, folder: Path) -> None:
     """Sends a request through Cohort's backend, with real sampling parameters."""
     request = {
+        "adapter": "rank-4",
         "temperature": 0.7,
         "top_p": 0.9,
         "top_k": None,
@@ -114,6 +123,7 @@ def check_request(vllm: Any) -> None:
     backend = SimpleNamespace(vllm=vllm, engine=mock.Mock(), vocabulary=100, texts={})
 
     backend_class = importlib.import_module("cohort.serving.hub.backends").VllmBackend
+    backend.adapters = backend_class.load_adapters(backend, folder)
     backend_class.add(backend, sequence)
     backend_class.remove(backend, sequence)
 
@@ -126,7 +136,10 @@ def main() -> None:
     vllm = import_vllm()
     with tempfile.TemporaryDirectory() as folder:
         check_engine_arguments(vllm, Path(folder))
-    check_request(vllm)
+        for rank in (4, 300, 512):
+            add_adapter(Path(folder), rank)
+            check_engine_arguments(vllm, Path(folder))
+        check_request(vllm, Path(folder))
     print(f"vLLM {vllm.__version__} passes")
 
 

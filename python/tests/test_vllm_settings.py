@@ -32,6 +32,24 @@ class EngineArguments(unittest.TestCase):
         self.assertEqual(engine_arguments(4)["max_model_len"], -1)
         self.assertEqual(engine_arguments(4, OPTION_MAX_MODEL_LEN=" 99")["max_model_len"], 99)
 
+    def test_lora_settings_cover_every_adapter(self):
+        self.assertNotIn("enable_lora", engine_arguments(4))
+
+        with tempfile.TemporaryDirectory() as folder:
+            for rank, max_rank, slots in [
+                (1, 8, 1),
+                (16, 16, 2),
+                (257, 320, 3),
+                (2, 320, 4),
+                (512, 512, 4),
+            ]:
+                adapter = Path(folder, vllm_settings.ADAPTERS_FOLDER, str(rank))
+                adapter.mkdir(parents=True)
+                (adapter / "adapter_config.json").write_text(json.dumps({"r": rank}))
+
+                expected = {"enable_lora": True, "max_lora_rank": max_rank, "max_loras": slots}
+                self.assertEqual(vllm_settings.lora_arguments(Path(folder)), expected)
+
     def test_bad_settings_name_their_cause(self):
         for settings, message in [
             ({"TENSOR_PARALLEL_DEGREE": "8"}, "8 GPUs do not divide its 28 attention heads: use 4"),

@@ -1,83 +1,116 @@
 //! Checks a model in Cohort's format that vLLM serves from a converted copy.
 
-use algorithms::TransformerSizes;
+use algorithms::{AdapterSelection, TransformerSizes};
 use api::exec::ExecPlan;
 use api::protocol::events::ModelArtifact;
 use api::spec::command::CommandSpec;
 use api::spec::engine::{GPU_COUNT_VARIABLES, TENSOR_PARALLEL_VARIABLE};
+use axum::http::StatusCode;
 use serde_json::{Map, Value};
 use store::Store;
 
 use crate::container::ReplicaContext;
 use crate::error::ServeError;
+use crate::generation::GenerationError;
 use crate::model::{DESCRIPTOR_FILE, read_descriptor};
 use crate::openai::models::{BASE_MODEL_ID, DEFAULT_MODEL_ID};
 use crate::request_fields::RequestFields;
 
-/// A model's adapters. The conversion merges the default adapter, and drops the others.
+/// A model's adapters. If vLLM cannot apply them per request, the conversion merges the default
+/// adapter, and drops the others.
 #[derive(Debug, Default)]
 pub(crate) struct ConvertedAdapters {
-    merged: Option<String>,
-    dropped: Vec<String>,
+    names: Vec<String>,
+    default: Option<String>,
     /// The adapters that only earlier versions of the model had.
     removed: Vec<String>,
+    /// Whether the engine has loaded the base weights, and applies adapters per request.
+    pub(crate) are_unmerged: bool,
 }
 
 impl ConvertedAdapters {
     fn from_parameters(parameters: &Value) -> Self {
-        let merged = parameters["default_adapter"].as_str();
         let names = parameters["adapters"].as_object().into_iter().flat_map(Map::keys);
         let removed = parameters["removed_adapters"].as_array().into_iter().flatten();
 
         Self {
-            merged: merged.map(str::to_owned),
-            dropped: names.filter(|name| Some(name.as_str()) != merged).cloned().collect(),
+            names: names.cloned().collect(),
+            default: parameters["default_adapter"].as_str().map(str::to_owned),
             removed: removed.filter_map(Value::as_str).map(str::to_owned).collect(),
+            are_unmerged: false,
         }
     }
 
-    fn served_name(&self) -> &str {
-        self.merged.as_deref().unwrap_or(BASE_MODEL_ID)
+    fn default_name(&self) -> &str {
+        self.default.as_deref().unwrap_or(BASE_MODEL_ID)
     }
 
-    /// Returns a warning if the conversion drops adapters.
+    fn all_names(&self) -> Vec<&str> {
+        [BASE_MODEL_ID].into_iter().chain(self.names.iter().map(String::as_str)).collect()
+    }
+
+    /// Returns the names that `/v1/models` lists after `default`.
+    pub(crate) fn listed_names(&self) -> Vec<&str> {
+        if self.are_unmerged { self.all_names() } else { Vec::new() }
+    }
+
+    /// Returns a warning if the conversion drops adapters or the base model.
     pub(crate) fn warning(&self) -> Option<String> {
-        if self.dropped.is_empty() {
+        if self.are_unmerged || self.names.is_empty() {
             return None;
         }
+
+        let mut dropped = self.all_names();
+        dropped.retain(|name| *name != self.default_name());
         Some(format!(
             "vLLM serves only `{}`, and rejects requests for `{}`: to serve another adapter, deploy the result of `cluster adapt MODEL --default ADAPTER` as its own endpoint",
-            self.served_name(),
-            self.dropped.join("`, `")
+            self.default_name(),
+            dropped.join("`, `")
         ))
     }
 
-    /// Checks the adapter that a request selects.
-    pub(crate) fn check_adapter(&self, name: &str) -> Result<(), String> {
-        let served_name = self.served_name();
-        if name == served_name {
-            return Ok(());
+    /// Returns the adapter that the engine must apply to the weights that it has loaded.
+    pub(crate) fn select(
+        &self,
+        selection: &AdapterSelection,
+    ) -> Result<Option<String>, GenerationError> {
+        let name = match selection {
+            AdapterSelection::Default => self.default_name(),
+            AdapterSelection::Named(name) => name.as_str(),
+        };
+        let served_names =
+            if self.are_unmerged { self.all_names() } else { vec![self.default_name()] };
+        if served_names.contains(&name) {
+            return Ok((self.are_unmerged && name != BASE_MODEL_ID).then(|| name.to_owned()));
         }
-        Err(format!(
-            "found the adapter `{name:.80}`, expected `{served_name}`: only the built-in engine supports adapters that change per request"
-        ))
+
+        let (status, reason) = if self.all_names().contains(&name) {
+            (StatusCode::BAD_REQUEST, "vLLM cannot change this model's adapter per request")
+        } else if self.removed.iter().any(|removed| removed == name) {
+            (StatusCode::NOT_FOUND, "it has been removed from this model")
+        } else {
+            (StatusCode::BAD_REQUEST, "the model has no such adapter")
+        };
+        let expected = served_names.join("` or `");
+        let message = format!("found the adapter `{name:.80}`, expected `{expected}`: {reason}");
+        Err(GenerationError { status, message, code: None })
     }
 
-    /// Checks the `model` of an OpenAI request. As in the built-in engine, an unknown name becomes
-    /// `default`, so that the response never names an adapter that was not used.
+    /// Turns the `model` of an OpenAI request into its `adapter`. As in the built-in engine, an
+    /// unknown name becomes `default`, so that the response never names an unused adapter.
     pub(crate) fn resolve_model_field(&self, fields: &mut RequestFields) -> Result<(), String> {
-        // `adapter` overrides `model`, and is checked before generating.
-        if fields.contains("adapter") {
+        // TGI's and DJL's own format ignores `model`.
+        if !fields.contains("prompt") && !fields.contains("messages") {
             return Ok(());
         }
-        let Some(name) = fields.peek_string("model") else { return Ok(()) };
+        let Some(model) = fields.peek_string("model") else { return Ok(()) };
 
-        let mut adapter_names = self.merged.iter().chain(&self.dropped).chain(&self.removed);
-        if name == BASE_MODEL_ID || adapter_names.any(|adapter| *adapter == name) {
-            return self.check_adapter(&name);
-        }
-
-        if self.merged.is_some() || !self.dropped.is_empty() {
+        // `adapter` overrides `model`, unless it is empty.
+        if let Some(adapter) = fields.take::<String>("adapter")? {
+            fields.set_string("adapter", &adapter);
+        } else if self.all_names().contains(&model.as_str()) || self.removed.contains(&model) {
+            fields.set_string("adapter", &model);
+        } else if !self.names.is_empty() {
             fields.set_string("model", DEFAULT_MODEL_ID);
         }
         Ok(())
@@ -186,43 +219,62 @@ mod tests {
         }
     }
 
-    /// Returns the request's resolved `model`, or `None` if it is rejected.
-    fn resolve(adapters: &ConvertedAdapters, request: &Value) -> Option<String> {
+    /// Returns the adapter that the engine applies for a request, or the status of its rejection.
+    fn resolve(
+        adapters: &ConvertedAdapters,
+        model: &str,
+        adapter: &str,
+    ) -> Result<Option<String>, u16> {
+        let request = json!({ "prompt": "let", "model": model, "adapter": adapter });
         let mut fields = RequestFields::parse("the body", &request.to_string()).expect("an object");
-        adapters.resolve_model_field(&mut fields).ok()?;
-        fields.peek_string("model")
+        adapters.resolve_model_field(&mut fields).expect("valid fields");
+
+        let input = fields.take_sampling().expect("valid fields");
+        adapters.select(&input.adapter).map_err(|error| error.status.as_u16())
+    }
+
+    fn two_adapters() -> ConvertedAdapters {
+        ConvertedAdapters::from_parameters(&json!({
+            "adapters": { "legal": {}, "medical": {} },
+            "default_adapter": "legal",
+            "removed_adapters": ["old"],
+        }))
+    }
+
+    #[test]
+    fn every_unmerged_adapter_answers() {
+        let adapters = ConvertedAdapters { are_unmerged: true, ..two_adapters() };
+        assert_eq!(resolve(&adapters, "base", ""), Ok(None));
+        assert_eq!(resolve(&adapters, "medical", ""), Ok(Some("medical".to_owned())));
+        assert_eq!(resolve(&adapters, "base", "medical"), Ok(Some("medical".to_owned())));
+        assert_eq!(resolve(&adapters, "gpt-4", ""), Ok(Some("legal".to_owned())));
+        assert_eq!(resolve(&adapters, "base", "gpt-4"), Err(400));
+        assert_eq!(resolve(&adapters, "old", ""), Err(404));
+        assert_eq!(adapters.listed_names(), ["base", "legal", "medical"]);
+        assert!(adapters.warning().is_none());
     }
 
     #[test]
     fn only_the_merged_adapter_answers() {
-        let adapters = ConvertedAdapters::from_parameters(&json!({
-            "adapters": { "legal": {}, "medical": {} },
-            "default_adapter": "legal",
-            "removed_adapters": ["old"],
-        }));
+        let adapters = two_adapters();
+        assert_eq!(resolve(&adapters, "base", ""), Err(400));
+        assert_eq!(resolve(&adapters, "medical", ""), Err(400));
+        assert_eq!(resolve(&adapters, "legal", ""), Ok(None));
 
-        for (name, expected) in [
-            ("base", None),
-            ("medical", None),
-            ("old", None),
-            ("legal", Some("legal")),
-            ("medicla", Some("default")),
-        ] {
-            let resolved = resolve(&adapters, &json!({ "model": name }));
-            assert_eq!(resolved.as_deref(), expected, "{name}");
-        }
-        assert!(resolve(&adapters, &json!({ "model": "base", "adapter": "legal" })).is_some());
-        assert!(adapters.check_adapter("gpt-4").is_err());
+        let request = r#"{"prompt": "let", "model": "medicla"}"#;
+        let mut fields = RequestFields::parse("the body", request).expect("an object");
+        adapters.resolve_model_field(&mut fields).expect("valid fields");
+        assert_eq!(fields.peek_string("model").as_deref(), Some("default"));
 
         let warning = adapters.warning().expect("an adapter is dropped");
-        assert!(warning.contains("only `legal`, and rejects requests for `medical`:"), "{warning}");
+        assert!(warning.contains("rejects requests for `base`, `medical`:"), "{warning}");
     }
 
     #[test]
     fn a_model_without_adapters_accepts_any_name() {
         let adapters = ConvertedAdapters::default();
         for name in ["base", "gpt-4"] {
-            assert_eq!(resolve(&adapters, &json!({ "model": name })).as_deref(), Some(name));
+            assert_eq!(resolve(&adapters, name, ""), Ok(None));
         }
         assert_eq!(adapters.warning(), None);
     }

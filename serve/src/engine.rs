@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use algorithms::{
-    AdapterSelection, Completion, CompletionDelta, GenerateInput, InferenceRequest,
-    InferenceResponse as Prediction, Prompt, RequestError, ScoredToken,
+    Completion, CompletionDelta, GenerateInput, InferenceRequest, InferenceResponse as Prediction,
+    Prompt, RequestError, ScoredToken,
 };
 use api::exec::ExecPlan;
 use api::lock;
@@ -70,6 +70,8 @@ struct EngineHandshake {
     #[serde(rename = "window")]
     context_length: usize,
     has_chat: bool,
+    /// Whether the engine applies LoRA adapters per request.
+    has_adapters: bool,
     /// Whether the output continues the prompt. False for encoder-decoder models.
     #[serde(rename = "continues")]
     continues_prompt: bool,
@@ -182,10 +184,7 @@ impl PythonEngine {
         let dialect = ApiDialect::from_environment(&variables)
             .map_err(|message| ServeError::Malformed { file: "Environment".into(), message })?;
 
-        let adapters = converted_model::inspect(artifact, exec, context).await?;
-        if let Some(warning) = adapters.warning() {
-            eprintln!("cluster: warning: {warning}");
-        }
+        let mut adapters = converted_model::inspect(artifact, exec, context).await?;
 
         // There is only one process, so its index is 0.
         let socket = spawn_handler(exec, 0, Vec::new(), &context.failure_sender)
@@ -215,6 +214,11 @@ impl PythonEngine {
             // `failure_sender`, so do not return a less specific error here.
             Err(_) => std::future::pending().await,
         };
+
+        adapters.are_unmerged = model.has_adapters;
+        if let Some(warning) = adapters.warning() {
+            eprintln!("cluster: warning: {warning}");
+        }
 
         let (commands, mut command_receiver) = mpsc::unbounded_channel::<Value>();
         tokio::spawn(async move {
@@ -253,13 +257,13 @@ impl PythonEngine {
         engine_options: Map<String, Value>,
     ) -> Result<BoxStream<'static, StreamEvent>, GenerationError> {
         check_tokens(inputs.iter())?;
+
+        let mut encoded_inputs = Vec::new();
         for input in inputs {
-            if let AdapterSelection::Named(name) = &input.adapter {
-                self.adapters.check_adapter(name)?;
-            }
+            let adapter = self.adapters.select(&input.adapter)?;
+            encoded_inputs.push(encode_input(input, adapter.as_deref())?);
         }
 
-        let encoded_inputs = inputs.iter().map(encode_input).collect::<Result<Vec<_>, _>>()?;
         if self.queue_depth() >= self.max_jobs {
             return Err(GenerationError::from_inference_error(&InferenceError::QueueFull, false));
         }
@@ -344,9 +348,9 @@ impl PythonEngine {
         parse: impl FnOnce(RequestFields) -> Result<GenerationRequest, String> + Send + 'static,
     ) -> Result<Response, GenerationError> {
         let mut fields = RequestFields::parse("the body", &decode_text("", bytes)?)?;
+        let engine_options = fields.extract(&self.model.extra_options)?;
         self.adapters.resolve_model_field(&mut fields)?;
 
-        let engine_options = fields.extract(&self.model.extra_options)?;
         // Parse on a blocking thread, because compiling the request's JSON schema can take a
         // second.
         let request = tokio::task::spawn_blocking(|| parse(fields)).await;
@@ -403,7 +407,7 @@ fn classify_engine_error(message: String) -> RequestError {
 }
 
 /// Encodes an input for the process. Rejects features that only the built-in engine has.
-fn encode_input(input: &GenerateInput) -> Result<Value, String> {
+fn encode_input(input: &GenerateInput, adapter: Option<&str>) -> Result<Value, String> {
     input.check()?;
 
     let uses_tools =
@@ -430,6 +434,7 @@ fn encode_input(input: &GenerateInput) -> Result<Value, String> {
         "stop_token_ids": input.stop_tokens, "temperature": input.temperature, "top_k": input.top_k,
         "shaping": input.sampling_options, "logit_bias": input.logit_bias, "seed": input.seed, "logprobs": input.logprobs,
     });
+    fields["adapter"] = json!(adapter);
     fields["prompt"] = match &input.prompt {
         Prompt::Text(text) => json!(text),
         Prompt::Tokens(tokens) => json!(tokens),
@@ -478,8 +483,13 @@ impl Container for PythonEngine {
 
     fn openai_models(&self, path: &str) -> Option<ModelList> {
         let is_supported = path != crate::server::EMBEDDINGS_PATH;
-        is_supported
-            .then(|| ModelList::single(Some(self.model.context_length), self.model.has_chat))
+        is_supported.then(|| {
+            ModelList::with_adapters(
+                &self.adapters.listed_names(),
+                Some(self.model.context_length),
+                self.model.has_chat,
+            )
+        })
     }
 
     fn queue_depth(&self) -> usize {

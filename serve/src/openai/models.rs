@@ -30,6 +30,16 @@ impl ModelList {
         Self(vec![model_entry(DEFAULT_MODEL_ID, context_length, has_chat)])
     }
 
+    /// Lists the default entry, and then `names`.
+    pub(crate) fn with_adapters(
+        names: &[&str],
+        context_length: Option<usize>,
+        has_chat: bool,
+    ) -> Self {
+        let ids = [DEFAULT_MODEL_ID].into_iter().chain(names.iter().copied());
+        Self(ids.map(|id| model_entry(id, context_length, has_chat)).collect())
+    }
+
     pub(crate) fn to_json(&self) -> Value {
         json!({ "object": "list", "data": self.0 })
     }

@@ -3,6 +3,7 @@
 The mock writes its arguments and its visible GPUs to the file that the first argument names.
 """
 
+import copy
 import json
 import os
 import runpy
@@ -33,17 +34,28 @@ class MockEngine:
             context = self.model.config.max_position_embeddings
         self.model_config = SimpleNamespace(max_model_len=context)
         self.requests = {}
+        self.arguments = arguments
+        self.adapted_models = {}
 
-    def add_request(self, request_id, prompt, _parameters):
-        self.requests[request_id] = list(prompt["prompt_token_ids"])
+    def add_lora(self, request):
+        from peft import PeftModel
+
+        model = PeftModel.from_pretrained(copy.deepcopy(self.model), request.lora_path)
+        assert self.arguments["enable_lora"]
+        assert model.peft_config["default"].r <= self.arguments["max_lora_rank"]
+        self.adapted_models[request.lora_int_id] = model
+
+    def add_request(self, request_id, prompt, _parameters, lora_request):
+        model = self.adapted_models[lora_request.lora_int_id] if lora_request else self.model
+        self.requests[request_id] = (model, list(prompt["prompt_token_ids"]))
 
     def abort_request(self, request_ids):
         for request_id in request_ids:
             del self.requests[request_id]
 
     def step(self):
-        for request_id, tokens in list(self.requests.items()):
-            logprobs = self.model(torch.tensor([tokens])).logits[0, -1].detach().log_softmax(0)
+        for request_id, (model, tokens) in list(self.requests.items()):
+            logprobs = model(torch.tensor([tokens])).logits[0, -1].detach().log_softmax(0)
             token = int(logprobs.argmax())
             tokens.append(token)
 
@@ -60,6 +72,7 @@ sys.modules["vllm"] = SimpleNamespace(
     ModelRegistry=SimpleNamespace(get_supported_archs=lambda: ["LlamaForCausalLM"]),
     sampling_params=SimpleNamespace(RequestOutputKind=SimpleNamespace(DELTA=1)),
 )
+sys.modules["vllm.lora.request"] = SimpleNamespace(LoRARequest=SimpleNamespace)
 # Only Cohort's backend sees the mock GPUs, so that transformers stays on the CPU.
 backends.torch = SimpleNamespace(
     cuda=SimpleNamespace(

@@ -60,8 +60,14 @@ fn find_conversions(cache: &Path) -> Vec<PathBuf> {
 
 /// Returns the log-probability of the likeliest next token for several prompts.
 fn top_logprobs(address: &str, prefix: &str, headers: &str) -> Vec<f64> {
+    top_logprobs_of_adapter(address, prefix, headers, "default")
+}
+
+fn top_logprobs_of_adapter(address: &str, prefix: &str, headers: &str, name: &str) -> Vec<f64> {
     let prompts = ["let", "x1 =", "4;"];
-    let request = json!({ "prompt": prompts, "max_tokens": 1, "temperature": 0, "logprobs": 1 });
+    let request = json!({
+        "model": name, "prompt": prompts, "max_tokens": 1, "temperature": 0, "logprobs": 1,
+    });
     let request_line = format!("POST {prefix}/v1/completions");
     let (status, body) =
         send_http_request(address, &request_line, headers, request.to_string().as_bytes());
@@ -166,21 +172,19 @@ fn sharded_and_lora_models_are_served_by_vllm() {
     let differs = base.iter().zip(&tuned).any(|(a, b)| (a - b).abs() > 2.0 * TOLERANCE);
     assert!(differs, "the adapter must matter: {base:?}, {tuned:?}");
 
-    let request_for_base = json!({ "model": "base", "prompt": "let", "max_tokens": 1 }).to_string();
-    for (name, expected, serves_base) in [("tiny", base, true), ("tuned", tuned, false)] {
+    for (name, adapter, expected) in [("tiny", "default", &base), ("tuned", "lora", &tuned)] {
         let output = invoke_cli_json(&dir, &["deploy", name, "--gpus", "2"]);
         let endpoint = output.expect_code(0).last_json();
         let address =
             endpoint["url"].as_str().and_then(|url| url.split('/').nth(2)).expect("a URL");
         let prefix = format!("/endpoints/{name}");
-        assert_near(&top_logprobs(address, &prefix, ""), &expected, TOLERANCE, name);
 
-        let request_line = format!("POST {prefix}/v1/completions");
-        let (status, body) =
-            send_http_request(address, &request_line, "", request_for_base.as_bytes());
-        assert_eq!(status == 200, serves_base, "{body}");
-        assert!(serves_base || body.contains("expected `lora`"), "{body}");
+        for (adapter, expected) in [("default", expected), ("base", &base), (adapter, expected)] {
+            let actual = top_logprobs_of_adapter(address, &prefix, "", adapter);
+            assert_near(&actual, expected, TOLERANCE, &format!("`{adapter}` of `{name}`"));
+        }
     }
+    assert_eq!(recorded_arguments(folder)["max_lora_rank"], 8);
     assert_eq!(count_conversions(folder), 2);
 }
 

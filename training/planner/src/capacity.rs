@@ -127,9 +127,9 @@ impl<'a> ModelFootprint<'a> {
         let warnings = [
             self.check_store_disk(free_space),
             self.check_store_limits(),
-            self.check_single_file(),
             self.check_worker_disk(free_space),
             self.check_serving(hosts),
+            self.check_single_file(),
         ];
         warnings.into_iter().flatten().collect()
     }

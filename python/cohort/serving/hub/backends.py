@@ -41,6 +41,7 @@ StepOutput = Iterator[tuple[tuple[int, int], Any]]
 
 class Backend:
     settings: tuple[str, ...] = ("max_length",)
+    has_adapters = False
 
     def __init__(self, config: transformers.PretrainedConfig) -> None:
         self.tokenizer = AutoTokenizer.from_pretrained(".", trust_remote_code=trusts_remote_code())
@@ -68,6 +69,18 @@ class VllmBackend(Backend):
         self.engine = vllm.LLMEngine.from_engine_args(arguments)
         self.window = self.engine.model_config.max_model_len
         self.texts: dict[str, GeneratedSequence] = {}
+        self.adapters = self.load_adapters(Path(options["model"]))
+        self.has_adapters = bool(self.adapters)
+
+    def load_adapters(self, folder: Path) -> dict[str, Any]:
+        """Loads each adapter once, so that a bad one fails the start instead of a batch."""
+        adapters = {}
+        for adapter_id, path in enumerate(vllm_settings.find_adapters(folder), start=1):
+            adapters[path.name] = importlib.import_module("vllm.lora.request").LoRARequest(
+                lora_name=path.name, lora_int_id=adapter_id, lora_path=str(path)
+            )
+            self.engine.add_lora(adapters[path.name])
+        return adapters
 
     def add(self, text: GeneratedSequence) -> None:
         names = ("temperature", "top_p", "min_p", "min_tokens", "logprobs")
@@ -83,7 +96,12 @@ class VllmBackend(Backend):
             detokenize=False,
             output_kind=self.vllm.sampling_params.RequestOutputKind.DELTA,
         )
-        self.engine.add_request(str(text.key), {"prompt_token_ids": text.prompt}, parameters)
+
+        adapter_name = text.request.get("adapter")
+        adapter = self.adapters[adapter_name] if adapter_name else None
+        self.engine.add_request(
+            str(text.key), {"prompt_token_ids": text.prompt}, parameters, lora_request=adapter
+        )
         self.texts[str(text.key)] = text
 
     def remove(self, text: GeneratedSequence) -> None:
@@ -287,7 +305,8 @@ def load() -> Backend:
             )
             return backend
 
-    if vllm_settings.is_required():
+    # transformers would answer without the adapters.
+    if vllm_settings.is_required() or vllm_settings.find_adapters(Path.cwd()):
         raise RuntimeError(f"it needs vLLM, but {reason}")
     print(
         f"cluster: the engine for {architecture} is transformers, because {reason}", file=sys.stderr

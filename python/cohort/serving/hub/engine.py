@@ -247,7 +247,8 @@ def main(server: socket.socket) -> None:
         send({"error": " ".join(str(error).split())[:1000]})
         sys.exit(1)
 
-    model_info = {name: getattr(backend, name) for name in ("window", "continues", "settings")}
+    attributes = ("window", "continues", "settings", "has_adapters")
+    model_info = {name: getattr(backend, name) for name in attributes}
     send(model_info | {"has_chat": bool(backend.tokenizer.chat_template)})
 
     while True:

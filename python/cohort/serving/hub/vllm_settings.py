@@ -36,6 +36,12 @@ FLOAT_TYPES = ("F32", "F16", "BF16")
 # The limit of the safetensors format.
 MAX_HEADER_BYTES = 100_000_000
 MIB = 2**20
+# `worker/src/exec/model/conversion.rs` writes it, if vLLM supports all of a model's adapters.
+ADAPTERS_FOLDER = "cohort_adapters"
+# Values that vLLM accepts as `max_lora_rank`. It pads adapters of lower ranks with zeros.
+LORA_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
+# vLLM reserves GPU memory for each adapter of a batch. Requests for further adapters wait.
+MAX_ADAPTERS_PER_BATCH = 4
 
 
 def is_required() -> bool:
@@ -156,6 +162,25 @@ def weight_bytes(folder: Path, dtype: str) -> int:
     return total
 
 
+def find_adapters(folder: Path) -> list[Path]:
+    """Returns the PEFT folders of a converted model. Each is named after its adapter."""
+    return sorted(path.parent for path in folder.glob(f"{ADAPTERS_FOLDER}/*/adapter_config.json"))
+
+
+def lora_arguments(folder: Path) -> dict[str, Any]:
+    adapters = find_adapters(folder)
+    if not adapters:
+        return {}
+
+    configs = [json.loads((path / "adapter_config.json").read_bytes()) for path in adapters]
+    highest_rank = max(config["r"] for config in configs)
+    return {
+        "enable_lora": True,
+        "max_lora_rank": min(rank for rank in LORA_RANKS if rank >= highest_rank),
+        "max_loras": min(len(adapters), MAX_ADAPTERS_PER_BATCH),
+    }
+
+
 def engine_arguments(folder: Path, config: Any, dtype: str, gpu_bytes: list[int]) -> dict[str, Any]:
     """Returns the arguments of `vllm.EngineArgs`. `gpu_bytes` has each visible GPU's memory."""
     gpus = choose_tensor_parallel_size(config, len(gpu_bytes))
@@ -191,4 +216,4 @@ def engine_arguments(folder: Path, config: Any, dtype: str, gpu_bytes: list[int]
     for flag in ("enforce_eager", "disable_custom_all_reduce"):
         if os.environ.get(f"OPTION_{flag.upper()}", "").strip().lower() in ("true", "1"):
             arguments[flag] = True
-    return arguments
+    return arguments | lora_arguments(folder)

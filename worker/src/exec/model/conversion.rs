@@ -23,38 +23,93 @@ use crate::exec::{ExecError, file_error};
 /// Starts the names of cache entries. Change it when older conversions must not be reused.
 const ENTRY_PREFIX: &str = "huggingface-1";
 const ACTIVITY: &str = "building a copy of the model for vLLM";
+/// Has one PEFT folder per adapter, if the weights are the base model's. `vllm_settings.py` reads it.
+const ADAPTERS_FOLDER: &str = "cohort_adapters";
+/// The limits of LoRA in vLLM 0.19.1 and 0.36.0. Neither supports it for GPT-2's layers.
+const MAX_LORA_RANK: u64 = 512;
+const MAX_LORA_VOCABULARY: u64 = 258_048;
+const LORA_TARGETS: [&str; 7] =
+    ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"];
 
 impl StoredModel {
     /// Returns the folder that the program reads, given the folder with the stored files.
     pub(in crate::exec) fn convert_if_needed(&self, source: &Path) -> Result<PathBuf, ExecError> {
         let Some(cache) = &self.conversion_cache else { return Ok(source.to_owned()) };
 
-        // The descriptor selects the tokenizer and the adapter that is merged into the weights.
+        // The descriptor selects the tokenizer and the adapters.
         let descriptor_path = source.join(keys::MODEL_DESCRIPTOR);
         let descriptor = fs::read(&descriptor_path).map_err(file_error(&descriptor_path))?;
+        let weight_format = std::env::var(WEIGHTS_VARIABLE).unwrap_or_default();
+        let adapters = unmerged_adapters(&descriptor, &weight_format);
         let digest = Sha256::new().chain_update(&self.sha256).chain_update(descriptor).finalize();
 
         // A detour through bf16 would lose precision that these two types have.
-        let dtype = match std::env::var(WEIGHTS_VARIABLE).as_deref() {
-            Ok("f32" | "f16") => "f32",
+        let dtype = match weight_format.as_str() {
+            "f32" | "f16" => "f32",
             _ => "bf16",
         };
-        let name = format!("{ENTRY_PREFIX}-{dtype}-{}", api::hex(digest));
+        let layout = if adapters.is_empty() { "" } else { "-lora" };
+        let name = format!("{ENTRY_PREFIX}{layout}-{dtype}-{}", api::hex(digest));
 
-        let convert = |entry: &Path| export(source, entry, dtype).map_err(ExecError::Conversion);
+        let convert =
+            |entry: &Path| export(source, entry, dtype, &adapters).map_err(ExecError::Conversion);
         let entry = ensure_with_progress(cache, &name, &EntryRecipe::new(&convert), ACTIVITY)?;
         Ok(entry.join(FILES_FOLDER))
     }
 }
 
-/// Exports the model into a cache entry.
-fn export(source: &Path, entry: &Path, dtype: &str) -> io::Result<()> {
-    fs::create_dir_all(entry)?;
+/// Returns the model's adapters if vLLM can apply all of them per request, and otherwise none.
+fn unmerged_adapters(descriptor: &[u8], weight_format: &str) -> Vec<String> {
+    // `cluster export` reports a damaged descriptor.
+    let descriptor: Value = serde_json::from_slice(descriptor).unwrap_or_default();
+    let parameters = &descriptor["parameters"];
+    let Some(adapters) = parameters["adapters"].as_object() else { return Vec::new() };
 
+    let vocabulary = parameters["architecture"]["vocabulary"].as_u64();
+    // vLLM's LoRA kernels take only 16-bit inputs.
+    let is_supported = weight_format != "f32"
+        && vocabulary.is_some_and(|size| size <= MAX_LORA_VOCABULARY)
+        && adapters.values().all(is_supported_adapter);
+    if is_supported { adapters.keys().cloned().collect() } else { Vec::new() }
+}
+
+fn is_supported_adapter(adapter: &Value) -> bool {
+    let mut targets = adapter["targets"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    adapter["rank"].as_u64().is_some_and(|rank| rank <= MAX_LORA_RANK)
+        && targets.all(|target| LORA_TARGETS.contains(&target))
+}
+
+/// Exports the model into a cache entry. Without `adapters`, the default adapter is merged.
+fn export(source: &Path, entry: &Path, dtype: &str, adapters: &[String]) -> io::Result<()> {
+    fs::create_dir_all(entry)?;
+    let folder = entry.join(FILES_FOLDER);
+
+    let mut options = vec!["--format", "safetensors", "--dtype", dtype, "--max-shard-size", "5GB"];
+    if adapters.is_empty() {
+        return run_export(source, &folder, &options);
+    }
+
+    // This export also validates the adapters' names, before they are used in paths.
+    options.push("--adapter=base");
+    run_export(source, &folder, &options)?;
+
+    let adapters_folder = folder.join(ADAPTERS_FOLDER);
+    fs::create_dir(&adapters_folder)?;
+    for name in adapters {
+        let adapter_option = format!("--adapter={name}");
+        run_export(
+            source,
+            &adapters_folder.join(name),
+            &["--format", "peft", adapter_option.as_str()],
+        )?;
+    }
+    Ok(())
+}
+
+fn run_export(source: &Path, destination: &Path, options: &[&str]) -> io::Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--json", "export"]).arg(source).args(["--format", "safetensors"]);
-    command.args(["--dtype", dtype, "--max-shard-size", "5GB"]);
-    command.arg("--output").arg(entry.join(FILES_FOLDER));
+    command.args(["--json", "export"]).arg(source).args(options);
+    command.arg("--output").arg(destination);
     kill_on_parent_exit(&mut command);
 
     let output = command.output()?;
@@ -71,4 +126,32 @@ fn export(source: &Path, entry: &Path, dtype: &str) -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::StorageFull, message));
     }
     Err(io::Error::other(message))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn adapters_stay_unmerged_only_within_the_limits_of_vllm() {
+        for (rank, target, vocabulary, weight_format, expected_count) in [
+            (512, "q_proj", 258_048, "f16", 2),
+            (513, "q_proj", 100, "", 0),
+            (8, "c_attn", 100, "", 0),
+            (8, "q_proj", 258_049, "", 0),
+            (8, "q_proj", 100, "f32", 0),
+        ] {
+            let descriptor = json!({ "parameters": {
+                "architecture": { "vocabulary": vocabulary },
+                "adapters": {
+                    "legal": { "rank": 4, "targets": [target] },
+                    "medical": { "rank": rank, "targets": [target] },
+                },
+            }});
+            let adapters = unmerged_adapters(descriptor.to_string().as_bytes(), weight_format);
+            assert_eq!(adapters.len(), expected_count, "{descriptor}");
+        }
+    }
 }
