@@ -343,7 +343,10 @@ fn decide_sharding(
     let can_shard = protocol != Protocol::Flat;
     let decision = match can_shard {
         true => "so it is sharded",
-        false => "but it stays one file, because some hosts run an earlier release",
+        false => {
+            "but it stays one file, because some hosts run an earlier release, or a GPU ran out \
+             of memory"
+        }
     };
     (can_shard, Some(format!("the model has {bytes} bytes, more than {max_bytes}, {decision}")))
 }
