@@ -39,7 +39,7 @@ resources = {{ ranks = {ranks}, memory = "{memory_limit}MiB" }}
 parallel = {{ pipeline = 4, zero = 3, copies = false }}
 checkpoint = {{ every_steps = 2, keep = 1 }}
 recovery = {{ max_failures = 0, hang_min = "5m" }}
-stop.max_steps = 5
+stop.max_steps = 1000
 output.shard_size = "128MiB"
 
 [hyperparameters]
@@ -48,6 +48,8 @@ layers = {layers}
 width = 576
 heads = 12
 sequence_length = 32
+schedule = "constant"
+warmup_steps = 0
 """
 
 
@@ -127,9 +129,10 @@ def run(cluster: Cluster, memory_limit: int) -> None:
     status, _ = watch_job(cluster, lambda now: now["phase"] == "failed")
     print(f"data 4 × pipeline 4, to step {status['checkpoint']['step']}: {first_peak:.0f} MiB")
 
-    cluster.run("resume", "large", "--set=parallel.pipeline=8")
+    step_limit = f"--set=stop.max_steps={status['checkpoint']['step'] + 2}"
+    cluster.run("resume", "large", step_limit, "--set=parallel.tensor=2")
     status, second_peak = watch_job(cluster, lambda now: now["phase"] == "succeeded")
-    print(f"data 2 × pipeline 8, with the final save: {second_peak:.0f} MiB")
+    print(f"data 2 × pipeline 4 × tensor 2, with the final save: {second_peak:.0f} MiB")
 
     export_peak = export_model(cluster)
     model_size = status["model"]["bytes"] / MIB

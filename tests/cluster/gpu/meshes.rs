@@ -215,6 +215,30 @@ fn zero_exchanges_gradients_and_weights_once_for_all_lanes() {
 }
 
 #[test]
+fn a_job_that_fits_only_with_flat_collectives_keeps_its_bits() {
+    let overrides = [
+        "resources.ranks=2",
+        "parallel.zero=3",
+        "hyperparameters.width=64",
+        "batch.global=128",
+        "batch.lanes=8",
+        "recovery.max_failures=0",
+        "stop.max_steps=1",
+    ];
+    let folder = &*new_scratch_dir();
+    let unlimited = run(&mut Gpt.on_gpu(folder, &overrides)).expect_code(0);
+    assert_eq!(unlimited.last_json()["generation"], 1);
+
+    let peak_bytes = read_traces(folder).iter().flatten().map(|call| call.live_bytes).max();
+    let smaller_mib = (peak_bytes.expect("calls") - (512 << 10)) >> 20;
+    let mut command = Gpt.on_gpu(&folder.join("limited"), &overrides);
+    let limited = run(command.env("STANDIN_MEMORY_MIB", smaller_mib.to_string())).expect_code(0);
+
+    assert!(limited.stdout.contains("collectives that need less memory"), "{limited:?}");
+    assert_eq!(weights_digest(&limited), weights_digest(&unlimited));
+}
+
+#[test]
 fn zero_3_shards_frozen_weights() {
     const CUBLAS_WORKSPACE_BYTES: u64 = 32 << 20;
     let folder = &*new_scratch_dir();
