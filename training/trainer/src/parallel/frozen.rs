@@ -53,17 +53,19 @@ impl FrozenState {
         let layout = GatherLayout::new(frozen_table, mesh, rank, |entry| {
             is_stored_rounded(entry, device) || (mesh.gathers_bf16 && is_matmul_weight(entry))
         });
-        let mut missing_blocks: BTreeSet<usize> =
+        let blocks: BTreeSet<usize> =
             blocks.flat_map(|block| owner_blocks(frozen_table, block)).collect();
+        let is_loaded = self.shards.as_ref().is_some_and(|old| {
+            old.layout == layout && old.tensor_rank == tensor_rank && old.packed.keys().eq(&blocks)
+        });
+        if is_loaded {
+            return Ok(());
+        }
 
         // Free the old weights first, because both may not fit in memory.
-        self.whole_blocks = FrozenWeights::default();
-        let reusable =
-            self.shards.take().filter(|old| old.layout == layout && old.tensor_rank == tensor_rank);
-        let mut packed = reusable.map(|old| old.packed).unwrap_or_default();
-        packed.retain(|block, _| missing_blocks.remove(block));
+        *self = Self::default();
 
-        for block in missing_blocks {
+        let packed = load_shards(&blocks, &layout, device, |block| {
             let mut slices = Vec::new();
             for (index, range) in layout.own_slices(frozen_table, block) {
                 let entry = &frozen_table.entries[index];
@@ -77,10 +79,8 @@ impl FrozenState {
                 slices.push((index, values));
             }
 
-            let mut shard = layout.pack_shard(block, slices, &Device::Cpu);
-            shard.move_to(device);
-            packed.insert(block, shard);
-        }
+            Ok(layout.pack_shard(block, slices, &Device::Cpu))
+        })?;
 
         self.shards = Some(FrozenShards { layout, tensor_rank, packed });
         Ok(())
@@ -108,6 +108,37 @@ impl FrozenState {
         tensors.extend(trainable_tensors);
         Ok(tensors)
     }
+}
+
+/// Reads the shard of each block into the memory of `device`.
+fn load_shards(
+    blocks: &BTreeSet<usize>,
+    layout: &GatherLayout,
+    device: &Device,
+    read_shard: impl Fn(usize) -> Result<FlatBuffer, AlgorithmError>,
+) -> Result<BTreeMap<usize, FlatBuffer>, AlgorithmError> {
+    if device.gpu().is_some() {
+        let mut shards = BTreeMap::new();
+        for &block in blocks {
+            let mut shard = read_shard(block)?;
+            shard.move_to(device);
+            shards.insert(block, shard);
+        }
+        return Ok(shards);
+    }
+
+    // The shards share one allocation, because the allocator would pad each of them.
+    let total_words: usize = blocks.iter().map(|&block| layout.shard_words(block)).sum();
+    let mut words: Vec<f32> = Vec::with_capacity(total_words);
+    let mut ranges = Vec::new();
+    for &block in blocks {
+        let start = words.len();
+        words.extend_from_slice(&read_shard(block)?.read());
+        ranges.push((block, start..words.len()));
+    }
+
+    let words = FlatBuffer::from(words);
+    Ok(ranges.into_iter().map(|(block, range)| (block, words.view(range))).collect())
 }
 
 /// Returns whether [`FrozenWeights`] rounds a parameter to bf16. Shards must have the same values.
