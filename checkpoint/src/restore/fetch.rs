@@ -1,9 +1,9 @@
 //! Plans the range requests that a reader sends for each shard. Performs no I/O.
 //!
 //! A *tile* is a box of a tensor with its own checksum. Readers fetch whole tiles so that they can
-//! verify every byte. Small gaps between needed ranges are always fetched too, because reading some
-//! columns of a matrix would otherwise take one request per row. Larger gaps are fetched smallest
-//! first, while the extra bytes stay within a tenth (by default) of the needed bytes.
+//! verify every byte. To save requests, gaps between needed ranges are fetched too, smallest first,
+//! up to a tenth (by default) of the needed bytes. Some columns of a matrix are one range per row,
+//! so a read with more than `max_ranges` ranges fetches all small gaps, whatever their total size.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +19,8 @@ use crate::restore::reshard::PieceSource;
 /// The number of bytes fetched, verified and copied as one batch, including gaps. A batch can
 /// reach twice this size, to keep the regions of the same rows together.
 const BATCH_BYTES: u64 = 8 << 20;
+/// Reading this many bytes more is cheaper than another request.
+const SMALL_GAP_BYTES: u64 = 256 << 10;
 /// Checksums this close together share a request, whatever the options say.
 const SMALL_CHECKSUM_GAP_BYTES: u64 = 4 << 10;
 /// A request for checksums is not extended once it has this size.
@@ -104,9 +106,8 @@ pub(crate) fn plan_fetches(
 
     let with_overhead =
         |bytes: u64| bytes.saturating_add(bytes.saturating_mul(options.extra_percent) / 100);
-    let small_gap_bytes = options.small_gap_bytes.min(MAX_GAP_BYTES);
     let mut partial_needed_bytes = 0;
-    let mut partial_fetched_bytes = 0;
+    let mut partial_shards = Vec::new();
     for (shard, sources) in by_shard {
         let entry = &shards[shard];
         let requested_bytes: u64 = sources.iter().map(|source| source_bytes(entry, source)).sum();
@@ -122,10 +123,22 @@ pub(crate) fn plan_fetches(
             continue;
         }
 
-        let parts = tile_regions(entry, sources);
+        partial_needed_bytes += requested_bytes;
+        partial_shards.push((shard, tile_regions(entry, sources)));
+    }
+
+    let has_many_ranges = partial_shards
+        .iter()
+        .flat_map(|(shard, parts)| parts.iter().flat_map(|part| byte_ranges(&shards[*shard], part)))
+        .nth(options.max_ranges)
+        .is_some();
+    let small_gap_bytes = if has_many_ranges { SMALL_GAP_BYTES } else { 0 };
+
+    let mut partial_fetched_bytes = 0;
+    for (shard, parts) in partial_shards {
+        let entry = &shards[shard];
         let checksum_groups = group_checksums(shard, entry, &parts, small_gap_bytes);
         let batches = group_into_batches(shard, entry, parts, small_gap_bytes);
-        partial_needed_bytes += requested_bytes;
         partial_fetched_bytes += batches.iter().map(FetchBatch::bytes).sum::<u64>();
         partial_fetched_bytes += checksum_groups.iter().map(ChecksumGroup::bytes).sum::<u64>();
         plan.checksum_groups.extend(checksum_groups);
@@ -409,8 +422,8 @@ mod tests {
 
     #[test]
     fn columns_of_a_large_matrix_are_fetched_once_in_bounded_batches() {
-        // The fused gate and up projection of Llama 3 70B, for one of eight tensor-parallel ranks.
-        let shape = [8_192, 57_344];
+        // Five fused gate and up projections of Llama 3 70B, for one of eight tensor-parallel ranks.
+        let shape = [5 * 8_192, 57_344];
         let sources = [0..3_584, 28_672..32_256].map(|columns| {
             let slice = Slice::along_dimension(&shape, 1, columns);
             PieceSource { target_index: 0, shard: 0, tensor: 0, slice }

@@ -66,14 +66,15 @@ pub struct ReadOptions {
     /// The allowed over-read, as a percentage of the needed bytes. Covers gaps fetched to save
     /// requests, and rounding up to whole tiles.
     pub extra_percent: u64,
-    /// Gaps up to this size are fetched even beyond `extra_percent`.
-    pub small_gap_bytes: u64,
+    /// A read that needs more byte ranges than this fetches small gaps even beyond `extra_percent`.
+    pub max_ranges: usize,
 }
 
 impl ReadOptions {
-    /// Returns the defaults. Reading 256 KiB more is cheaper than another request.
+    /// Returns the defaults: at most 1.1 times the needed bytes, for up to 65,536 ranges (about 30
+    /// seconds on S3).
     pub fn for_rank(reader: Rank) -> Self {
-        Self { reader, extra_percent: 10, small_gap_bytes: 256 << 10 }
+        Self { reader, extra_percent: 10, max_ranges: 1 << 16 }
     }
 }
 

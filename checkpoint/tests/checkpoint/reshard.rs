@@ -5,11 +5,10 @@ use std::fs;
 use std::sync::Arc;
 
 use crate::support::failing::{FailurePlan, InjectedFailure};
-use crate::support::mesh::{Mesh, Tensor, read_and_compare, read_with_options, save_pieces};
+use crate::support::mesh::{Mesh, Tensor, read_and_compare, save_pieces};
 use crate::support::{XorShiftRng, flip_bit, folder_store, runtime};
-use api::Rank;
 use api::job::Compression;
-use checkpoint::{CheckpointReader, Dtype, ReadOptions, ReadStats, RestoreError, Slice};
+use checkpoint::{CheckpointReader, Dtype, ReadStats, RestoreError, Slice};
 use object_store::local::LocalFileSystem;
 
 fn accumulate(total: &mut ReadStats, stats: ReadStats) {
@@ -44,14 +43,8 @@ fn check_case(seed: u64, total: &mut ReadStats) {
         CheckpointReader::with_store(read_counter.wrap_store(Arc::new(file_system)), &record)
             .expect("opens");
     for (rank, pieces) in requested_pieces.iter().enumerate() {
-        read_and_compare(&mut reader, &tensors, pieces, rank as u32, &context)
-            .unwrap_or_else(|error| panic!("{context}: {error}"));
-
-        // The limit on extra bytes does not apply to small gaps, so measure without them.
-        let options =
-            ReadOptions { small_gap_bytes: 0, ..ReadOptions::for_rank(Rank(rank as u32)) };
         read_counter.take_bytes_read();
-        let stats = read_with_options(&mut reader, &tensors, pieces, &options, &context);
+        let stats = read_and_compare(&mut reader, &tensors, pieces, rank as u32, &context);
         let stats = stats.unwrap_or_else(|error| panic!("{context}: {error}"));
         let bytes: u64 = pieces.iter().map(|(t, s)| s.elements() * tensors[*t].dtype.bytes()).sum();
         assert_eq!(stats.needed_bytes, bytes, "{context}");
@@ -103,9 +96,10 @@ fn check_cases(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn a_tensor_parallel_rank_reads_zero_shards_with_few_requests() {
-    // A fused query, key and value matrix. Each of its two shards is larger than a batch.
-    let shape = [2_560, 1_728];
-    let values: Vec<u32> = (0..2_560 * 1_728).collect();
+    // A fused query, key and value matrix. Each of its two shards is larger than a batch, and the
+    // rank needs 69,120 ranges.
+    let shape = [23_040, 192];
+    let values: Vec<u32> = (0..23_040 * 192).collect();
     let data: Vec<u8> = bytemuck::cast_slice(&values).to_vec();
     let matrix_bytes = data.len() as u64;
     let tensors = [Tensor { name: "qkv".into(), dtype: Dtype::F32, shape: shape.to_vec(), data }];
@@ -123,8 +117,8 @@ fn a_tensor_parallel_rank_reads_zero_shards_with_few_requests() {
     let calls_before = read_counter.calls();
     read_counter.take_bytes_read();
 
-    let pieces = [0..288, 576..864, 1_152..1_440]
-        .map(|columns| (0, Slice::along_dimension(&shape, 1, columns)));
+    let pieces =
+        [0..32, 64..96, 128..160].map(|columns| (0, Slice::along_dimension(&shape, 1, columns)));
     let stats = read_and_compare(&mut reader, &tensors, &pieces, 0, "columns").expect("reads");
 
     // Each shard takes one request for checksums, and two for data.

@@ -256,17 +256,6 @@ pub fn read_and_compare(
     rank: u32,
     context: &str,
 ) -> Result<ReadStats, RestoreError> {
-    read_with_options(reader, tensors, pieces, &ReadOptions::for_rank(Rank(rank)), context)
-}
-
-/// Works like [`read_and_compare`], with custom options.
-pub fn read_with_options(
-    reader: &mut CheckpointReader,
-    tensors: &[Tensor],
-    pieces: &[(usize, Slice)],
-    options: &ReadOptions,
-    context: &str,
-) -> Result<ReadStats, RestoreError> {
     let length =
         |(tensor, slice): &(usize, Slice)| slice.elements() * tensors[*tensor].dtype.bytes();
     let mut buffers: Vec<Vec<u8>> = pieces.iter().map(|p| vec![0xaa; length(p) as usize]).collect();
@@ -279,7 +268,7 @@ pub fn read_with_options(
         })
         .collect();
 
-    let stats = reader.read(&mut targets, options)?;
+    let stats = reader.read(&mut targets, &ReadOptions::for_rank(Rank(rank)))?;
     for ((tensor, slice), out) in pieces.iter().zip(buffers) {
         assert!(
             out == tensors[*tensor].slice_bytes(slice),
