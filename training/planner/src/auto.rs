@@ -1,7 +1,7 @@
 //! Resolves `parallel.plan = "auto"` for the GPUs that the cluster's workers report.
 //!
 //! Of the chosen settings, only `tensor` affects the result. It comes from the *reference plan*,
-//! which depends on neither the hosts nor the release, unless that size does not fit the GPUs.
+//! which depends on neither the hosts nor the release, unless too few GPUs can hold that plan.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -88,12 +88,24 @@ fn apply_best_plan(
     let (GpuChoice { plan, advice }, hardware) = match EligibleGpus::find(spec, hosts) {
         Some(gpus) => {
             let real_hardware = gpus.describe();
-            match plan_for(&even_topology(ranks, gpus.per_host, gpus.profile)) {
-                Ok(choice) => (choice, real_hardware),
+            let choice = plan_for(&even_topology(ranks, gpus.per_host, gpus.profile));
+
+            // Small GPUs must not change the result of a job that can run without them.
+            let chosen_tensor = choice.as_ref().ok().map(|choice| choice.plan.mesh.tensor);
+            let on_larger_gpus = match &reference_plan {
+                Ok(reference) if chosen_tensor != Some(reference.mesh.tensor) => {
+                    keep_plan_on_larger_gpus(reference, &gpus, ranks)
+                }
+                _ => None,
+            };
+
+            match (on_larger_gpus, choice) {
+                (Some(choice), _) => (choice, "the workers' larger GPUs".to_owned()),
+                (None, Ok(choice)) => (choice, real_hardware),
                 // Keeping `tensor` is not worth running out of memory.
-                Err(error) if tensor.is_some() => return Err(error),
+                (None, Err(error)) if tensor.is_some() => return Err(error),
                 // The job may still get larger GPUs, such as those of workers that join later.
-                Err(error) => (
+                (None, Err(error)) => (
                     plan_for(&assumed).map_err(|_| error)?,
                     format!(
                         "{assumed_hardware}. The job may run out of memory, because no plan fits \
@@ -152,6 +164,28 @@ fn adapt_reference_plan(
     let plan = find_gpu_plan(workload, cluster, None)?;
     let advice = format!("On larger GPUs the job gets tensor = {tensor}, which rounds differently");
     Ok(GpuChoice { plan, advice: Some(advice) })
+}
+
+/// Returns the reference plan with a warning, if only some GPUs can hold it, but enough for all
+/// ranks. The scheduler ignores GPU memory, so the job may still be placed on the others.
+fn keep_plan_on_larger_gpus(
+    reference: &ParallelPlan,
+    gpus: &EligibleGpus<'_>,
+    ranks: usize,
+) -> Option<GpuChoice> {
+    let needed_bytes = reference.memory.total();
+    let large_gpus =
+        gpus.memory_bytes.iter().filter(|&&bytes| needed_bytes <= bytes as f64).count();
+    if large_gpus < ranks || large_gpus == gpus.memory_bytes.len() {
+        return None;
+    }
+
+    let advice = format!(
+        "The job may run out of memory if it is placed on the {}: set queue.gpu_kind or \
+         queue.host_labels to choose its GPUs",
+        gpus.describe_smallest()
+    );
+    Some(GpuChoice { plan: reference.clone(), advice: Some(advice) })
 }
 
 /// Returns advice if another `tensor` size is faster by more than the estimates' error.
@@ -257,13 +291,15 @@ fn even_topology(
     ClusterTopology { hosts: ranks / ranks_per_host, ranks_per_host, device }
 }
 
-/// The GPUs on which a job may be placed. A plan must fit the smallest of them.
+/// The GPUs on which a job may be placed. A plan should fit the smallest of them.
 struct EligibleGpus<'a> {
     smallest: &'a Gpu,
     profile: DeviceProfile,
     /// The lowest GPU count among the largest hosts that together hold the job.
     per_host: usize,
     has_several_kinds: bool,
+    /// The memory of each GPU.
+    memory_bytes: Vec<u64>,
 }
 
 impl<'a> EligibleGpus<'a> {
@@ -292,15 +328,20 @@ impl<'a> EligibleGpus<'a> {
 
         let gpus: Vec<&Gpu> = gpus_by_host.concat();
         let kinds = BTreeSet::from_iter(gpus.iter().map(|gpu| gpu.kind.as_str()));
-        let profiles = gpus.iter().map(|gpu| (*gpu, DeviceProfile::for_gpu(gpu)));
-        let (smallest, profile) = profiles.min_by_key(|(_, profile)| profile.memory.0)?;
-        Some(Self { smallest, profile, per_host, has_several_kinds: kinds.len() > 1 })
+        let profiles = Vec::from_iter(gpus.iter().map(|gpu| (*gpu, DeviceProfile::for_gpu(gpu))));
+        let memory_bytes = profiles.iter().map(|(_, profile)| profile.memory.0).collect();
+        let (smallest, profile) =
+            profiles.into_iter().min_by_key(|(_, profile)| profile.memory.0)?;
+        Some(Self { smallest, profile, per_host, has_several_kinds: kinds.len() > 1, memory_bytes })
+    }
+
+    fn describe_smallest(&self) -> String {
+        let kind = if self.smallest.kind.is_empty() { "GPU" } else { self.smallest.kind.as_str() };
+        format!("{kind} ({})", format_bytes(self.profile.memory.0))
     }
 
     fn describe(&self) -> String {
-        let kind = if self.smallest.kind.is_empty() { "GPU" } else { self.smallest.kind.as_str() };
-        let memory = format_bytes(self.profile.memory.0);
-        let mut text = format!("hosts with {} × {kind} ({memory})", self.per_host);
+        let mut text = format!("hosts with {} × {}", self.per_host, self.describe_smallest());
 
         if self.smallest.memory.0 == 0 {
             text += ", whose memory is assumed because the workers do not report it";

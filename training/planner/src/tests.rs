@@ -1,5 +1,7 @@
 //! Compares the planner's estimates with CPU measurements and with the pipeline simulator.
 
+use std::num::NonZeroU32;
+
 use algorithms::TransformerSizes;
 use api::JobSpec;
 use api::job::{Determinism, PipelineSchedule, PlanningMode, Precision, Recompute};
@@ -11,7 +13,7 @@ use super::formulas::{ParallelLayout, Workload, total_parameters};
 use super::memory::{estimate_memory, max_microbatches_in_flight};
 use super::search::{ParallelPlan, RankedPlans};
 use super::time::step_time;
-use crate::{PassDurations, PipelineLayout, resolve_auto_plan, simulate};
+use crate::{PassDurations, PipelineLayout, replan_with_tensor, resolve_auto_plan, simulate};
 
 /// The `gpt` model in benches/train.py reaches 1,568 tokens per second with AVX-512.
 #[test]
@@ -372,6 +374,40 @@ fn auto_plan_reports_a_tensor_size_that_does_not_fit() {
     assert!(spec.parallel.tensor.get() > 1 && note.contains("gets tensor = 1"), "{note}");
 }
 
+/// Returns hosts with 16 A100s of 40 GiB, and `h100_count` H100s.
+fn mixed_hosts(h100_count: usize) -> Vec<HostResources> {
+    let mut hosts = vec![gpu_host(8, "NVIDIA A100-SXM4-40GB", 40); 2];
+    hosts.extend(vec![gpu_host(1, "NVIDIA H100", 80); h100_count]);
+    hosts
+}
+
+#[test]
+fn auto_plan_keeps_its_tensor_size_if_enough_gpus_are_large() {
+    for (h100_count, queue, keeps_tensor) in
+        [(16, "", true), (15, "", false), (16, "queue.gpu_kind=A100", false)]
+    {
+        let mut spec =
+            llama_8b_job(&format!("resources.ranks=16 batch.global=256 batch.lanes=16 {queue}"));
+        let hosts = mixed_hosts(h100_count);
+
+        let note = resolve_auto_plan(&mut spec, &hosts).expect("it fits").expect("a note");
+        assert_eq!(spec.parallel.tensor.get() == 1, keeps_tensor, "{note}");
+        assert_eq!(note.contains("if it is placed on the NVIDIA A100"), keeps_tensor, "{note}");
+    }
+}
+
+#[test]
+fn a_resumed_job_keeps_its_tensor_size_if_enough_gpus_are_large() {
+    let mut spec = llama_8b_job("resources.ranks=16 batch.global=256 batch.lanes=16");
+    resolve_auto_plan(&mut spec, &mixed_hosts(0)).expect("it fits");
+
+    replan_with_tensor(&mut spec, &mixed_hosts(15), NonZeroU32::MIN).expect_err("too few H100s");
+    assert!(spec.parallel.tensor.get() > 1);
+
+    replan_with_tensor(&mut spec, &mixed_hosts(16), NonZeroU32::MIN).expect("it fits the H100s");
+    assert_eq!(spec.parallel.tensor.get(), 1);
+}
+
 #[test]
 fn auto_plan_keeps_a_plan_that_fits_only_without_the_margin() {
     let hosts = [gpu_host(1, "NVIDIA L40S", 44)];
@@ -383,11 +419,14 @@ fn auto_plan_keeps_a_plan_that_fits_only_without_the_margin() {
 
 #[test]
 fn a_worker_with_a_tiny_gpu_does_not_reject_an_auto_plan() {
-    let hosts = [gpu_host(8, "NVIDIA H100", 80), gpu_host(1, "NVIDIA T400", 2)];
-    let mut spec = resolved_job(GPT_2_XL_SETTINGS);
+    // The job has four ranks, so with two H100s it needs workers that join later.
+    for h100_count in [8, 2] {
+        let hosts = [gpu_host(h100_count, "NVIDIA H100", 80), gpu_host(1, "NVIDIA T400", 2)];
+        let mut spec = resolved_job(GPT_2_XL_SETTINGS);
 
-    let note = resolve_auto_plan(&mut spec, &hosts).expect("accepted").expect("a note");
-    assert!(note.contains("may run out of memory") && note.contains("T400"), "{note}");
+        let note = resolve_auto_plan(&mut spec, &hosts).expect("accepted").expect("a note");
+        assert!(note.contains("may run out of memory") && note.contains("T400"), "{note}");
+    }
 }
 
 #[test]
