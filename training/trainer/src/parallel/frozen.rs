@@ -30,7 +30,8 @@ struct FrozenShards {
 }
 
 impl FrozenState {
-    /// Loads the weights that a rank needs, reusing those already loaded, and frees all others.
+    /// Loads the weights that a rank needs, and frees all others. Whole blocks are reused one by
+    /// one, but shards only if none of them changes, because they may share an allocation.
     ///
     /// # Errors
     /// If the base model is damaged.
@@ -53,10 +54,12 @@ impl FrozenState {
         let layout = GatherLayout::new(frozen_table, mesh, rank, |entry| {
             is_stored_rounded(entry, device) || (mesh.gathers_bf16 && is_matmul_weight(entry))
         });
-        let blocks: BTreeSet<usize> =
+        let needed_blocks: BTreeSet<usize> =
             blocks.flat_map(|block| owner_blocks(frozen_table, block)).collect();
         let is_loaded = self.shards.as_ref().is_some_and(|old| {
-            old.layout == layout && old.tensor_rank == tensor_rank && old.packed.keys().eq(&blocks)
+            old.layout == layout
+                && old.tensor_rank == tensor_rank
+                && old.packed.keys().eq(&needed_blocks)
         });
         if is_loaded {
             return Ok(());
@@ -65,7 +68,7 @@ impl FrozenState {
         // Free the old weights first, because both may not fit in memory.
         *self = Self::default();
 
-        let packed = load_shards(&blocks, &layout, device, |block| {
+        let packed = load_shards(&needed_blocks, &layout, device, |block| {
             let mut slices = Vec::new();
             for (index, range) in layout.own_slices(frozen_table, block) {
                 let entry = &frozen_table.entries[index];
@@ -127,7 +130,7 @@ fn load_shards(
         return Ok(shards);
     }
 
-    // The shards share one allocation, because the allocator would pad each of them.
+    // On the CPU, the shards share one allocation, because the allocator would pad each of them.
     let total_words: usize = blocks.iter().map(|&block| layout.shard_words(block)).sum();
     let mut words: Vec<f32> = Vec::with_capacity(total_words);
     let mut ranges = Vec::new();
