@@ -179,3 +179,18 @@ impl From<data::DataError> for TrainError {
         Self::Job(error.to_string())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    /// The leader looks for these texts in `coordinator/core/src/leader/gpu_memory.rs`.
+    #[test]
+    fn memory_errors_keep_the_texts_that_the_leader_recognizes() {
+        let gpu_error = cuda::Error::OutOfMemory { requested: 1, free: 0, total: 1 };
+        assert!(gpu_error.to_string().contains("the GPU is out of memory"));
+
+        let call = "an exchange".to_owned();
+        let nccl_error =
+            collective::CollectiveError::Nccl { call, code: 1, message: String::new() };
+        assert!(nccl_error.to_string().contains("failed with NCCL error 1:"));
+    }
+}

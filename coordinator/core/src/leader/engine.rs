@@ -397,6 +397,7 @@ impl Leader {
             let stop_started_at = *gang.awaiting_exit_since.get_or_insert(now);
             gang.must_be_killed |=
                 failure.is_some() || now.since(stop_started_at) >= STOP_TIMEOUT_MS;
+            self.limit_wait_after_rank_zero(workload);
             return self.send_stop_orders(draft, workload);
         }
 

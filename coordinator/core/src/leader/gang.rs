@@ -135,6 +135,8 @@ pub(super) struct Gang {
     pub(super) must_be_killed: bool,
     /// When the leader started waiting for the tasks to exit on their own.
     pub(super) awaiting_exit_since: Option<Millis>,
+    /// When the leader first saw that rank 0 had exited after a stop order.
+    pub(super) rank_zero_exited_at: Option<Millis>,
     /// When the ranks started reconnecting just to save their state and exit.
     pub(super) final_save_since: Option<Millis>,
     /// Whether the user has been notified that the ranks are slow to connect.
@@ -193,6 +195,7 @@ impl Gang {
         let wait_starts = [
             &mut self.placed_at,
             &mut self.awaiting_exit_since,
+            &mut self.rank_zero_exited_at,
             &mut self.final_save_since,
             &mut self.checkpoint_search_started_at,
             &mut self.awaiting_fingerprints_since,

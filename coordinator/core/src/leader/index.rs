@@ -118,6 +118,11 @@ impl Workload {
         Some(Job { workload: self, spec })
     }
 
+    /// Returns whether this workload is a training job that runs a built-in algorithm.
+    pub(super) fn is_built_in_job(&self) -> bool {
+        matches!(self.spec, WorkloadSpec::Job(_))
+    }
+
     /// Returns whether the store may hold leader-tracked checkpoints for this workload.
     pub(super) fn has_checkpoints(&self) -> bool {
         matches!(self.spec, WorkloadSpec::Job(_))

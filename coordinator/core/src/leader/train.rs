@@ -29,8 +29,8 @@ use crate::text::format_count;
 
 /// How long the search for unrecorded checkpoints may take before the job continues without it.
 const CHECKPOINT_SEARCH_TIMEOUT_MS: u64 = 10_000;
-/// How long ranks may take to exit after the model is recorded. Their state is no longer needed by
-/// then.
+/// How long ranks may take to exit after the model is recorded, or after rank 0 has stopped.
+/// They have nothing left to save by then.
 const EXIT_TIMEOUT_MS: u64 = 60_000;
 /// Why ranks form a new group after a change of leader.
 pub(super) const LEADER_CHANGED_REASON: &str =
@@ -208,6 +208,8 @@ impl Leader {
 
     /// Checks a running gang's progress and size, and records the ranks that have completed.
     fn monitor_gang(&mut self, draft: &mut DecisionBuilder, job: Job<'_>, presence: &TaskPresence) {
+        self.limit_wait_after_rank_zero(&job);
+
         let all_ranks_present = presence.present.len() == job.gang().len();
         // A rank can hang after the others have finished.
         let all_ranks_accounted_for =
@@ -220,6 +222,22 @@ impl Leader {
 
         if !self.update_wait_reason(draft, job) && !self.flush_goodput_if_due(draft, &job) {
             self.record_completed_ranks(draft, &job);
+        }
+    }
+
+    /// Kills the ranks of a built-in job that outlive rank 0 for too long after a stop order. Their
+    /// workers would not: a rank that waits for rank 0 keeps extending its stop timeout.
+    pub(super) fn limit_wait_after_rank_zero(&mut self, workload: &Workload) {
+        if !workload.is_built_in_job() || !self.gangs.has_rank_exited(workload, Rank(0)) {
+            return;
+        }
+
+        let now = self.now;
+        let Some(gang) = self.gangs.get_mut(&workload.id) else { return };
+        // A previous leader may have sent the stop orders of a preemption.
+        if gang.is_stop_ordered || workload.status.preemption_reason.is_some() {
+            let exited_at = *gang.rank_zero_exited_at.get_or_insert(now);
+            gang.must_be_killed |= now.since(exited_at) >= EXIT_TIMEOUT_MS;
         }
     }
 

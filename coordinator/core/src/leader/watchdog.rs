@@ -48,6 +48,8 @@ const STRAGGLER_RATIO: f64 = 1.5;
 /// A rank is a straggler once it has been slow for this many consecutive steps, and for at least
 /// `recovery.straggler_min`.
 const STRAGGLER_MIN_STEPS: u64 = 20;
+/// The activity that rank 0 of a built-in job reports before it validates.
+const BUSY_WITH_VALIDATION: &str = "validation";
 
 /// Tracks the timing of a gang's step reports.
 #[derive(Clone, Debug, Default)]
@@ -57,6 +59,8 @@ pub(super) struct ProgressMonitor {
     interval_count: u64,
     /// The gang's current activity other than training steps, such as validation.
     busy_with: Option<String>,
+    /// Whether a validation is in progress. Unlike `busy_with`, this outlasts a wait for the store.
+    is_validating: bool,
     /// When a task last reported that it waits for the store, unless a step has followed.
     store_wait_reported_at: Option<Millis>,
     /// Like `store_wait_reported_at`, but ignores waits for input, which risk no unsaved results.
@@ -93,6 +97,7 @@ impl ProgressMonitor {
     pub(super) fn record_progress(&mut self, now: Millis) {
         self.store_wait_reported_at = None;
         self.save_wait_reported_at = None;
+        self.is_validating = false;
         let was_busy = self.busy_with.take().is_some();
         if let Some(last_progress_at) = self.last_progress_at.replace(now).filter(|_| !was_busy) {
             self.longest_interval_ms = self.longest_interval_ms.max(now.since(last_progress_at));
@@ -125,6 +130,9 @@ impl ProgressMonitor {
     pub(super) fn record_busy(&mut self, now: Millis, activity: String) {
         let is_store_wait =
             activity == RankReport::BUSY_WITH_STORE || activity == RankReport::BUSY_WITH_INPUT;
+        if !is_store_wait {
+            self.is_validating = activity == BUSY_WITH_VALIDATION;
+        }
         if !is_store_wait || !self.waits_for_store(now) {
             self.last_progress_at = Some(now);
         }
@@ -224,6 +232,13 @@ impl ProgressMonitor {
 }
 
 impl Gang {
+    /// Returns whether a stop is waiting for a validation. The ranks report that as a wait for the
+    /// store, because no other report makes their workers extend the stop timeout.
+    fn validates_before_stop(&self, workload: &Workload) -> bool {
+        let is_asked_to_stop = self.is_stop_ordered || self.leaving_worker().is_some();
+        is_asked_to_stop && workload.is_built_in_job() && self.progress_monitor.is_validating
+    }
+
     /// Returns whether the rank marked for replacement has caught up before its replacement
     /// started.
     fn has_straggler_recovered(&self) -> bool {
@@ -288,8 +303,10 @@ impl Leader {
     /// changed.
     pub(super) fn update_wait_reason(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
         let now = self.now;
-        let blocking_activity =
-            self.gangs.get(&job.id).and_then(|gang| gang.progress_monitor.blocking_activity(now));
+        let blocking_activity = self.gangs.get(&job.id).and_then(|gang| {
+            let activity = gang.progress_monitor.blocking_activity(now)?;
+            Some(if gang.validates_before_stop(&job) { BUSY_WITH_VALIDATION } else { activity })
+        });
         let reason = match blocking_activity {
             Some(activity) => format!("waiting for {activity}"),
             None if job.status.wait.is_some() => training_status_reason(job.gang().len()),
@@ -322,13 +339,17 @@ impl Leader {
 
         let now = self.now;
         let gang = self.gangs.get_mut(&workload.id).filter(|_| workload.phase().is_active());
-        let Some(gang) = gang.filter(|gang| gang.progress_monitor.store_wait_reported_at.is_some())
-        else {
+        let Some(gang) = gang else { return false };
+
+        let is_stopping = workload.phase() == Phase::Stopping;
+        let shown_activity = workload.status.reason.strip_prefix("waiting for ");
+        let shows_validation = is_stopping && shown_activity == Some(BUSY_WITH_VALIDATION);
+        if gang.progress_monitor.store_wait_reported_at.is_none() && !shows_validation {
             return false;
-        };
+        }
 
         let is_waiting = gang.progress_monitor.waits_for_store(now);
-        let is_stopping = workload.phase() == Phase::Stopping;
+        let is_validating = is_waiting && gang.validates_before_stop(workload);
         let suspends_limits = gang.progress_monitor.waits_to_save(now);
         // A built-in job cannot complete a save without rank 0, whatever the others report.
         let has_lost_rank_zero = workload.as_job().is_some()
@@ -342,8 +363,11 @@ impl Leader {
         // job, and a gang that is shutting down after a failure must keep showing that failure.
         let sets_reason =
             is_stopping || workload.as_job().is_none() && gang.awaiting_exit_since.is_none();
-        if sets_reason && is_waiting != workload.status.wait.is_some() {
+        let is_reason_outdated =
+            is_waiting != workload.status.wait.is_some() || is_validating != shows_validation;
+        if sets_reason && is_reason_outdated {
             let reason = match (is_waiting, is_stopping) {
+                (true, _) if is_validating => format!("waiting for {BUSY_WITH_VALIDATION}"),
                 (true, _) => format!("waiting for {}", RankReport::BUSY_WITH_STORE),
                 (false, true) => workload.describe_shutdown().to_string(),
                 (false, false) => format_count(workload.gang().len(), "process"),

@@ -40,7 +40,7 @@
 //! judged TASK [RULE=STATE …] [mark=3 [value=7]] [TEXT …]     [rule=stall:stop] with submit and command
 //! answered TASK RECORDS [sent=0] [last] (progress of a batch transform with 100 records)
 //! streams TASK     reports that the channel `train` is streamed
-//! busy TASK    broken TASK [STEP] [blames=r1]    paused TASK STEP    ready TASK [fingerprint=F] (a spare)
+//! busy TASK    evaluated TASK STEP    broken TASK [STEP] [blames=r1] [nccl=ERROR_CODE]    paused TASK STEP    ready TASK [fingerprint=F] (a spare)
 //! [of=g1] sets any report's generation (default: the newest that its process belongs to)
 //! checkpoint TASK 100 [generation=1] [digest=D] [loss=0.5] finished TASK 200 [type=CPUS/GPUS]    stopped TASK 150 [time]
 //! failed TASK [blames=r1] [fatal] MESSAGE …

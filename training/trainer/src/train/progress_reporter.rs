@@ -57,22 +57,16 @@ impl ProgressReporter {
 
     /// Postpones the kill that follows a stop order while a validation advances, because the ranks
     /// can save only afterwards. Workers do that for no other report than a wait for the store.
-    ///
-    /// Another rank may have twice as many lanes, so a rank may idle for as long as it has worked.
     pub fn for_validation(control: &ControlSocket) -> Self {
-        let mut elapsed_intervals: u64 = 0;
-        let mut last_active_interval = 0;
+        let mut progress = ValidationProgress::default();
         let report = RankReport::waiting_for_store();
         Self::start(
             control.clone(),
             report,
             SAVING_REPORT_INTERVAL,
             move |control, has_advanced| {
-                elapsed_intervals += 1;
-                if has_advanced {
-                    last_active_interval = elapsed_intervals;
-                }
-                control.stop_requested() && elapsed_intervals <= 2 * last_active_interval
+                progress.record_interval(has_advanced);
+                control.stop_requested() && !progress.is_stalled()
             },
         )
     }
@@ -108,6 +102,49 @@ impl Drop for ProgressReporter {
         let _ = self.stop.send(());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
+        }
+    }
+}
+
+/// Tells a validation that has stalled from one that waits for other ranks.
+#[derive(Default)]
+struct ValidationProgress {
+    elapsed_intervals: u64,
+    last_active_interval: u64,
+}
+
+impl ValidationProgress {
+    fn record_interval(&mut self, has_advanced: bool) {
+        self.elapsed_intervals += 1;
+        if has_advanced {
+            self.last_active_interval = self.elapsed_intervals;
+        }
+    }
+
+    /// Another rank may have twice as many lanes, so a rank may idle for as long as it has worked.
+    fn is_stalled(&self) -> bool {
+        self.elapsed_intervals > 2 * self.last_active_interval
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_validation_may_idle_for_as_long_as_it_has_worked() {
+        for active_intervals in [0, 1, 100] {
+            let mut progress = ValidationProgress::default();
+            for interval in 0..2 * active_intervals {
+                progress.record_interval(interval < active_intervals);
+                assert!(!progress.is_stalled());
+            }
+
+            progress.record_interval(false);
+            assert!(progress.is_stalled());
+
+            progress.record_interval(true);
+            assert!(!progress.is_stalled());
         }
     }
 }

@@ -7,7 +7,7 @@ use api::caller::{AuthMethod, Caller};
 use api::ids::{Generation, Name, Step as TrainStep, TaskId};
 use api::price::{HostPrice, Market};
 use api::protocol::command::{ApplyRequest, Command};
-use api::protocol::events::{ModelArtifact, SlowestRank, StepMetrics, StepTime};
+use api::protocol::events::{Evaluation, ModelArtifact, SlowestRank, StepMetrics, StepTime};
 use api::protocol::session::{
     ExitCause, LeaveScope, RankReport, SetupFailure, StopCause, TaskEvent, TaskView, WorkerHello,
     WorkerMessage,
@@ -384,6 +384,9 @@ impl ScriptRunner {
                 })
             }
             "busy" => RankReport::Busy { activity: "validation".into() },
+            "evaluated" => {
+                RankReport::Evaluation(Evaluation { step: step(), metrics: BTreeMap::new() })
+            }
             "waits-for-store" => RankReport::waiting_for_store(),
             "waits-for-input" => RankReport::Busy { activity: RankReport::BUSY_WITH_INPUT.into() },
             "streams" => {
@@ -399,7 +402,10 @@ impl ScriptRunner {
             },
             "broken" => RankReport::Broken {
                 step: args.positional.get(2).map(|step| TrainStep(parse_number(step))),
-                message: "its peer is gone".into(),
+                message: match args.numeric_option("nccl") {
+                    Some(code) => format!("an exchange failed with NCCL error {code}: no details"),
+                    None => "its peer is gone".into(),
+                },
                 culprit_rank: args.numeric_option("blames").map(|rank| api::Rank(rank as u32)),
             },
             "step" => {
