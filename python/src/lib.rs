@@ -10,6 +10,7 @@ pub mod hub;
 mod library;
 mod sources;
 pub mod triton;
+pub mod vllm;
 
 use std::path::Path;
 use std::sync::OnceLock;

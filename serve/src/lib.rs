@@ -21,6 +21,7 @@ mod container;
 mod container_server;
 mod content;
 mod converted_model;
+mod cpu_fallback;
 mod dialect;
 mod document;
 mod endpoint_middleware;

@@ -23,7 +23,7 @@ use crate::error::ServeError;
 use crate::frontend::Frontend;
 use crate::server::ModelServer;
 use crate::transform::{self, ShardTransformer};
-use crate::{gpu, model, smoke_test};
+use crate::{cpu_fallback, gpu, model, smoke_test};
 
 /// The assignment is written before the replica starts, so this only allows for a slow host.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -199,6 +199,9 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
     };
 
     let startup = async {
+        let cpu_model = cpu_fallback::load_if_needed(&store, &assignment.model).await?;
+        let exec = exec.filter(|_| cpu_model.is_none());
+
         let server_parts: (_, _, BoxFuture<'_, _>) = match exec {
             Some(exec) => {
                 let mut containers = chain.iter().flat_map(|chain| &chain.containers);
@@ -228,8 +231,12 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
                 (server.address(), preferences, server.run(shutdown.clone()).boxed())
             }
             None => {
-                let gpu = gpu::open_replica_gpu(&assignment, control);
-                let model = model::load_built_in(&store, &assignment.model, gpu).await?;
+                let model = if let Some(model) = cpu_model {
+                    model
+                } else {
+                    let gpu = gpu::open_replica_gpu(&assignment, control);
+                    model::load_built_in(&store, &assignment.model, gpu).await?
+                };
                 let server = ModelServer::start(frontend, serve_config, model)?;
                 (
                     server.address(),

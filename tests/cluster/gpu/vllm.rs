@@ -11,8 +11,8 @@ use super::{TinyModel, assert_near, with_mock_libraries};
 use crate::common::moto::{MockS3Server, write_s3_config};
 use crate::common::network::enter_network_namespace;
 use crate::common::{
-    RunningProcess, build_cli_command, invoke_cli, invoke_cli_json, invoke_cli_ok, new_scratch_dir,
-    repo_path, run, send_http_request, submit,
+    RunningProcess, build_cli_command, eventually, invoke_cli, invoke_cli_json, invoke_cli_ok,
+    new_scratch_dir, repo_path, run, send_http_request, submit,
 };
 use crate::sagemaker::find_python;
 
@@ -239,4 +239,70 @@ fn with_strict_roles_the_project_user_converts_a_model_from_s3() {
     assert_ne!(conversions[0].metadata().expect("it exists").uid(), 0);
     assert_eq!(count_conversions(folder), 0, "the host's shared cache has no copy");
     cluster.stop();
+}
+
+/// Creates an endpoint for `model` on an instance type with four GPUs, and returns the cluster's
+/// HTTP address.
+fn create_sagemaker_endpoint(dir: &Path, name: &str, model: &str) -> String {
+    let environment = invoke_cli_json(dir, &["env"]).expect_code(0).last_json();
+    let [url, key_id, secret] = ["AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]
+        .map(|variable| environment[variable].as_str().expect("a string"));
+
+    let variant = json!({
+        "VariantName": "main", "ModelName": model,
+        "InstanceType": "ml.g5.12xlarge", "InitialInstanceCount": 1,
+    });
+    let config = json!({ "EndpointConfigName": name, "ProductionVariants": [variant] });
+    let endpoint = json!({ "EndpointName": name, "EndpointConfigName": name });
+
+    for (operation, request) in [("CreateEndpointConfig", config), ("CreateEndpoint", endpoint)] {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:sagemaker", url]);
+        curl.arg("-u").arg(format!("{key_id}:{secret}"));
+        curl.args(["-H", "content-type: application/x-amz-json-1.1"]);
+        curl.arg("-H").arg(format!("x-amz-target: SageMaker.{operation}"));
+        curl.arg("-d").arg(request.to_string());
+
+        let response = run(&mut curl).expect_code(0).stdout;
+        assert!(response.contains("Arn"), "{response}");
+    }
+    url.trim_start_matches("http://").to_owned()
+}
+
+#[test]
+fn adapters_that_vllm_cannot_serve_stay_on_the_built_in_engine() {
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("cluster");
+    let _cluster = start_cluster(folder, Path::new("/bin/false"));
+
+    let job = TinyModel::Gpt.write_job(folder);
+    let lora = ["name=tuned", "model.from=tiny:1", "hyperparameters.lora_rank=4"];
+    submit(&job, &dir, &MODEL_SIZES).finish().expect_code(0);
+    submit(&job, &dir, &[&MODEL_SIZES[..], &lora[..]].concat()).finish().expect_code(0);
+
+    let base = top_logprobs_of_local_server(folder, "tiny:1", &[]);
+    let tuned = top_logprobs_of_local_server(folder, "tuned:1", &[]);
+    let differs = base.iter().zip(&tuned).any(|(a, b)| (a - b).abs() > TOLERANCE);
+    assert!(differs, "the adapter must matter: {base:?}, {tuned:?}");
+
+    // An explicit request for several GPUs never falls back.
+    let output = invoke_cli(&dir, &["deploy", "tuned", "--gpus", "3"]);
+    assert!(output.code != 0 && output.stderr.contains("3 GPUs do not divide"), "{output:?}");
+
+    let address = create_sagemaker_endpoint(&dir, "large", "tuned");
+    eventually("the endpoint", || {
+        let endpoint =
+            invoke_cli_json(&dir, &["get", "endpoint", "large"]).expect_code(0).last_json();
+        assert_ne!(endpoint["state"], "failed", "{endpoint}");
+        (endpoint["state"] == "running").then_some(())
+    });
+    eventually("the warning", || {
+        invoke_cli_ok(&dir, "logs large").stdout.contains("exceeds one GPU").then_some(())
+    });
+
+    for (adapter, expected) in [("default", &tuned), ("base", &base), ("lora", &tuned)] {
+        let actual = top_logprobs_of_adapter(&address, "/endpoints/large", "", adapter);
+        assert_near(&actual, expected, 1e-4, adapter);
+    }
+    assert_eq!(count_conversions(folder), 0);
 }
