@@ -1,5 +1,7 @@
 """The scenarios of base_models.rs. Usage: base_models.py CLUSTER FOLDER SCENARIO"""
 
+import os
+import signal
 import sys
 
 sys.dont_write_bytecode = True
@@ -13,7 +15,9 @@ from streaming import (
     status,
     submit,
     wait_for_step,
+    wait_until,
     weights,
+    worker_children,
 )
 
 # This width gives a model of over 64 MiB, which is streamed.
@@ -72,6 +76,27 @@ def deleted_base():
     assert weights("bucket", job) == expected
     # One download serves the hashing, both ranks and the final save.
     assert 1 <= server.sent_bytes / model_bytes < 1.1, server.sent_bytes
+
+
+def start_over():
+    model_bytes = start_with_base_in_bucket(workers=1)
+    steps = "stop.max_steps=4"
+    expected = train("folder", steps, "resources.ranks=1", "model.from=base")
+    wait_until("the exit of its rank", lambda: not worker_children())
+
+    server.sent_bytes = 0
+    elastic = ["resources.ranks={ min = 1, max = 2 }", "parallel.zero=3", "parallel.copies=false"]
+    job = submit("bucket", *SETTINGS, steps, *elastic, "channels.model.uri=s3://generated/base")
+    wait_for_step(job, 1)
+    del server.objects["base/model.safetensors"]
+    os.kill(min(worker_children()), signal.SIGKILL)
+
+    assert weights("bucket", job) == expected
+    assert "channel model: backing up: done" in logs("bucket")
+    assert "continues from its beginning" in logs("bucket")
+    # The ranks share three passes: for the backup, the hashing and their slices.
+    assert server.sent_bytes / model_bytes < 3.5, server.sent_bytes
+    assert not list(folder.glob("c/*/scratch/**/model.safetensors"))
 
 
 with cluster:

@@ -1,6 +1,7 @@
 //! Makes a job's data channels available to this process, as local paths or as streams, and opens
 //! the job's task on them.
 
+mod base_backup;
 mod base_copy;
 mod preparation;
 mod store_files;
@@ -20,6 +21,7 @@ use data::{
 use learners::LearnError;
 use store::{ChannelListing, ChannelRequest, Store, StoreError};
 
+use self::base_backup::BaseBackup;
 pub(crate) use self::preparation::SharedPreparation;
 use self::store_files::StoreFiles;
 use crate::error::TrainError;
@@ -252,7 +254,12 @@ impl<'a> ChannelOpener<'a> {
             let copy = base_copy::download_if_needed(self.spec, request, &listing);
             copy.unwrap_or_else(|| request.uri.into())
         };
-        Ok(ChannelAccess::BaseModel(path, self.open_stream(request, listing, Streaming::Always)?))
+
+        let mut files = self.open_files(request, listing, Streaming::Always)?;
+        if !is_in_place {
+            files.backup = BaseBackup::create_if_needed(self.spec, &files);
+        }
+        Ok(ChannelAccess::BaseModel(path, Arc::new(files)))
     }
 
     /// Streams a channel only if the in-memory reader does not support its format or size.
@@ -308,14 +315,24 @@ impl<'a> ChannelOpener<'a> {
         listing: ChannelListing,
         streaming: Streaming,
     ) -> Result<Arc<dyn StreamedFiles>, TrainError> {
-        Ok(Arc::new(StoreFiles {
+        Ok(Arc::new(self.open_files(request, listing, streaming)?))
+    }
+
+    fn open_files(
+        &self,
+        request: &ChannelRequest<'_>,
+        listing: ChannelListing,
+        streaming: Streaming,
+    ) -> Result<StoreFiles, TrainError> {
+        Ok(StoreFiles {
             channel: request.name.to_owned(),
             uri: request.uri.to_owned(),
             reader: request.stream(listing)?,
             preparation: self.preparation.clone(),
             is_optional: streaming == Streaming::IfNeeded,
             failed_read: Arc::default(),
-        }))
+            backup: None,
+        })
     }
 }
 

@@ -37,17 +37,24 @@ pub(super) fn download_if_needed(
 }
 
 fn needs_copy(spec: &JobSpec, listing: &ChannelListing) -> bool {
-    let is_lora = match spec.hyperparameters.get("lora_rank") {
-        Some(HyperparameterValue::Integer(rank)) => *rank > 0,
-        Some(HyperparameterValue::Float(rank)) => *rank > 0.0,
-        _ => false,
-    };
-    // The leader keeps a registered version's files while a job uses them.
-    let model_id = spec.model.as_ref().and_then(|base| base.from.parse::<ModelId>().ok());
-    let is_registered = model_id.is_some_and(|id| id.version.is_some());
     // Models are sharded so that no host has to handle all of one.
     let uses_shards = spec.output.requests_shards()
         || !listing.files().any(|file| file.path == Path::new(MODEL_WEIGHTS));
 
-    is_lora && !is_registered && !uses_shards
+    is_lora(spec) && !is_registered(spec) && !uses_shards
+}
+
+pub(super) fn is_lora(spec: &JobSpec) -> bool {
+    match spec.hyperparameters.get("lora_rank") {
+        Some(HyperparameterValue::Integer(rank)) => *rank > 0,
+        Some(HyperparameterValue::Float(rank)) => *rank > 0.0,
+        _ => false,
+    }
+}
+
+/// Returns whether the base model is a registered version, whose files the leader keeps while a
+/// job uses them.
+pub(super) fn is_registered(spec: &JobSpec) -> bool {
+    let model_id = spec.model.as_ref().and_then(|base| base.from.parse::<ModelId>().ok());
+    model_id.is_some_and(|id| id.version.is_some())
 }

@@ -9,6 +9,7 @@ use data::{DataError, PendingRead, PrepareTask, StreamedFile, StreamedFiles, pre
 use store::{ChannelReader, StoreError};
 use tokio::runtime::{Builder, Runtime};
 
+use super::base_backup::BaseBackup;
 use super::preparation::SharedPreparation;
 
 /// Returns the runtime for the requests of all streams, which starts with the first request.
@@ -36,6 +37,8 @@ pub(super) struct StoreFiles {
     pub(super) is_optional: bool,
     /// The first read that failed.
     pub(super) failed_read: Arc<OnceLock<FailedRead>>,
+    /// Serves the reads of a base model that fail at its source.
+    pub(super) backup: Option<BaseBackup>,
 }
 
 #[derive(Debug)]
@@ -106,21 +109,30 @@ impl StreamedFiles for StoreFiles {
     }
 
     fn start_read(&self, file: usize, range: Range<u64>) -> PendingRead {
+        if let Some(backup) = self.backup.as_ref().filter(|backup| backup.replaces(file)) {
+            return backup.start_read(range);
+        }
+
         let runtime = match stream_runtime() {
             Ok(runtime) => runtime,
             Err(error) => return PendingRead::ready(Err(error)),
         };
         let _runtime_guard = runtime.enter();
-        let task = self.reader.start_read(file, range);
+        let task = self.reader.start_read(file, range.clone());
         let abort_handle = task.abort_handle();
 
         let (sender, receiver) = mpsc::sync_channel(1);
         let failed_read = Arc::clone(&self.failed_read);
+        let backup = self.backup.clone();
         runtime.spawn(async move {
             let result = match task.await {
                 Ok(result) => result.map(Vec::from).map_err(io::Error::other),
                 Err(error) if error.is_cancelled() => return,
                 Err(error) => Err(error.into()),
+            };
+            let result = match (result, backup) {
+                (Err(error), Some(backup)) => backup.retry_read(file, range).await.ok_or(error),
+                (result, _) => result,
             };
             if let Err(error) = &result {
                 let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<StoreError>());
