@@ -352,7 +352,7 @@ impl Leader {
         let is_validating = is_waiting && gang.validates_before_stop(workload);
         let suspends_limits = gang.progress_monitor.waits_to_save(now);
         // A built-in job cannot complete a save without rank 0, whatever the others report.
-        let has_lost_rank_zero = workload.as_job().is_some()
+        let has_lost_rank_zero = workload.is_built_in_job()
             && gang.outcomes.iter().any(|it| it.rank == Rank(0) && it.exit.is_some());
         if is_stopping && suspends_limits && !has_lost_rank_zero {
             // Restart the shutdown timeout, so that the task is not killed while it waits.
