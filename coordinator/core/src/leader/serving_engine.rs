@@ -4,13 +4,17 @@ use api::protocol::events::ModelArtifact;
 use api::records::ReplicasSpec;
 use api::spec::WorkloadSpec;
 use api::spec::command::PING_VARIABLE;
-use api::spec::engine::EngineRequest;
+use api::spec::engine::{ENGINE_VARIABLE, EngineRequest, ServingEngine};
 
 use super::Leader;
 use super::client::find_servable_model;
 use super::index::Workload;
 use crate::decision::Rejection;
 use crate::records::Records;
+
+/// Marks a model that went to vLLM only because of its size. The leader cannot see its adapters, so
+/// the replica may still choose the built-in engine (`serve/src/cpu_fallback.rs`).
+const AUTOMATIC_ENGINE_VARIABLE: &str = "COHORT_AUTOMATIC_ENGINE";
 
 impl Leader {
     /// Applies the engine settings of `spec` to the model that its replicas will serve.
@@ -35,11 +39,15 @@ impl Leader {
             return Ok(());
         }
 
+        let is_automatic = !requests_vllm(spec, model);
         let algorithm = find_servable_model(records, spec)?.algorithm;
         self.engine_request(spec)
             .apply(&spec.name, &algorithm, model)
             .map_err(|error| Rejection::Invalid(error.to_string()))?;
 
+        if is_automatic && model.needs_conversion() {
+            model.environment_mut().insert(AUTOMATIC_ENGINE_VARIABLE.into(), "1".into());
+        }
         if let Some(seconds) = spec.ping_seconds
             && model.needs_conversion()
         {
@@ -75,4 +83,15 @@ impl Leader {
             gpu_bytes: gpu_sizes.into_iter().max().filter(|_| are_sizes_known),
         }
     }
+}
+
+/// Returns whether a built-in model or its endpoint has a setting that only vLLM supports.
+fn requests_vllm(spec: &ReplicasSpec, model: &ModelArtifact) -> bool {
+    let model_engine: Option<ServingEngine> =
+        model.environment.get(ENGINE_VARIABLE).and_then(|name| name.parse().ok());
+
+    model_engine == Some(ServingEngine::Vllm)
+        || spec.serving.engine == ServingEngine::Vllm
+        || spec.serving.max_model_len.is_some()
+        || spec.gpus > Some(1)
 }

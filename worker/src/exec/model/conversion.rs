@@ -25,11 +25,6 @@ const ENTRY_PREFIX: &str = "huggingface-1";
 const ACTIVITY: &str = "building a copy of the model for vLLM";
 /// Has one PEFT folder per adapter, if the weights are the base model's. `vllm_settings.py` reads it.
 const ADAPTERS_FOLDER: &str = "cohort_adapters";
-/// The limits of LoRA in vLLM 0.19.1 and 0.36.0. Neither supports it for GPT-2's layers.
-const MAX_LORA_RANK: u64 = 512;
-const MAX_LORA_VOCABULARY: u64 = 258_048;
-const LORA_TARGETS: [&str; 7] =
-    ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"];
 
 impl StoredModel {
     /// Returns the folder that the program reads, given the folder with the stored files.
@@ -62,21 +57,7 @@ impl StoredModel {
 fn unmerged_adapters(descriptor: &[u8], weight_format: &str) -> Vec<String> {
     // `cluster export` reports a damaged descriptor.
     let descriptor: Value = serde_json::from_slice(descriptor).unwrap_or_default();
-    let parameters = &descriptor["parameters"];
-    let Some(adapters) = parameters["adapters"].as_object() else { return Vec::new() };
-
-    let vocabulary = parameters["architecture"]["vocabulary"].as_u64();
-    // vLLM's LoRA kernels take only 16-bit inputs.
-    let is_supported = weight_format != "f32"
-        && vocabulary.is_some_and(|size| size <= MAX_LORA_VOCABULARY)
-        && adapters.values().all(is_supported_adapter);
-    if is_supported { adapters.keys().cloned().collect() } else { Vec::new() }
-}
-
-fn is_supported_adapter(adapter: &Value) -> bool {
-    let mut targets = adapter["targets"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    adapter["rank"].as_u64().is_some_and(|rank| rank <= MAX_LORA_RANK)
-        && targets.all(|target| LORA_TARGETS.contains(&target))
+    python::vllm::supported_adapters(&descriptor["parameters"], weight_format)
 }
 
 /// Exports the model into a cache entry. Without `adapters`, the default adapter is merged.
